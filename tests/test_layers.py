@@ -79,8 +79,10 @@ ALLOWED_SYSTEM_APIS = {
     "auth.trust": {"datetime"},
     "model.units": {"datetime"},
     "gateway.huggingface.commits": {"datetime"},
-    # The upstream Hub is on the internet and may redirect to hosts that need a DNS lookup.
-    "gateway.huggingface.upstream": {"socket", "trio.socket"},
+    # An origin is on the internet and may redirect to hosts that need a DNS lookup.
+    "gateway.mirror.origin": {"socket", "trio.socket"},
+    # The logins for a real registry, which Kubernetes mounts through a symlink.
+    "gateway.oci.mirror": {"trio.Path"},
     # It runs only over real sockets, whose speed it measures.
     "net.aead_stream": {"time"},
     # A constant.

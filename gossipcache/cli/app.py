@@ -22,6 +22,7 @@ COMMAND_SECTIONS = {
     "Files": {
         "import": "objects:import_command",
         "export": "objects:export_command",
+        "once": "once:once_command",
         "ls": "store:ls_command",
         "stat": "objects:stat_command",
         "cp": "names:cp_command",
@@ -197,6 +198,7 @@ def _filter_similar_options(name: str, candidates: list[str]) -> list[str]:
 
 def _is_json_requested(args: list[str]) -> bool:
     """Check the raw arguments for JSON output, because click may have failed to parse them."""
+    args = args[: args.index("--")] if "--" in args else args
     if "--json" in args or "--format=json" in args or ("--format", "json") in pairwise(args):
         return True
     has_format = any(arg.partition("=")[0] == "--format" for arg in args)

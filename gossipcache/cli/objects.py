@@ -72,6 +72,17 @@ MAX_PATHS_IN_WARNING = 3
 MAX_NAMES_IN_PROMPT = 10
 PENDING_DELETE_HINT = "no action is needed; they will remove their copies when they reconnect"
 
+ttl_option = click.option(
+    "--ttl", "ttl_s", type=LIFETIME, help="Time until the entry expires on all nodes."
+)
+copies_option = click.option(
+    "--copies",
+    "--replicas",
+    type=click.IntRange(1, 1000),
+    metavar="N",
+    help="Number of nodes that keep a copy (default: 1, or that of the replaced entry).",
+)
+
 
 @click.command(
     "import",
@@ -84,14 +95,8 @@ PENDING_DELETE_HINT = "no action is needed; they will remove their copies when t
 @click.option("-i", "--cid", metavar="NAME", help="Name of the entry (default: its digest).")
 @tag_option
 @click.option("-I", "--input", "source", metavar="PATH", hidden=True, help="Same as PATH.")
-@click.option("--ttl", "ttl_s", type=LIFETIME, help="Time until the entry expires on all nodes.")
-@click.option(
-    "--copies",
-    "--replicas",
-    type=click.IntRange(1, 1000),
-    metavar="N",
-    help="Number of nodes that keep a copy (default: 1, or as before with --replace).",
-)
+@ttl_option
+@copies_option
 @click.option("--no-wait", is_flag=True, help="Return before the other copies are complete.")
 @click.option("--pin", is_flag=True, help="Protect this node's copy from eviction.")
 @click.option("--link", is_flag=True, help="Hard-link the file instead of copying it.")
@@ -171,7 +176,7 @@ def import_command(
         else:
             request = request._replace(path=PurePath(absolute_path(source)))
             result = client.import_path(request, bar, path_filter)
-    _print_import_warnings(options, result, request.ttl_s)
+    print_import_warnings(options, result, request.ttl_s)
     options.print_result(result, lambda: _format_import_result(source, result))
 
 
@@ -286,6 +291,11 @@ def export_command(
     )
     with options.create_progress_bar("export") as bar:
         result = export(client, request, bar)
+    print_export_result(options, result, target)
+
+
+def print_export_result(options: GlobalOptions, result: dict[str, Any], target: str) -> None:
+    """Print the warnings and the result of an export, without mixing them into its content."""
     for warning in result["warnings"]:
         options.warn_once(warning)
     if not is_stdout(target):
@@ -468,7 +478,7 @@ def _import_multiple(
                 print_error(error, home=options.home_path, as_json=options.is_json)
                 errors.append(result)
             else:
-                _print_import_warnings(options, result, request.ttl_s)
+                print_import_warnings(options, result, request.ttl_s)
                 options.print_result(
                     {"path": path} | result, partial(_format_batch_import_result, path, result)
                 )
@@ -523,9 +533,10 @@ def _import_batch(
     return [asdict(result.get()) if result.error is None else result.error for result in results]
 
 
-def _print_import_warnings(
+def print_import_warnings(
     options: GlobalOptions, result: dict[str, Any], ttl_s: float | None
 ) -> None:
+    """Print the warnings of an import that requested the TTL `ttl_s`."""
     if ttl_s is not None and result["already_present"]:
         expires_at = result.get("expires_at")
         if expires_at is None:

@@ -114,8 +114,13 @@ class ProgressBar:
         exc_value: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """Remove the bar, until the next event."""
         if self._progress is not None:
             self._progress.stop()
+            self._progress = None
 
     def __call__(self, event: dict[str, Any]) -> None:
         """Update the bar from a progress event."""

@@ -206,6 +206,21 @@ class ControlClient:
                 response.finish()
             yield result, response.take_fds(), wait_until_verified
 
+    @contextmanager
+    def open_claim(
+        self, name: TaskQuery, timeout_s: float | None, on_progress: RawProgressCallback | None
+    ) -> Iterator[dict[str, Any]]:
+        """Wait until `name` exists or it is our turn to create it, and provide the response.
+
+        Unless its key `exists` is true, other callers wait until we leave the block.
+        """
+        path, body = task_url_path(name.cid, "claim"), {"tag": name.tag, "timeout_s": timeout_s}
+        with closing(self._send("POST", path, None, body)) as response:
+            result = _unwrap_result(response.skip_progress(on_progress))
+            if result["exists"]:
+                response.finish()
+            yield result
+
     def import_path(
         self,
         request: ImportRequest,

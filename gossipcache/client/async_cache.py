@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import io
 import os
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable
 from contextlib import asynccontextmanager
 from functools import partial, wraps
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Concatenate, Literal, ParamSpec, Self, TypeVar
 
 from anyio import CapacityLimiter, from_thread, get_cancelled_exc_class, to_thread
@@ -25,7 +26,7 @@ from gossipcache.client.arguments import (
 from gossipcache.client.batches import export_files, import_files
 from gossipcache.client.cache import Cache
 from gossipcache.client.file import TaskWriter
-from gossipcache.model.results import ExportResult, ImportResult, TaskVersion
+from gossipcache.model.results import ExportResult, ImportResult, ProgressCallback, TaskVersion
 from gossipcache.requests import TaskQuery
 
 if TYPE_CHECKING:
@@ -109,6 +110,37 @@ class AsyncCache:
     list_all = _make_async(Cache.list_all)
     members = _make_async(Cache.members)
 
+    async def get_or_create(
+        self,
+        cid: str,
+        create: Callable[[Path], Awaitable[object]],
+        tag: str = "",
+        *,
+        ttl_s: float | None = None,
+        copies: int | None = None,
+        timeout_s: float | None = None,
+        progress: ProgressCallback | None = None,
+    ) -> Path:
+        """Get an entry, or await `create(path)` to create it; see `Cache.get_or_create`."""
+        cache = self._cache._clone()
+        async with from_thread.BlockingPortal() as portal:
+            call = partial(
+                cache.get_or_create,
+                cid,
+                partial(portal.call, create),
+                tag,
+                ttl_s=ttl_s,
+                copies=copies,
+                timeout_s=timeout_s,
+                progress=progress and (lambda event: from_thread.run_sync(progress, event)),
+            )
+            try:
+                # Waiting callers must not occupy the threads that `create` may need.
+                return await _call_in_thread(cache, call, CapacityLimiter(1))
+            except Exception as error:
+                failure = error  # The portal would wrap it in an exception group.
+        raise failure
+
     @asynccontextmanager
     async def open(
         self, cid: str, mode: Literal["rb", "wb", "xb"] = "rb", **options: Any
@@ -188,13 +220,15 @@ class AsyncTaskFile:
         return await _call_in_thread(self._cache, self._file.tell)
 
 
-async def _call_in_thread(cache: Cache, work: Callable[[], R]) -> R:
+async def _call_in_thread(
+    cache: Cache, work: Callable[[], R], limiter: CapacityLimiter | None = None
+) -> R:
     """Run `work`, which uses `cache`, in a worker thread.
 
     On cancellation we shut down its connections, which stops both the node's work and the thread.
     """
     try:
-        limiter = _thread_limiter.get()
+        limiter = limiter or _thread_limiter.get()
     except LookupError:
         limiter = CapacityLimiter(MAX_CONCURRENT_CALLS)
         _thread_limiter.set(limiter)

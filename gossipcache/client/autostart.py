@@ -42,7 +42,7 @@ RUNTIME_ADJUSTABLE_SETTINGS = {f"transfer.{name}": name for name in LimitsChange
 _INHERITED_VARIABLES = frozenset((
     "HOME", "LANG", "LANGUAGE", "LD_LIBRARY_PATH", "LOGNAME", "PATH", "PYTHONDONTWRITEBYTECODE",
     "PYTHONHOME", "PYTHONPYCACHEPREFIX", "TZ", "USER",
-    # Needed to reach `gateway.hub_origin`:
+    # Needed to reach the origins of the gateway:
     "ALL_PROXY", "HTTPS_PROXY", "HTTP_PROXY", "NO_PROXY",
     "all_proxy", "https_proxy", "http_proxy", "no_proxy",
 ))  # fmt: skip
@@ -120,6 +120,8 @@ def start_background_node(home: Home, mode: RunMode, flags: dict[str, object]) -
 
     home.prepare()
     home.warn_if_store_is_remote()
+    has_s3_origins = bool(read_settings(home, flags)["gateway.s3_origins"])
+    environment = _build_node_environment(has_s3_origins=has_s3_origins)
     with fork_lock:  # A forked child holding `theirs` would hide the node's exit from us.
         ours, theirs = socket.socketpair()
         close_in_forked_children(ours)
@@ -137,7 +139,7 @@ def start_background_node(home: Home, mode: RunMode, flags: dict[str, object]) -
             child = subprocess.Popen(
                 [sys.executable, "-P", "-m", "gossipcache.daemon", json.dumps(arguments)],
                 stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, stderr=log,
-                cwd="/", env=_build_node_environment(),
+                cwd="/", env=environment,
                 pass_fds=(theirs.fileno(),), start_new_session=True,
             )  # fmt: skip
         report = _read_startup_report(ours)
@@ -297,12 +299,13 @@ def _open_log(home: Home) -> Iterator[int]:
         os.close(descriptor)
 
 
-def _build_node_environment() -> dict[str, str]:
+def _build_node_environment(*, has_s3_origins: bool) -> dict[str, str]:
     """Build a minimal environment for the node, because other variables may contain secrets."""
+    prefixes = ("GOSSIPCACHE_", "LC_", *(["AWS_"] if has_s3_origins else []))
     environment = {
         name: value
         for name, value in os.environ.items()
-        if name in _INHERITED_VARIABLES or name.startswith(("GOSSIPCACHE_", "LC_"))
+        if name in _INHERITED_VARIABLES or name.startswith(prefixes)
     }
     if not any(os.access(directory, os.W_OK) for directory in ("/tmp", "/var/tmp")):
         # Only a last resort, because a batch job's TMPDIR is removed when the job finishes.

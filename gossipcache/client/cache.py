@@ -40,7 +40,8 @@ from gossipcache.client.batches import export_files, import_files
 from gossipcache.client.checkout_cache import CheckoutCache, look_up_tasks
 from gossipcache.client.exports import export
 from gossipcache.client.file import TaskFile, TaskWriter, read_range
-from gossipcache.client.http import ConnectionPool
+from gossipcache.client.http import ConnectionPool, warning_handler
+from gossipcache.client.once import get_or_create
 from gossipcache.client.prefix_delete import plan_deletion, run_deletion
 from gossipcache.errors import TaskNotFound, UsageError
 from gossipcache.home.directory import resolve_home
@@ -324,6 +325,49 @@ class Cache:
         return checkouts.get_or_create(
             task._replace(digest=info.digest), info.size, write, look_up, timeout_s
         )
+
+    def get_or_create(
+        self,
+        cid: str,
+        create: Callable[[Path], object],
+        tag: str = "",
+        *,
+        ttl_s: float | None = None,
+        copies: int | None = None,
+        timeout_s: float | None = None,
+        progress: ProgressCallback | None = None,
+    ) -> Path:
+        """Return a checkout like `get`, creating the entry once for the whole cluster if necessary.
+
+            path = cache.get_or_create("data/train", lambda path: urlretrieve(url, path))
+
+        If no reachable node has the entry, one caller runs `create` and the others wait. Their
+        `Progress.waits_for` names its node. If `create` raises, nothing is imported, the exception
+        propagates, and the next caller tries. The same happens if a caller or its node dies.
+
+        Without a quorum of schedulers, each node runs `create` and imports provisionally.
+
+        Args:
+            create: Writes a file or directory to the path that it receives, which is under
+                `$TMPDIR` (default: /var/tmp) and does not exist yet.
+            ttl_s: The lifetime of a newly created entry; see `import_file`.
+            copies: The number of nodes that keep a newly created entry.
+            timeout_s: Limits the wait for other callers and the download, but not `create`.
+
+        Raises:
+            NotPermitted: If the entry has to be created, but the caller may not write its name.
+        """
+        path, imported = get_or_create(
+            self._ensure_node(),
+            ImportRequest(None, cid, tag, ttl_s, copies),
+            create,
+            partial(self.get, cid, tag, timeout_s=timeout_s, progress=progress),
+            timeout_s=timeout_s,
+            on_progress=_wrap_progress_callback(progress),
+        )
+        for warning in imported["warnings"] if imported else ():
+            warning_handler.get()(warning)
+        return path
 
     def read(
         self,

@@ -19,6 +19,7 @@ from gossipcache.daemon import handlers
 from gossipcache.daemon.handlers import ApiCall
 from gossipcache.daemon.params import (
     Base64Parser,
+    ClaimParams,
     ContentParams,
     CopyParams,
     DrainParams,
@@ -234,6 +235,9 @@ ROUTES = (
              role="user"),
     ApiRoute("POST", "/v1/tasks/{cid}/rollback", handlers.roll_back_task, RollbackParams,
              _ROLLBACK_PARSERS, role="user"),
+    ApiRoute("POST", "/v1/tasks/{cid}/claim", handlers.claim_task, ClaimParams,
+             {**_NAME_ONLY_QUERY_PARSERS, **_OPTIONAL_TIMEOUT_PARSERS, "cid": parse_writable_cid},
+             role="user"),
     ApiRoute("GET", "/v1/tasks/{cid}/resolve", handlers.resolve_task, ResolveParams, _READ_PARSERS,
              role="user"),
     ApiRoute("GET", "/v1/tasks/{cid}/history", handlers.get_history, HistoryParams,

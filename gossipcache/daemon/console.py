@@ -19,6 +19,7 @@ from gossipcache.daemon.api import ControlApi
 from gossipcache.errors import GossipcacheError, NotFound, NotPermitted, UsageError
 from gossipcache.gateway.auth import Permission, Token, current_token, require_authenticated
 from gossipcache.gateway.frontend import Frontend, FrontendContext
+from gossipcache.gateway.objects import check_public_name
 from gossipcache.httpd.exchange import JSON_HEADER, Exchange, HttpRequest
 
 ALLOWED_API_PATHS = frozenset(
@@ -125,6 +126,8 @@ class Console(Frontend):
     async def _forward_to_api(self, exchange: Exchange, **changes: Any) -> None:
         """Pass the request to the control API, with the fields in `changes` replaced."""
         request = exchange.request
+        if changes["path"][1] == "tasks":  # Gated models, for example, are internal tasks.
+            check_public_name("/".join(changes["path"][2:3]))
         exchange.request = replace(request, **changes)
         try:
             await self._api.handle(exchange)

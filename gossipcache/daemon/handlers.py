@@ -23,6 +23,7 @@ import trio
 from msgspec.structs import replace
 
 from gossipcache.daemon.params import (
+    ClaimParams,
     ContentParams,
     CopyParams,
     DrainParams,
@@ -344,6 +345,20 @@ async def push_task(call: ApiCall, request: PushRequest) -> None:
         call.exchange, lambda progress: call.node.push(request, progress=progress)
     )
     await _finish_with_result(call.exchange, result)
+
+
+async def claim_task(call: ApiCall, params: ClaimParams) -> None:
+    """Respond that the task exists, or let the client create it until it disconnects."""
+
+    async def hold_claim(replace: bool) -> None:
+        await call.exchange.write(encode_line({"result": {"exists": False, "replace": replace}}))
+        await trio.sleep_forever()
+
+    wait = partial(
+        call.node.create_once, params.task, hold_claim, user=call.uid, timeout_s=params.timeout_s
+    )
+    await _run_with_progress_stream(call.exchange, lambda progress: wait(progress=progress))
+    await _finish_with_result(call.exchange, {"exists": True})
 
 
 async def list_files(call: ApiCall, params: ListFilesParams) -> object:

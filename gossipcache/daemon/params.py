@@ -181,6 +181,13 @@ class RollbackParams(NamedTuple):
     timeout_s: float | None = None
 
 
+class ClaimParams(NamedTuple):
+    """Parameters for waiting until a task exists, or until the caller may create it."""
+
+    task: TaskQuery
+    timeout_s: float | None = None
+
+
 class NextVersionParams(NamedTuple):
     """Parameters for waiting until a task has a version newer than `after`."""
 

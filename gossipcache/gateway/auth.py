@@ -67,13 +67,7 @@ class AccessPolicy:
         """Return the token in the request's Authorization header, or None unless it is valid."""
         if self.tokens is None:
             return ANONYMOUS
-        scheme, _, secret = request.headers.get("authorization", "").partition(" ")
-        secret = secret.strip()
-        if scheme.lower() == "basic":
-            secret = _parse_basic_password(secret)
-        elif scheme.lower() != "bearer":
-            return None
-        return self.find_token(secret)
+        return self.find_token(parse_secret(request))
 
     def find_token(self, secret: str) -> Token | None:
         """Return the valid token with this secret, comparing in constant time."""
@@ -81,6 +75,14 @@ class AccessPolicy:
             if hmac.compare_digest(token.secret.encode(), secret.encode()):
                 return token
         return None
+
+
+def parse_secret(request: HttpRequest) -> str:
+    """Return the bearer token or the password in a request's Authorization header, or ""."""
+    scheme, _, secret = request.headers.get("authorization", "").partition(" ")
+    if scheme.lower() == "basic":
+        return _parse_basic_password(secret.strip())
+    return secret.strip() if scheme.lower() == "bearer" else ""
 
 
 def has_credentials(request: HttpRequest) -> bool:

@@ -10,7 +10,7 @@ between all prefixes, so a confined token can create and read it, but cannot lis
 from __future__ import annotations
 
 import re
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Iterator
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable, Iterator
 from contextlib import aclosing, asynccontextmanager, contextmanager, suppress
 from functools import partial
 from typing import TypeVar
@@ -30,7 +30,13 @@ from gossipcache.gateway.auth import current_token
 from gossipcache.httpd.connection import Headers
 from gossipcache.httpd.exchange import Exchange
 from gossipcache.httpd.ranges import send_content
-from gossipcache.model.ids import AUXILIARY_PREFIX, INTERNAL_PREFIX, MAX_CID_BYTES, derive_task_id
+from gossipcache.model.ids import (
+    AUXILIARY_PREFIX,
+    INTERNAL_PREFIX,
+    MAX_CID_BYTES,
+    TaskId,
+    derive_task_id,
+)
 from gossipcache.model.results import ClusterTask, ClusterTasks, ImportResult
 from gossipcache.node.commands.read import TaskReader
 from gossipcache.node.commands.sweep import sweep as sweep_members
@@ -44,7 +50,7 @@ from gossipcache.requests import (
     ImportRequest,
     TaskQuery,
 )
-from gossipcache.system.concurrency import result_or_error, unwrap_single_error
+from gossipcache.system.concurrency import result_or_error, run_with_background, unwrap_single_error
 from gossipcache.system.filesystem import Buffer
 
 GATEWAY_USER = 2**32 - 1
@@ -56,6 +62,8 @@ CACHE_TTL_S = 30 * 86_400.0
 """The TTL of content with the retention "cache"."""
 HOLDER_PROBE_DELAY_S = 3.0
 """How long a read waits for its first byte before we check that any holder is reachable."""
+MAX_RESPONSE_DELAY_S = 4.0
+"""How long we may leave a client without a response. Hub clients time out after 10 s."""
 BUCKET_MARKER_PREFIX = f"{INTERNAL_PREFIX}s3/buckets/"
 """An empty task with this prefix records an S3 bucket that was created explicitly."""
 UPLOAD_PREFIX = f"{AUXILIARY_PREFIX}s3-uploads/"
@@ -63,6 +71,7 @@ UPLOAD_PREFIX = f"{AUXILIARY_PREFIX}s3-uploads/"
 _ETAG_PATTERN = re.compile(r"[0-9a-f]{32}(-[0-9]{1,5})?")
 
 B = TypeVar("B", bound=Buffer)
+T = TypeVar("T")
 
 
 class ObjectStore:
@@ -86,16 +95,19 @@ class ObjectStore:
         request: ImportRequest,
         content: bytes | AsyncIterator[Buffer],
         finalize: Callable[[ImportRequest], ImportRequest] | None = None,
+        *,
+        spool_key: TaskId | None = None,
     ) -> ImportResult:
         """Import `content`. Raise `PreconditionFailed` if a condition of the request is not met.
 
-        `finalize` amends the request once all content has been consumed.
+        `finalize` amends the request once all content has been consumed. For `spool_key`, see
+        `Node.import_file`.
         """
         _check_name_or_digest(request.cid)
         request = request._replace(min_copies=self._copies, user=self._get_user(request.cid))
-        if not isinstance(content, bytes):
+        head = bytearray()
+        if not isinstance(content, bytes) and spool_key is None:
             # The node batches concurrent imports only if it has their entire content.
-            head = bytearray()
             async for chunk in content:
                 head += chunk
                 if len(head) > MAX_BATCHED_FILE_BYTES:
@@ -106,9 +118,11 @@ class ObjectStore:
             if isinstance(content, bytes):
                 request = finalize(request) if finalize else request
                 return await self._node.import_bytes(request, content)
-            async with aclosing(_prepend(head, content)) as stream:
+            async with aclosing(prepend_chunk(head, content)) as stream:
                 amend = partial(finalize, request) if finalize else None
-                return await self._node.import_file(request, stream, finalize=amend)
+                return await self._node.import_file(
+                    request, stream, finalize=amend, spool_key=spool_key
+                )
 
     async def put_member(
         self, content: bytes | AsyncIterator[Buffer], digest: str | None = None
@@ -242,7 +256,7 @@ class ObjectStore:
             manifest = reader.signed.manifest
             async with self._probe_holders(TaskQuery(manifest.cid, manifest.tag, manifest.digest)):
                 first = await anext(chunks, b"")
-            async with aclosing(_prepend(first, chunks)) as all_chunks:
+            async with aclosing(prepend_chunk(first, chunks)) as all_chunks:
                 yield all_chunks
 
     @asynccontextmanager
@@ -383,7 +397,20 @@ def _translate_conflict(request: ImportRequest | CopyRequest) -> Iterator[None]:
         raise PreconditionFailed(error.message, "read it again") from error
 
 
-async def _prepend(first: B, rest: AsyncIterator[B]) -> AsyncGenerator[B, None]:
+async def prepend_chunk(first: B, rest: AsyncIterator[B]) -> AsyncGenerator[B, None]:
+    """Yield `first`, and then `rest`."""
     yield first
     async for chunk in rest:
         yield chunk
+
+
+async def run_with_keepalive(exchange: Exchange, work: Callable[[], Awaitable[T]]) -> T:
+    """Run `work`, and send interim responses so that the client does not time out."""
+
+    async def send_interim_responses() -> None:
+        with suppress(trio.BrokenResourceError, trio.ClosedResourceError):
+            while True:
+                await trio.sleep(MAX_RESPONSE_DELAY_S)
+                await exchange.send_interim_response()
+
+    return await run_with_background(send_interim_responses, work)

@@ -11,7 +11,7 @@ from gossipcache.gateway.auth import AccessPolicy, Token, check_permission, curr
 from gossipcache.gateway.frontend import Frontend, FrontendContext
 from gossipcache.gateway.huggingface.api import HubFrontend
 from gossipcache.gateway.objects import ObjectStore
-from gossipcache.gateway.oci import RegistryFrontend
+from gossipcache.gateway.oci.api import RegistryFrontend
 from gossipcache.gateway.s3.api import S3Frontend
 from gossipcache.gateway.webdav import WebDavFrontend
 from gossipcache.httpd.exchange import Exchange, HttpRequest

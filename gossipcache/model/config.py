@@ -13,12 +13,14 @@ from typing import Literal
 from gossipcache.model.ids import Address
 from gossipcache.model.setting_types import (
     AbsolutePath,
+    BucketList,
     Duration,
     HttpOrigin,
     Interval,
     Multiplier,
     PositiveCount,
     Rate,
+    RegistryList,
     Size,
     SizeOrPercentage,
 )
@@ -120,6 +122,14 @@ class GatewayConfig:
     """How many nodes store each uploaded object. With 2, it survives the loss of any one node."""
     hub_origin: HttpOrigin | None = None
     """The upstream Hugging Face Hub from which to download models that are not cached."""
+    oci_origins: RegistryList = ()
+    """The container registries to mirror, such as `docker.io` or `http://registry.example:5000`."""
+    oci_auth_file: AbsolutePath | None = None
+    """A Docker `config.json` with logins for those registries. Every client of the gateway can
+    then pull what they allow."""
+    s3_origins: BucketList = ()
+    """The buckets to mirror, such as `https://s3.eu-west-1.amazonaws.com/BUCKET`. The node uses its
+    own AWS credentials, and every client of the gateway can read what they allow."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -543,6 +543,7 @@ class MemberUsage(Struct, frozen=True):
     receive_rates: tuple[int, ...]
     conflicts: tuple[tuple[str, str], ...]
     conflict_count: int
+    mirror: dict[str, int]
 
 
 class MemberOverview(Struct, frozen=True):

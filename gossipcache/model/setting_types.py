@@ -101,6 +101,25 @@ def _parse_http_origin(value: object) -> str:
     return origin
 
 
+def _parse_registry(value: object) -> str:
+    registry = _parse_string(value).lower().removesuffix("/")
+    if not re.fullmatch(r"(https?://)?[a-z0-9]+([.-]+[a-z0-9]+)*(:[0-9]{1,5})?", registry):
+        raise UsageError(
+            f"invalid registry: {value!r}", "use a host, such as docker.io or http://HOST:5000"
+        )
+    return registry if "://" in registry else f"https://{registry}"
+
+
+def _parse_bucket_url(value: object) -> str:
+    url = _parse_string(value).removesuffix("/")
+    if not re.fullmatch(r"https?://[^/\s@?#]+/[a-z0-9][a-z0-9.-]{1,61}[a-z0-9]", url):
+        raise UsageError(
+            f"invalid bucket URL: {value!r}",
+            "use ENDPOINT/BUCKET, as in https://s3.amazonaws.com/data",
+        )
+    return url
+
+
 def _parse_address(value: object) -> Address:
     return value if isinstance(value, Address) else parse_address(_parse_string(value))
 
@@ -181,6 +200,10 @@ def _make_set_parser(parse_item: SettingParser) -> SettingParser:
     return parse
 
 
+def _make_list_parser(parse_item: SettingParser) -> SettingParser:
+    return lambda value: tuple(map(parse_item, _split_list(value)))
+
+
 def _make_bounded_parser(minimum: float, parse_number: SettingParser) -> SettingParser:
     def parse(value: object) -> Any:
         number = parse_number(value)
@@ -208,6 +231,8 @@ Rate = Annotated[int | None, _parse_rate]
 """Bytes per second, or None for unlimited."""
 AbsolutePath = Annotated[str, _parse_absolute_path]
 HttpOrigin = Annotated[str, _parse_http_origin]
+RegistryList = Annotated[tuple[str, ...], _make_list_parser(_parse_registry)]
+BucketList = Annotated[tuple[str, ...], _make_list_parser(_parse_bucket_url)]
 NodeName = Annotated[str, _parse_node_name]
 ZoneName = Annotated[str, _parse_zone]
 UnicastAddress = Annotated[Address, _parse_unicast_address]

@@ -51,6 +51,7 @@ from gossipcache.requests import TaskQuery
 from gossipcache.schedule.client import SchedulerClient
 from gossipcache.system.concurrency import BackgroundTasks, Future, run_with_background
 from gossipcache.system.env import Env
+from gossipcache.system.filesystem import DiskFile
 from gossipcache.system.metrics import Metrics
 from gossipcache.system.rate_limit import TokenBucket
 from gossipcache.transfer.download.manager import DownloadManager
@@ -69,6 +70,31 @@ MIN_REPORTED_STALL_S = 2.0
 """Shorter stalls are not shown to the user."""
 R = TypeVar("R")
 M = TypeVar("M", bound=Message)
+
+
+@dataclass
+class Flight:
+    """The local callers that want a name to be created; see `content.single_flight`."""
+
+    lock: trio.Lock = field(default_factory=trio.Lock)
+    claimant: NodeId | None = None
+
+
+@dataclass
+class Spool:
+    """The part of a streaming import that has been written; see `content.spool`."""
+
+    file: DiskFile
+    size: int = 0
+    extended: trio.Event = field(default_factory=trio.Event)
+    lock: trio.Lock = field(default_factory=trio.Lock)
+    """Keeps `file` from being closed during a read."""
+
+    def extend(self, size_bytes: int) -> None:
+        """Record that `size_bytes` more have been written."""
+        self.size += size_bytes
+        self.extended.set()
+        self.extended = trio.Event()
 
 
 @dataclass
@@ -126,6 +152,10 @@ class NodeContext:
     """This node's recent conflict copies, as pairs of creation time (Trio clock) and name."""
     failed_exports: dict[TaskId, FailedExport] = field(default_factory=dict)
     """The most recent export failure of each task, oldest first."""
+    flights: WeakValueDictionary[TaskId, Flight] = field(default_factory=WeakValueDictionary)
+    spools: dict[TaskId, Spool] = field(default_factory=dict)
+    spool_opened: trio.Event = field(default_factory=trio.Event)
+    """Is set and replaced whenever `spools` gains an entry."""
     _publish_locks: WeakValueDictionary[TaskId, trio.Lock] = field(
         default_factory=WeakValueDictionary
     )
@@ -323,7 +353,7 @@ def check_write_permission(
 
 
 def check_node_permission(
-    services: NodeContext, task: Manifest, publisher: NodeId | None, action: str
+    services: NodeContext, task: Manifest | TaskQuery, publisher: NodeId | None, action: str
 ) -> None:
     """Raise `NotPermitted` unless this node may write a task. `publisher` is None for a new one."""
     trust, me = services.policy.trust, services.node_id

@@ -45,7 +45,7 @@ from gossipcache.net.tls import TlsSecurity
 from gossipcache.node.cluster import admin, health_checks, overview
 from gossipcache.node.cluster.forget import forget_members
 from gossipcache.node.cluster.recovery import recover_cluster
-from gossipcache.node.commands import drain, export, import_, push, read
+from gossipcache.node.commands import drain, export, import_, once, push, read
 from gossipcache.node.commands import stat as stat_commands
 from gossipcache.node.commands.copy import copy as copy_task
 from gossipcache.node.commands.copy import rollback as roll_back_task
@@ -220,6 +220,7 @@ class Node:
     history = _bind_timed("history", stat_commands.history)
     list_cluster_tasks = _bind_timed("list", stat_commands.list_cluster_tasks)
     resolve = _bind(fetch.resolve_for_later_read)
+    create_once = _bind(once.create_once)
     open_reader = _bind(read.open_reader)
     wait_for_version = _bind(stat_commands.wait_for_version)
     diagnose_availability = _bind(stat_commands.diagnose_availability)
@@ -238,11 +239,22 @@ class Node:
         source: import_.Source,
         *,
         finalize: Callable[[], ImportRequest] | None = None,
+        spool_key: TaskId | None = None,
         progress: ProgressCallback | None = None,
     ) -> ImportResult:
-        """Import an open file or a stream, and warn if other members cannot reach this node."""
+        """Import an open file or a stream, and warn if other members cannot reach this node.
+
+        See `commands.import_.import_file` for `finalize` and `spool_key`.
+        """
         with time_command(self.metrics, "import"):
-            work = partial(import_.import_file, self.services, request, source, finalize=finalize)
+            work = partial(
+                import_.import_file,
+                self.services,
+                request,
+                source,
+                finalize=finalize,
+                spool_key=spool_key,
+            )
             result = await run_with_progress(progress, work)
         warnings = list(result.warnings)
         if trio.current_time() >= self._reachable_until:

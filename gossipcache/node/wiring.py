@@ -55,6 +55,7 @@ from gossipcache.node.content.migration import migrate_local_tasks
 from gossipcache.node.content.reconciler import Reconciler
 from gossipcache.node.content.replication import copy_repair_loop
 from gossipcache.node.content.replication_queue import ReplicationQueue
+from gossipcache.node.content.spool import handle_spool_read
 from gossipcache.node.content.storage_proofs import handle_storage_proof
 from gossipcache.node.context import NodeContext
 from gossipcache.protocol.messages.diagnostics import (
@@ -68,7 +69,7 @@ from gossipcache.protocol.messages.diagnostics import (
 from gossipcache.protocol.messages.enrollment import ReadmitRequest, RecoveryDatagram
 from gossipcache.protocol.messages.records import ForgetRequest
 from gossipcache.protocol.messages.replication import ConflictCopyRequest, StorageProofRequest
-from gossipcache.protocol.messages.transfer import InlineContentRequest
+from gossipcache.protocol.messages.transfer import InlineContentRequest, SpoolReadRequest
 from gossipcache.protocol.signing import Identity
 from gossipcache.schedule.client import SchedulerClient
 from gossipcache.schedule.server import SchedulerServer
@@ -305,6 +306,7 @@ class NodeServices:
         register(
             InlineContentRequest, partial(handle_inline_request, services, scheduler.sample_holders)
         )
+        register(SpoolReadRequest, partial(handle_spool_read, services))
         register(
             AvailabilityRequest,
             partial(handle_availability_request, services, scheduler.list_offline_holders),

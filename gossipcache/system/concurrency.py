@@ -27,6 +27,7 @@ MAX_RESTART_DELAY_S = 60.0
 _log = logging.getLogger(__name__)
 R = TypeVar("R")
 T = TypeVar("T")
+K = TypeVar("K")
 
 
 async def supervise(
@@ -224,6 +225,35 @@ class Future(Generic[T]):
         if isinstance(self._outcome, GossipcacheError):
             raise self._outcome
         return self._outcome
+
+
+class SharedJobs(Generic[K, T]):
+    """Background jobs that concurrent requests share by key."""
+
+    def __init__(self, background: BackgroundTasks, description: str) -> None:
+        self._background = background
+        self._description = description
+        self._running: dict[K, Future[T]] = {}
+
+    def __len__(self) -> int:
+        return len(self._running)
+
+    def __contains__(self, key: K) -> bool:
+        return key in self._running
+
+    def start(self, key: K, work: Callable[[], Awaitable[T]]) -> Future[T]:
+        """Return the job for `key`, and start `work` as that job unless one is running."""
+
+        async def run() -> None:
+            try:
+                await self._running[key].run(work)
+            finally:
+                del self._running[key]
+
+        if key not in self._running:
+            self._background.start_soon(self._description, run)
+            self._running[key] = Future(Interrupted(f"{self._description} failed", "try again"))
+        return self._running[key]
 
 
 class Wakeup:

@@ -53,6 +53,15 @@ class MetricDefinition:
         return f"{METRIC_PREFIX}{self.name}{'_total' if self.kind == 'counter' else ''}"
 
 
+_MIRROR_METRICS: tuple[tuple[Literal["counter", "gauge"], str, str], ...] = (
+    ("counter", "hits", "Downloads from a mirror that this node served without the origin."),
+    ("counter", "misses", "Downloads for which this node fetched content from the origin."),
+    ("counter", "sent_bytes", "Bytes that a mirror sent to its clients."),
+    ("counter", "peer_bytes", "The part of those bytes that came from other nodes."),
+    ("counter", "origin_bytes", "Bytes that this node fetched from the origin."),
+    ("gauge", "saved_bytes", "Bytes sent to clients, less those fetched. Sum it over all nodes."),
+)
+
 METRICS = (
     # Node
     MetricDefinition("gauge", "build_info", "The gossipcache version. Always 1.", ("version",)),
@@ -367,6 +376,13 @@ METRICS = (
         "members_swept",
         "Model files and image layers deleted as unused.",
     ),
+    # Mirrors
+    *(
+        MetricDefinition(
+            kind, f"mirror_{name}", f"{text} The origin is hub, oci or s3.", ("origin",)
+        )
+        for kind, name, text in _MIRROR_METRICS
+    ),
 )
 
 
@@ -431,6 +447,10 @@ class Metrics:
     def value(self, name: str, /, **labels: str) -> int:
         """Return a counter's value, or 0 if it has never been incremented."""
         return self.counters.get((name, *labels.values()), 0)
+
+    def sum(self, name: str) -> int:
+        """Return a counter's total over all of its labels."""
+        return sum(value for key, value in self.counters.items() if key[0] == name)
 
     def snapshot(self) -> dict[str, int]:
         """Return all recorded counters, keyed by name and label values joined with `_`."""

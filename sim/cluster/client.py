@@ -14,6 +14,7 @@ import trio
 from msgspec.structs import replace
 
 from gossipcache.errors import NoSpace, UsageError
+from gossipcache.model.ids import TaskId
 from gossipcache.model.results import BatchItemResult, ExportResult, ImportResult, ProgressCallback
 from gossipcache.node.commands.export import ExportHandle
 from gossipcache.node.commands.import_ import Source
@@ -47,11 +48,14 @@ class SimNode(Node):
         source: Source | None = None,
         *,
         finalize: Callable[[], ImportRequest] | None = None,
+        spool_key: TaskId | None = None,
         progress: ProgressCallback | None = None,
     ) -> ImportResult:
         """Import `source`, or the file or directory at `request.path` if it is None."""
         if source is not None:
-            return await super().import_file(request, source, finalize=finalize, progress=progress)
+            return await super().import_file(
+                request, source, finalize=finalize, spool_key=spool_key, progress=progress
+            )
         disk, run = self.services.env.disk, self.services.env.workers.run
         assert request.path is not None
         path, stat = await run(partial(resolve_and_stat, disk, request.path))

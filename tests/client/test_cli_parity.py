@@ -10,7 +10,13 @@ import pytest
 from gossipcache import AsyncCache, Cache
 from gossipcache.cli.app import COMMAND_SECTIONS, load_command
 
-METHOD_BY_COMMAND = {"import": "import_file", "ls": "tasks", "cp": "copy", "mv": "move"}
+METHOD_BY_COMMAND = {
+    "import": "import_file",
+    "ls": "tasks",
+    "cp": "copy",
+    "mv": "move",
+    "once": "get_or_create",
+}
 """Other commands have a method of the same name."""
 FILE_COMMANDS = [*COMMAND_SECTIONS["Files"], "push", "follow", "unfollow", "pin", "unpin"]
 
@@ -21,6 +27,8 @@ METHOD_OPTIONS = {
     ("ls", "--all"): "list_all",
     ("ls", "--files"): "files",
     ("ls", "--tag"): "files",
+    ("once", "--output"): "export",
+    ("once", "--overwrite"): "export",
     ("follow", "--list"): "followed",
     ("delete", "--prefix"): "delete_prefix",
     ("delete", "--keep-last"): "delete_prefix",

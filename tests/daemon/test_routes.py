@@ -43,6 +43,7 @@ USER_ROUTES = {
     "POST /v1/imports",
     "POST /v1/lookup",
     "POST /v1/tasks",
+    "POST /v1/tasks/{cid}/claim",
     "POST /v1/tasks/{cid}/copy",
     "POST /v1/tasks/{cid}/fetch",
     "POST /v1/tasks/{cid}/push",

@@ -13,9 +13,9 @@ from gossipcache.errors import NotPermitted
 from tests.e2e.cluster import Node, create_cluster, random_file, wait_until
 from tests.e2e.test_clusters import run_on_loopback as run
 from tests.gateway.conftest import GatewayClient
+from tests.gateway.oci.test_api import push_image
 from tests.gateway.s3.test_api import create_upload
 from tests.gateway.s3.test_multipart import complete
-from tests.gateway.test_oci import push_image
 
 pytestmark = pytest.mark.usefixtures("forked_commands")
 REFUSED = NotPermitted.exit_code

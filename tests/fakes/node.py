@@ -18,7 +18,7 @@ from gossipcache.errors import (
     TaskNotFound,
     TimedOut,
 )
-from gossipcache.model.ids import Address, derive_task_id
+from gossipcache.model.ids import Address, TaskId, derive_task_id
 from gossipcache.model.results import (
     BatchItemResult,
     ClockOffset,
@@ -186,6 +186,7 @@ class FakeNode(Node):
         source: Source | None = None,
         *,
         finalize: Callable[[], ImportRequest] | None = None,
+        spool_key: TaskId | None = None,
         progress: ProgressCallback | None = None,
     ) -> ImportResult:
         self.requests.append(request)

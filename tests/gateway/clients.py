@@ -20,7 +20,7 @@ import pytest
 from gossipcache.testing import cluster
 from tests.e2e.cluster import wait_until
 from tests.gateway.conftest import WRITE_TOKEN, GatewayClient, write_token_file
-from tests.gateway.test_oci import digest_of
+from tests.gateway.oci.test_api import digest_of
 
 LIMIT_S = 300.0
 """Bazel needs two minutes for its first build on a busy machine."""

@@ -29,8 +29,8 @@ from gossipcache.httpd.server import HttpServer
 from gossipcache.testing import cluster
 from tests.fakes.manifests import make_signed_manifest
 from tests.gateway.conftest import LIMIT_S, READ_TOKEN, WRITE_TOKEN, GatewayClient
+from tests.gateway.oci.test_api import digest_of
 from tests.gateway.test_auth import bearer
-from tests.gateway.test_oci import digest_of
 
 Gateways = tuple[GatewayClient, GatewayClient]
 MIB = 2**20

@@ -7,7 +7,7 @@ import time
 
 from gossipcache.testing import cluster
 from tests.gateway.conftest import GatewayClient
-from tests.gateway.test_oci import push_image
+from tests.gateway.oci.test_api import push_image
 
 
 def test_upload_survives_node_crash() -> None:

@@ -12,7 +12,7 @@ from gossipcache.gateway.objects import HOLDER_PROBE_DELAY_S
 from gossipcache.testing import cluster
 from tests.e2e.cluster import wait_until
 from tests.gateway.conftest import GatewayClient
-from tests.gateway.test_oci import digest_of
+from tests.gateway.oci.test_api import digest_of
 
 Gateways = tuple[GatewayClient, GatewayClient]
 MIB = 2**20

@@ -29,8 +29,8 @@ from tests.gateway.huggingface.test_api import (
     send_json,
     upload,
 )
+from tests.gateway.oci.test_api import digest_of
 from tests.gateway.s3.test_api import create_upload, xml_texts
-from tests.gateway.test_oci import digest_of
 
 SECRET = "c" * 16
 OPTIONS = {

@@ -60,7 +60,7 @@ export async function refresh() {
   points = Math.min(MAX_CHART_POINTS, (Math.ceil(((oldest + 1) * interval) / 60) * 60) / interval + 1);
   const conflicts = listConflicts();
   show(tiles, ...buildTiles(overview, conflicts));
-  show(panels, throughput(interval), conflicts.count ? conflictList(conflicts) : null);
+  show(panels, throughput(interval), mirrors(), conflicts.count ? conflictList(conflicts) : null);
   showRows();
 }
 
@@ -122,6 +122,17 @@ function buildTiles({ epoch, degraded, problems }, conflicts) {
 function tile(title, level, value, detail) {
   return h("section", { class: level, "data-key": title }, h("h2", {}, title),
     h("strong", {}, level && h("span", { class: `dot ${level}` }), value), h("p", { title: detail }, detail));
+}
+
+function mirrors() {
+  const total = (key) => sum(members.map((one) => one.usage?.mirror[key] ?? 0));
+  const [hits, downloads, fromOrigin] = [total("hits"), total("hits") + total("misses"), total("origin_bytes")];
+  if (!downloads && !fromOrigin) return null;
+  return h("div", { class: "tiles mirrors", "data-key": "mirrors" },
+    tile("Mirror hits", null, hits.toLocaleString("en"), `of ${formatCount(downloads, "download")}`),
+    tile("From origins", null, bytes(fromOrigin), "since each node started"),
+    tile("From other nodes", null, bytes(total("peer_bytes")), `of ${bytes(total("sent_bytes"))} served`),
+    tile("Saved", null, bytes(Math.max(0, total("sent_bytes") - fromOrigin)), "not fetched from origins"));
 }
 
 function conflictList({ names }) {

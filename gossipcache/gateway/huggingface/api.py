@@ -26,17 +26,19 @@ import trio
 from gossipcache.errors import (
     Conflict,
     GossipcacheError,
+    IntegrityError,
     NotFound,
     NotPermitted,
     PreconditionFailed,
     UsageError,
 )
-from gossipcache.gateway.auth import Permission, Token, current_token
+from gossipcache.gateway.auth import Permission, Token, current_token, parse_secret
 from gossipcache.gateway.frontend import Frontend, FrontendContext, build_auth_challenge_headers
 from gossipcache.gateway.huggingface.commits import (
     DEFAULT_OWNER,
     MAIN_BRANCH,
     Commit,
+    HubAccessDenied,
     HubNotFound,
     RepoFile,
     Repository,
@@ -47,13 +49,14 @@ from gossipcache.gateway.huggingface.commits import (
     format_commit_date,
     validate_repo_path,
 )
-from gossipcache.gateway.huggingface.mirror import HubMirror
+from gossipcache.gateway.huggingface.mirror import HubMirror, hub_token
 from gossipcache.gateway.huggingface.upstream import UpstreamHub
 from gossipcache.gateway.objects import (
     DEFAULT_CONTENT_TYPE,
     SANDBOX_HEADER,
     check_name,
     expect_manifest,
+    run_with_keepalive,
 )
 from gossipcache.httpd.connection import Headers
 from gossipcache.httpd.exchange import (
@@ -112,6 +115,8 @@ _RESERVED_OWNERS = frozenset(("api", "cache", "datasets", "lfs", "oci", "s3", "s
 """Path prefixes that would be ambiguous as the owner of a model."""
 _REPO_NAME_PATTERN = re.compile(r"[A-Za-z0-9_][A-Za-z0-9._-]{0,95}")
 _COMMIT_ID_PATTERN = re.compile(r"[0-9a-f]{40}")
+_COMBINED_TOKEN_PATTERN = re.compile(r"(?:(.*):)?(hf_[\w.-]+)", re.ASCII)
+"""`GATEWAY_TOKEN:HUB_TOKEN` or a Hub token alone, because clients can send only one token."""
 
 T = TypeVar("T")
 
@@ -141,7 +146,7 @@ class HubFrontend(Frontend):
         """LRU cache of decoded commits, by manifest hash."""
         address = context.node.services.config.gateway.hub_origin
         self._origin = None if address is None else UpstreamHub(address)
-        self._mirror = HubMirror(context, self._origin)
+        self._mirror = HubMirror(context, self._origin, self._read_commit)
         self._offload_lock = trio.Lock()
         self._commit_locks: WeakValueDictionary[str, trio.Lock] = WeakValueDictionary()
 
@@ -165,7 +170,9 @@ class HubFrontend(Frontend):
         """
         is_upload = request.method == "PUT" and request.path[0] == "lfs" and len(request.path) == 2
         if not is_upload or (tokens := self.access.tokens) is None:
-            return super().find_token(request)
+            return super().find_token(request) or self.access.find_token(
+                self._split_secret(request)[0]
+            )
         until, signature = request.query.get("until", ""), request.query.get("signature", "")
         if (parse_uint(until) or 0) < self.get_cluster_time():
             return None
@@ -175,8 +182,17 @@ class HubFrontend(Frontend):
                 return token
         return None
 
+    def _split_secret(self, request: HttpRequest) -> tuple[str, str]:
+        """Return the request's gateway token and its Hub token, which is never a gateway token."""
+        secret = parse_secret(request)
+        match = _COMBINED_TOKEN_PATTERN.fullmatch(secret)
+        if match is None or self.access.find_token(secret):
+            return secret, ""
+        return match[1] or "", "" if self.access.find_token(match[2]) else match[2]
+
     async def handle_request(self, exchange: Exchange) -> None:
         request = exchange.request
+        hub_token.set(self._split_secret(request)[1])
         match request.method, *request.path:
             case "GET", "api", "whoami-v2":
                 await _respond_json(exchange, {"type": "user", "name": DEFAULT_OWNER, "orgs": []})
@@ -246,8 +262,10 @@ class HubFrontend(Frontend):
         text = str(error)
         line = text.encode("ascii", "replace").decode().replace("\n", " ")[:MAX_ERROR_HEADER_BYTES]
         headers = [JSON_HEADER, ("x-error-message", line), *build_auth_challenge_headers(error)]
-        if isinstance(error, HubNotFound):
+        if isinstance(error, HubAccessDenied | HubNotFound):
             headers.append(("x-error-code", error.hub_error_code))
+        if isinstance(error, HubNotFound) and error.commit_id:
+            headers.append(("x-repo-commit", error.commit_id))
         await exchange.respond(
             status_for_error(error), msgspec.json.encode({"error": text}), headers
         )
@@ -258,19 +276,19 @@ class HubFrontend(Frontend):
         """Return the commit that a revision points to, or raise `HubNotFound`."""
         return (await self._resolve_revision(repository, revision)).commit
 
-    async def _resolve_revision(self, repository: Repository, revision: str) -> _Revision:
-        """Resolve a branch, tag or commit id, or raise `HubNotFound`."""
-        if _COMMIT_ID_PATTERN.fullmatch(revision):
-            signed = await self._mirror.find_cached(repository, revision)
-            if signed is None and (found := await self._find_commit(repository, revision)):
-                return found
-        else:
-            signed = await self._mirror.find_published(repository, revision)
-        match signed or await self._mirror.resolve_upstream(repository, revision):
-            case SignedManifest() as signed:
+    async def _resolve_revision(
+        self, repository: Repository, revision: str, path: str = ""
+    ) -> _Revision:
+        """Resolve a branch, tag or commit id in order to read `path`, or raise `HubNotFound`."""
+        if not _COMMIT_ID_PATTERN.fullmatch(revision):
+            if (signed := await self._mirror.find_published(repository, revision)) is not None:
                 return await self._read_revision(signed)
-            case Commit() as commit:
-                return _Revision(commit)
+        elif not await self._mirror.has_revision(repository, revision) and (
+            found := await self._find_commit(repository, revision)
+        ):
+            return found
+        if (commit := await self._mirror.resolve(repository, revision, path)) is not None:
+            return _Revision(commit)
         if revision != MAIN_BRANCH and await self._mirror.find_published(repository, MAIN_BRANCH):
             raise _make_revision_not_found_error(repository, revision)
         raise HubNotFound(
@@ -310,6 +328,9 @@ class HubFrontend(Frontend):
         return None if signed is None else await self._read_revision(signed)
 
     async def _read_revision(self, signed: SignedManifest) -> _Revision:
+        return _Revision(await self._read_commit(signed), signed)
+
+    async def _read_commit(self, signed: SignedManifest) -> Commit:
         commit = self._commits.pop(signed.hash, None)
         if commit is None and signed.manifest.kind == "tree":
             async with self.node.open_reader(select_blob(signed), prefetch=False) as reader:
@@ -329,7 +350,7 @@ class HubFrontend(Frontend):
             and sum(len(item.files) for item in self._commits.values()) > MAX_CACHED_FILES
         ):
             del self._commits[next(iter(self._commits))]
-        return _Revision(commit, signed)
+        return commit
 
     async def _offload(self, work: Callable[[], T], *, is_large: bool) -> T:
         """Call `work`, in a worker thread if `is_large` is set, to keep the event loop responsive.
@@ -354,10 +375,10 @@ class HubFrontend(Frontend):
     async def _send_file(
         self, exchange: Exchange, repository: Repository, revision: str, path: str
     ) -> None:
-        found = await self._resolve_revision(repository, revision)
+        found = await self._resolve_revision(repository, revision, path)
         file = found.commit.files.get(path)
         if file is None:
-            raise _make_entry_not_found_error(repository, path)
+            raise _make_entry_not_found_error(repository, found.commit, path)
         etag = f'"{file.etag}"'
         headers = [
             ("x-repo-commit", found.commit.id),
@@ -373,10 +394,16 @@ class HubFrontend(Frontend):
         elif found.directory is not None:
             async with self.objects.open(select_blob(found.directory), path) as reader:
                 await self.objects.send(exchange, reader, etag, headers)
-        elif self._mirror.needs_verification(file):
-            await self._mirror.send_verified_file(exchange, repository, path, file, headers)
+        elif file.source:
+            await self._mirror.send_file(exchange, repository, found.commit, path, headers)
         else:
             async with self.objects.open(TaskQuery(file.digest)) as reader:
+                if self._origin is not None:
+                    # An upload can override a public model, and a peer may have forged its files.
+                    # Aborting the response would not do, because clients resume it.
+                    if reader.size != file.size:
+                        raise IntegrityError(f"size mismatch for {file.digest}")
+                    await run_with_keepalive(exchange, partial(self.objects.verify, reader))
                 await self.objects.send(exchange, reader, etag, headers)
 
     async def _send_directory_listing(
@@ -396,7 +423,7 @@ class HubFrontend(Frontend):
             list_paths, is_large=len(commit.files) > OFFLOAD_THRESHOLD_FILES
         )
         if directory and not found:
-            raise _make_entry_not_found_error(repository, directory)
+            raise _make_entry_not_found_error(repository, commit, directory)
         headers = []
         if len(paths) > TREE_PAGE_SIZE:
             paths = paths[:TREE_PAGE_SIZE]
@@ -471,7 +498,7 @@ class HubFrontend(Frontend):
         link = {"url": f"{_get_base_url(exchange.request)}/{repository.path}"}
         name = repository.build_query(MAIN_BRANCH)
         exists = await self.objects.find(name) is not None
-        if not (exists or await self._mirror.find_cached(repository, MAIN_BRANCH)):
+        if not (exists or await self._mirror.has_revision(repository, MAIN_BRANCH)):
             first = Commit({}, "initial commit", format_commit_date(self.get_cluster_time()))
             with suppress(PreconditionFailed):  # Another client created it concurrently.
                 await self._publish_commit(name, msgspec.json.encode(first))
@@ -597,6 +624,13 @@ class HubFrontend(Frontend):
             current = await self.objects.find(name)
             head = await self._resolve_revision(repository, branch)
             _check_writable(repository, head)
+            is_tag = current is not None and TAG_MARKER in current.manifest.metadata
+            # We do not know whether a revision of the upstream is a tag.
+            if is_tag or (current is None and branch != MAIN_BRANCH):
+                raise UsageError(
+                    f"cannot commit to {branch!r} of {repository.path}: not a branch of this Hub",
+                    "create a branch that starts there, and commit to that",
+                )
             parent = head.commit
             if current is not None and (head.signed is None or head.signed.hash != current.hash):
                 latest = await self.objects.find(name)
@@ -681,6 +715,10 @@ def _check_writable(repository: Repository, revision: _Revision) -> None:
         raise NotPermitted(
             f"cannot modify {repository.path}: it is an imported directory",
             "use 'gossipcache import --replace' or 'gossipcache delete', or another name",
+        )
+    if revision.commit.is_restricted:
+        raise NotPermitted(
+            f"cannot modify {repository.path}: it is gated or private", "use another name"
         )
 
 
@@ -821,8 +859,8 @@ def _build_repo_info(repository: Repository, commit: Commit, *, with_sizes: bool
             files[-1] |= {"size": file.size, "blobId": file.git_id}
             if not file.blob:
                 files[-1]["lfs"] = {"sha256": file.etag, **file.lfs_sizes}
-    body = {"id": repository.id, "tags": [], "downloads": 0, "likes": 0, **commit.about}
-    body |= {"private": False, "gated": False, "disabled": False}
+    body = {"id": repository.id, "tags": [], "downloads": 0, "likes": 0}
+    body |= {"private": False, "gated": False, **commit.about, "disabled": False}
     return body | {"sha": commit.id, "lastModified": commit.date, "siblings": files}
 
 
@@ -947,7 +985,9 @@ def _make_revision_not_found_error(repository: Repository, revision: str) -> Gos
     return HubNotFound("RevisionNotFound", f"{repository.path} has no revision {revision!r}")
 
 
-def _make_entry_not_found_error(repository: Repository, path: str) -> GossipcacheError:
+def _make_entry_not_found_error(
+    repository: Repository, commit: Commit, path: str
+) -> GossipcacheError:
     return HubNotFound(
-        "EntryNotFound", f"no such file in {repository.path}: {path!r}", "check the path"
+        "EntryNotFound", f"no such file in {repository.path}: {path!r}", "check the path", commit.id
     )

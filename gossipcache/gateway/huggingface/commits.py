@@ -11,7 +11,7 @@ from typing import Any, Literal
 
 import msgspec
 
-from gossipcache.errors import NotFound, UsageError
+from gossipcache.errors import NotFound, NotPermitted, UsageError
 from gossipcache.httpd.exchange import decode_json
 from gossipcache.model.results import DirectoryFile
 from gossipcache.model.units import clamp_timestamp
@@ -33,9 +33,19 @@ HubErrorCode = Literal["RepoNotFound", "RevisionNotFound", "EntryNotFound"]
 class HubNotFound(NotFound):
     """A repository, revision or file does not exist."""
 
-    def __init__(self, code: HubErrorCode, message: str, hint: str | None = None) -> None:
+    def __init__(
+        self, code: HubErrorCode, message: str, hint: str | None = None, commit_id: str = ""
+    ) -> None:
         super().__init__(message, hint)
         self.hub_error_code = code
+        self.commit_id = commit_id
+        """The commit that lacks a file. Clients use it to cache the absence."""
+
+
+class HubAccessDenied(NotPermitted):
+    """The upstream does not let the caller read a gated repository."""
+
+    hub_error_code = "GatedRepo"
 
 
 class RepoFile(IndexedFile, frozen=True):
@@ -80,6 +90,13 @@ class Commit(msgspec.Struct, frozen=True):
     """The upstream Git commit id. The id of any other commit is derived from its digest."""
     about: dict[str, Any] = {}
     """Additional repository metadata from the upstream Hub."""
+    is_restricted: bool = False
+    """Whether the upstream repository is gated or private."""
+
+    @property
+    def largest_path(self) -> str:
+        """The file whose access check stands for the entire listing."""
+        return max(self.files, key=lambda path: self.files[path].size, default=".gitattributes")
 
 
 @dataclass(frozen=True)

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from math import inf
 
 import trio
+from msgspec.structs import asdict
 
 from gossipcache.dht.membership.member import Member
 from gossipcache.errors import GossipcacheError, QuorumLost
@@ -25,6 +26,7 @@ from gossipcache.node.context import NodeContext
 from gossipcache.protocol.messages.diagnostics import (
     MAX_LISTED_CONFLICTS,
     MAX_OFFLINE_SCHEDULERS,
+    MirrorCounts,
     StatusRequest,
     StatusResponse,
 )
@@ -58,6 +60,9 @@ async def handle_status_request(
         epoch=records.epoch_counter,
         is_degraded=records.is_degraded,
         offline=tuple(records.list_offline_members()[:MAX_OFFLINE_SCHEDULERS]),
+        mirror=MirrorCounts(
+            *(services.metrics.sum(f"mirror_{name}") for name in MirrorCounts.__struct_fields__)
+        ),
     )
 
 
@@ -216,4 +221,5 @@ def _describe_usage(status: StatusResponse, age_s: float) -> MemberUsage:
             if name.tag.startswith(CONFLICT_TAG_PREFIX)
         ),
         conflict_count=status.conflict_count,
+        mirror=asdict(status.mirror),
     )

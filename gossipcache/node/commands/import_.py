@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager, nullcontext, suppress
 from functools import partial
 from pathlib import PurePath
 
@@ -12,7 +12,7 @@ import trio
 from msgspec.structs import replace
 
 from gossipcache.errors import GossipcacheError, IntegrityError, TimedOut
-from gossipcache.model.ids import derive_task_id
+from gossipcache.model.ids import TaskId, derive_task_id
 from gossipcache.model.results import ImportResult
 from gossipcache.model.warnings import PROVISIONAL_WRITE_WARNING, STALE_READ_WARNING
 from gossipcache.node.audit import current_caller
@@ -26,6 +26,7 @@ from gossipcache.node.content.publish import (
     complete_copies,
     publish,
 )
+from gossipcache.node.content.spool import open_spool
 from gossipcache.node.context import NodeContext, ProgressTracker, format_task_name
 from gossipcache.node.warnings import warn
 from gossipcache.protocol.manifest import Manifest, is_digest_cid
@@ -54,10 +55,12 @@ async def import_file(
     source: Source,
     tracker: ProgressTracker,
     finalize: Callable[[], ImportRequest] | None = None,
+    spool_key: TaskId | None = None,
 ) -> ImportResult:
     """Import an open file, a stream or bytes, and return once it has its copies and can be found.
 
-    `finalize` supplies the request to publish, for options that depend on the content.
+    `finalize` supplies the request to publish, for options that depend on the content. With
+    `spool_key`, a stream can be read while it arrives; see `content.spool`.
 
     Raises:
         IntegrityError: The cid is a digest that the content does not have.
@@ -70,7 +73,7 @@ async def import_file(
     started_at, published = trio.current_time(), None
     with trio.move_on_after(request.timeout_s or math.inf):
         tracker.start_phase("import", 0)
-        async with _ingest(services, request, source, tracker) as (ingested, content):
+        async with _ingest(services, request, source, tracker, spool_key) as (ingested, content):
             final_request = request if finalize is None else finalize()
             item = _prepare(services, final_request, ingested, content)
             await publish(services, [item], tracker)
@@ -210,7 +213,11 @@ async def _check_early(services: NodeContext, request: ImportRequest, size: int)
 
 @asynccontextmanager
 async def _ingest(
-    services: NodeContext, request: ImportRequest, source: Source, tracker: ProgressTracker
+    services: NodeContext,
+    request: ImportRequest,
+    source: Source,
+    tracker: ProgressTracker,
+    spool_key: TaskId | None,
 ) -> AsyncIterator[tuple[IngestResult, bytes | Staging]]:
     """Hash `source`, staging it for the duration of the block unless it is in memory."""
     if isinstance(source, bytes):
@@ -220,7 +227,10 @@ async def _ingest(
     staging = services.store.stage()
     try:
         if isinstance(source, AsyncIterator):
-            yield await _ingest_stream(services, request, staging, source, tracker), staging
+            yield (
+                await _ingest_stream(services, request, staging, source, tracker, spool_key),
+                staging,
+            )
         else:
             yield await _ingest_file(services, request, staging, source, tracker), staging
     finally:
@@ -268,6 +278,7 @@ async def _ingest_stream(
     staging: Staging,
     stream: AsyncIterator[Buffer],
     tracker: ProgressTracker,
+    spool_key: TaskId | None,
 ) -> IngestResult:
     run, disk = services.env.workers.run, services.env.disk
     leaf_size = services.config.transfer.leaf_size_bytes
@@ -288,9 +299,14 @@ async def _ingest_stream(
             await services.run_cancellable_in_thread(partial(ingester.feed, chunk))
 
     try:
-        async for chunk in stream:
-            await retry_after_eviction(services, partial(feed, chunk))
-            tracker.done_bytes += len(chunk)
+        async with (
+            nullcontext() if spool_key is None else open_spool(services, spool_key, staging.path)
+        ) as spool:
+            async for chunk in stream:
+                await retry_after_eviction(services, partial(feed, chunk))
+                tracker.done_bytes += len(chunk)
+                if spool is not None:
+                    spool.extend(len(chunk))
         return await run(ingester.finish)
     finally:
         with trio.CancelScope(shield=True):

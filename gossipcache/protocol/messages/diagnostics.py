@@ -123,6 +123,16 @@ class StatusRequest(Message, frozen=True, kw_only=True, tag="get_status"):
     """A request for the receiver's disk use, traffic and view of the records."""
 
 
+class MirrorCounts(CompactRecord, frozen=True):
+    """The totals of a node's `mirror_*` counters since it started."""
+
+    hits: Count = 0
+    misses: Count = 0
+    sent_bytes: Count = 0
+    peer_bytes: Count = 0
+    origin_bytes: Count = 0
+
+
 class StatusResponse(Message, frozen=True, kw_only=True, tag="status"):
     """The responder's status. `epoch`, `is_degraded` and `offline` count only from a scheduler."""
 
@@ -141,6 +151,7 @@ class StatusResponse(Message, frozen=True, kw_only=True, tag="status"):
     is_degraded: bool
     offline: Annotated[tuple[NodeIdBytes, ...], Meta(max_length=MAX_OFFLINE_SCHEDULERS)]
     """The offline schedulers that the ring still needs."""
+    mirror: MirrorCounts = MirrorCounts()
 
 
 NONCE_BYTES = 16

@@ -32,7 +32,7 @@ from typing import Annotated, Literal
 from msgspec import Meta
 
 from gossipcache.protocol.codec import CompactRecord, Message
-from gossipcache.protocol.manifest import MAX_PIECES, BlobIdBytes, Digest, NodeIdBytes
+from gossipcache.protocol.manifest import MAX_PIECES, BlobIdBytes, Count, Digest, NodeIdBytes
 from gossipcache.protocol.messages.records import MAX_TASKS_PER_MESSAGE, TaskIdBatch
 
 MAX_PAGE_BYTES = 32 * 1024
@@ -188,3 +188,21 @@ class InlineContentResponse(Message, frozen=True, kw_only=True, tag="contents"):
     """The requested content, in request order, truncated to fit in one message."""
 
     contents: Annotated[tuple[InlineContentEntry, ...], Meta(max_length=MAX_TASKS_PER_MESSAGE)]
+
+
+class SpoolReadRequest(Message, frozen=True, kw_only=True, tag="read_spool"):
+    """A request for part of a file that the receiver's gateway is still fetching from an origin.
+
+    It is sent only to a trusted node, because the content cannot be verified until it is complete.
+    """
+
+    key: Digest
+    """The task id of the file."""
+    offset: Count
+    count: Annotated[int, Meta(ge=1, le=MAX_INLINE_CONTENT_BYTES)]
+
+
+class SpoolReadResponse(Message, frozen=True, kw_only=True, tag="spool_data"):
+    """The first bytes of the requested range. It is empty if none arrived within a second."""
+
+    data: Annotated[bytes, Meta(max_length=MAX_INLINE_CONTENT_BYTES)]

@@ -136,7 +136,8 @@ def test_branches_and_tags_track_immutable_commits(gateways: Gateways) -> None:
     deleted = {"key": "deletedFolder", "value": {"path": "a/"}}
     second = commit_id(commit(two, "datasets/me/moves", deleted, regular_file("b", b"2")))
     assert one("GET", "/datasets/me/moves/resolve/main/b").body == b"2"
-    assert one("GET", "/datasets/me/moves/resolve/main/a/x").status == 404
+    missing = one("GET", "/datasets/me/moves/resolve/main/a/x")
+    assert (missing.status, missing.headers["x-repo-commit"]) == (404, second)
     assert one("GET", f"/datasets/me/moves/resolve/{first}/a/x").body == b"1"
     assert commit_id(commit(one, "datasets/me/moves", regular_file("b", b"2"))) == second, (
         "no change"
@@ -149,6 +150,8 @@ def test_branches_and_tags_track_immutable_commits(gateways: Gateways) -> None:
     request_json(one, "POST", "/api/datasets/me/moves/branch/dev%2Fx", {})
     request_json(one, "POST", f"/api/datasets/me/moves/tag/{first}", {"tag": "v1"})
     assert two("GET", "/datasets/me/moves/resolve/dev%2Fx/b").body == b"3"
+    change = json.dumps(regular_file("b", b"moved")).encode()
+    assert one("POST", "/api/datasets/me/moves/commit/v1", change).status == 400
     assert two("GET", "/datasets/me/moves/resolve/v1/b").body == b"1"
     refs = request_json(two, "GET", "/api/datasets/me/moves/refs")
     assert [each["name"] for each in refs["branches"]] == ["dev/x", "main"]

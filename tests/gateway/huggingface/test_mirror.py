@@ -25,19 +25,17 @@ from gossipcache.gateway.huggingface.commits import (
     Repository,
     compute_git_blob_id,
 )
-from gossipcache.gateway.huggingface.mirror import MIRROR_PREFIX
-from gossipcache.gateway.huggingface.single_flight import (
-    CLAIM_PREFIX,
-    PROCESS_KEY,
-    format_process_id,
-)
+from gossipcache.gateway.huggingface.mirror import build_file_key, build_revision_key
+from gossipcache.gateway.mirror import files as mirror_files
+from gossipcache.gateway.mirror.names import build_shared_name
 from gossipcache.gateway.server import Gateway
 from gossipcache.httpd.connection import Headers
 from gossipcache.httpd.exchange import Exchange, HttpRequest
 from gossipcache.model.config import ALL_ROLES, GatewayConfig, Role
 from gossipcache.model.ids import Address
+from gossipcache.node.content.single_flight import PROCESS_KEY, build_claim_name, get_process_id
 from gossipcache.protocol.index import COMMIT_MEDIA_TYPE
-from gossipcache.requests import ImportRequest, Metadata
+from gossipcache.requests import ImportRequest, Metadata, TaskQuery
 from gossipcache.system.filesystem import BytesFile
 from sim.cluster.client import SimNode
 from tests.node.content.test_forged_manifests import forge_manifest, store_on_attacker, write_record
@@ -67,6 +65,14 @@ def describe(path: str) -> RepoFile:
     return RepoFile(len(data), "", COMMIT, compute_git_blob_id(data))
 
 
+def build_file_name(path: str) -> TaskQuery:
+    return build_shared_name(build_file_key(describe(path)))
+
+
+def build_revision_name(revision: str) -> TaskQuery:
+    return build_shared_name(build_revision_key(Repository("models", CID), revision))
+
+
 class FakeOrigin:
     """A fake `Origin` with the one repository `lab/model`."""
 
@@ -81,12 +87,12 @@ class FakeOrigin:
     async def run(self, *, task_status: trio.TaskStatus[None]) -> None:
         task_status.started()
 
-    async def has_repository(self, repository: Repository) -> bool:
+    async def has_repository(self, repository: Repository, _token: str) -> bool:
         self._count(repository.id)
         return repository.id == "lab/model"
 
-    async def fetch_commit(self, repository: Repository, revision: str) -> Commit:
-        if not await self.has_repository(repository):
+    async def fetch_commit(self, repository: Repository, revision: str, token: str) -> Commit:
+        if not await self.has_repository(repository, token):
             raise HubNotFound("RepoNotFound", "no such repository")
         await trio.sleep(self.delay_s)
         if revision not in ("main", COMMIT):
@@ -95,11 +101,17 @@ class FakeOrigin:
         about = {"downloads": self.requests.total()}
         return Commit(files, id=self.head if revision == "main" else COMMIT, about=about)
 
-    async def stream_file(
-        self, _repository: Repository, path: str, _file: RepoFile
+    async def iter_file(
+        self,
+        _repository: Repository,
+        path: str,
+        _file: RepoFile,
+        _token: str,
+        start: int,
+        stop: int,
     ) -> AsyncGenerator[bytes]:
         self._count(path)
-        yield FILES[path]
+        yield FILES[path][start:stop]
 
     def _count(self, what: str) -> None:
         if not self.is_up:
@@ -198,7 +210,7 @@ class MirrorScenario:
         )
 
     async def put_commit(self, node: str, commit: Commit, cid: str, revision: str) -> None:
-        tag = "" if (revision, cid.startswith(MIRROR_PREFIX)) == ("main", False) else revision
+        tag = "" if revision == "main" else revision
         metadata: Metadata = (("content-type", COMMIT_MEDIA_TYPE),)
         document = msgspec.json.encode(commit)
         await self.put(node, document, cid, tag, metadata=metadata, indexed_size=1)
@@ -219,7 +231,7 @@ def run_mirror(monkeypatch: pytest.MonkeyPatch) -> ScenarioRunner:
     origin = FakeOrigin()
     monkeypatch.setattr(api, "UpstreamHub", lambda _address: origin)
     monkeypatch.setattr(mirror, "REVISION_CACHE_TTL_S", ORIGIN_AGE_S)
-    monkeypatch.setattr(mirror, "PEER_DOWNLOAD_GRACE_S", 5.0)
+    monkeypatch.setattr(mirror_files, "PEER_GRACE_PERIOD_S", 5.0)
 
     def run(test: Callable[[MirrorScenario], Awaitable[None]]) -> None:
         async def main(cluster: AttackScenario) -> None:
@@ -245,7 +257,7 @@ def test_mirror_serves_origin_when_peer_maps_hash_to_other_content(
 ) -> None:
     async def test(scenario: MirrorScenario) -> None:
         forged = bytes(len(FILES[path]))
-        await scenario.put(ATTACKER, forged, f"{MIRROR_PREFIX}blobs/{describe(path).etag}")
+        await scenario.put(ATTACKER, forged, build_file_name(path).cid)
         assert await scenario.download(gateway, path) == FILES[path]
 
     run_mirror(test)
@@ -258,7 +270,8 @@ def test_mirror_serves_origin_when_peer_publishes_false_manifest(
 ) -> None:
     async def test(scenario: MirrorScenario) -> None:
         attacker, cid = scenario.cluster.world.machines[ATTACKER], sha256(FILES["model.bin"])
-        lie = forge_manifest(attacker, bytes(size), cid=cid, digest=cid)
+        name = build_file_name("model.bin")
+        lie = forge_manifest(attacker, bytes(size), cid=name.cid, digest=cid)
         await write_record(scenario.cluster, attacker, lie)
         await store_on_attacker(scenario.cluster, attacker, lie, bytes(size))
         target = f"/lab/model/resolve/{COMMIT}/model.bin"
@@ -294,9 +307,12 @@ def test_mirror_ignores_revisions_of_peer(run_mirror: ScenarioRunner, gateway: s
 def test_mirror_serves_origin_when_peer_takes_name_of_gateway(run_mirror: ScenarioRunner) -> None:
     async def test(scenario: MirrorScenario) -> None:
         node_id = scenario.cluster.node_id(PEER).hex()
-        await scenario.upload(ATTACKER, f"{MIRROR_PREFIX}nodes/{node_id}/revisions/{CID}", "main")
-        await scenario.upload(ATTACKER, f"{MIRROR_PREFIX}revisions/{CID}", "main")
-        await scenario.put(ATTACKER, b"", f"{MIRROR_PREFIX}nodes/{node_id}/absent/{CID}")
+        await scenario.upload(ATTACKER, build_revision_name("main").cid, "main", node_id)
+        for tag in ("", node_id):
+            await scenario.put(
+                ATTACKER, b"true", build_shared_name(("hub-absent", CID, "")).cid, tag
+            )
+            await scenario.put(ATTACKER, FORGED, build_file_name("model.py").cid, tag)
         await scenario.upload(ATTACKER, CID, "main")
         assert await scenario.download(PEER, "model.py", "main") == FILES["model.py"]
 
@@ -309,16 +325,12 @@ def test_mirror_serves_origin_when_peer_occupies_names(
 ) -> None:
     async def test(scenario: MirrorScenario) -> None:
         services = scenario.cluster.world.node(ATTACKER).services
-        claim = (
-            (PROCESS_KEY, format_process_id(services.membership.get_member(services.node_id))),
-        )
-        blob = describe("model.py").etag
-        if obstacle == "claim":
-            for key, tag in ((f"revisions/{CID}", COMMIT), (f"files/{blob}", "")):
-                await scenario.put(ATTACKER, b"", CLAIM_PREFIX + key, tag, metadata=claim)
-        else:
-            for key, tag in ((f"revisions/{CID}", COMMIT), (f"blobs/{blob}", "")):
-                await scenario.put(ATTACKER, b"garbage", MIRROR_PREFIX + key, tag)
+        claim = ((PROCESS_KEY, str(get_process_id(services.membership.me))),)
+        for name in (build_revision_name(COMMIT), build_file_name("model.py")):
+            if obstacle == "claim":
+                await scenario.put(ATTACKER, b"", build_claim_name(name).cid, metadata=claim)
+            else:
+                await scenario.put(ATTACKER, b"garbage", name.cid)
         assert await scenario.download(SCHEDULER, "model.py") == FILES["model.py"]
 
     run_mirror(test)
@@ -348,8 +360,7 @@ def test_mirror_keeps_only_copy_of_build_result_when_store_is_full(
         store.set_quota(store.index.used_bytes + size // 2)
         response = await scenario.request(PEER, f"/lab/model/resolve/{COMMIT}/model.bin")
         assert sha256(result) in [task.cid for task in world.node(PEER).list_tasks()]
-        assert response.status == 507
-        assert scenario.origin.requests["model.bin"] == 1
+        assert (response.status, response.data) == (200, FILES["model.bin"])
 
     run_mirror(test)
 

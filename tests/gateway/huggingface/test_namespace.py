@@ -22,7 +22,7 @@ from tests.gateway.huggingface.test_api import (
     send_json,
     upload,
 )
-from tests.gateway.test_oci import digest_of
+from tests.gateway.oci.test_api import digest_of
 
 
 def upload_model(gateway: GatewayClient, name: str) -> dict[str, bytes]:

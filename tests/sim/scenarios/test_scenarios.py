@@ -39,7 +39,7 @@ QUICK_SCENARIOS = {
     "delete-dead-holder", "import-cut-off", "old-view", "partition-forget", "partition-writes",
     "rival-imports", "cluster-faults",
     # Names and versions
-    "replace-kill", "replace-storm", "shared-blob", "sweep-storm",
+    "replace-kill", "replace-storm", "shared-blob", "single-flight", "sweep-storm",
     # Membership
     "crash-noticed", "false-accuser", "join-storm", "leave", "lossy-network", "partition-heal",
     "peers-with-leases",

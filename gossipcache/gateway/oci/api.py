@@ -2,7 +2,7 @@
 
 A tag is the task `oci/REPOSITORY` with that tag. Its content is the manifest, an index whose
 members are shared by all repositories. A referrer, such as a signature, gets an additional internal
-name under the digest of its subject.
+name under the digest of its subject. Requests for a mirrored registry go to `mirror` instead.
 """
 
 from __future__ import annotations
@@ -10,9 +10,11 @@ from __future__ import annotations
 import re
 from collections.abc import Sequence
 from contextlib import aclosing, suppress
-from typing import Annotated
+from typing import Annotated, Any
+from urllib.parse import urlencode
 
 import msgspec
+import trio
 from blake3 import blake3
 
 from gossipcache.errors import (
@@ -27,13 +29,21 @@ from gossipcache.errors import (
     TimedOut,
     Unauthenticated,
 )
-from gossipcache.gateway.frontend import Frontend, FrontendContext, build_auth_challenge_headers
+from gossipcache.gateway.frontend import (
+    Frontend,
+    FrontendContext,
+    build_auth_challenge_headers,
+)
+from gossipcache.gateway.mirror.files import FileCache
+from gossipcache.gateway.mirror.origin import run_clients
 from gossipcache.gateway.objects import (
+    CACHE_TTL_S,
     DEFAULT_CONTENT_TYPE,
     SANDBOX_HEADER,
     check_name,
     is_permitted,
 )
+from gossipcache.gateway.oci.mirror import RegistryMirror
 from gossipcache.gateway.uploads import Upload, UploadManager
 from gossipcache.httpd.exchange import (
     JSON_HEADER,
@@ -52,7 +62,7 @@ from gossipcache.requests import DeleteRequest, ImportRequest, TaskQuery
 API_VERSION_HEADER = ("docker-distribution-api-version", "registry/2.0")
 CID_PREFIX = "oci/"
 MAX_MANIFEST_BYTES = 4 * 2**20
-MAX_TAGS_PER_PAGE = 10_000
+MAX_PAGE_SIZE = 10_000
 _REPOSITORY_PATTERN = re.compile(r"[a-z0-9]+([._-]+[a-z0-9]+)*(/[a-z0-9]+([._-]+[a-z0-9]+)*)*")
 _TAG_PATTERN = re.compile(r"[a-zA-Z0-9_][a-zA-Z0-9._-]{0,127}")
 _DIGEST_PATTERN = re.compile(r"sha256:[0-9a-f]{64}")
@@ -90,29 +100,51 @@ class RegistryFrontend(Frontend):
     def __init__(self, context: FrontendContext) -> None:
         super().__init__(context)
         self._uploads = UploadManager(context)
+        files, origins = FileCache(context, "oci"), context.node.services.config.gateway.oci_origins
+        mirrors = (RegistryMirror(context, origin, files) for origin in origins)
+        self._mirrors = {_encode_host(mirror.host): mirror for mirror in mirrors}
+
+    async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        await run_clients(self._mirrors.values(), task_status)
 
     async def handle_request(self, exchange: Exchange) -> None:
         request = exchange.request
         match request.path[1:]:
             case ():
                 await exchange.respond(200, b"{}", [JSON_HEADER, API_VERSION_HEADER])
-            case (*parts, "manifests", reference) if parts:
-                await self._handle_manifest_request(
-                    exchange, _parse_repository(request, parts), reference
-                )
-            case (*parts, "blobs", "uploads") if parts and request.method == "POST":
-                await self._start_upload(exchange, _parse_repository(request, parts))
-            case (*parts, "blobs", "uploads", upload_id) if parts:
-                await self._handle_upload_request(
-                    exchange, _parse_repository(request, parts), upload_id
-                )
-            case (*parts, "blobs", digest) if parts:
-                _parse_repository(request, parts)
-                await self._handle_blob_request(exchange, digest)
-            case (*parts, "referrers", digest) if parts and request.method == "GET":
-                await self._list_referrers(exchange, _parse_repository(request, parts), digest)
-            case (*parts, "tags", "list") if parts:
-                await self._list_tags(exchange, _parse_repository(request, parts))
+                return
+            case ("_catalog",) if request.method == "GET":
+                await _send_page(exchange, {}, "repositories", await self._list_repositories())
+                return
+            case (*parts, "blobs", "uploads") if parts:
+                endpoint, reference = "uploads", ""
+            case (*parts, "blobs", "uploads", reference) if parts:
+                endpoint = "uploads"
+            case (*parts, "blobs" | "manifests" | "referrers" | "tags" as endpoint, reference) if (
+                parts
+            ):
+                pass
+            case _:
+                raise NotFound("no such registry endpoint")
+        repository = _parse_repository(request, parts)
+        host, _, name = repository.partition("/")
+        if name and host in self._mirrors:
+            await _handle_mirror_request(exchange, self._mirrors[host], name, endpoint, reference)
+            return
+        match endpoint, reference:
+            case "manifests", _:
+                await self._handle_manifest_request(exchange, repository, reference)
+            case "uploads", "" if request.method == "POST":
+                await self._start_upload(exchange, repository)
+            case "uploads", _:
+                await self._handle_upload_request(exchange, repository, reference)
+            case "blobs", _:
+                await self._handle_blob_request(exchange, reference)
+            case "referrers", _ if request.method == "GET":
+                await _send_referrers(exchange, await self._list_referrers(repository, reference))
+            case "tags", "list":
+                tags = await self._list_tags(repository)
+                await _send_page(exchange, {"name": repository}, "tags", tags)
             case _:
                 raise NotFound("no such registry endpoint")
 
@@ -162,15 +194,33 @@ class RegistryFrontend(Frontend):
                 return found[1]
         return None
 
+    async def _read_member_manifest(self, repository: str, digest: str) -> bytes | None:
+        """Return a manifest if it was pushed to the repository, or if a name there leads to it.
+
+        The latter covers tags that `gossipcache cp` has created, and links that have expired.
+        """
+        data = await self._read_manifest(TaskQuery(digest))
+        if data is None or await self.objects.find(_build_link_name(repository, digest)):
+            return data
+        if (subject := _parse_manifest(data).subject) is not None:
+            cid = _build_referrers_cid(repository, _parse_digest(subject.digest))
+            if await self.objects.find(TaskQuery(cid, digest)):
+                return data
+        for task in await self.objects.list_tags(CID_PREFIX + repository):
+            with suppress(IntegrityError, NodeUnreachable, RegistryError):
+                tagged = await self._read_manifest(TaskQuery(task.cid, task.tag))
+                if tagged and (tagged == data or digest in _parse_manifest(tagged).children):
+                    return data
+        return None
+
     async def _send_manifest(self, exchange: Exchange, repository: str, reference: str) -> None:
         if ":" in reference:
-            data = await self._read_manifest(TaskQuery(_parse_digest(reference)))
+            data = await self._read_member_manifest(repository, _parse_digest(reference))
         else:
             query = TaskQuery(CID_PREFIX + repository, reference)
             data = await self._read_manifest(query, is_mirror="ns" in exchange.request.query)
         if data is None:
-            message = f"no such manifest in {repository}: {reference}"
-            raise RegistryError(404, "MANIFEST_UNKNOWN", message, "push it first")
+            raise _make_manifest_unknown_error(repository, reference)
         digest = compute_sha256_cid(data)
         headers = [
             ("content-type", _parse_manifest(data).type),
@@ -186,9 +236,7 @@ class RegistryFrontend(Frontend):
         manifest, digest = _parse_manifest(data), compute_sha256_cid(data)
         names: list[tuple[str, str]] = []
         if ":" not in reference:
-            if not _TAG_PATTERN.fullmatch(reference):
-                raise RegistryError(400, "MANIFEST_INVALID", f"invalid tag: {reference!r}")
-            names.append((CID_PREFIX + repository, reference))
+            names.append((CID_PREFIX + repository, _parse_tag(reference)))
         elif _parse_digest(reference) != digest:
             raise _make_digest_mismatch_error(reference, digest)
         for member in (*manifest.leaves, *manifest.children):
@@ -205,6 +253,8 @@ class RegistryFrontend(Frontend):
             metadata = (("content-type", manifest.type),)
             request = ImportRequest(None, digest, metadata=metadata, indexed_size=size)
             await self.objects.put(request._replace(retention="indexed"), data)
+            link = _build_link_name(repository, digest)
+            await self.objects.put(ImportRequest(None, link.cid, ttl_s=CACHE_TTL_S), b"")
             for cid, tag in names:
                 await self.objects.put(request._replace(cid=cid, tag=tag, replace=True), data)
         if names:
@@ -224,27 +274,26 @@ class RegistryFrontend(Frontend):
                 )
             await exchange.respond(202, b"", [])
             return
-        data = await self._read_manifest(TaskQuery(_parse_digest(reference)))
-        had_tags = False
-        if data is not None:
-            digest = f"blake3:{blake3(data).hexdigest()}"
-            for task in await self.objects.list_tags(CID_PREFIX + repository):
-                if task.digest in (digest, reference):
-                    had_tags |= await self._delete_name(TaskQuery(task.cid, task.tag, task.digest))
-            if (subject := _parse_manifest(data).subject) is not None:
-                cid = _build_referrers_cid(repository, _parse_digest(subject.digest))
-                had_tags |= await self._delete_name(TaskQuery(cid, reference))
-        await self._delete_blob_if_unused(
-            exchange, reference, "MANIFEST_UNKNOWN", had_tags=had_tags
-        )
+        data = await self._read_member_manifest(repository, _parse_digest(reference))
+        if data is None:
+            raise _make_manifest_unknown_error(repository, reference)
+        digest, had_tags = f"blake3:{blake3(data).hexdigest()}", False
+        for task in await self.objects.list_tags(CID_PREFIX + repository):
+            if task.digest in (digest, reference):
+                had_tags |= await self._delete_name(TaskQuery(task.cid, task.tag, task.digest))
+        if (subject := _parse_manifest(data).subject) is not None:
+            cid = _build_referrers_cid(repository, _parse_digest(subject.digest))
+            had_tags |= await self._delete_name(TaskQuery(cid, reference))
+        await self._delete_blob_if_unused(reference, had_tags=had_tags)
+        with suppress(NotPermitted):  # Another peer has pushed it too.
+            await self._delete_name(_build_link_name(repository, reference))
+        await exchange.respond(202, b"", [])
 
     async def _delete_name(self, query: TaskQuery) -> bool:
         # As in other registries, an untagged image can still be pulled by digest for a while.
         return await self.objects.delete(DeleteRequest(query), sweep=False)
 
-    async def _delete_blob_if_unused(
-        self, exchange: Exchange, text: str, unknown: str, *, had_tags: bool = False
-    ) -> None:
+    async def _delete_blob_if_unused(self, text: str, *, had_tags: bool = False) -> None:
         """Delete a blob unless other images use it.
 
         If `had_tags` is true, the request has already deleted some tags, so it succeeds even if the
@@ -252,52 +301,45 @@ class RegistryFrontend(Frontend):
         """
         digest = _parse_digest(text)
         if await self.objects.find(TaskQuery(digest)) is None and not had_tags:
-            raise RegistryError(404, unknown, f"no such blob: {digest}")
+            raise RegistryError(404, "BLOB_UNKNOWN", f"no such blob: {digest}")
         # A confined token deletes only its tags, because others may be pushing the same blob.
         is_left_to_sweep = had_tags and not is_permitted(digest)
         if not (is_left_to_sweep or await self.objects.delete_member(digest) or had_tags):
             message = "the blob is still in use by other images"
             raise RegistryError(405, "UNSUPPORTED", message, "delete those images first")
-        await exchange.respond(202, b"", [])
 
-    async def _list_referrers(self, exchange: Exchange, repository: str, subject: str) -> None:
-        artifact_type = exchange.request.query.get("artifactType")
+    # Listings
+
+    async def _list_referrers(self, repository: str, subject: str) -> list[dict[str, Any]]:
         cid = _build_referrers_cid(repository, _parse_digest(subject))
-        found: list[dict[str, object]] = []
+        found = []
         for task in await self.objects.list_tags(cid):
             # One unreadable referrer must not hide the others.
             with suppress(IntegrityError, NodeUnreachable, RegistryError):
                 if (data := await self._read_manifest(TaskQuery(cid, task.tag))) is not None:
                     found.append(_describe_referrer(data))
-        headers = [("content-type", _INDEX_MEDIA_TYPE)]
-        if artifact_type is not None:
-            found = [item for item in found if item.get("artifactType", "") == artifact_type]
-            headers.append(("oci-filters-applied", "artifactType"))
-        index = {"schemaVersion": 2, "mediaType": _INDEX_MEDIA_TYPE, "manifests": found}
-        await exchange.respond(200, msgspec.json.encode(index), headers)
+        return found
 
-    async def _list_tags(self, exchange: Exchange, repository: str) -> None:
-        query = exchange.request.query
-        limit = parse_uint(query.get("n"))
-        count = MAX_TAGS_PER_PAGE if limit is None else min(limit, MAX_TAGS_PER_PAGE)
-        cid, last = CID_PREFIX + repository, query.get("last", "")
-        tags = [task.tag for task in await self.objects.list_tags(cid) if task.tag]
+    async def _list_tags(self, repository: str) -> list[str]:
+        tags = [
+            task.tag for task in await self.objects.list_tags(CID_PREFIX + repository) if task.tag
+        ]
         if not tags:
             message = f"no such repository: {repository}"
             raise RegistryError(404, "NAME_UNKNOWN", message, "push it first")
-        later = [tag for tag in tags if tag > last]
-        headers = [JSON_HEADER]
-        if 0 < count < len(later):
-            more = f"/v2/{repository}/tags/list?n={count}&last={later[count - 1]}"
-            headers.append(("link", f'<{more}>; rel="next"'))
-        body = {"name": repository, "tags": later[:count]}
-        await exchange.respond(200, msgspec.json.encode(body), headers)
+        return tags
+
+    async def _list_repositories(self) -> list[str]:
+        tasks = self.objects.iter_tasks(CID_PREFIX)
+        names = {task.cid.removeprefix(CID_PREFIX) async for task in tasks if task.tag}
+        return [name for name in sorted(names) if _REPOSITORY_PATTERN.fullmatch(name)]
 
     # Blobs
 
     async def _handle_blob_request(self, exchange: Exchange, text: str) -> None:
         if exchange.request.method == "DELETE":
-            await self._delete_blob_if_unused(exchange, text, "BLOB_UNKNOWN")
+            await self._delete_blob_if_unused(text)
+            await exchange.respond(202, b"", [])
             return
         if exchange.request.method not in ("GET", "HEAD"):
             raise _make_method_not_allowed_error(exchange.request)
@@ -367,6 +409,62 @@ class RegistryFrontend(Frontend):
                 raise _make_method_not_allowed_error(exchange.request)
 
 
+async def _handle_mirror_request(
+    exchange: Exchange, mirror: RegistryMirror, name: str, endpoint: str, reference: str
+) -> None:
+    if exchange.request.method not in ("GET", "HEAD"):
+        message = f"cannot modify {mirror.host}/{name}: the mirror is read-only"
+        raise RegistryError(405, "UNSUPPORTED", message, "use another repository name")
+    try:
+        match endpoint, reference:
+            case "manifests", _:
+                reference = _parse_digest(reference) if ":" in reference else _parse_tag(reference)
+                await mirror.send(exchange, name, "manifests", reference)
+            case "blobs", _:
+                await mirror.send(exchange, name, "blobs", _parse_digest(reference))
+            case "referrers", _:
+                referrers = await mirror.list_referrers(name, _parse_digest(reference))
+                await _send_referrers(exchange, referrers)
+            case "tags", "list":
+                await _send_page(exchange, {"name": name}, "tags", await mirror.list_tags(name))
+            case _:
+                raise NotFound("no such registry endpoint")
+    except NotFound as error:
+        code = {"blobs": "BLOB_UNKNOWN", "manifests": "MANIFEST_UNKNOWN"}.get(endpoint)
+        raise RegistryError(404, code or "NAME_UNKNOWN", error.message, error.hint) from error
+    except IntegrityError as error:
+        raise RegistryError(502, "UNKNOWN", error.message, error.hint) from error
+
+
+async def _send_page(
+    exchange: Exchange, fields: dict[str, str], key: str, names: Sequence[str]
+) -> None:
+    """Send the page of the sorted `names` that the parameters `n` and `last` select."""
+    query = exchange.request.query
+    limit = parse_uint(query.get("n"))
+    count = MAX_PAGE_SIZE if limit is None else min(limit, MAX_PAGE_SIZE)
+    later = [name for name in names if name > query.get("last", "")]
+    headers = [JSON_HEADER]
+    if 0 < count < len(later):
+        more = urlencode(query | {"n": str(count), "last": later[count - 1]})
+        headers.append(("link", f'</{"/".join(exchange.request.path)}?{more}>; rel="next"'))
+    await exchange.respond(200, msgspec.json.encode({**fields, key: later[:count]}), headers)
+
+
+async def _send_referrers(exchange: Exchange, found: list[dict[str, Any]]) -> None:
+    headers = [("content-type", _INDEX_MEDIA_TYPE)]
+    if (artifact_type := exchange.request.query.get("artifactType")) is not None:
+        found = [item for item in found if item.get("artifactType", "") == artifact_type]
+        headers.append(("oci-filters-applied", "artifactType"))
+    index = {"schemaVersion": 2, "mediaType": _INDEX_MEDIA_TYPE, "manifests": found}
+    await exchange.respond(200, msgspec.json.encode(index), headers)
+
+
+def _build_link_name(repository: str, digest: str) -> TaskQuery:
+    """Return the name of the empty task that records a push of a manifest to a repository."""
+    return TaskQuery(f"{AUXILIARY_PREFIX}oci-links/{CID_PREFIX}{repository}@{digest}")
+
+
 def _build_referrers_cid(repository: str, subject: str) -> str:
     """Return the cid under which the referrers of `subject` are stored, with digests as tags."""
     return f"{AUXILIARY_PREFIX}oci-referrers/{CID_PREFIX}{repository}@{subject}"
@@ -412,10 +510,23 @@ def _parse_repository(request: HttpRequest, parts: Sequence[str]) -> str:
         raise RegistryError(
             400, "NAME_INVALID", f"invalid repository name: {name!r}", "use lowercase letters"
         )
-    mirrored = request.query.get("ns", "")
+    mirrored = _encode_host(request.query.get("ns", ""))
+    if mirrored and not _REPOSITORY_PATTERN.fullmatch(mirrored):
+        raise RegistryError(404, "NAME_UNKNOWN", f"invalid registry name: {mirrored!r}")
     repository = f"{mirrored}/{name}" if mirrored else name
     check_name(CID_PREFIX + repository)  # Some endpoints use only digests.
     return repository
+
+
+def _encode_host(host: str) -> str:
+    """Turn `HOST:PORT` into `HOST_PORT`, because a repository name cannot contain a colon."""
+    return host.lower().replace(":", "_")
+
+
+def _parse_tag(text: str) -> str:
+    if not _TAG_PATTERN.fullmatch(text):
+        raise RegistryError(400, "MANIFEST_INVALID", f"invalid tag: {text!r}")
+    return text
 
 
 def _parse_digest(text: str) -> str:
@@ -429,6 +540,11 @@ def _parse_manifest(data: bytes) -> OciManifest:
         return decode_json(data, OciManifest)
     except msgspec.DecodeError as error:
         raise RegistryError(400, "MANIFEST_INVALID", f"invalid manifest: {error}") from error
+
+
+def _make_manifest_unknown_error(repository: str, reference: str) -> RegistryError:
+    message = f"no such manifest in {repository}: {reference}"
+    return RegistryError(404, "MANIFEST_UNKNOWN", message, "push it first")
 
 
 def _make_digest_mismatch_error(expected: str, found: str) -> IntegrityError:

@@ -237,7 +237,36 @@ def test_delete_by_digest_does_not_affect_other_repository(gateways: Gateways) -
     assert two("DELETE", location).status == 202
     assert one("GET", "/v2/mine/manifests/v1").status == 404
     assert one("GET", "/v2/theirs/manifests/v1").body == manifest
-    assert error_code(two("DELETE", location)) == "UNSUPPORTED", "nothing is left to delete"
+    assert error_code(two("DELETE", location)) == "MANIFEST_UNKNOWN"
+    assert one("GET", f"/v2/theirs/manifests/{digest_of(manifest)}").body == manifest
+
+
+def test_manifest_is_unknown_in_repository_until_it_is_pushed_or_copied(gateways: Gateways) -> None:
+    one, two = gateways
+    image = push_image(one, "v1", "staging")
+    child = {"mediaType": IMAGE, "digest": digest_of(image), "size": len(image)}
+    index = json.dumps({"schemaVersion": 2, "mediaType": INDEX, "manifests": [child]}).encode()
+    assert one("PUT", "/v2/staging/manifests/multi", index).status == 201
+    for repository in ("pushed", "copied"):
+        assert two("HEAD", f"/v2/{repository}/manifests/{digest_of(image)}").status == 404
+    assert one("PUT", f"/v2/pushed/manifests/{digest_of(image)}", image).status == 201
+    one.node.copy("oci/staging", "oci/copied", "multi")
+    for repository, data in (("pushed", image), ("copied", index), ("copied", image)):
+        assert two("GET", f"/v2/{repository}/manifests/{digest_of(data)}").body == data
+
+
+def test_pushed_image_is_found_when_namespace_has_port(gateways: Gateways) -> None:
+    manifest = push_image(gateways[0], "v1", "registry.example_5000/app")
+    assert gateways[1]("GET", "/v2/app/manifests/v1?ns=registry.example:5000").body == manifest
+
+
+def test_catalog_lists_repositories_in_pages(gateways: Gateways) -> None:
+    for repository in ("zz/a", "zz/b"):
+        push_image(gateways[0], "v1", repository)
+    first = gateways[1]("GET", "/v2/_catalog?n=1&last=zz")
+    second = gateways[1]("GET", first.headers["link"][1:].partition(">")[0])
+    pages = [json.loads(page.body)["repositories"] for page in (first, second)]
+    assert (pages, "link" in second.headers) == ([["zz/a"], ["zz/b"]], False)
 
 
 def test_image_keeps_its_layers_until_its_tag_moves() -> None:

@@ -1,0 +1,343 @@
+"""The HTTP client for an origin: a Hub, registry or S3 server that the operator has configured.
+
+Credentials are sent to the origin only, and redirects cannot lead into a private network.
+"""
+
+from __future__ import annotations
+
+import socket
+import ssl
+from abc import ABC, abstractmethod
+from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Mapping
+from contextlib import aclosing, asynccontextmanager
+from ipaddress import ip_address
+from types import MappingProxyType
+from typing import TYPE_CHECKING, TypeVar
+
+import msgspec
+import trio
+
+from gossipcache.errors import Busy, GossipcacheError, NodeUnreachable, NotPermitted, UsageError
+from gossipcache.httpd.exchange import decode_json
+
+if TYPE_CHECKING:
+    import httpx2
+
+CONNECT_TIMEOUT_S = 10.0
+READ_TIMEOUT_S = 30.0
+MAX_REDIRECTS = 10
+MAX_DOWNLOAD_ATTEMPTS = 5
+"""A download fails after this many consecutive attempts that each yield less than one chunk."""
+INITIAL_BACKOFF_S = 1.0
+CHUNK_BYTES = 2**20
+CHUNK_TIMEOUT_S = 0.05
+"""A slow download yields smaller chunks, at this interval."""
+MAX_DOCUMENT_BYTES = 64 * 2**20
+"""The limit for a response that is read into memory, or for all pages of one."""
+NO_HEADERS: Mapping[str, str] = MappingProxyType({})
+INSTALL_HINT = "run `pip install '.[origins]'` in the source directory"
+
+T = TypeVar("T")
+
+
+class OriginAuth:
+    """A way to authenticate to an origin. This base class is anonymous."""
+
+    async def build_headers(self, request: httpx2.Request) -> Mapping[str, str]:
+        """Return the headers that authenticate `request`."""
+        return {}
+
+    async def accept_challenge(self, response: httpx2.Response) -> bool:
+        """Handle a 401 response, and return whether to send the request again."""
+        return False
+
+
+ANONYMOUS = OriginAuth()
+
+
+class StaticAuth(OriginAuth):
+    """A fixed value for the Authorization header. An empty one is not sent."""
+
+    def __init__(self, authorization: str) -> None:
+        self.authorization = authorization
+
+    async def build_headers(self, request: httpx2.Request) -> Mapping[str, str]:
+        return {"authorization": self.authorization} if self.authorization else {}
+
+
+class OriginClient(ABC):
+    """A connection pool for the server at `address`, which the setting `setting` names.
+
+    Every request raises `NodeUnreachable` or `Busy` if the origin is down or overloaded.
+    """
+
+    def __init__(self, address: str, setting: str) -> None:
+        self.address = address
+        self._setting = setting
+        self._client: httpx2.AsyncClient | None = None
+
+    async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        """Keep the pool open until cancelled. Raises `UsageError` if httpx2 is not installed."""
+        try:
+            import httpx2  # Optional, and slow to import.
+        except ImportError as error:
+            raise UsageError(
+                f"cannot use {self._setting}: httpx2 is not installed", INSTALL_HINT
+            ) from error
+        async with httpx2.AsyncClient(
+            timeout=httpx2.Timeout(READ_TIMEOUT_S, connect=CONNECT_TIMEOUT_S),
+            # The gateway limits its clients, and slow ones must not block the others.
+            limits=httpx2.Limits(max_connections=None, max_keepalive_connections=20),
+        ) as self._client:
+            task_status.started()
+            await trio.sleep_forever()
+
+    @abstractmethod
+    def translate_rejection(self, response: httpx2.Response, message: str) -> GossipcacheError:
+        """Return the error for a status from 400 to 499, other than 408 and 429."""
+
+    @asynccontextmanager
+    async def open(
+        self,
+        method: str,
+        path: str,
+        auth: OriginAuth,
+        headers: Mapping[str, str] = NO_HEADERS,
+        *,
+        stay_on_origin: bool = False,
+    ) -> AsyncIterator[httpx2.Response]:
+        """Send a request, follow its redirects, and provide the successful response.
+
+        Args:
+            path: A percent-encoded path with its query, or a URL that the origin has named. The
+                credentials are sent only to the server of the first request.
+            stay_on_origin: Whether to provide a redirect to another server instead of following it.
+
+        Raises:
+            NotPermitted: The origin has named a server that we must not connect to.
+        """
+        import httpx2
+
+        try:
+            first = url = httpx2.URL(self.address).join(path)
+            for _ in range(MAX_REDIRECTS):
+                await check_redirect(httpx2.URL(self.address), url, self._setting)
+                allowed = auth if _is_same_server(url, first) else ANONYMOUS
+                async with aclosing(await self._send(method, url, allowed, headers)) as response:
+                    if response.has_redirect_location:
+                        url = url.join(response.headers["location"])
+                        if not stay_on_origin or _is_same_server(url, first):
+                            continue
+                    elif not response.is_success:
+                        raise self._translate_status(response, first.path)
+                    yield response
+                    return
+        except (httpx2.RequestError, httpx2.InvalidURL) as error:
+            raise self._translate_connection_error(error) from error
+        raise NodeUnreachable(f"cannot fetch {first.path} from {self.address}: too many redirects")
+
+    async def _send(
+        self, method: str, url: httpx2.URL, auth: OriginAuth, headers: Mapping[str, str]
+    ) -> httpx2.Response:
+        import httpx2
+
+        assert self._client is not None, "the gateway is not running"
+        may_retry = True
+        while True:
+            # `build_request` would add the cookies that the origin has set for other callers.
+            request = httpx2.Request(
+                method,
+                url.copy_with(userinfo=b""),
+                headers={"accept-encoding": "identity", "user-agent": "gossipcache", **headers},
+                extensions={"timeout": self._client.timeout.as_dict()},
+            )
+            request.headers.update(await auth.build_headers(request))
+            response = await self._client.send(request, stream=True)
+            if response.status_code != 401 or not may_retry:
+                return response
+            await response.aclose()
+            if not await auth.accept_challenge(response):
+                return response
+            may_retry = False
+
+    async def read(
+        self, path: str, auth: OriginAuth, headers: Mapping[str, str] = NO_HEADERS
+    ) -> tuple[bytes, httpx2.Response]:
+        """Fetch a document of at most `MAX_DOCUMENT_BYTES`."""
+        data = bytearray()
+        async with self.open("GET", path, auth, headers) as response:
+            async for part in response.aiter_raw():
+                data += part
+                self._check_document_size(len(data))
+        return bytes(data), response
+
+    async def read_json_pages(self, path: str, auth: OriginAuth, kind: type[T]) -> list[T]:
+        """Fetch a JSON document, and the further pages that its Link header names (RFC 8288)."""
+        import httpx2
+
+        pages, size_bytes = [], 0
+        while True:
+            data, response = await self.read(path, auth)
+            size_bytes += len(data) + 1024  # This also limits the number of empty pages.
+            self._check_document_size(size_bytes)
+            pages.append(self.decode_json(data, kind))
+            if not (link := response.links.get("next", {}).get("url")):
+                return pages
+            try:
+                # The origin may know itself by another name, but no other host gets credentials.
+                path = "/" + httpx2.URL(link).raw_path.decode().lstrip("/")
+            except httpx2.InvalidURL as error:
+                raise self.make_invalid_response_error(str(error)) from error
+
+    def decode_json(self, data: bytes, kind: type[T]) -> T:
+        """Decode a response body, or raise `NodeUnreachable`."""
+        try:
+            return decode_json(data, kind)
+        except msgspec.DecodeError as error:
+            raise self.make_invalid_response_error(str(error)) from error
+
+    async def iter_range(
+        self,
+        path: str,
+        auth: OriginAuth,
+        headers: Mapping[str, str],
+        size: int,
+        start: int,
+        stop: int,
+    ) -> AsyncGenerator[bytes, None]:
+        """Yield the bytes `[start, stop)` of a file of `size` bytes, resuming after errors.
+
+        A failure of the first connection is not retried, because another node may have better
+        connectivity.
+        """
+        import httpx2
+
+        offset, attempts = start, 0
+        while True:
+            before, is_partial = offset, (offset, stop) != (0, size)
+            wanted = {"range": f"bytes={offset}-{stop - 1}"} if is_partial else {}
+            try:
+                async with self.open("GET", path, auth, {**headers, **wanted}) as response:
+                    content_range = response.headers.get("content-range", "")
+                    if is_partial and not content_range.startswith(f"bytes {offset}-"):
+                        raise self.make_invalid_response_error("it ignored the Range header")
+                    if (etag := headers.get("if-match")) not in (
+                        None,
+                        response.headers.get("etag", etag),
+                    ):
+                        raise self.make_invalid_response_error("it ignored the If-Match header")
+                    async with aclosing(_coalesce(response.aiter_raw())) as chunks:
+                        async for chunk in chunks:
+                            if offset + len(chunk) > stop:
+                                raise self.make_invalid_response_error("the body is too long")
+                            offset += len(chunk)
+                            yield chunk  # noqa: ASYNC119 (no cancel scope)
+                if offset == stop:
+                    return
+                raise self.make_invalid_response_error("the body is too short")
+            except (Busy, NodeUnreachable) as error:
+                attempts = 1 if offset >= before + CHUNK_BYTES else attempts + 1
+                is_down = isinstance(error.__cause__, httpx2.ConnectError | httpx2.ConnectTimeout)
+                if (
+                    attempts == MAX_DOWNLOAD_ATTEMPTS
+                    or offset == stop
+                    or (is_down and offset == start)
+                ):
+                    raise
+                # Back off for longer once giving up would discard received data.
+                await trio.sleep(INITIAL_BACKOFF_S * (2 ** (attempts - 1) if offset > start else 1))
+
+    def make_invalid_response_error(self, cause: str) -> NodeUnreachable:
+        return NodeUnreachable(
+            f"invalid response from {self.address}: {cause}", f"check {self._setting}"
+        )
+
+    def _check_document_size(self, size_bytes: int) -> None:
+        if size_bytes > MAX_DOCUMENT_BYTES:
+            raise self.make_invalid_response_error("it is too large")
+
+    def _translate_status(self, response: httpx2.Response, path: str) -> GossipcacheError:
+        status = response.status_code
+        message = f"cannot fetch {path} from {self.address}: status {status}"
+        if status == 429:
+            return Busy(message)
+        if response.is_client_error and status != 408:
+            return self.translate_rejection(response, message)
+        return NodeUnreachable(message, f"try again later, or check {self._setting}")
+
+    def _translate_connection_error(self, error: Exception) -> NodeUnreachable:
+        """Convert an httpx2 exception to `NodeUnreachable`, reporting the underlying cause."""
+        import httpx2
+
+        cause: BaseException = error
+        while not str(cause) and cause.__context__ is not None:
+            cause = cause.__context__
+        hint = (
+            "cached files are still available; if you use a proxy, set HTTPS_PROXY and restart"
+            " the node"
+        )
+        reason = str(cause) or type(error).__name__
+        if isinstance(error, httpx2.TimeoutException):
+            reason = "timed out"
+        if isinstance(error, httpx2.LocalProtocolError):
+            reason = "invalid request header"  # The message would show its value.
+        if isinstance(cause, ssl.SSLCertVerificationError):
+            reason = f"certificate verification failed: {cause.verify_message}"
+            hint = "set SSL_CERT_FILE to a file with its CA certificate, and restart the node"
+        return NodeUnreachable(f"cannot reach {self.address}: {reason}", hint)
+
+
+async def run_clients(clients: Iterable[OriginClient], task_status: trio.TaskStatus[None]) -> None:
+    """Run `OriginClient.run` for each client."""
+    async with trio.open_nursery() as nursery:
+        for client in clients:
+            await nursery.start(client.run)
+        task_status.started()
+
+
+async def check_redirect(origin: httpx2.URL, target: httpx2.URL, setting: str) -> None:
+    """Raise `NotPermitted` if `target` uses plain HTTP or is in a private network (SSRF).
+
+    An origin that is itself private may redirect to other private servers.
+    """
+    if target.host == origin.host and target.scheme in ("https", origin.scheme):
+        return
+    is_allowed = target.scheme == "https" and (
+        await _is_public_host(target.host) or not await _is_public_host(origin.host)
+    )
+    if not is_allowed:
+        raise NotPermitted(
+            f"cannot follow a redirect from {origin} to {target.scheme}://{target.host}: "
+            "only public HTTPS servers are allowed",
+            f"check {setting}",
+        )
+
+
+async def _is_public_host(host: str) -> bool:
+    """Return whether all addresses of `host` are public.
+
+    A host that we cannot resolve counts as public, because it is reachable only through a proxy.
+    """
+    try:
+        found = await trio.socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
+    except (OSError, UnicodeError):
+        return True
+    return all(ip_address(address[0]).is_global for *_, address in found)
+
+
+def _is_same_server(one: httpx2.URL, other: httpx2.URL) -> bool:
+    return (one.scheme, one.host, one.port) == (other.scheme, other.host, other.port)
+
+
+async def _coalesce(parts: AsyncIterator[bytes]) -> AsyncGenerator[bytes, None]:
+    """Join small reads, because each chunk costs a thread switch."""
+    pending: list[bytes] = []
+    size_bytes, deadline = 0, 0.0
+    async for part in parts:
+        pending.append(part)
+        size_bytes += len(part)
+        if size_bytes >= CHUNK_BYTES or trio.current_time() >= deadline:
+            yield b"".join(pending)
+            pending, size_bytes, deadline = [], 0, trio.current_time() + CHUNK_TIMEOUT_S
+    if pending:
+        yield b"".join(pending)

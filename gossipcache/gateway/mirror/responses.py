@@ -1,0 +1,128 @@
+"""Cache what an origin says about a name, for when the origin is down.
+
+Such a response cannot be verified, so a gateway accepts it only from itself or a trusted node.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+
+import trio
+
+from gossipcache.errors import Busy, GossipcacheError, NodeUnreachable, NotFound, NotPermitted
+from gossipcache.gateway.frontend import FrontendContext
+from gossipcache.gateway.mirror.names import (
+    MirrorKey,
+    build_private_name,
+    build_shared_name,
+    find_entries,
+    is_trusted_by_others,
+)
+from gossipcache.gateway.mirror.origin import MAX_DOCUMENT_BYTES
+from gossipcache.gateway.objects import CACHE_TTL_S, MAX_RESPONSE_DELAY_S
+from gossipcache.httpd.exchange import parse_uint
+from gossipcache.node.content.indexes import select_blob
+from gossipcache.node.warnings import warn
+from gossipcache.protocol.manifest import SignedManifest
+from gossipcache.requests import ImportRequest
+
+RECEIVED_AT_KEY = "received-at"
+"""The metadata key for the cluster time at which a response was received, in milliseconds."""
+ORIGIN_RETRY_INTERVAL_S = 10.0
+"""How long cached responses are used without revalidation after the origin has timed out."""
+STALE_RESPONSE_WARNING = "the origin is unreachable, so this may have been replaced or deleted"
+
+
+class ResponseCache:
+    """The cached responses of one origin. An empty response records a refusal."""
+
+    def __init__(self, context: FrontendContext) -> None:
+        self._context = context
+        self._retry_at = -math.inf
+
+    @property
+    def is_origin_slow(self) -> bool:
+        """Whether a revalidation has timed out recently."""
+        return trio.current_time() < self._retry_at
+
+    async def revalidate(
+        self, key: MirrorKey, fetch: Callable[[], Awaitable[bytes]], *, max_age_s: float = 0.0
+    ) -> bytes:
+        """Return the origin's current response, or its last one if it is down or slow.
+
+        `fetch` must return a non-empty response. If it raises `NotFound` or `NotPermitted`, the
+        cached one is discarded. A response is not revalidated until it is `max_age_s` old.
+        """
+        signed = await self.find(key)
+        known = b"" if signed is None else await self.read(signed)
+        if signed is not None and known and max_age_s and self.get_age_s(signed) < max_age_s:
+            return known
+        if not (known and self.is_origin_slow):
+            try:
+                with trio.fail_after(MAX_RESPONSE_DELAY_S if known else math.inf):
+                    current = await fetch()
+            except (NotFound, NotPermitted):
+                if known:
+                    await self.store(key, b"")
+                raise
+            except trio.TooSlowError:
+                self._retry_at = trio.current_time() + ORIGIN_RETRY_INTERVAL_S
+            except (Busy, NodeUnreachable):
+                if not known:
+                    raise
+            else:
+                if current != known or max_age_s:
+                    await self.store(key, current)
+                return current
+        warn(STALE_RESPONSE_WARNING)
+        return known
+
+    async def find(self, key: MirrorKey) -> SignedManifest | None:
+        """Return the manifest of the latest trusted response."""
+        is_trusted = self._context.node.services.is_trusted
+        found = await find_entries(self._context, key)
+        trusted = [signed for signed in found if is_trusted(signed.publisher)]
+        return max(trusted, key=_get_received_at, default=None)
+
+    async def read(self, signed: SignedManifest) -> bytes:
+        """Return a response, or b"" if it has been evicted or its holders are offline."""
+        with suppress(GossipcacheError):
+            if found := await self._context.objects.read(select_blob(signed), MAX_DOCUMENT_BYTES):
+                return found[1]
+        return b""
+
+    async def store(self, key: MirrorKey, response: bytes) -> None:
+        """Cache a response if possible, and share it with all gateways if they trust this node."""
+        context = self._context
+        is_shared = is_trusted_by_others(context)
+        name = build_shared_name(key) if is_shared else build_private_name(context, key)
+        request = ImportRequest(
+            None,
+            name.cid,
+            name.tag,
+            CACHE_TTL_S,
+            replace=True,
+            retention="cache",
+            metadata=((RECEIVED_AT_KEY, str(int(self._get_cluster_time() * 1000))),),
+        )
+        with suppress(GossipcacheError):  # For example, a peer has taken the name.
+            await context.objects.put(request, response)
+
+    async def renew(self, key: MirrorKey, signed: SignedManifest) -> None:
+        """Reset the age of a cached response."""
+        if response := await self.read(signed):
+            await self.store(key, response)
+
+    def get_age_s(self, signed: SignedManifest) -> float:
+        """Return the time since a response was received."""
+        return self._get_cluster_time() - _get_received_at(signed)
+
+    def _get_cluster_time(self) -> float:
+        # Not the local clock, because other gateways judge staleness by the times that we record.
+        return self._context.node.services.records.clock.now()
+
+
+def _get_received_at(signed: SignedManifest) -> float:
+    return (parse_uint(dict(signed.manifest.metadata).get(RECEIVED_AT_KEY)) or 0) / 1000

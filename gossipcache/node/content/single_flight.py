@@ -1,0 +1,237 @@
+"""Cluster-wide single flight: one caller creates a name, and the others wait for it.
+
+Callers on one node take turns through a lock. A node acquires the job by publishing a *claim*, an
+empty internal task, with a conditional write. Peers may not replace each other's tasks, so the
+successor of an abandoned claim is a new task, whose tag is the hash of the abandoned one.
+
+A claim only saves work. Without a quorum, or if a peer obstructs it, the job runs without one.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from functools import partial
+from typing import NamedTuple, TypeVar
+
+import trio
+
+from gossipcache.dht.membership.member import INCARNATION_COUNTER_BITS, Member
+from gossipcache.errors import (
+    Busy,
+    Conflict,
+    GossipcacheError,
+    Interrupted,
+    NodeUnreachable,
+    NoSpace,
+    NotPermitted,
+    NotReady,
+    QuorumLost,
+    TimedOut,
+)
+from gossipcache.model.ids import INTERNAL_PREFIX, NodeId, derive_task_id
+from gossipcache.model.results import ImportResult
+from gossipcache.model.timeouts import LOOKUP_TIMEOUT_S
+from gossipcache.node.commands.delete import delete_manifest
+from gossipcache.node.commands.import_ import import_bytes
+from gossipcache.node.content.fetch import read_manifest
+from gossipcache.node.context import Flight, NodeContext
+from gossipcache.protocol.manifest import SignedManifest
+from gossipcache.requests import DeleteRequest, ImportRequest, Metadata, TaskQuery
+from gossipcache.system.concurrency import Future
+
+CLAIM_PREFIX = f"{INTERNAL_PREFIX}claims/"
+CLAIM_TTL_S = 7 * 86_400.0
+PROCESS_KEY = "process"
+POLL_INTERVAL_S = 1.0
+"""How often a waiting node checks for the result, and that the claimant is alive."""
+SUSPECT_TIMEOUT_S = 4.0
+"""How long a claimant may be suspect or unknown before another node takes over."""
+MAX_ABANDONED_CLAIMS = 16
+MAX_LOST_RACES = 8
+CLAIM_DELAY_PER_JOB_S = 0.1
+"""Delay before claiming a job, for each job already running here. This balances the load."""
+RELEASE_RETRY_DELAY_S = 1.0
+
+T = TypeVar("T")
+
+
+async def run_once(
+    services: NodeContext,
+    name: TaskQuery,
+    find: Callable[[], Awaitable[T | None]],
+    create: Callable[[], Awaitable[T]],
+    *,
+    peer_timeout_s: float = math.inf,
+    limiter: trio.CapacityLimiter | None = None,
+) -> T:
+    """Return what `find` finds. While it finds nothing, one caller in the cluster runs `create`.
+
+    If `create` fails or is cancelled, only its caller is affected, and the next one tries.
+
+    Args:
+        name: The task that `create` publishes.
+        peer_timeout_s: How long to wait for untrusted nodes. Those that may not write `name` are
+            never waited for.
+        limiter: Is held while `create` runs, so that a busy node leaves the job to others.
+    """
+    flight = services.flights.setdefault(derive_task_id(name.cid, name.tag), Flight())
+    claims, lost_races = _ClaimChain(services, name, peer_timeout_s), 0
+    async with flight.lock:
+        while (found := await find()) is None:
+            slot = await claims.find_last()
+            if slot is not None and slot.claimant is not None:
+                flight.claimant = slot.claimant
+                await claims.wait_for_change(slot)
+                continue
+            async with AsyncExitStack() as stack:
+                if limiter is not None:
+                    await trio.sleep(CLAIM_DELAY_PER_JOB_S * limiter.borrowed_tokens)
+                    await stack.enter_async_context(limiter)
+                try:
+                    if slot is not None:
+                        await stack.enter_async_context(claims.hold(slot))
+                except Conflict:
+                    lost_races += 1
+                    if lost_races < MAX_LOST_RACES or not claims.is_overdue:
+                        continue
+                except (NoSpace, NotPermitted, QuorumLost):
+                    pass
+                flight.claimant = services.node_id
+                # Another node may have finished the job in the meantime.
+                return await create() if (found := await find()) is None else found
+    return found
+
+
+def find_claimant(services: NodeContext, name: TaskQuery) -> NodeId | None:
+    """Return the node that was last seen creating `name`, if a local caller is waiting for it."""
+    flight = services.flights.get(derive_task_id(name.cid, name.tag))
+    return None if flight is None else flight.claimant
+
+
+def build_claim_name(name: TaskQuery) -> TaskQuery:
+    """Return the name of the first claim on `name`."""
+    return TaskQuery(CLAIM_PREFIX + derive_task_id(name.cid, name.tag).hex())
+
+
+def get_process_id(member: Member) -> int:
+    """Return a number that increases when a member restarts, which invalidates its claims."""
+    return member.incarnation >> INCARNATION_COUNTER_BITS
+
+
+class _ClaimSlot(NamedTuple):
+    """The last name in a chain of claims."""
+
+    name: TaskQuery
+    record_version: int
+    claimant: NodeId | None = None
+    """The other node that holds the claim, or None if we may acquire it."""
+    leftover: SignedManifest | None = None
+    """Our own claim from an earlier job, whose release is still under way."""
+
+
+class _ClaimChain:
+    """One caller's view of the claims on a name."""
+
+    def __init__(self, services: NodeContext, name: TaskQuery, peer_timeout_s: float) -> None:
+        self._services = services
+        self._name = name
+        self._peer_deadline = trio.current_time() + peer_timeout_s
+        self._suspect_since: dict[bytes, float] = {}
+
+    @property
+    def is_overdue(self) -> bool:
+        """Whether we have stopped waiting for untrusted nodes."""
+        return trio.current_time() >= self._peer_deadline
+
+    async def find_last(self) -> _ClaimSlot | None:
+        """Skip the abandoned claims. Return None if there are too many, or there is no quorum."""
+        services, name = self._services, build_claim_name(self._name)
+        for _ in range(MAX_ABANDONED_CLAIMS):
+            task_id = derive_task_id(name.cid, name.tag)
+            record = await services.records.read(task_id, timeout_s=LOOKUP_TIMEOUT_S)
+            if record is not None and record.is_degraded:
+                return None
+            slot = _ClaimSlot(name, 0 if record is None else record.version)
+            if (claim := services.get_live_manifest(record)) is None:
+                return slot
+            if self._is_honored(claim):
+                is_own = claim.publisher == services.node_id
+                return (
+                    slot._replace(leftover=claim)
+                    if is_own
+                    else slot._replace(claimant=claim.publisher)
+                )
+            name = name._replace(tag=claim.hash.hex())
+        return None
+
+    def _is_honored(self, claim: SignedManifest) -> bool:
+        services, node = self._services, claim.publisher
+        if not services.is_trusted(node) and (
+            self.is_overdue or not services.policy.trust.may_write(node, self._name.cid, None)
+        ):
+            return False
+        if (member := services.membership.get_member(node)) is not None:
+            claimed = dict(claim.manifest.metadata).get(PROCESS_KEY, "")
+            process_id = int(claimed) if claimed.isdecimal() else 0
+            if not member.is_live or get_process_id(member) > process_id:
+                return False
+            if member.state == "alive":
+                self._suspect_since.pop(claim.hash, None)
+                return True
+        since = self._suspect_since.setdefault(claim.hash, trio.current_time())
+        return trio.current_time() < since + SUSPECT_TIMEOUT_S
+
+    async def wait_for_change(self, slot: _ClaimSlot) -> None:
+        """Wait until a claim may have been released, or for `POLL_INTERVAL_S`."""
+        task_id = derive_task_id(slot.name.cid, slot.name.tag)
+        with trio.move_on_after(POLL_INTERVAL_S):
+            await self._services.records.wait_for_update(task_id, slot.record_version)
+
+    @asynccontextmanager
+    async def hold(self, slot: _ClaimSlot) -> AsyncIterator[None]:
+        """Hold a claim for the block. Raises `Conflict` if another node was faster."""
+        services, leftover = self._services, slot.leftover
+        metadata = (
+            ("nonce", services.env.entropy(8).hex()),  # Tells this claim from our later ones.
+            (PROCESS_KEY, str(get_process_id(services.membership.me))),
+        )
+        request = ImportRequest(
+            None,
+            slot.name.cid,
+            slot.name.tag,
+            CLAIM_TTL_S,
+            if_digest="none" if leftover is None else None,
+            if_version=None if leftover is None else leftover.manifest.generation,
+            retention="cache",
+            metadata=metadata,
+        )
+        acquired, finished = Future[ImportResult](Interrupted("the node is stopping")), trio.Event()
+
+        # A write may take effect although it timed out or its caller was cancelled.
+        async def acquire_and_release() -> None:
+            await acquired.run(partial(import_bytes, services, request, b""))
+            await finished.wait()
+            await self._release(slot.name, metadata)
+
+        services.background.start_soon("a claim", acquire_and_release)
+        try:
+            await acquired.wait()
+            yield
+        finally:
+            finished.set()
+
+    async def _release(self, name: TaskQuery, metadata: Metadata) -> None:
+        """Delete the claim with this metadata, retrying until the schedulers respond."""
+        services = self._services
+        with suppress(GossipcacheError):
+            while True:
+                with suppress(Busy, NodeUnreachable, NotReady, TimedOut):
+                    claim = await read_manifest(
+                        services, name._replace(consistent=True), LOOKUP_TIMEOUT_S
+                    )
+                    if claim.manifest.metadata == metadata:
+                        await delete_manifest(services, claim, DeleteRequest(name))
+                    return
+                await trio.sleep(RELEASE_RETRY_DELAY_S)

@@ -1,0 +1,69 @@
+"""Create one name from many callers, while creators fail and die."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from functools import partial
+
+import trio
+
+from gossipcache.requests import ImportRequest, TaskQuery
+from gossipcache.system.filesystem import BytesFile
+from sim.cluster.client import SimNode
+from sim.cluster.machine import NodeKilled
+from sim.faults import Kill
+from sim.harness.scenario import ScenarioContext, scenario
+
+CID = "dataset"
+CALLERS_PER_NODE = 4
+CREATE_DURATION_S = 20.0
+MAX_TAKEOVER_S = 15.0
+
+
+class _CreateFailed(Exception):
+    pass
+
+
+@scenario("single-flight", nodes=5, light=True)
+async def single_flight(ctx: ScenarioContext) -> None:
+    """Fail the first creator and kill the second; the third must create the name for all."""
+    cluster, rng = ctx.cluster, ctx.cluster.streams.get("scenario")
+    await cluster.start_cluster(ctx.nodes)
+    content = rng.randbytes(1000)
+    creators: list[str] = []
+    has_started, ended_at = [trio.Event() for _ in range(3)], [cluster.clock.now]
+
+    async def create(name: str, node: SimNode, _replace: bool) -> None:
+        creators.append(name)
+        if len(creators) != len(ended_at):
+            cluster.report_violation(f"creators overlap or repeat: {creators}")
+            return
+        if (delay_s := cluster.clock.now - ended_at[-1]) > MAX_TAKEOVER_S:
+            cluster.report_violation(f"{name} took over after {delay_s:.1f} s")
+        has_started[len(creators) - 1].set()
+        await trio.sleep(CREATE_DURATION_S)
+        if len(creators) == 1:
+            ended_at.append(cluster.clock.now)
+            raise _CreateFailed
+        with cluster.oracle.track_mutation(cluster.oracle.begin_import((CID, ""), content)):
+            await node.import_file(ImportRequest(None, CID, copies=2), BytesFile(content))
+
+    async def call(name: str) -> None:
+        async def work(node: SimNode) -> None:
+            with suppress(_CreateFailed):
+                await node.create_once(TaskQuery(CID), partial(create, name, node))
+                await node.stat(TaskQuery(CID))
+
+        await trio.sleep(rng.uniform(0.0, 0.05))
+        with suppress(NodeKilled):
+            await cluster.run_on_node(name, work)
+
+    async with trio.open_nursery() as nursery:
+        for name in cluster.running_names() * CALLERS_PER_NODE:
+            nursery.start_soon(call, name)
+        await has_started[1].wait()
+        await trio.sleep(rng.uniform(0.0, CREATE_DURATION_S / 2))
+        ended_at.append(cluster.clock.now)
+        await ctx.faults.inject(Kill(node=creators[1]))
+    if len(creators) != 3:
+        cluster.report_violation(f"expected three creators: {creators}")

@@ -1,0 +1,156 @@
+"""Tests for `once` and `get_or_create` on real nodes, including the examples of their guide."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shutil
+import subprocess
+import sys
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import anyio
+import pytest
+
+from gossipcache import AsyncCache, Cache
+from gossipcache.model.results import Progress
+from tests.e2e.cluster import LIMIT_S, Node, create_cluster, wait_until
+from tests.fakes.origin import COMMIT, FakeHub
+from tests.forkserver import ForkedProcess
+
+GUIDE = (Path(__file__).parents[2] / "docs/how-to/create-once.md").read_text()
+
+
+@pytest.fixture(scope="module")
+def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Node]]:
+    with create_cluster(tmp_path_factory.mktemp("once")) as cluster:
+        yield cluster.start(3)
+
+
+def build_once(name: str, output: Path, script: str) -> list[str]:
+    return ["once", "--json", "-i", name, "-O", str(output), "--", "sh", "-c", script]
+
+
+def test_once_runs_command_once_when_all_nodes_call(nodes: list[Node], tmp_path: Path) -> None:
+    script = f'echo run | tee -a {tmp_path}/runs; echo data > "$GOSSIPCACHE_OUTPUT"'
+
+    def call(number: int) -> bool:
+        done = nodes[number % 3].run(*build_once("shared", tmp_path / str(number), script))
+        assert (tmp_path / str(number)).read_text() == "data\n", done.stderr
+        return bool(json.loads(done.stdout)["created"])
+
+    with ThreadPoolExecutor(6) as pool:
+        assert sum(pool.map(call, range(6))) == 1
+    assert (tmp_path / "runs").read_text() == "run\n"
+
+
+@pytest.mark.parametrize("script", ['echo half > "$GOSSIPCACHE_OUTPUT"; exit 3', "true"])
+def test_once_publishes_nothing_when_command_fails(
+    nodes: list[Node], tmp_path: Path, script: str
+) -> None:
+    assert nodes[0].run(*build_once("failed", tmp_path / "out", script)).returncode == 1
+    assert nodes[1].run("stat", "failed").returncode == 3
+    assert not (tmp_path / "out").exists()
+
+
+def test_once_runs_nothing_when_output_exists(nodes: list[Node], tmp_path: Path) -> None:
+    (tmp_path / "out").touch()
+    done = nodes[0].run(*build_once("unused", tmp_path / "out", f"touch {tmp_path}/ran"))
+    assert (done.returncode, (tmp_path / "ran").exists()) == (8, False)
+
+
+def test_get_or_create_takes_over_when_creator_is_killed(nodes: list[Node], tmp_path: Path) -> None:
+    script = f"touch {tmp_path}/started; while kill -0 $PPID; do sleep 0.05; done"
+    command = [sys.executable, "-P", "-m", "gossipcache", "--home", str(nodes[0].home.path)]
+    creator = ForkedProcess(
+        [*command, *build_once("taken-over", tmp_path / "out", script)],
+        env=os.environ | {"TMPDIR": str(tmp_path)},
+        stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL,
+    )  # fmt: skip
+    waited_for = []
+
+    def kill_creator(progress: Progress) -> None:
+        waited_for.append(progress.waits_for)
+        creator.kill()
+
+    try:
+        wait_until((tmp_path / "started").exists, "the command has started")
+        with Cache(nodes[1].home.path) as cache:
+            path = cache.get_or_create(
+                "taken-over", lambda path: path.write_text("second"), progress=kill_creator
+            )
+    finally:
+        creator.kill()
+        creator.wait()
+    assert path.read_text() == "second"
+    assert waited_for[0].startswith(nodes[0].name)
+
+
+def test_get_or_create_returns_imported_version_when_name_appears_meanwhile(
+    nodes: list[Node],
+) -> None:
+    def create(path: Path) -> None:
+        cache.import_bytes(b"first", "raced")
+        path.write_bytes(b"second")
+
+    with Cache(nodes[0].home.path) as cache:
+        assert cache.get_or_create("raced", create).read_bytes() == b"first"
+
+
+@pytest.mark.parametrize("backend", ["asyncio", "trio"])
+def test_async_get_or_create_releases_claim_when_create_fails_or_is_cancelled(
+    nodes: list[Node], backend: str
+) -> None:
+    async def main() -> None:
+        async def fail(_path: Path) -> None:
+            raise KeyError
+
+        async def cancel(_path: Path) -> None:
+            scope.cancel()
+            await anyio.sleep_forever()
+
+        async def create(path: Path) -> None:
+            await anyio.Path(path).write_text(backend)
+
+        async with AsyncCache(nodes[0].home.path) as cache:
+            with pytest.raises(KeyError):
+                await cache.get_or_create(backend, fail)
+            with anyio.CancelScope() as scope:
+                await cache.get_or_create(backend, cancel)
+            path = await cache.get_or_create(backend, create, timeout_s=LIMIT_S)
+        assert await anyio.Path(path).read_text() == backend
+
+    anyio.run(main, backend=backend)
+
+
+def run_example(node: Node, directory: Path, *command: str, **variables: str) -> str:
+    search_path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
+    variables |= {"GOSSIPCACHE_HOME": str(node.home.path), "PATH": search_path}
+    directory.mkdir(exist_ok=True)
+    done = subprocess.run(
+        command, cwd=directory, env=os.environ | variables, capture_output=True, text=True,
+        timeout=LIMIT_S, check=False,
+    )  # fmt: skip
+    assert done.returncode == 0, done.stderr
+    return done.stdout
+
+
+@pytest.mark.skipif(shutil.which("curl") is None, reason="needs curl")
+def test_guide_downloads_from_bucket_once(nodes: list[Node], tmp_path: Path) -> None:
+    script = re.findall(r"```sh\n(.*?)```", GUIDE, re.DOTALL)[0]
+    with FakeHub({"train.tar": b"data"}) as origin:
+        url = f"{origin.address}/me/model/resolve/{COMMIT}/train.tar"
+        for node in nodes[:2]:
+            run_example(node, tmp_path / node.name, "sh", "-c", script, URL=url)
+            assert (tmp_path / node.name / "train.tar").read_bytes() == b"data"
+        assert origin.downloads.total() == 1
+
+
+@pytest.mark.skipif(shutil.which("cc") is None, reason="needs a C compiler")
+def test_guide_compiles_kernel_once(nodes: list[Node], tmp_path: Path) -> None:
+    (program,) = re.findall(r"```python\n(.*?)```", GUIDE, re.DOTALL)
+    printed = [run_example(node, tmp_path, sys.executable, "-c", program) for node in nodes[:2]]
+    assert printed == ["compiling\n49\n", "49\n"]

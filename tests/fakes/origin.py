@@ -1,0 +1,181 @@
+"""Fake origins on loopback, which count what they send and can misbehave."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import threading
+from collections import Counter
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from typing import Self
+from urllib.parse import unquote
+
+from gossipcache.gateway.huggingface.commits import compute_git_blob_id
+
+COMMIT = "c0" * 20
+HUB_TOKEN = "hf_authorized"
+
+
+@dataclass
+class OriginRequest:
+    method: str
+    path: str
+    query: str
+    headers: Mapping[str, str]
+
+
+@dataclass
+class OriginResponse:
+    status: int = 200
+    body: bytes = b""
+    headers: dict[str, str] = field(default_factory=dict)
+    is_file: bool = False
+    """Whether ranges and the injected faults apply."""
+
+
+class FakeOrigin(ThreadingHTTPServer):
+    """The base class, whose subclasses implement `route`."""
+
+    daemon_threads = True
+
+    def __init__(self) -> None:
+        super().__init__(("127.0.0.1", 0), _Handler)
+        self.log: list[OriginRequest] = []
+        self.downloads: Counter[str] = Counter()
+        """The number of GET requests, by path."""
+        self.file_bytes = 0
+        self.is_down = False
+        self.disconnect_after_bytes: int | None = None
+        self.replacement_body: bytes | None = None
+        """Sent in place of every file."""
+        self.redirect_to = ""
+        """The server to redirect downloads of files to."""
+        self._stall: tuple[threading.Event, threading.Event] | None = None
+        threading.Thread(target=self.serve_forever, args=(0.01,), daemon=True).start()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_exc_info: object) -> None:
+        self.shutdown()
+        self.server_close()
+
+    @property
+    def address(self) -> str:
+        return f"http://127.0.0.1:{self.server_address[1]}"
+
+    def route(self, request: OriginRequest) -> OriginResponse:
+        raise NotImplementedError
+
+    @contextmanager
+    def stall_next_download(self) -> Iterator[threading.Event]:
+        """Stop halfway through the next complete file until the block ends. Signal when stalled."""
+        stalled, resumed = self._stall = threading.Event(), threading.Event()
+        try:
+            yield stalled
+        finally:
+            resumed.set()
+
+
+class _Handler(BaseHTTPRequestHandler):
+    server: FakeOrigin
+
+    def do_GET(self) -> None:
+        origin, (path, _, query) = self.server, self.path.partition("?")
+        headers = {name.lower(): text for name, text in self.headers.items()}
+        request = OriginRequest(self.command, unquote(path), query, headers)
+        if origin.is_down:
+            self._send(OriginResponse(503))
+            return
+        origin.log.append(request)
+        response = origin.route(request)
+        if self.command == "GET":
+            origin.downloads[request.path] += 1
+        with suppress(ConnectionError):
+            if response.is_file and self.command == "GET":
+                self._send_file(response)
+            else:
+                self._send(response)
+
+    do_HEAD = do_GET  # noqa: N815
+
+    def _send_file(self, response: OriginResponse) -> None:
+        origin, data = self.server, response.body
+        if origin.redirect_to and not self.path.endswith("?redirected"):
+            location = f"{origin.redirect_to}{self.path}?redirected"
+            self._send(OriginResponse(302, headers={"location": location}))
+            return
+        if origin.replacement_body is not None:
+            response.body = origin.replacement_body
+        if wanted := self.headers.get("range"):
+            first, last = map(int, wanted.removeprefix("bytes=").split("-"))
+            response.headers["content-range"] = f"bytes {first}-{last}/{len(data)}"
+            response.status, response.body = 206, response.body[first : last + 1]
+        self._send_head(response)
+        body = response.body[: origin.disconnect_after_bytes]
+        origin.file_bytes += len(body)
+        if origin._stall is not None and not wanted:
+            (stalled, resumed), origin._stall = origin._stall, None
+            self.wfile.write(body[: len(body) // 2])
+            stalled.set()
+            resumed.wait()
+            body = body[len(body) // 2 :]
+        self.wfile.write(body)
+
+    def _send(self, response: OriginResponse) -> None:
+        self._send_head(response)
+        if self.command == "GET":
+            self.wfile.write(response.body)
+
+    def _send_head(self, response: OriginResponse) -> None:
+        self.send_response(response.status)
+        for name, text in {"content-length": str(len(response.body)), **response.headers}.items():
+            self.send_header(name, text)
+        self.end_headers()
+
+    def log_message(self, format: str, *args: object) -> None:  # noqa: A002
+        """Suppress the request log."""
+
+
+class FakeHub(FakeOrigin):
+    """A Hub that serves `files` as `me/model`, `me/gated` and `me/private`."""
+
+    def __init__(self, files: Mapping[str, bytes]) -> None:
+        super().__init__()
+        self.files = dict(files)
+        self.tokens = {HUB_TOKEN}
+        """The tokens that may read the restricted repositories."""
+
+    def route(self, request: OriginRequest) -> OriginResponse:
+        token = request.headers.get("authorization", "").removeprefix("Bearer ")
+        match request.path.removeprefix("/api/models").split("/")[1:]:
+            case "me", "private", *_ if token not in self.tokens:
+                return OriginResponse(401, headers={"x-error-code": "RepoNotFound"})
+            case "me", "model" | "gated" | "private" as name, action, _, *rest:
+                may_read = name != "gated" or token in self.tokens
+                response = self._serve(name, action, "/".join(rest), may_read=may_read)
+                response.headers["set-cookie"] = f"session={token}; Path=/"
+                return response
+        return OriginResponse(404, headers={"x-error-code": "RepoNotFound"})
+
+    def _serve(self, name: str, action: str, path: str, *, may_read: bool) -> OriginResponse:
+        if action == "revision":
+            about = {"sha": COMMIT, "pipeline_tag": "x", "downloads": len(self.log)}
+            flags = {"gated": name == "gated" and "manual", "private": name == "private"}
+            return OriginResponse(body=json.dumps(about | flags).encode())
+        if action == "tree":
+            entries = [_describe_hub_file(*item, may_read=may_read) for item in self.files.items()]
+            return OriginResponse(body=json.dumps(entries).encode())
+        if not may_read and path != "README.md":
+            return OriginResponse(401, headers={"x-error-code": "GatedRepo"})
+        return OriginResponse(body=self.files[path], is_file=True)
+
+
+def _describe_hub_file(path: str, data: bytes, *, may_read: bool) -> dict[str, object]:
+    entry = {"type": "file", "path": path, "size": len(data), "oid": compute_git_blob_id(data)}
+    if len(data) > 2**20:
+        entry["lfs"] = {"oid": hashlib.sha256(data).hexdigest() if may_read else "*" * 64}
+    return entry

@@ -1,0 +1,147 @@
+"""Tests for streaming a file while it is fetched. They use the Hub mirror, on real nodes."""
+
+from __future__ import annotations
+
+import http.client
+import os
+from collections import Counter
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing, contextmanager
+
+import pytest
+
+from gossipcache.testing import cluster
+from tests.fakes.origin import COMMIT, FakeHub
+from tests.gateway.conftest import LIMIT_S, GatewayClient
+
+SIZE = 3 * 2**20
+NAMES = ("streamed", "ranged", "corrupt", "counted", "parts", "sparse")
+FILES = {name: os.urandom(SIZE) for name in NAMES} | {
+    "parts": os.urandom(10 * 2**20),
+    "sparse": b"x".ljust(SIZE, b"\0"),
+}
+
+
+@pytest.fixture(scope="module")
+def hub() -> Iterator[FakeHub]:
+    with FakeHub(FILES) as hub:
+        yield hub
+
+
+@pytest.fixture(scope="module")
+def gateways(hub: FakeHub) -> Iterator[list[GatewayClient]]:
+    with cluster(nodes=3, settings=build_settings(hub)) as nodes:
+        yield [GatewayClient(node) for node in nodes]
+
+
+def build_settings(hub: FakeHub) -> dict[str, object]:
+    return {"gateway.listen": "127.0.0.1:0", "gateway.hub_origin": hub.address}
+
+
+def build_path(name: str) -> str:
+    return f"/me/model/resolve/{COMMIT}/{name}"
+
+
+@contextmanager
+def open_download(gateway: GatewayClient, name: str) -> Iterator[http.client.HTTPResponse]:
+    with closing(http.client.HTTPConnection(gateway.address, timeout=LIMIT_S)) as connection:
+        connection.request("GET", build_path(name))
+        with connection.getresponse() as response:
+            assert response.status == 200
+            yield response
+
+
+@pytest.mark.parametrize("name", ["streamed", "sparse"])
+def test_mirror_streams_on_every_node_while_origin_is_sending(
+    hub: FakeHub, gateways: list[GatewayClient], name: str
+) -> None:
+    data = FILES[name]
+    with ExitStack() as stack:
+        with hub.stall_next_download():
+            responses = [stack.enter_context(open_download(one, name)) for one in gateways]
+            assert [response.read(100) for response in responses] == [data[:100]] * 3
+        assert [response.read() == data[100:] for response in responses] == [True] * 3
+    assert hub.downloads[build_path(name)] == 1
+
+
+def test_mirror_proxies_small_range_when_fetch_has_not_reached_it(
+    hub: FakeHub, gateways: list[GatewayClient]
+) -> None:
+    path, before = build_path("ranged"), hub.file_bytes
+    with hub.stall_next_download():
+        response = gateways[0]("GET", path, headers={"Range": "bytes=-10"})
+        assert (response.status, response.body) == (206, FILES["ranged"][-10:])
+    assert gateways[1]("GET", path).body == FILES["ranged"]
+    assert hub.file_bytes - before == SIZE + 10
+
+
+def test_mirror_fetches_once_when_clients_download_in_parts(
+    hub: FakeHub, gateways: list[GatewayClient]
+) -> None:
+    def download(number: int) -> bytes:
+        start = number % 2 * 5 * 2**20
+        headers = {"Range": f"bytes={start}-{start + 5 * 2**20 - 1}"}
+        return gateways[number // 2]("GET", build_path("parts"), headers=headers).body
+
+    with ThreadPoolExecutor(6) as pool:
+        assert b"".join(pool.map(download, range(6))) == 3 * FILES["parts"]
+    assert hub.downloads[build_path("parts")] == 1
+
+
+def test_mirror_withholds_last_chunk_and_caches_nothing_when_origin_is_corrupt(
+    hub: FakeHub, gateways: list[GatewayClient], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with monkeypatch.context() as patch, ExitStack() as stack:
+        patch.setattr(hub, "replacement_body", os.urandom(SIZE))
+        with hub.stall_next_download():
+            responses = [stack.enter_context(open_download(one, "corrupt")) for one in gateways[:2]]
+            # The second node will fetch the right content, after it has sent a corrupt start.
+            patch.undo()
+        for response in responses:
+            with pytest.raises((ConnectionError, http.client.IncompleteRead)):
+                response.read()
+    assert gateways[0]("GET", build_path("corrupt")).body == FILES["corrupt"]
+
+
+def test_mirror_counts_hits_and_bytes_by_source(gateways: list[GatewayClient]) -> None:
+    def read_counters() -> Counter[str]:
+        counters = Counter[str]()
+        for gateway in gateways:
+            counters.update(gateway.node.client.call("GET", "/v1/status")["metrics"])
+        return counters
+
+    before = read_counters()
+    for gateway in (gateways[0], gateways[0], gateways[1], gateways[2]):
+        gateway("GET", build_path("counted"))
+    added = read_counters() - before
+    names = ("hits", "misses", "origin_bytes", "sent_bytes")
+    assert [added[f"mirror_{name}_hub"] for name in names] == [3, 1, SIZE, 4 * SIZE]
+    assert added["mirror_peer_bytes_hub"] in (SIZE, 2 * SIZE), "one node may have the second copy"
+    members = gateways[0].node.client.call("GET", "/v1/overview")["members"]
+    assert (
+        sum(one["usage"]["mirror"]["hits"] for one in members) == read_counters()["mirror_hits_hub"]
+    )
+
+
+def test_mirror_completes_response_when_fetching_node_is_killed() -> None:
+    with FakeHub(FILES) as hub, cluster(nodes=3, settings=build_settings(hub)) as nodes:
+        one, two = GatewayClient(nodes[0]), GatewayClient(nodes[1])
+        with (
+            hub.stall_next_download(),
+            open_download(one, "streamed"),
+            open_download(two, "streamed") as response,
+        ):
+            head = response.read(100)
+            nodes[0].kill()
+            assert head + response.read() == FILES["streamed"]
+        assert hub.downloads[build_path("streamed")] == 2
+
+
+def test_mirror_serves_file_when_it_exceeds_quota() -> None:
+    with (
+        FakeHub(FILES) as hub,
+        cluster(nodes=1, settings=build_settings(hub) | {"store.quota_bytes": SIZE - 1}) as (node,),
+    ):
+        assert GatewayClient(node)("GET", build_path("streamed")).body == FILES["streamed"]
+        assert hub.file_bytes == SIZE

@@ -1,0 +1,157 @@
+"""Tests for the pull-through cache. `make clients` repeats the main ones with a real registry."""
+
+from __future__ import annotations
+
+import json
+import os
+from base64 import b64encode
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from urllib.parse import parse_qsl
+
+import pytest
+
+from gossipcache.model.warnings import WARNING_HEADER
+from gossipcache.testing import cluster
+from tests.fakes.origin import FakeOrigin, OriginRequest, OriginResponse
+from tests.gateway.conftest import GatewayClient
+from tests.gateway.oci.test_api import IMAGE, digest_of, error_code, make_manifest
+
+LOGIN = b64encode(b"user:password").decode()
+
+
+class FakeRegistry(FakeOrigin):
+    """A registry with one repository, `team/app`, that requires a bearer token."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.content: dict[str, bytes] = {}
+        """The blobs and manifests, by digest or tag."""
+        self.token = "first"
+        self.realm = f"{self.address}/token"
+        self.sends_digest = True
+
+    @property
+    def host(self) -> str:
+        return self.address.removeprefix("http://")
+
+    def push(self, tag: str) -> tuple[bytes, bytes]:
+        """Add an image, and return its manifest and its layer."""
+        layer = os.urandom(2**20 + 1)
+        manifest = make_manifest(digest_of(layer))
+        self.content |= {tag: manifest, digest_of(manifest): manifest, digest_of(layer): layer}
+        return manifest, layer
+
+    def route(self, request: OriginRequest) -> OriginResponse:
+        authorization = request.headers.get("authorization")
+        if request.path == "/token":
+            scope = {"service": "fake", "scope": "repository:team/app:pull"}
+            if (authorization, dict(parse_qsl(request.query))) != (f"Basic {LOGIN}", scope):
+                return OriginResponse(401)
+            return OriginResponse(body=json.dumps({"token": self.token}).encode())
+        if authorization != f"Bearer {self.token}":
+            challenge = f'Bearer realm="{self.realm}",service="fake",scope="everything"'
+            return OriginResponse(401, headers={"www-authenticate": challenge})
+        if request.path == "/v2/team/app/tags/list":
+            more = {} if request.query else {"link": f'<{request.path}?last=a>; rel="next"'}
+            return OriginResponse(200, json.dumps({"tags": ["a" if more else "b"]}).encode(), more)
+        if (data := self.content.get(request.path.rpartition("/")[2])) is None:
+            return OriginResponse(404)
+        digest = {"docker-content-digest": digest_of(data)} if self.sends_digest else {}
+        return OriginResponse(200, data, {"content-type": IMAGE, **digest}, is_file=True)
+
+
+@pytest.fixture(scope="module")
+def registry() -> Iterator[FakeRegistry]:
+    with FakeRegistry() as registry:
+        yield registry
+
+
+@pytest.fixture(scope="module")
+def gateways(
+    registry: FakeRegistry, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[list[GatewayClient]]:
+    logins = tmp_path_factory.mktemp("registry") / "config.json"
+    logins.write_text(json.dumps({"auths": {registry.host: {"auth": LOGIN}}}))
+    settings = {
+        "gateway.listen": "127.0.0.1:0",
+        "gateway.oci_origins": [registry.address],
+        "gateway.oci_auth_file": str(logins),
+    }
+    with cluster(nodes=3, settings=settings) as nodes:
+        yield [GatewayClient(node) for node in nodes]
+
+
+def build_path(registry: FakeRegistry, endpoint: str) -> str:
+    """Return the path that containerd would request."""
+    return f"/v2/team/app/{endpoint}?ns={registry.host}"
+
+
+def test_mirror_fetches_image_once_and_serves_it_when_registry_is_down(
+    registry: FakeRegistry, gateways: list[GatewayClient], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (manifest, layer), before = registry.push("v1"), registry.file_bytes
+
+    def pull(gateway: GatewayClient) -> None:
+        head = gateway("HEAD", build_path(registry, "manifests/v1"))
+        assert head.headers["content-type"] == IMAGE
+        digest = head.headers["docker-content-digest"]
+        assert gateway("GET", build_path(registry, f"manifests/{digest}")).body == manifest
+        assert gateway("GET", build_path(registry, f"blobs/{digest_of(layer)}")).body == layer
+
+    with ThreadPoolExecutor(3) as pool:
+        list(pool.map(pull, gateways))
+    assert registry.file_bytes - before == len(manifest) + len(layer)
+    monkeypatch.setattr(registry, "is_down", True)
+    pull(gateways[0])
+    assert WARNING_HEADER in gateways[0]("HEAD", build_path(registry, "manifests/v1")).headers
+    assert gateways[0]("HEAD", build_path(registry, "manifests/unknown")).status == 503
+
+
+@pytest.mark.parametrize("sends_digest", [True, False])
+def test_mirror_follows_tag_when_it_moves_or_is_deleted(
+    registry: FakeRegistry,
+    gateways: list[GatewayClient],
+    monkeypatch: pytest.MonkeyPatch,
+    sends_digest: bool,
+) -> None:
+    monkeypatch.setattr(registry, "sends_digest", sends_digest)
+    path = f"/v2/{registry.host.replace(':', '_')}/team/app/manifests/latest"
+    for registry.token in ("second", "third"):
+        manifest, _ = registry.push("latest")
+        assert gateways[0]("GET", path).body == manifest
+    del registry.content["latest"]
+    assert error_code(gateways[0]("GET", path)) == "MANIFEST_UNKNOWN"
+    monkeypatch.setattr(registry, "is_down", True)
+    assert gateways[1]("GET", path).status == 503
+
+
+def test_mirror_rejects_manifest_when_digest_does_not_match(
+    registry: FakeRegistry, gateways: list[GatewayClient]
+) -> None:
+    registry.content[digest_of(b"genuine")] = b"tampered"
+    assert (
+        gateways[0]("GET", build_path(registry, f"manifests/{digest_of(b'genuine')}")).status == 502
+    )
+
+
+def test_mirror_lists_all_pages_of_tags(
+    registry: FakeRegistry, gateways: list[GatewayClient]
+) -> None:
+    listing = json.loads(gateways[0]("GET", build_path(registry, "tags/list")).body)
+    assert listing["tags"] == ["a", "b"]
+
+
+def test_mirror_refuses_push(registry: FakeRegistry, gateways: list[GatewayClient]) -> None:
+    assert gateways[0]("PUT", build_path(registry, "manifests/v1"), b"{}").status == 405
+
+
+def test_mirror_contacts_no_other_server_when_client_or_registry_names_one(
+    registry: FakeRegistry, gateways: list[GatewayClient], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with FakeRegistry() as other:
+        assert gateways[0]("GET", build_path(other, "manifests/v1")).status == 404
+        monkeypatch.setattr(registry, "realm", other.realm.replace("127.0.0.1", "localhost"))
+        monkeypatch.setattr(registry, "token", "fourth")
+        assert gateways[0]("GET", build_path(registry, "manifests/other")).status == 403
+        assert not other.log

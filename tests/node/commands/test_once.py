@@ -1,0 +1,108 @@
+"""Tests for creating a name once per cluster. The scenario `single-flight` covers crashes."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import partial
+
+import pytest
+import trio
+
+from gossipcache.errors import NotPermitted, TimedOut
+from gossipcache.model.results import ImportResult, Progress
+from gossipcache.model.warnings import PROVISIONAL_WRITE_WARNING
+from gossipcache.requests import ImportRequest, TaskQuery
+from sim.cluster.client import SimNode
+from sim.cluster.machine import NodeKilled
+from tests.node.harness import SimCluster, read_content, run_in_cluster
+
+NAME = TaskQuery("kernel", "v1")
+
+
+@dataclass
+class Callers:
+    """Calls `create_once` with a `create` that imports the name of its node."""
+
+    world: SimCluster
+    creators: list[str] = field(default_factory=list)
+    results: list[ImportResult] = field(default_factory=list)
+
+    async def call(
+        self,
+        name: str,
+        duration_s: float = 5.0,
+        timeout_s: float | None = None,
+        progress: Callable[[Progress], None] | None = None,
+    ) -> None:
+        async def create(node: SimNode, replace: bool) -> None:
+            self.creators.append(name)
+            await trio.sleep(duration_s)
+            request = ImportRequest(None, NAME.cid, NAME.tag, replace=replace)
+            oracle = self.world.oracle
+            with oracle.track_mutation(oracle.begin_import((NAME.cid, NAME.tag), name.encode())):
+                self.results.append(await node.import_bytes(request, name.encode()))
+
+        with suppress(NodeKilled):
+            await self.world.run_on_node(
+                name,
+                lambda node: node.create_once(
+                    NAME, partial(create, node), timeout_s=timeout_s, progress=progress
+                ),
+            )
+
+
+def test_create_once_elects_one_successor_when_claim_of_dead_peer_remains() -> None:
+    async def test(world: SimCluster) -> None:
+        callers = Callers(world)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(callers.call, "n3", 100.0)
+            await trio.sleep(1)
+            for name in ("n4", "n5", "n6"):
+                nursery.start_soon(callers.call, name)
+            await world.kill("n3")
+        assert len(callers.creators) == 2
+
+    run_in_cluster(test, peers=4)
+
+
+def test_create_once_names_claimant_when_it_waits_and_times_out() -> None:
+    async def test(world: SimCluster) -> None:
+        callers, reports = Callers(world), list[Progress]()
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(callers.call, "n0", 10.0, 1.0)
+            await trio.sleep(1)
+            with pytest.raises(TimedOut, match="n0"):
+                await callers.call("n1", timeout_s=2.0, progress=reports.append)
+        assert reports[-1].waits_for.startswith("n0")
+        assert [result.cid for result in callers.results] == [NAME.cid]
+
+    run_in_cluster(test)
+
+
+def test_create_once_publishes_provisionally_when_quorum_is_lost() -> None:
+    async def test(world: SimCluster) -> None:
+        callers = Callers(world)
+        await world.kill("n1")
+        await world.kill("n2")
+        await callers.call("n0")
+        await callers.call("n0")
+        assert [result.warnings for result in callers.results] == [(PROVISIONAL_WRITE_WARNING,)]
+
+    run_in_cluster(test)
+
+
+def test_create_once_replaces_name_when_its_only_holder_is_dead() -> None:
+    async def test(world: SimCluster) -> None:
+        callers = Callers(world)
+        await callers.call("n3")
+        await world.kill("n3")
+        await world.wait_converged(4)
+        with pytest.raises(NotPermitted):
+            await callers.call("n4")
+        await callers.call("n0")
+        assert callers.creators == ["n3", "n0"]
+        assert await read_content(world, "n4", NAME.cid, tag=NAME.tag) == b"n0"
+
+    run_in_cluster(test, peers=2)
