@@ -507,6 +507,7 @@ class Cache:
         pin: bool = False,
         if_digest: str | None = None,
         autocommit: bool = True,
+        writer_type: type[TaskWriter] = TaskWriter,
     ) -> TaskWriter:
         encode_task_name(cid, tag)
         self._ensure_node()  # Fail before the caller produces the content.
@@ -521,7 +522,7 @@ class Cache:
             if_digest="none" if is_exclusive else if_digest,
             no_wait=no_wait,
         )
-        return TaskWriter(self._ensure_node, request, autocommit=autocommit)
+        return writer_type(self._ensure_node, request, autocommit=autocommit)
 
     def files(
         self,

@@ -12,15 +12,20 @@ import os
 import shutil
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from urllib.parse import unquote
 
+from fsspec.callbacks import DEFAULT_CALLBACK, Callback
 from fsspec.spec import AbstractFileSystem
 
 from gossipcache.client.cache import Cache
+from gossipcache.client.file import TaskWriter
 from gossipcache.client.prefix_delete import list_all_or_fail
-from gossipcache.errors import TaskNotFound, UsageError
+from gossipcache.errors import Conflict, NoSpace, NotPermitted, TaskNotFound
 from gossipcache.model.results import ClusterTask, StatResult
+
+if TYPE_CHECKING:
+    from _typeshed import ReadableBuffer
 
 BUFFER_BYTES = 2**20
 
@@ -89,6 +94,14 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
             raise FileNotFoundError(path)
         return directory | {"digest": task.digest}
 
+    def exists(self, path: str, **_options: Any) -> bool:
+        """Return whether `path` exists. Unlike the base class, raise if we cannot find out."""
+        try:
+            self.info(path)
+        except FileNotFoundError:
+            return False
+        return True
+
     def ukey(self, path: str) -> str:
         """Return a key for fsspec's file cache that changes whenever the containing task does."""
         name, tag = _split_tag(self._strip_protocol(path))
@@ -104,23 +117,43 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
         """Return the bytes `[start, end)`. Negative offsets count from the end."""
         if (start or 0) < 0 or (end or 0) < 0:
             # Use a single open file, so that the size and the data come from the same version.
-            with self._open(self._strip_protocol(path)) as file, _map_not_found(path):
+            with self._open(self._strip_protocol(path)) as file, _translate_errors(path):
                 start, end, _step = slice(start, end).indices(file.seek(0, os.SEEK_END))
                 file.seek(start)
                 return file.read(max(0, end - start))
         name, tag = _split_tag(self._strip_protocol(path))
-        task, member = self._resolve_path(name, tag)
+        task, member = self._resolve_file(name, tag)
         first = start or 0
         count = None if end is None else max(0, end - first)
-        with _map_not_found(path):
+        with _translate_errors(path):
             return self._cache.read(task.cid, tag, path=member or None, offset=first, count=count)
 
-    def put_file(self, lpath: str, rpath: str, **_options: Any) -> None:
-        """Import the local file `lpath` as `rpath`."""
+    def pipe_file(self, path: str, value: bytes, mode: str = "overwrite", **options: Any) -> None:
+        """Write `value` to `path`. Of concurrent calls with `mode="create"`, only one succeeds."""
+        with self.open(path, _to_open_mode(mode), **options) as file:
+            file.write(value)
+
+    def put_file(
+        self,
+        lpath: str,
+        rpath: str,
+        callback: Callback = DEFAULT_CALLBACK,
+        mode: str = "overwrite",
+        **_options: Any,
+    ) -> None:
+        """Import the local file `lpath` as `rpath`. See `pipe_file` for `mode`."""
         if os.path.isdir(lpath):
             return  # fsspec calls us again for each file in it.
-        name, tag = _split_tag(self._strip_protocol(rpath))
-        self._cache.import_file(lpath, name, tag, replace=True)
+        open_mode, size = _to_open_mode(mode), os.path.getsize(lpath)
+        callback.set_size(size)
+        if open_mode == "xb" or self._intrans:
+            with open(lpath, "rb") as file, self.open(rpath, open_mode) as copy:
+                shutil.copyfileobj(file, copy, BUFFER_BYTES)
+        else:
+            name, tag = _split_tag(self._strip_protocol(rpath))
+            with _translate_errors(rpath):
+                self._cache.import_file(lpath, name, tag, replace=True)
+        callback.relative_update(size)
 
     def cp_file(self, path1: str, path2: str, **_options: Any) -> None:
         """Copy the file `path1` to the name `path2`. Only a file in a directory task is read."""
@@ -132,7 +165,7 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
                 shutil.copyfileobj(file, copy, BUFFER_BYTES)
             return
         name, tag = _split_tag(self._strip_protocol(path2))
-        with _map_not_found(path1):
+        with _translate_errors(path1):
             self._cache.copy(source.cid, name, source.tag, to_tag=tag, replace=True)
 
     def mv(
@@ -151,7 +184,7 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
                 return
             is_rename = not path2.endswith("/") and not self.isdir(path2)
             if is_rename and source and self._cache.exists(source, tag):
-                with _map_not_found(path1):
+                with _translate_errors(path1):
                     self._cache.move(source, name, tag, to_tag=to_tag, replace=True)
                 return
         super().mv(path1, path2, recursive, maxdepth, **options)
@@ -210,14 +243,27 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
         name, tag = _split_tag(path)
         if mode in ("wb", "xb"):
             is_exclusive = mode == "xb"
+            # This only fails early. The node checks again, atomically, when the file is closed.
+            if is_exclusive and self.exists(path):
+                raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), path)
             return self._cache._open_writer(
-                name, tag, is_exclusive=is_exclusive, autocommit=autocommit
+                name, tag, is_exclusive=is_exclusive, autocommit=autocommit, writer_type=_FileWriter
             )
         if mode != "rb":
-            raise UsageError(f"invalid mode: {mode!r}", "use 'rb', 'wb' or 'xb'")
+            raise NotImplementedError(f"invalid mode: {mode!r}\nhint: use 'rb', 'wb' or 'xb'")
+        task, member = self._resolve_file(name, tag)
+        with _translate_errors(path):
+            file = self._cache.open(task.cid, tag=tag, path=member or None, whole=self._whole)
+        file.size = file.seek(0, os.SEEK_END)  # type: ignore[attr-defined]  # fsspec reads it
+        file.seek(0)
+        return file
+
+    def _resolve_file(self, name: str, tag: str) -> tuple[StatResult, str]:
+        """Resolve a path for reading, and reject a directory, which the node would send as tar."""
         task, member = self._resolve_path(name, tag)
-        with _map_not_found(path):
-            return self._cache.open(task.cid, tag=tag, path=member or None, whole=self._whole)
+        if task.kind == "tree" and not member:
+            raise IsADirectoryError(errno.EISDIR, os.strerror(errno.EISDIR), name)
+        return task, member
 
     def _resolve_path(self, name: str, tag: str) -> tuple[StatResult, str]:
         """Split `name` into a task and the path within it, or raise `FileNotFoundError`."""
@@ -270,18 +316,55 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
         return {task.cid.removeprefix(prefix): task.size for task in tasks if task.tag == tag}
 
 
+class _FileWriter(TaskWriter):
+    """A `TaskWriter` that raises the built-in exceptions."""
+
+    def write(self, buffer: ReadableBuffer, /) -> int:
+        with self._translate_errors():
+            return super().write(buffer)
+
+    def commit(self) -> None:
+        with self._translate_errors():
+            super().commit()
+
+    @contextmanager
+    def _translate_errors(self) -> Iterator[None]:
+        try:
+            with _translate_errors(str(self.name)):
+                yield
+        except Conflict as error:
+            if self._request.replace or error.code != Conflict.code:
+                raise
+            raise FileExistsError(errno.EEXIST, error.message, self.name) from error
+
+
+def _to_open_mode(mode: str) -> str:
+    """Translate the `mode` of `pipe_file` and `put_file` to that of `open`."""
+    if mode not in ("create", "overwrite"):
+        raise ValueError(f"invalid mode: {mode!r}\nhint: use 'create' or 'overwrite'")
+    return "xb" if mode == "create" else "wb"
+
+
 def _build_file_info(path: str, task: StatResult, size: int) -> dict[str, Any]:
     info = {"name": path, "size": size, "type": "file"}
     return info | {"digest": task.digest} if task.kind == "file" else info
 
 
 @contextmanager
-def _map_not_found(path: str) -> Iterator[None]:
-    """Translate `TaskNotFound` to `FileNotFoundError`, which libraries expect."""
+def _translate_errors(path: str) -> Iterator[None]:
+    """Translate our errors to the `OSError` subclasses that libraries expect.
+
+    Timeouts and connection errors are left alone, because fsspec's `walk` and `isdir` would treat
+    an `OSError` as a missing path.
+    """
     try:
         yield
     except TaskNotFound as error:
         raise FileNotFoundError(errno.ENOENT, error.message, path) from error
+    except NotPermitted as error:
+        raise PermissionError(errno.EACCES, str(error), path) from error
+    except NoSpace as error:
+        raise OSError(errno.ENOSPC, str(error), path) from error
 
 
 def _split_tag(path: str) -> tuple[str, str]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -9,9 +10,9 @@ from typing import Any
 import pytest
 from fsspec.implementations.cached import WholeFileCacheFileSystem
 
-from gossipcache.client.api import ControlClient
+from gossipcache.client.api import ControlClient, Upload
 from gossipcache.client.fsspec import CacheFileSystem
-from gossipcache.errors import Conflict, TimedOut
+from gossipcache.errors import NodeUnreachable, NoSpace, NotPermitted, TimedOut
 from gossipcache.home.directory import Home
 from gossipcache.testing import LocalNode, cluster
 from tests.fakes.served import run_fake_daemon
@@ -48,8 +49,8 @@ def test_write_replaces_content_unless_exclusive(files: Any) -> None:
     for content in (b"old", b"new"):
         files.pipe_file("x", content)
     assert files.cat_file("x") == b"new"
-    with pytest.raises(Conflict), files.open("x", "xb") as file:
-        file.write(b"newest")
+    with pytest.raises(FileExistsError):
+        files.open("x", "xb")
     assert files.cat_file("x") == b"new"
 
 
@@ -203,3 +204,80 @@ def test_listing_fails_when_schedulers_do_not_respond(tmp_path: Path) -> None:
             files.ls("")
         with pytest.raises(TimedOut):
             files.rm("data", recursive=True)
+
+
+@pytest.mark.parametrize(
+    "content", [b"first", b"other", bytes(3 * 2**20)], ids=["same", "different", "large"]
+)
+def test_exclusive_open_fails_on_close_when_other_writer_wins(files: Any, content: bytes) -> None:
+    winner, loser = files.open("x", "xb"), files.open("x", "xb")
+    winner.write(b"first")
+    loser.write(content)
+    winner.close()
+    with pytest.raises(FileExistsError):
+        loser.close()
+    assert files.cat_file("x") == b"first"
+
+
+@pytest.mark.parametrize("method", ["pipe", "put"])
+def test_create_mode_fails_when_other_writer_wins(
+    files: Any, node: LocalNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, method: str
+) -> None:
+    def lose_race(path: str) -> bool:
+        node.import_bytes(b"first", path)
+        return False
+
+    (tmp_path / "a").write_bytes(b"second")
+    arguments = ("x", b"second") if method == "pipe" else (str(tmp_path / "a"), "x")
+    monkeypatch.setattr(files, "exists", lose_race)
+    with pytest.raises(FileExistsError):
+        getattr(files, method)(*arguments, mode="create")
+    assert node.read("x") == b"first"
+
+
+def test_put_imports_file_only_on_commit(files: Any, tmp_path: Path) -> None:
+    (tmp_path / "a").write_bytes(b"1")
+    with files.transaction:
+        files.put(str(tmp_path / "a"), "a")
+        assert not files.exists("a")
+    assert files.cat_file("a") == b"1"
+
+
+def test_invalid_calls_raise_builtin_errors(files: Any, node: LocalNode, tmp_path: Path) -> None:
+    (tmp_path / "a").write_bytes(b"1")
+    node.import_file(tmp_path, "set")
+    for read in (files.open, files.cat_file):
+        with pytest.raises(IsADirectoryError):
+            read("set")
+    for mode in ("ab", "r+b"):
+        with pytest.raises(NotImplementedError):
+            files.open("x", mode)
+    with pytest.raises(ValueError):
+        files.pipe_file("x", b"", mode="append")
+    with pytest.raises(FileNotFoundError):
+        files.put_file(str(tmp_path / "missing"), "x")
+
+
+@pytest.mark.parametrize(("cause", "code"), [(NotPermitted, errno.EACCES), (NoSpace, errno.ENOSPC)])
+def test_rejected_write_raises_os_error(
+    files: Any, monkeypatch: pytest.MonkeyPatch, cause: type[Exception], code: int
+) -> None:
+    def reject(*_args: object) -> None:
+        raise cause("rejected")
+
+    monkeypatch.setattr(Upload, "finish", reject)
+    with pytest.raises(OSError) as caught:
+        files.pipe_file("x", b"1")
+    assert caught.value.errno == code
+
+
+def test_exists_fails_when_node_is_unreachable(tmp_path: Path) -> None:
+    with pytest.raises(NodeUnreachable):
+        CacheFileSystem(str(tmp_path), start=False).exists("x")
+
+
+def test_open_file_has_size(files: Any) -> None:
+    files.pipe_file("x", b"123")
+    with files.open("x") as file:
+        assert (file.size, file.read()) == (3, b"123")
+    assert files.tail("x", 2) == b"23"
