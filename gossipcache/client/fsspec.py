@@ -10,24 +10,36 @@ import errno
 import io
 import os
 import shutil
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from typing import TYPE_CHECKING, Any
-from urllib.parse import unquote
+from glob import has_magic
+from typing import TYPE_CHECKING, Any, NamedTuple
+from urllib.parse import quote, unquote
 
 from fsspec.callbacks import DEFAULT_CALLBACK, Callback
+from fsspec.implementations.local import make_path_posix
 from fsspec.spec import AbstractFileSystem
+from fsspec.utils import other_paths, stringify_path
 
 from gossipcache.client.cache import Cache
 from gossipcache.client.file import TaskWriter
 from gossipcache.client.prefix_delete import list_all_or_fail
 from gossipcache.errors import Conflict, NoSpace, NotPermitted, TaskNotFound
+from gossipcache.model.ids import MAX_CID_BYTES
 from gossipcache.model.results import ClusterTask, StatResult
 
 if TYPE_CHECKING:
     from _typeshed import ReadableBuffer
 
 BUFFER_BYTES = 2**20
+
+
+class _CopyStep(NamedTuple):
+    """A task, or the file `member` in it, and the name and tag that it is copied to."""
+
+    task: StatResult
+    member: str
+    target: tuple[str, str]
 
 
 class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has no types
@@ -47,7 +59,7 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
         self._cache = Cache(home, start=start)
         self._whole = whole
         self._known_directories: set[tuple[str, str]] = set()
-        """The (cid, tag) of the directory tasks seen so far, which `_resolve` tries first."""
+        """The (cid, tag) of the directory tasks seen so far, which `_resolve_path` tries early."""
 
     @classmethod
     def _strip_protocol(cls, path: Any) -> Any:
@@ -65,15 +77,15 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
             sizes = self._get_file_sizes(task, member)
             if "" in sizes:
                 return [_build_file_info(path, task, sizes[""]) if detail else path]
-        sizes = self._get_task_sizes_under(base, tag) | sizes
+        sizes = sizes | self._get_task_sizes_under(base, tag)
         if not sizes and base:
             raise FileNotFoundError(path)
         entries: dict[str, dict[str, Any]] = {}
         for name, size in sizes.items():
-            first, _, rest = name.partition("/")
+            first, slash, _ = name.partition("/")
             full = f"{path}/{first}" if path else first
-            kind = "directory" if rest else "file"
-            entries.setdefault(full, {"name": full, "size": 0 if rest else size, "type": kind})
+            kind = "directory" if slash else "file"
+            entries.setdefault(full, {"name": full, "size": 0 if slash else size, "type": kind})
         return [entries[name] if detail else name for name in sorted(entries)]
 
     def info(self, path: str, **_options: Any) -> dict[str, Any]:
@@ -90,7 +102,7 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
         sizes = self._get_file_sizes(task, member)
         if "" in sizes:
             return _build_file_info(path, task, sizes[""])
-        if member and not sizes:
+        if member and not sizes and not self._get_task_sizes_under(name, tag):
             raise FileNotFoundError(path)
         return directory | {"digest": task.digest}
 
@@ -155,18 +167,59 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
                 self._cache.import_file(lpath, name, tag, replace=True)
         callback.relative_update(size)
 
+    def get(
+        self,
+        rpath: Any,
+        lpath: Any,
+        recursive: bool = False,
+        callback: Callback = DEFAULT_CALLBACK,
+        maxdepth: int | None = None,
+        **options: Any,
+    ) -> None:
+        """Download the files that `rpath` matches to `lpath`."""
+        lpath = lpath if isinstance(lpath, list) else make_path_posix(stringify_path(lpath))
+        sources, targets = self._pair_paths(rpath, lpath, recursive, maxdepth, os.path.isdir)
+        if isinstance(lpath, str):
+            root = os.path.abspath(lpath)
+            for source, target in zip(sources, targets, strict=True):
+                # Any peer can publish a name that contains "..".
+                if os.path.commonpath([root, os.path.abspath(target)]) != root:
+                    raise ValueError(f"cannot download {source!r}: it would be outside {root!r}")
+        super().get(sources, targets, callback=callback, **options)
+
     def cp_file(self, path1: str, path2: str, **_options: Any) -> None:
-        """Copy the file `path1` to the name `path2`. Only a file in a directory task is read."""
-        if self.isdir(path1):
-            return  # fsspec calls us again for each file in it.
-        source, member = self._resolve_path(*_split_tag(self._strip_protocol(path1)))
-        if member:
-            with self.open(path1) as file, self.open(path2, "wb") as copy:
-                shutil.copyfileobj(file, copy, BUFFER_BYTES)
-            return
-        name, tag = _split_tag(self._strip_protocol(path2))
-        with _translate_errors(path1):
-            self._cache.copy(source.cid, name, source.tag, to_tag=tag, replace=True)
+        """Copy the file `path1` to the name `path2`."""
+        self.copy([path1], [path2])
+
+    def copy(
+        self,
+        path1: Any,
+        path2: Any,
+        recursive: bool = False,
+        maxdepth: int | None = None,
+        on_error: str | None = None,
+        **_options: Any,
+    ) -> None:
+        """Copy what `path1` matches. Only files that are copied out of a directory task are read.
+
+        Files that have disappeared are skipped if `on_error` is "ignore", which is the default for
+        a recursive copy.
+        """
+        on_error = on_error or ("ignore" if recursive else "raise")
+        ignored = () if on_error == "raise" else (FileNotFoundError,)
+        paths = self._pair_paths(path1, path2, recursive, maxdepth, self.isdir)
+        for task, member, (name, tag) in self._plan_copy(
+            *paths, keep_directories=recursive and maxdepth is None, ignored=ignored
+        ):
+            with suppress(*ignored), _translate_errors(task.cid):
+                if not member:
+                    self._cache.copy(task.cid, name, task.tag, to_tag=tag, replace=True)
+                    continue
+                with (
+                    self.open(_join_tag(f"{task.cid}/{member}", task.tag)) as file,
+                    self.open(_join_tag(name, tag), "wb") as copy,
+                ):
+                    shutil.copyfileobj(file, copy, BUFFER_BYTES)
 
     def mv(
         self,
@@ -174,20 +227,103 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
         path2: Any,
         recursive: bool = False,
         maxdepth: int | None = None,
-        **options: Any,
+        **_options: Any,
     ) -> None:
-        """Rename a task, or copy and then delete whatever else `path1` matches."""
-        if isinstance(path1, str) and isinstance(path2, str) and maxdepth is None:
-            source, tag = _split_tag(self._strip_protocol(path1))
-            name, to_tag = _split_tag(self._strip_protocol(path2))
-            if (source, tag) == (name, to_tag):
-                return
-            is_rename = not path2.endswith("/") and not self.isdir(path2)
-            if is_rename and source and self._cache.exists(source, tag):
-                with _translate_errors(path1):
-                    self._cache.move(source, name, tag, to_tag=to_tag, replace=True)
-                return
-        super().mv(path1, path2, recursive, maxdepth, **options)
+        """Rename the tasks that `path1` matches. Only a pattern needs `recursive`.
+
+        The base class copies and then deletes `path1`, including anything that it did not copy.
+        """
+        if self._strip_protocol(path1) == self._strip_protocol(path2):
+            return
+        if not isinstance(path1, list):
+            path1, path2 = [path1], [path2]
+        elif not isinstance(path2, list):
+            path2 = [f"{path2}/"] * len(path1)
+        steps: list[_CopyStep] = []
+        for source, target in zip(map(stringify_path, path1), path2, strict=True):
+            if not self._strip_protocol(source):  # Most likely an unset variable.
+                raise PermissionError(errno.EPERM, "cannot move the root directory", source)
+            is_recursive = recursive or not self._is_pattern(source)
+            paths = self._pair_paths(source, target, is_recursive, maxdepth, self.isdir)
+            steps += self._plan_copy(*paths, keep_directories=maxdepth is None)
+        in_use = {(step.task.cid, step.task.tag) for step in steps}
+        for task, member, target in steps:
+            if member:
+                raise _make_member_error("move", f"{task.cid}/{member}")
+            if target in in_use:
+                message = "cannot move onto another of the moved files"
+                raise OSError(errno.EINVAL, message, _join_tag(*target))
+            in_use.add(target)
+        for task, _, (name, tag) in steps:
+            with _translate_errors(task.cid):
+                self._cache.move(task.cid, name, task.tag, to_tag=tag, replace=True)
+
+    def _pair_paths(
+        self,
+        source: Any,
+        target: Any,
+        recursive: bool,
+        maxdepth: int | None,
+        is_directory: Callable[[str], bool],
+    ) -> tuple[list[str], list[str]]:
+        """Return the paths that `source` matches, and the destination of each.
+
+        These are the rules of the base class's `copy` and `get`, which misplace files if the source
+        has no parent directory, or has a `?tag=` that they take for a pattern.
+        """
+        source, target = stringify_path(source), stringify_path(target)
+        if isinstance(source, list) and isinstance(target, list):
+            return source, target
+        paths = self.expand_path(source, recursive, maxdepth)
+        if not isinstance(source, str):
+            return paths, other_paths(paths, target, flatten=True)
+        skips_directories = not recursive or maxdepth is not None
+        selected = [path for path in paths if not (skips_directories and self.isdir(path))]
+        if not selected:
+            return [], []
+        if isinstance(target, list):
+            return selected, target
+        if self._is_pattern(source):
+            paths, keeps_name = selected, len(selected) == 1
+        else:
+            keeps_name = not source.endswith("/") and (target.endswith("/") or is_directory(target))
+        targets = other_paths([f"/{path}" for path in paths], target, exists=keeps_name)
+        target_by_path = dict(zip(paths, targets, strict=True))
+        return selected, [target_by_path[path] for path in selected]
+
+    def _plan_copy(
+        self,
+        sources: list[str],
+        targets: list[str],
+        *,
+        keep_directories: bool,
+        ignored: tuple[type[OSError], ...] = (),
+    ) -> list[_CopyStep]:
+        """Resolve `sources`, in which each directory must precede its files.
+
+        With `keep_directories`, a directory task is one step, unless its destination exists and
+        the files have to be merged into it.
+        """
+        steps: list[_CopyStep] = []
+        covered: set[tuple[str, str]] = set()
+        for source, target in zip(sources, targets, strict=True):
+            old, new = (_split_tag(self._strip_protocol(path)) for path in (source, target))
+            try:
+                task, member = self._resolve_path(*old)
+            except FileNotFoundError:
+                with suppress(*ignored):
+                    self.info(source)  # Raises unless it is a prefix of other names.
+                continue
+            if old == new or (task.cid, task.tag) in covered:
+                continue
+            if member and self.isdir(source):
+                continue
+            if not member and task.kind != "file":
+                if not keep_directories or self.exists(target):
+                    continue
+                covered.add(old)
+            steps.append(_CopyStep(task, member, new))
+        return steps
 
     def mkdir(self, path: str, create_parents: bool = True, **_options: Any) -> None:
         """Do nothing, because directories exist implicitly, as in an object store."""
@@ -201,41 +337,81 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
     def rm(self, path: Any, recursive: bool = False, maxdepth: int | None = None) -> None:
         """Delete tasks on all nodes, including those under `path` if `recursive`.
 
-        A single file in a directory task cannot be deleted. Raises `FileNotFoundError` if no task
-        matches.
+        A directory task can only be deleted as a whole, so `maxdepth` spares it. Nothing is deleted
+        if one of the paths is missing or cannot be deleted.
         """
-        paths = [path] if isinstance(path, str) else path
-        for target in [match for pattern in paths for match in self._expand_glob(pattern)]:
-            name, tag = _split_tag(self._strip_protocol(target))
-            cids = [task.cid for task in self._list_tasks(name) if task.tag == tag]
-            selected = [cid for cid in cids if cid == name or (recursive and cid[len(name)] == "/")]
-            if not selected:
-                raise FileNotFoundError(target)
-            for cid in selected:
+        if maxdepth is not None and maxdepth < 1:
+            raise ValueError(f"invalid maxdepth: {maxdepth}")
+        tasks: list[ClusterTask] = []
+        for item in map(stringify_path, [path] if isinstance(path, str | os.PathLike) else path):
+            if self._is_pattern(item):
+                tasks += self._select_matches(item, recursive, maxdepth)
+            else:
+                tasks += self._select_tasks(item, recursive, maxdepth)
+        for cid, tag in dict.fromkeys((task.cid, task.tag) for task in tasks):
+            # Another client may have been faster.
+            with _translate_errors(cid), suppress(TaskNotFound):
                 self._cache.delete(cid, tag)
 
     def rm_file(self, path: str) -> None:
-        """Delete one task on all nodes."""
-        self.rm(path)
+        """Delete one file on all nodes. `path` is not a pattern."""
+        (task,) = self._select_tasks(path, recursive=False, maxdepth=None)
+        with _translate_errors(path):
+            self._cache.delete(task.cid, task.tag)
+
+    def _select_matches(
+        self, pattern: str, recursive: bool, maxdepth: int | None
+    ) -> list[ClusterTask]:
+        """Return the tasks that `rm` deletes for a glob pattern."""
+        matches = self.glob(pattern, maxdepth=maxdepth, detail=True)
+        if not matches:
+            raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), pattern)
+        if recursive and maxdepth is None:
+            paths = [path for path in matches if self._parent(path) not in matches]
+            return [task for path in paths for task in self._select_tasks(path, True, None)]
+        expanded = self.expand_path(pattern, recursive, maxdepth)
+        paths = [path for path in expanded if not self.isdir(path)]
+        return [task for path in paths for task in self._select_tasks(path, False, None)]
+
+    def _select_tasks(self, path: str, recursive: bool, maxdepth: int | None) -> list[ClusterTask]:
+        """Return the tasks that `rm` deletes for a literal path."""
+        name, tag = _split_tag(self._strip_protocol(path))
+        if not name:  # Most likely an unset variable.
+            raise PermissionError(errno.EPERM, "cannot delete the root directory", path)
+        tasks = [
+            task
+            for task in self._list_tasks(name)
+            if task.tag == tag and f"{task.cid}/".startswith(f"{name}/")
+        ]
+        if not tasks:
+            self.info(path)  # Raises unless it is in a directory task.
+            raise _make_member_error("delete", path)
+        if recursive and maxdepth is None:
+            return tasks
+        depth = name.count("/") + (maxdepth if recursive and maxdepth else 0)
+        files = [task for task in tasks if task.kind == "file" and task.cid.count("/") <= depth]
+        if not files and not recursive:
+            raise IsADirectoryError(errno.EISDIR, os.strerror(errno.EISDIR), path)
+        return files
 
     def expand_path(
         self, path: Any, recursive: bool = False, maxdepth: int | None = None, **options: Any
     ) -> list[str]:
-        """Expand globs and directories, without treating the `?` of `?tag=` as a wildcard."""
-        paths = [path] if isinstance(path, str) else list(path)
-        tagged = {
-            self._strip_protocol(item) for item in paths if "?tag=" in item and "*" not in item
-        }
-        expanded = {self.info(item)["name"] for item in tagged}
+        """Expand globs and directories. See `_is_pattern` for which paths are globs."""
+        items = [path] if isinstance(path, str | os.PathLike) else path
+        paths = [self._strip_protocol(item) for item in items]
+        literals = {item for item in paths if has_magic(item) and not self._is_pattern(item)}
+        expanded = {self.info(item)["name"] for item in literals}
         if recursive:
-            for item in tagged:
+            for item in literals:
                 expanded |= set(self.find(item, maxdepth=maxdepth, withdirs=True))
-        if others := [item for item in paths if self._strip_protocol(item) not in tagged]:
+        if others := [item for item in paths if item not in literals]:
             expanded |= set(super().expand_path(others, recursive, maxdepth, **options))
         return sorted(expanded)
 
-    def _expand_glob(self, path: str) -> list[str]:
-        return list(self.glob(path)) if "*" in path else [path]
+    def _is_pattern(self, path: str) -> bool:
+        """Return whether `path` has wildcards other than `?tag=`, and is not an existing name."""
+        return has_magic(path.replace("?tag=", "")) and not self.exists(path)
 
     def _open(
         self, path: str, mode: str = "rb", autocommit: bool = True, **_options: Any
@@ -269,13 +445,14 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
         """Split `name` into a task and the path within it, or raise `FileNotFoundError`."""
         parts = name.split("/")
         cuts = sorted(
-            range(len(parts), 0, -1),
+            range(len(parts) - 1, 0, -1),
             key=lambda cut: ("/".join(parts[:cut]), tag) not in self._known_directories,
         )
         cause = None
-        for cut in cuts:
+        # The full name goes first, because a task takes precedence over a file in a directory task.
+        for cut in (len(parts), *cuts):
             cid, member = "/".join(parts[:cut]), "/".join(parts[cut:])
-            if not cid:
+            if not cid or len(cid.encode()) > MAX_CID_BYTES:
                 continue
             try:
                 task = self._cache.stat(cid, tag)
@@ -288,7 +465,7 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
                 return task, member
             if not member:
                 return task, member
-        path = name if not tag else f"{name}?tag={tag}"
+        path = _join_tag(name, tag)
         raise FileNotFoundError(errno.ENOENT, str(cause or os.strerror(errno.ENOENT)), path)
 
     def _get_file_sizes(self, task: StatResult, member: str) -> dict[str, int]:
@@ -310,10 +487,16 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
         return list_all_or_fail(self._cache._ensure_node(), prefix)
 
     def _get_task_sizes_under(self, name: str, tag: str) -> dict[str, int]:
-        """Return the sizes of the tasks whose names start with `name/`, by relative name."""
+        """Return the sizes of the tasks whose names start with `name/`, by relative name.
+
+        The name of a directory task ends with a slash.
+        """
         prefix = f"{name}/" if name else ""
-        tasks = self._list_tasks(prefix)
-        return {task.cid.removeprefix(prefix): task.size for task in tasks if task.tag == tag}
+        return {
+            task.cid.removeprefix(prefix) + ("" if task.kind == "file" else "/"): task.size
+            for task in self._list_tasks(prefix)
+            if task.tag == tag
+        }
 
 
 class _FileWriter(TaskWriter):
@@ -336,6 +519,11 @@ class _FileWriter(TaskWriter):
             if self._request.replace or error.code != Conflict.code:
                 raise
             raise FileExistsError(errno.EEXIST, error.message, self.name) from error
+
+
+def _make_member_error(action: str, path: str) -> PermissionError:
+    message = f"cannot {action} part of a directory that was imported as a whole"
+    return PermissionError(errno.EPERM, message, path)
 
 
 def _to_open_mode(mode: str) -> str:
@@ -365,6 +553,10 @@ def _translate_errors(path: str) -> Iterator[None]:
         raise PermissionError(errno.EACCES, str(error), path) from error
     except NoSpace as error:
         raise OSError(errno.ENOSPC, str(error), path) from error
+
+
+def _join_tag(name: str, tag: str) -> str:
+    return f"{name}?tag={quote(tag, safe='')}" if tag else name
 
 
 def _split_tag(path: str) -> tuple[str, str]:

@@ -33,6 +33,20 @@ def files(node: LocalNode) -> Iterator[Any]:
         node.delete(task.cid, task.tag)
 
 
+@pytest.fixture
+def tree(files: Any, node: LocalNode, tmp_path: Path) -> Any:
+    """Return a file system with two files and the directory entry "d/set" under "d"."""
+    (tmp_path / "set").mkdir()
+    (tmp_path / "set" / "c").write_bytes(b"3")
+    node.import_file(tmp_path / "set", "d/set")
+    files.pipe({"d/a": b"1", "d/sub/b": b"2"})
+    return files
+
+
+def list_names(node: LocalNode) -> list[str]:
+    return [task.cid for task in node.list_all().tasks]
+
+
 def test_written_file_can_be_read_back_by_name_and_tag(files: Any, node: LocalNode) -> None:
     with files.open("gossipcache://tables/a.csv?tag=v1", "w") as file:
         file.write("x,y\n1,2\n")
@@ -281,3 +295,115 @@ def test_open_file_has_size(files: Any) -> None:
     with files.open("x") as file:
         assert (file.size, file.read()) == (3, b"123")
     assert files.tail("x", 2) == b"23"
+
+
+def test_find_descends_into_directory_entry(tree: Any) -> None:
+    assert tree.find("d") == ["d/a", "d/set/c", "d/sub/b"]
+
+
+def test_written_file_takes_precedence_over_directory_entry(tree: Any) -> None:
+    assert tree.cat_file("d/set/c") == b"3"
+    tree.pipe({"d/set/c": b"new", "d/set/more/e": b"5"})
+    assert tree.cat("d/set/**/[ce]") == {"d/set/c": b"new", "d/set/more/e": b"5"}
+    assert tree.isdir("d/set/more")
+
+
+@pytest.mark.parametrize(
+    ("source", "target", "expected"),
+    [("a", "to/", "to/a"), ("d/a?tag=v1", "to", "to"), ("a*", "to", "to/a")],
+)
+def test_copy_and_get_place_file_when_name_is_top_level_or_tagged(
+    files: Any, node: LocalNode, tmp_path: Path, source: str, target: str, expected: str
+) -> None:
+    files.pipe_file(source.rstrip("*"), b"1")
+    files.copy(source, target)
+    files.get(source, f"{tmp_path}/{target}")
+    assert node.read(expected) == (tmp_path / expected).read_bytes() == b"1"
+
+
+def test_get_rejects_name_that_escapes_destination(files: Any, tmp_path: Path) -> None:
+    files.pipe({"d/a": b"1", "d/../escaped": b"2"})
+    with pytest.raises(ValueError):
+        files.get("d", str(tmp_path / "copy"), recursive=True)
+    assert not list(tmp_path.iterdir())
+
+
+def test_recursive_copy_and_move_read_no_content(
+    tree: Any, node: LocalNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delattr(ControlClient, "stream_content")
+    tree.copy("d", "e", recursive=True)
+    tree.mv("d", "f", recursive=True)
+    assert list_names(node) == ["e/a", "e/set", "e/sub/b", "f/a", "f/set", "f/sub/b"]
+
+
+def test_copy_merges_directory_entry_when_destination_exists(tree: Any) -> None:
+    tree.copy("d/set/", "d/sub", recursive=True)
+    assert tree.cat("d/sub/*") == {"d/sub/b": b"2", "d/sub/c": b"3"}
+
+
+@pytest.mark.parametrize(
+    ("source", "target", "options", "expected"),
+    [
+        ("d", "e", {}, ["e/a", "e/set", "e/sub/b"]),
+        ("d", "e", {"recursive": True, "maxdepth": 1}, ["d/set", "d/sub/b", "e/a"]),
+        ("d/*", "e/", {}, ["d/set", "d/sub/b", "e/a"]),
+        ("d/a", "d/", {}, ["d/a", "d/set", "d/sub/b"]),
+        ("d/set", "d/", {}, ["d/a", "d/set", "d/sub/b"]),
+        ("d/sub", "d/sub/in", {"recursive": True}, ["d/a", "d/set", "d/sub/in/b"]),
+        (["d/a", "d/sub"], ["e", "f"], {"recursive": True}, ["d/set", "e", "f/b"]),
+    ],
+)
+def test_mv_deletes_only_what_it_moved(
+    tree: Any, node: LocalNode, source: Any, target: Any, options: Any, expected: list[str]
+) -> None:
+    tree.mv(source, target, **options)
+    assert list_names(node) == expected
+
+
+@pytest.mark.parametrize(
+    ("path", "options", "expected"),
+    [
+        ("d", {"recursive": True, "maxdepth": 1}, ["d/set", "d/sub/b"]),
+        ("d/*", {}, ["d/set", "d/sub/b"]),
+        ("d/?", {}, ["d/set", "d/sub/b"]),
+        ("d/s*", {"recursive": True}, ["d/a"]),
+        ("d/**", {"recursive": True}, []),
+        (Path("d/a"), {}, ["d/set", "d/sub/b"]),
+    ],
+)
+def test_rm_deletes_only_what_matches(
+    tree: Any, node: LocalNode, path: Any, options: Any, expected: list[str]
+) -> None:
+    tree.rm(path, **options)
+    assert list_names(node) == expected
+
+
+def test_rm_and_mv_treat_existing_name_as_literal(files: Any, node: LocalNode) -> None:
+    files.pipe({"a1": b"1", "a[1]": b"2", "a?": b"3"})
+    files.mv("a[1]", "b")
+    files.rm("a?")
+    assert list_names(node) == ["a1", "b"]
+
+
+def test_rm_and_mv_change_nothing_when_refused(tree: Any, node: LocalNode) -> None:
+    calls: list[tuple[int, Any, list[Any]]] = [
+        (errno.ENOENT, tree.rm, [["d/a", "missing"]]),
+        (errno.ENOENT, tree.rm, ["missing*"]),
+        (errno.ENOENT, tree.rm_file, ["d/*"]),
+        (errno.EISDIR, tree.rm, ["d"]),
+        (errno.EISDIR, tree.rm, ["d/set"]),
+        (errno.EPERM, tree.rm, ["d/set/c"]),
+        (errno.EPERM, tree.rm, ["", True]),
+        (errno.EPERM, tree.mv, ["", "e"]),
+        (errno.EPERM, tree.mv, [["d/a", "d/set/c"], "e/"]),
+        (errno.EINVAL, tree.mv, [["d/a", "d/sub/b"], ["d/sub/b", "d/a"]]),
+        (errno.EINVAL, tree.mv, [["d/a", "d/sub/b"], ["e", "e"]]),
+    ]
+    for code, method, arguments in calls:
+        with pytest.raises(OSError) as caught:
+            method(*arguments)
+        assert caught.value.errno == code, arguments
+    with pytest.raises(FileNotFoundError):
+        tree.mv("missing", "e")
+    assert list_names(node) == ["d/a", "d/set", "d/sub/b"]
