@@ -9,6 +9,8 @@ from typing import Any
 
 import pytest
 from fsspec.implementations.cached import WholeFileCacheFileSystem
+from fsspec.implementations.local import LocalFileSystem
+from fsspec.tests import abstract
 
 from gossipcache.client.api import ControlClient, Upload
 from gossipcache.client.fsspec import CacheFileSystem
@@ -407,3 +409,36 @@ def test_rm_and_mv_change_nothing_when_refused(tree: Any, node: LocalNode) -> No
     with pytest.raises(FileNotFoundError):
         tree.mv("missing", "e")
     assert list_names(node) == ["d/a", "d/set", "d/sub/b"]
+
+
+class TestAbstractSuite(
+    abstract.AbstractFixtures,  # type: ignore[misc]  # fsspec has no types
+    abstract.AbstractCopyTests,  # type: ignore[misc]
+    abstract.AbstractGetTests,  # type: ignore[misc]
+    abstract.AbstractOpenTests,  # type: ignore[misc]
+    abstract.AbstractPipeTests,  # type: ignore[misc]
+    abstract.AbstractPutTests,  # type: ignore[misc]
+):
+    """The tests that fsspec provides for its implementations."""
+
+    @pytest.fixture
+    def fs(self, files: Any) -> Any:
+        return files
+
+    @pytest.fixture
+    def fs_path(self) -> str:
+        return ""
+
+    @pytest.fixture
+    def local_fs(self) -> Any:
+        """Replace a fixture that older fsspec versions define in a way that pytest deprecates."""
+        return LocalFileSystem(auto_mkdir=True)
+
+    @pytest.fixture
+    def supports_empty_directories(self) -> bool:
+        return False
+
+
+def test_abstract_suite_includes_every_fsspec_test_class() -> None:
+    classes = {value for name, value in vars(abstract).items() if name.endswith("Tests")}
+    assert classes <= set(TestAbstractSuite.__bases__)
