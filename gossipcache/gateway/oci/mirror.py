@@ -95,12 +95,15 @@ class RegistryMirror(OriginClient):
     ) -> None:
         """Respond to GET or HEAD for a digest or a tag of the repository `name`."""
         name = self._expand_name(name)
+        prefix = ("oci", self.address, name, kind)
         data = await self._responses.revalidate(
-            ("oci", self.address, name, kind, reference),
+            (*prefix, reference),
             partial(self._describe, name, kind, reference),
             max_age_s=math.inf if ":" in reference else 0.0,
         )
         found = decode_json(data, _Description)
+        if reference != found.digest and not await self._responses.find((*prefix, found.digest)):
+            await self._responses.store((*prefix, found.digest), data)  # For when it is down.
         path = f"/v2/{name}/{kind}/{found.digest}"
         file = MirroredFile(
             ("oci-file", found.digest, str(found.size)),

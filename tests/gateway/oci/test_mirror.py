@@ -124,6 +124,7 @@ def test_mirror_follows_tag_when_it_moves_or_is_deleted(
     assert error_code(gateways[0]("GET", path)) == "MANIFEST_UNKNOWN"
     monkeypatch.setattr(registry, "is_down", True)
     assert gateways[1]("GET", path).status == 503
+    assert gateways[1]("GET", path.replace("latest", digest_of(manifest))).body == manifest
 
 
 def test_mirror_rejects_manifest_when_digest_does_not_match(

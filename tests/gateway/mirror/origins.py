@@ -1,0 +1,225 @@
+"""Mirror a real registry and a real S3 server on five nodes, for real clients.
+
+Run them with `make clients`. They are skipped if the programs are not installed.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import socket
+import socketserver
+import subprocess
+import threading
+import time
+from base64 import b64encode, urlsafe_b64encode
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+from typing import Any
+from urllib.parse import parse_qsl
+
+import pytest
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.hazmat.primitives.asymmetric import ec, utils
+
+from gossipcache.testing import cluster
+from tests.e2e.cluster import wait_until
+from tests.fakes.origin import FakeOrigin, OriginRequest, OriginResponse
+from tests.gateway.clients import ctr, layout, run  # noqa: F401
+from tests.gateway.conftest import GatewayClient
+from tests.gateway.test_tls import create_certificate
+
+NODES = 5
+MAX_OVERHEAD_BYTES = 200_000
+"""For the headers of all requests."""
+
+
+class CountingProxy(socketserver.ThreadingTCPServer):
+    """A TCP proxy for a port on loopback, which counts the bytes that the server sends."""
+
+    daemon_threads = True
+
+    def __init__(self, port: int) -> None:
+        super().__init__(("127.0.0.1", 0), socketserver.BaseRequestHandler)
+        self._target = ("127.0.0.1", port)
+        self.host = f"127.0.0.1:{self.server_address[1]}"
+        self.chunk_sizes: list[int] = []
+        threading.Thread(target=self.serve_forever, daemon=True).start()
+
+    def finish_request(self, request: Any, client_address: object) -> None:
+        with suppress(OSError), socket.create_connection(self._target) as server:
+            threading.Thread(target=self.relay, args=(request, server, []), daemon=True).start()
+            self.relay(server, request, self.chunk_sizes)
+
+    def relay(self, source: socket.socket, sink: socket.socket, sizes: list[int]) -> None:
+        with suppress(OSError):
+            while data := source.recv(2**16):
+                sizes.append(len(data))
+                sink.sendall(data)
+            sink.shutdown(socket.SHUT_WR)
+
+    def server_close(self) -> None:
+        self.shutdown()
+        super().server_close()
+
+
+class TokenService(FakeOrigin):
+    """Grants every scope, as a JSON Web Token that docker-registry accepts."""
+
+    def __init__(self, directory: Path) -> None:
+        super().__init__()
+        self.cert_path, self._key_path = create_certificate(directory)
+
+    def route(self, request: OriginRequest) -> OriginResponse:
+        def encode(data: bytes) -> bytes:
+            return urlsafe_b64encode(data).rstrip(b"=")
+
+        cert = x509.load_pem_x509_certificate(self.cert_path.read_bytes())
+        key = serialization.load_pem_private_key(self._key_path.read_bytes(), None)
+        assert isinstance(key, ec.EllipticCurvePrivateKey)
+        chain = [b64encode(cert.public_bytes(serialization.Encoding.DER)).decode()]
+        scopes = [text.split(":") for name, text in parse_qsl(request.query) if name == "scope"]
+        access = [{"type": s[0], "name": s[1], "actions": s[2].split(",")} for s in scopes]
+        claims = {"iss": "test", "aud": "test", "exp": int(time.time()) + 300, "access": access}
+        parts = ({"typ": "JWT", "alg": "ES256", "x5c": chain}, claims)
+        signed = b".".join(encode(json.dumps(part).encode()) for part in parts)
+        numbers = utils.decode_dss_signature(key.sign(signed, ec.ECDSA(hashes.SHA256())))
+        token = signed + b"." + encode(b"".join(number.to_bytes(32) for number in numbers))
+        return OriginResponse(body=json.dumps({"token": token.decode()}).encode())
+
+
+def find_free_ports(count: int) -> list[int]:
+    with ExitStack() as stack:
+        listeners = [stack.enter_context(socket.create_server(("", 0))) for _ in range(count)]
+        return [listener.getsockname()[1] for listener in listeners]
+
+
+@contextmanager
+def run_server(port: int, *command: str | Path) -> Iterator[None]:
+    def is_listening() -> bool:
+        with socket.socket() as probe:
+            return probe.connect_ex(("127.0.0.1", port)) == 0
+
+    if shutil.which(command[0]) is None:
+        pytest.skip(f"{command[0]} is not installed")
+    with subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as server:
+        try:
+            wait_until(is_listening, f"{command[0]} listens")
+            yield
+        finally:
+            server.kill()
+
+
+@contextmanager
+def run_registry(directory: Path) -> Iterator[int]:
+    """Run docker-registry with token authentication, and yield its port."""
+    (port,) = find_free_ports(1)
+    with TokenService(directory) as tokens:
+        auth = {"realm": tokens.address, "service": "test", "issuer": "test"}
+        config = {
+            "version": "0.1",
+            "http": {"addr": f"127.0.0.1:{port}"},
+            "storage": {"filesystem": {"rootdirectory": str(directory / "registry")}},
+            "auth": {"token": auth | {"rootcertbundle": str(tokens.cert_path)}},
+        }
+        (directory / "registry.yml").write_text(json.dumps(config))
+        with run_server(port, "docker-registry", "serve", directory / "registry.yml"):
+            yield port
+
+
+@contextmanager
+def run_seaweedfs(directory: Path) -> Iterator[int]:
+    """Run SeaweedFS with the key `node`/`node-secret`, and yield its S3 port."""
+    credentials = [{"accessKey": "node", "secretKey": "node-secret"}]
+    identity = {"name": "node", "credentials": credentials, "actions": ["Admin", "Read", "Write"]}
+    (directory / "s3.json").write_text(json.dumps({"identities": [identity]}))
+    names = [
+        f"{part}.port{kind}"
+        for part in ("s3", "master", "volume", "filer")
+        for kind in ("", ".grpc")
+    ]
+    ports = find_free_ports(len(names))
+    with run_server(
+        ports[0], "weed", "server", f"-dir={directory}", "-ip=127.0.0.1", "-ip.bind=127.0.0.1",
+        "-s3", f"-s3.config={directory}/s3.json", "-s3.port.iceberg=0", "-master.telemetry=false",
+        "-master.volumeSizeLimitMB=1024", *map("-{}={}".format, names, ports),
+    ):  # fmt: skip
+        yield ports[0]
+
+
+def test_registry_sends_each_layer_once_when_five_nodes_pull(
+    layout: Path,  # noqa: F811
+    ctr: tuple[str | Path, ...],  # noqa: F811
+    tmp_path: Path,
+) -> None:
+    skopeo = ("skopeo", "--policy", tmp_path / "policy.json", "copy")
+    image_bytes = sum(path.stat().st_size for path in (layout / "blobs/sha256").iterdir())
+    with ExitStack() as stack, ExitStack() as upstream:
+        port = upstream.enter_context(run_registry(tmp_path))
+        run(
+            *skopeo,
+            "--dest-tls-verify=false",
+            f"oci:{layout}:v1",
+            f"docker://127.0.0.1:{port}/team/app:v1",
+        )
+        proxy = stack.enter_context(CountingProxy(port))
+        settings = {"gateway.listen": "127.0.0.1:0", "gateway.oci_origins": f"http://{proxy.host}"}
+        gateways = list(map(GatewayClient, stack.enter_context(cluster(NODES, settings))))
+
+        def pull(gateway: GatewayClient) -> None:
+            source = f"docker://{gateway.address}/{proxy.host.replace(':', '_')}/team/app:v1"
+            target = f"oci:{tmp_path}/{gateway.node.home.name}:v1"
+            run(*skopeo, "--src-tls-verify=false", source, target)
+
+        with ThreadPoolExecutor(NODES) as pool:
+            list(pool.map(pull, gateways))
+        assert image_bytes < sum(proxy.chunk_sizes) < image_bytes + MAX_OVERHEAD_BYTES
+        upstream.close()
+        (tmp_path / "certs.d" / proxy.host).mkdir(parents=True)
+        hosts = f'[host."http://{gateways[0].address}"]\ncapabilities = ["pull", "resolve"]\n'
+        (tmp_path / "certs.d" / proxy.host / "hosts.toml").write_text(hosts)
+        name = f"{proxy.host}/team/app:v1"
+        run(*ctr, "pull", "--snapshotter", "native", "--hosts-dir", tmp_path / "certs.d", name)
+
+
+def test_bucket_sends_each_object_once_when_five_nodes_sync(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    source = tmp_path / "source"
+    source.mkdir()
+    files = {"multipart": os.urandom(32 * 2**20), "é a+b=c": os.urandom(2**21), "empty": b""}
+    for name, data in files.items():
+        (source / name).write_bytes(data)
+    monkeypatch.setenv("AWS_ACCESS_KEY_ID", "node")
+    monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "node-secret")
+    with ExitStack() as stack, ExitStack() as upstream:
+        port = upstream.enter_context(run_seaweedfs(tmp_path))
+        origin = ("aws", "--endpoint-url", f"http://127.0.0.1:{port}", "s3")
+        run(*origin, "mb", "s3://data")
+        run(*origin, "sync", source, "s3://data")
+        proxy = stack.enter_context(CountingProxy(port))
+        settings = {
+            "gateway.listen": "127.0.0.1:0",
+            "gateway.s3_origins": f"http://{proxy.host}/data",
+        }
+        gateways = list(map(GatewayClient, stack.enter_context(cluster(NODES, settings))))
+
+        def sync(gateway: GatewayClient) -> None:
+            target = tmp_path / gateway.node.home.name
+            shutil.rmtree(target, ignore_errors=True)
+            aws = ("aws", "--endpoint-url", f"http://{gateway.address}", "s3")
+            run(*aws, "sync", "s3://data", target, AWS_SECRET_ACCESS_KEY="not the node's")
+            run("diff", "-r", source, target)
+
+        with ThreadPoolExecutor(NODES) as pool:
+            list(pool.map(sync, gateways))
+        assert 0 < sum(proxy.chunk_sizes) - sum(map(len, files.values())) < MAX_OVERHEAD_BYTES
+        (source / "empty").write_text("changed")
+        run(*origin, "cp", source / "empty", "s3://data/empty")
+        sync(gateways[0])
+        upstream.close()
+        sync(gateways[1])
