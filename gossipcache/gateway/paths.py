@@ -24,7 +24,7 @@ from gossipcache.errors import (
 from gossipcache.gateway.frontend import FrontendContext
 from gossipcache.gateway.objects import DEFAULT_CONTENT_TYPE, SANDBOX_HEADER, format_etag
 from gossipcache.httpd.connection import Headers
-from gossipcache.httpd.exchange import Exchange
+from gossipcache.httpd.exchange import Exchange, HttpRequest
 from gossipcache.httpd.ranges import send_content
 from gossipcache.model.ids import INTERNAL_PREFIX
 from gossipcache.model.results import ClusterTask, DirectoryFile
@@ -124,21 +124,28 @@ class PathResolver:
         async with self._open_directory_file(path) as found:
             yield found
 
+    @asynccontextmanager
+    async def open_for_request(
+        self, request: HttpRequest, path: str
+    ) -> AsyncIterator[tuple[PathInfo, TaskReader | None]]:
+        """Open a file for GET or HEAD. There is no reader if the request needs no content."""
+        # Build tools skip an upload after a HEAD, so a digest has to be verified even then.
+        if request.method == "HEAD" and not is_digest_cid(path):
+            info = await self.stat(path)
+            if info.signed is not None:
+                await check_not_evicted(self._node.services, info.signed)
+            yield info, None
+            return
+        async with self.open(path) as (info, reader):
+            if is_digest_cid(path):
+                await self._objects.verify(reader)
+            yield info, reader
+
     async def send(
         self, exchange: Exchange, path: str, build_headers: Callable[[PathInfo], Headers | None]
     ) -> None:
         """Respond to GET or HEAD. If `build_headers` returns None, respond with 304."""
-        async with AsyncExitStack() as stack:
-            reader = None
-            # Build tools skip an upload after a HEAD, so a digest has to be verified even then.
-            if exchange.request.method == "HEAD" and not is_digest_cid(path):
-                info = await self.stat(path)
-                if info.signed is not None:
-                    await check_not_evicted(self._node.services, info.signed)
-            else:
-                info, reader = await stack.enter_async_context(self.open(path))
-                if is_digest_cid(path):
-                    await self._objects.verify(reader)
+        async with self.open_for_request(exchange.request, path) as (info, reader):
             if (headers := build_headers(info)) is None:
                 await exchange.respond(304, b"", [("etag", info.etag)])
             elif reader is None:

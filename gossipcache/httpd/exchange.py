@@ -99,6 +99,8 @@ class Exchange:
         """Whether the response is line-based, so that its last line can still report an error."""
         self.warnings: Collection[str] = ()
         """The warnings to send as headers. They are read when the response starts."""
+        self.response_headers: dict[str, str] = {}
+        """Headers to add to the response, even if it is an error."""
 
     @property
     def client_host(self) -> str:
@@ -221,7 +223,9 @@ class Exchange:
         # 9110, 10.1.1), so we cannot tell where its next request starts.
         close_header = [("connection", "close")] if self._connection.expects_continue else []
         warnings = [(WARNING_HEADER, text) for text in self.warnings]
-        return build_response_head(status, [*headers, *warnings, *close_header])
+        return build_response_head(
+            status, [*headers, *self.response_headers.items(), *warnings, *close_header]
+        )
 
     def mark_resumable(self) -> None:
         """Allow aborting the response if the client pauses, or if its slot is needed."""

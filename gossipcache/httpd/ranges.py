@@ -9,13 +9,11 @@ from gossipcache.httpd.connection import Headers
 from gossipcache.httpd.exchange import Exchange, HttpRequest, parse_uint
 from gossipcache.system.filesystem import Buffer
 
+RangeOpener = Callable[[int, int], AbstractAsyncContextManager[AsyncIterator[Buffer]]]
+
 
 async def send_content(
-    exchange: Exchange,
-    size: int,
-    etag: str,
-    headers: Headers,
-    open_range: Callable[[int, int], AbstractAsyncContextManager[AsyncIterator[Buffer]]] | None,
+    exchange: Exchange, size: int, etag: str, headers: Headers, open_range: RangeOpener | None
 ) -> None:
     """Respond to GET or HEAD with `size` bytes of content, honoring the Range header.
 
@@ -23,8 +21,23 @@ async def send_content(
     until the first chunk is available, so an early failure still gets a proper error response. A
     later failure aborts the response. For HEAD, `open_range` may be None.
     """
-    headers = [("etag", etag), ("accept-ranges", "bytes"), *headers]
     requested = requested_range(exchange.request, size, etag)
+    await send_range(exchange, size, etag, headers, open_range, requested)
+
+
+async def send_range(
+    exchange: Exchange,
+    size: int,
+    etag: str,
+    headers: Headers,
+    open_range: RangeOpener | None,
+    requested: tuple[int, int] | None,
+) -> None:
+    """Respond with the half-open range `requested`, or with all content if it is None.
+
+    See `send_content` for the other arguments.
+    """
+    headers = [("etag", etag), ("accept-ranges", "bytes"), *headers]
     start, stop = requested or (0, size)
     if requested is not None and start == stop:
         await exchange.respond(416, b"", [("content-range", f"bytes */{size}")])
