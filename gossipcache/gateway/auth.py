@@ -2,7 +2,8 @@
 
 Without a token file, the gateway listens only on loopback and every local user may read and write.
 With one, every request needs a token, even on loopback. A missing or empty file is an error and
-never grants access. Cross-site browser requests are rejected in both modes.
+never grants access. Cross-site browser requests are rejected in both modes, except for presigned S3
+URLs that a token has signed.
 """
 
 from __future__ import annotations

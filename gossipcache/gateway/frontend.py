@@ -67,6 +67,14 @@ class Frontend(ABC):
         """Run background tasks until cancelled. The default implementation has none."""
         task_status.started()
 
+    async def check_origin(self, exchange: Exchange) -> bool:
+        """Raise `NotPermitted` for a cross-site request, before it is authenticated.
+
+        Returns False if the request needs no further handling, because it was a CORS preflight.
+        """
+        self.access.reject_cross_site_request(exchange.request, allow_links=self.allows_links)
+        return True
+
     def get_required_permission(self, request: HttpRequest) -> Permission:
         """Return the permission that the request needs. By default, this depends on its method."""
         return "read" if request.method in READ_METHODS else "write"

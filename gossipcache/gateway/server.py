@@ -13,6 +13,7 @@ from gossipcache.gateway.huggingface.api import HubFrontend
 from gossipcache.gateway.objects import ObjectStore
 from gossipcache.gateway.oci.api import RegistryFrontend
 from gossipcache.gateway.s3.api import S3Frontend
+from gossipcache.gateway.s3.sigv4 import has_aws_signature
 from gossipcache.gateway.webdav import WebDavFrontend
 from gossipcache.httpd.exchange import Exchange, HttpRequest
 from gossipcache.model.ids import Address
@@ -72,7 +73,8 @@ class Gateway:
         """
         request = exchange.request
         frontend = self._select_frontend(request)
-        self._access.reject_cross_site_request(request, allow_links=frontend.allows_links)
+        if not await frontend.check_origin(exchange):
+            return
         if self._load_tokens is not None:
             self._access.tokens = await self._load_tokens()
         token = await frontend.authenticate(exchange)
@@ -90,4 +92,6 @@ class Gateway:
         await self._select_frontend(exchange.request).send_error(exchange, error)
 
     def _select_frontend(self, request: HttpRequest) -> Frontend:
+        if has_aws_signature(request):  # Some S3 clients cannot use an endpoint with a path.
+            return self._frontends["s3"]
         return self._frontends.get(request.path[0] or "ui") or self._frontends[""]

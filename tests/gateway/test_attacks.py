@@ -21,8 +21,8 @@ import trio.testing
 
 from gossipcache.errors import GossipcacheError
 from gossipcache.gateway.paths import PathInfo
-from gossipcache.gateway.s3.api import _build_object_headers
 from gossipcache.gateway.s3.documents import format_timestamp
+from gossipcache.gateway.s3.reads import build_object_headers
 from gossipcache.gateway.s3.sigv4 import parse_sigv4
 from gossipcache.httpd.exchange import Exchange, HttpRequest
 from gossipcache.httpd.server import HttpServer
@@ -191,8 +191,8 @@ def test_invalid_media_type_cannot_inject_headers_or_break_reads(gateways: Gatew
 def test_forged_metadata_cannot_inject_headers() -> None:
     metadata = (("set-cookie", "evil"), ("x-amz-meta-a", "b"), ("x-amz-meta-\r\nlocation", "evil"))
     info = PathInfo.from_manifest(make_signed_manifest(metadata=metadata))
-    headers = _build_object_headers(HttpRequest("GET", (), (), {}, None), info)
-    assert dict(headers or ()).keys() == {"content-type", "last-modified", "x-amz-meta-a"}
+    headers = build_object_headers({}, info)
+    assert dict(headers).keys() == {"content-type", "last-modified", "x-amz-meta-a"}
 
 
 def test_huge_integers_do_not_cause_server_errors(token_gateway: GatewayClient) -> None:

@@ -1,6 +1,9 @@
 """An S3-compatible front end.
 
-Start with `api`, the request handlers. `operations` lists the supported operations and parameters,
-`multipart` keeps the state of uploads, `sigv4` verifies signatures, `chunked` decodes and checksums
-request bodies, and `documents` builds and parses XML.
+Start with `api`, which turns an HTTP request into a `request.S3Request` and dispatches it to a
+handler in `buckets`, `reads`, `writes`, `uploads` or `acls`. `operations` lists the supported
+operations and parameters, and `sigv4` verifies signatures.
+
+`bodies` reads request bodies, using `chunked` and `checksums`. `metadata` and `multipart` define
+what is stored for objects and uploads. `documents`, `listings` and `responses` build the XML.
 """

@@ -1,4 +1,4 @@
-"""Decode `aws-chunked` request bodies and verify checksums.
+"""Decode `aws-chunked` request bodies.
 
 Each chunk starts with a line `SIZE;chunk-signature=SIGNATURE`. The last chunk has size 0 and may be
 followed by trailers. See "Transferring Payload in Multiple Chunks" in the S3 API reference.
@@ -8,14 +8,9 @@ from __future__ import annotations
 
 import hashlib
 import re
-from base64 import b64encode
-from collections.abc import Callable, Mapping
-from functools import partial
-from typing import Protocol
 
 from gossipcache.errors import IntegrityError, UsageError
 from gossipcache.gateway.s3.sigv4 import ChunkSignatureVerifier
-from gossipcache.model.ids import is_hex_digest
 from gossipcache.system.filesystem import Buffer
 
 MAX_LINE_BYTES = 1024
@@ -102,77 +97,3 @@ class AwsChunkedDecoder:
 def _require_valid_signature(is_valid: bool) -> None:
     if not is_valid:
         raise IntegrityError("invalid chunk signature", "retry the upload")
-
-
-class _Hash(Protocol):
-    def update(self, data: Buffer, /) -> None: ...
-    def digest(self) -> bytes: ...
-
-
-class _Crc:
-    """A CRC calculator with a `hashlib`-style interface."""
-
-    def __init__(self, model: str, size_bytes: int) -> None:
-        import anycrc  # Only S3 uploads need this extension module.
-
-        self._model = anycrc.Model(model)
-        self._size_bytes = size_bytes
-        self._value: int = self._model.calc(b"")
-
-    def update(self, data: Buffer) -> None:
-        self._value = self._model.calc(data, self._value)
-
-    def digest(self) -> bytes:
-        return self._value.to_bytes(self._size_bytes, "big")
-
-
-_CHECKSUM_FACTORIES: dict[str, Callable[[], _Hash]] = {
-    "content-md5": hashlib.md5,
-    "x-amz-checksum-crc32": partial(_Crc, "CRC32-ISO-HDLC", 4),
-    "x-amz-checksum-crc32c": partial(_Crc, "CRC32-ISCSI", 4),
-    "x-amz-checksum-crc64nvme": partial(_Crc, "CRC64-NVME", 8),
-    "x-amz-checksum-md5": hashlib.md5,
-    "x-amz-checksum-sha1": hashlib.sha1,
-    "x-amz-checksum-sha256": hashlib.sha256,
-    "x-amz-checksum-sha512": hashlib.sha512,
-    "x-amz-content-sha256": hashlib.sha256,
-}
-CHECKSUM_HEADERS = tuple(name for name in _CHECKSUM_FACTORIES if name.startswith("x-amz-checksum-"))
-
-
-class ChecksumVerifier:
-    """A verifier for the checksums that a request sends in its headers or trailers."""
-
-    def __init__(self, headers: Mapping[str, str]) -> None:
-        base64_headers = ("content-md5", *CHECKSUM_HEADERS)
-        self._expected = [(name, headers[name]) for name in base64_headers if name in headers]
-        if is_hex_digest(payload_hash := headers.get("x-amz-content-sha256", "")):
-            encoded = b64encode(bytes.fromhex(payload_hash)).decode()
-            self._expected.append(("x-amz-content-sha256", encoded))
-        self._trailers = {headers["x-amz-trailer"]} if "x-amz-trailer" in headers else set()
-        names = self._trailers.union(name for name, _ in self._expected)
-        self._hashes = {name: _CHECKSUM_FACTORIES[name]() for name in names}
-
-    @property
-    def is_empty(self) -> bool:
-        """Whether there is nothing to verify."""
-        return not self._hashes
-
-    def update(self, data: Buffer) -> None:
-        """Feed `data` to every checksum."""
-        for hasher in self._hashes.values():
-            hasher.update(data)
-
-    def verify(self, trailers: Mapping[str, str]) -> None:
-        """Compare the computed checksums with those that the client sent.
-
-        Raises `IntegrityError` on a mismatch, and `UsageError` if there are unexpected `trailers`.
-        """
-        if trailers.keys() != self._trailers:
-            raise UsageError(
-                "the request's trailers do not match its x-amz-trailer header",
-                "declare exactly the trailers that you send",
-            )
-        for name, expected in (*self._expected, *trailers.items()):
-            if b64encode(self._hashes[name].digest()).decode() != expected:
-                raise IntegrityError(f"checksum mismatch: {name}", "retry the upload")

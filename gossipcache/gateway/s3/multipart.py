@@ -1,7 +1,7 @@
 """The state of S3 multipart uploads.
 
 An upload and each of its parts are internal tasks, so its requests can go to different nodes, and
-an abandoned upload expires. The upload's task is empty and holds the object's metadata.
+an abandoned upload expires. The upload's task is empty and holds its `UploadOptions`.
 """
 
 from __future__ import annotations
@@ -10,16 +10,19 @@ import hashlib
 import re
 from collections.abc import AsyncGenerator, Mapping, Sequence
 from contextlib import aclosing, suppress
+from typing import NamedTuple
 
 import trio
 
 from gossipcache.errors import GossipcacheError, TaskNotFound
 from gossipcache.gateway.objects import UPLOAD_PREFIX, ObjectStore
 from gossipcache.gateway.paths import MAX_CODE_POINT, PathInfo
-from gossipcache.gateway.s3.operations import S3Error
+from gossipcache.gateway.s3.checksums import CHECKSUM_ALGORITHMS, get_checksum_header
+from gossipcache.gateway.s3.metadata import MAX_PARTS, select_stored_headers
+from gossipcache.gateway.s3.operations import S3Error, validate_part_entry
 from gossipcache.httpd.exchange import parse_uint
 from gossipcache.model.ids import AUXILIARY_PREFIX
-from gossipcache.protocol.manifest import Manifest
+from gossipcache.protocol.manifest import Manifest, SignedManifest
 from gossipcache.requests import DeleteRequest, ImportRequest, Metadata, TaskQuery
 from gossipcache.system.concurrency import for_each_concurrent, map_concurrent
 from gossipcache.system.filesystem import Buffer
@@ -27,9 +30,34 @@ from gossipcache.system.filesystem import Buffer
 PART_PREFIX = f"{AUXILIARY_PREFIX}s3-parts/"
 """Followed by the path and the upload id. The tag is the part number, padded so that it sorts."""
 UPLOAD_TTL_S = 86_400.0
-MAX_PARTS = 10_000
+MIN_PART_BYTES = 5 * 2**20
+"""The minimum size of every part but the last, as in S3."""
 MAX_CONCURRENT_PARTS = 32
 _HEX_128_PATTERN = re.compile(r"[0-9a-f]{32}")
+
+
+class NoSuchUpload(S3Error):
+    """The upload is not in progress."""
+
+    def __init__(self) -> None:
+        message = "no such upload: it was completed, was aborted or has expired"
+        super().__init__(404, "NoSuchUpload", message, "start a new upload")
+
+
+class UploadOptions(NamedTuple):
+    """What CreateMultipartUpload has specified for the object."""
+
+    metadata: Metadata
+    checksum_algorithm: str | None
+    checksum_type: str | None
+
+    @property
+    def checksum_headers(self) -> Metadata:
+        headers = {
+            "x-amz-checksum-algorithm": self.checksum_algorithm,
+            "x-amz-checksum-type": self.checksum_type,
+        }
+        return tuple((name, text) for name, text in headers.items() if text is not None)
 
 
 class MultipartUpload:
@@ -37,23 +65,30 @@ class MultipartUpload:
 
     def __init__(self, objects: ObjectStore, path: str, upload_id: str) -> None:
         if not _HEX_128_PATTERN.fullmatch(upload_id):
-            raise _make_no_such_upload_error()
+            raise NoSuchUpload
         self.path = path
         self.upload_id = upload_id
         self._objects = objects
         self._query = TaskQuery(UPLOAD_PREFIX + path, upload_id)
         self._part_cid = f"{PART_PREFIX}{path}/{upload_id}"
 
-    async def create(self, metadata: Metadata) -> None:
+    async def create(self, options: UploadOptions) -> None:
         request = _build_request(self._query.cid, self.upload_id)
+        metadata = (*options.metadata, *options.checksum_headers)
         await self._objects.put(request._replace(metadata=metadata), b"")
 
-    async def read_metadata(self) -> Metadata:
-        """Return the object's metadata. Raise `S3Error` unless the upload is in progress."""
+    async def read_options(self) -> UploadOptions:
+        """Return the upload's options. Raise `NoSuchUpload` unless it is in progress."""
         signed = await self._objects.find(self._query)
         if signed is None:
-            raise _make_no_such_upload_error()
-        return signed.manifest.metadata
+            raise NoSuchUpload
+        stored = dict(signed.manifest.metadata)
+        algorithm = stored.get("x-amz-checksum-algorithm")
+        return UploadOptions(
+            tuple(select_stored_headers(stored).items()),
+            algorithm if algorithm in CHECKSUM_ALGORITHMS else None,
+            stored.get("x-amz-checksum-type"),
+        )
 
     async def delete(self) -> None:
         """Delete the upload, and then as many of its parts as possible. The rest will expire."""
@@ -69,7 +104,7 @@ class MultipartUpload:
 
     def build_part_request(self, part_number: str) -> ImportRequest:
         """Return the request that stores a part, replacing any with the same number."""
-        return _build_request(self._part_cid, _format_part_tag(_parse_part_number(part_number)))
+        return _build_request(self._part_cid, _format_part_tag(parse_part_number(part_number)))
 
     async def iter_parts(self, after: int) -> AsyncGenerator[tuple[int, PathInfo], None]:
         """Yield the parts whose number is greater than `after`, in order."""
@@ -79,19 +114,32 @@ class MultipartUpload:
                 if number := parse_uint(task.tag):
                     yield number, PathInfo.from_task(task)  # noqa: ASYNC119 (no cancel scope)
 
+    async def stat_parts(self, numbers: Sequence[int]) -> list[tuple[int, PathInfo]]:
+        """Return those of the parts that exist with their metadata, which a listing lacks."""
+        found = zip(numbers, await self._find_manifests(numbers), strict=True)
+        return [(number, PathInfo.from_manifest(signed)) for number, signed in found if signed]
+
+    async def _find_manifests(self, numbers: Sequence[int]) -> list[SignedManifest | None]:
+        queries = [TaskQuery(self._part_cid, _format_part_tag(number)) for number in numbers]
+        return await map_concurrent(queries, self._objects.find, limit=MAX_CONCURRENT_PARTS)
+
     async def find_parts(self, records: Sequence[Mapping[str, str]]) -> list[Manifest]:
         """Return the parts that the `Part` elements of CompleteMultipartUpload refer to."""
-        numbers = [_parse_part_number(record.get("PartNumber", "").strip()) for record in records]
+        numbers = [parse_part_number(record.get("PartNumber", "").strip()) for record in records]
         if not numbers or numbers != sorted(set(numbers)):
             raise S3Error(400, "InvalidPartOrder", "the parts are not in ascending order")
-        queries = [TaskQuery(self._part_cid, _format_part_tag(number)) for number in numbers]
-        found = await map_concurrent(queries, self._objects.find, limit=MAX_CONCURRENT_PARTS)
+        found = await self._find_manifests(numbers)
         parts = []
         for number, record, signed in zip(numbers, records, found, strict=True):
-            etag = record.get("ETag", "").strip().strip('"')
-            if signed is None or _get_md5(signed.manifest) != etag or not etag:
+            validate_part_entry(record)
+            if signed is None or not _matches_part(record, signed.manifest):
                 raise _make_invalid_part_error(number)
             parts.append(signed.manifest)
+        for number, part in zip(numbers, parts[:-1], strict=False):
+            if part.size < MIN_PART_BYTES:
+                message = f"cannot complete the upload: part {number} has only {part.size} bytes"
+                hint = f"send at least {MIN_PART_BYTES} bytes in every part but the last"
+                raise S3Error(400, "EntityTooSmall", message, hint)
         return parts
 
     @trio.as_safe_channel
@@ -113,7 +161,7 @@ class MultipartUpload:
                         yield chunk
             except TaskNotFound as error:
                 raise _make_invalid_part_error(int(part.tag)) from error
-        await self.read_metadata()
+        await self.read_options()
 
 
 async def iter_uploads(
@@ -137,22 +185,43 @@ async def iter_uploads(
                 yield "", PathInfo(group, task.created_at)  # noqa: ASYNC119 (no cancel scope)
 
 
-def compute_multipart_etag(parts: Sequence[Manifest]) -> str:
-    """Return the MD5 of the parts' MD5s, followed by the number of parts, as S3 does."""
-    digests = bytes.fromhex("".join(map(_get_md5, parts)))
-    return f"{hashlib.md5(digests, usedforsecurity=False).hexdigest()}-{len(parts)}"
+async def delete_uploads(objects: ObjectStore, prefix: str) -> None:
+    """Delete as many of the uploads under `prefix` as possible. The rest will expire."""
+    with suppress(GossipcacheError):
+        for upload_id, info in [found async for found in iter_uploads(objects, prefix, None, "")]:
+            with suppress(GossipcacheError):
+                await MultipartUpload(objects, info.path, upload_id).delete()
 
 
-def _get_md5(part: Manifest) -> str:
-    etag = dict(part.metadata).get("etag", "")
+def compute_multipart_etag(records: Sequence[Mapping[str, str]]) -> str:
+    """Return the MD5 of the MD5s in `Part` elements, followed by their number, as S3 does."""
+    digests = bytes.fromhex("".join(map(_parse_md5, records)))
+    return f"{hashlib.md5(digests, usedforsecurity=False).hexdigest()}-{len(records)}"
+
+
+def _parse_md5(record: Mapping[str, str]) -> str:
+    """Return the MD5 in the ETag of a `Part` element, or "" if it is not one."""
+    etag = record.get("ETag", "").strip().strip('"')
     return etag if _HEX_128_PATTERN.fullmatch(etag) else ""
+
+
+def _matches_part(record: Mapping[str, str], part: Manifest) -> bool:
+    """Return whether the ETag and the checksums in a `Part` element are those of `part`."""
+    stored, md5 = dict(part.metadata), _parse_md5(record)
+    if not md5 or md5 != stored.get("etag"):
+        return False
+    return all(
+        record.get(f"Checksum{algorithm}", "").strip()
+        in ("", stored.get(get_checksum_header(algorithm)))
+        for algorithm in CHECKSUM_ALGORITHMS
+    )
 
 
 def _build_request(cid: str, tag: str) -> ImportRequest:
     return ImportRequest(None, cid, tag, ttl_s=UPLOAD_TTL_S, copies=1, replace=True)
 
 
-def _parse_part_number(text: str) -> int:
+def parse_part_number(text: str) -> int:
     number = parse_uint(text)
     if number is None or not 1 <= number <= MAX_PARTS:
         hint = f"use a number from 1 to {MAX_PARTS}"
@@ -165,10 +234,5 @@ def _format_part_tag(number: int) -> str:
 
 
 def _make_invalid_part_error(number: int) -> S3Error:
-    message = f"cannot complete the upload: part {number} is missing or has another ETag"
+    message = f"cannot complete the upload: part {number} is missing or does not match"
     return S3Error(400, "InvalidPart", message, "upload the part again")
-
-
-def _make_no_such_upload_error() -> S3Error:
-    message = "no such upload: it was completed, was aborted or has expired"
-    return S3Error(404, "NoSuchUpload", message, "start a new upload")

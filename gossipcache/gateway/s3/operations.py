@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from typing import Literal
 
 from gossipcache.errors import GossipcacheError
-from gossipcache.gateway.s3.chunked import CHECKSUM_HEADERS
+from gossipcache.gateway.s3.checksums import CHECKSUM_ALGORITHMS, CHECKSUM_HEADERS
 from gossipcache.httpd.exchange import HttpRequest
 
 Resource = Literal["service", "bucket", "object"]
@@ -78,9 +78,11 @@ _BODY_HEADERS = {
 _ACL_HEADERS = {"x-amz-acl": "|private|bucket-owner-read|bucket-owner-full-control"}
 _NEW_OBJECT_HEADERS = {
     **_ACL_HEADERS,
-    **_allow_any_value("x-amz-meta-*", "x-amz-checksum-algorithm", "x-amz-storage-class"),
+    **_allow_any_value("x-amz-meta-*", "x-amz-storage-class"),
+    "x-amz-checksum-algorithm": f"(?i){'|'.join(CHECKSUM_ALGORITHMS)}",
     "x-amz-tagging": "",
 }
+_CHECKSUM_TYPE_HEADERS = {"x-amz-checksum-type": "COMPOSITE|FULL_OBJECT"}
 _WRITE_CONDITIONS = _allow_any_value("if-match", "if-none-match", "if-unmodified-since")
 _READ_CONDITIONS = _WRITE_CONDITIONS | _allow_any_value("if-modified-since")
 _COPY_SOURCE_HEADERS = {
@@ -92,13 +94,19 @@ _VERSION_QUERY = {"versionId": "null"}
 _LISTING_QUERY = {**_allow_any_value("delimiter", "prefix"), "encoding-type": "url"}
 _READ_QUERY = {
     **_VERSION_QUERY,
-    **_allow_any_value(*(f"response-{name}" for name in STORED_HEADERS)),
-    "partNumber": "1",
+    **_allow_any_value("partNumber", *(f"response-{name}" for name in STORED_HEADERS)),
 }
-_READ_HEADERS = _READ_CONDITIONS | _allow_any_value("if-range", "x-amz-checksum-mode")
+_READ_HEADERS = {**_READ_CONDITIONS, "if-range": _ANY_VALUE, "x-amz-checksum-mode": "(?i)ENABLED"}
+_OBJECT_ATTRIBUTES = "((ETag|Checksum|ObjectParts|StorageClass|ObjectSize)(, *|$))*"
 
 OPERATIONS = (
-    Operation("ListBuckets", "GET", "service", query=_allow_any_value("max-buckets")),
+    Operation(
+        "ListBuckets",
+        "GET",
+        "service",
+        query=_allow_any_value("continuation-token", "max-buckets", "prefix"),
+    ),
+    Operation("GetBucketAcl", "GET", "bucket", ("acl",)),
     Operation("GetBucketLocation", "GET", "bucket", ("location",)),
     Operation("GetBucketTagging", "GET", "bucket", ("tagging",)),
     Operation("GetBucketVersioning", "GET", "bucket", ("versioning",)),
@@ -123,6 +131,7 @@ OPERATIONS = (
         headers=_allow_any_value("x-amz-optional-object-attributes"),
     ),
     Operation("HeadBucket", "HEAD", "bucket"),
+    Operation("PutBucketAcl", "PUT", "bucket", ("acl",), headers=_ACL_HEADERS | _BODY_HEADERS),
     Operation(
         "CreateBucket",
         "PUT",
@@ -136,6 +145,20 @@ OPERATIONS = (
     ),
     Operation("DeleteBucket", "DELETE", "bucket"),
     Operation("DeleteObjects", "POST", "bucket", ("delete",), headers=_BODY_HEADERS),
+    Operation("GetObjectAcl", "GET", "object", ("acl",), query=_VERSION_QUERY),
+    Operation(
+        "GetObjectAttributes",
+        "GET",
+        "object",
+        ("attributes",),
+        query=_VERSION_QUERY,
+        headers={
+            **_READ_CONDITIONS,
+            "x-amz-max-parts": _ANY_VALUE,
+            "x-amz-object-attributes": _OBJECT_ATTRIBUTES,
+            "x-amz-part-number-marker": "[0-9]{1,5}",
+        },
+    ),
     Operation("GetObjectTagging", "GET", "object", ("tagging",), query=_VERSION_QUERY),
     Operation(
         "ListParts",
@@ -146,6 +169,14 @@ OPERATIONS = (
     ),
     Operation("GetObject", "GET", "object", query=_READ_QUERY, headers=_READ_HEADERS),
     Operation("HeadObject", "HEAD", "object", query=_READ_QUERY, headers=_READ_HEADERS),
+    Operation(
+        "PutObjectAcl",
+        "PUT",
+        "object",
+        ("acl",),
+        query=_VERSION_QUERY,
+        headers=_ACL_HEADERS | _BODY_HEADERS,
+    ),
     Operation(
         "UploadPartCopy",
         "PUT",
@@ -179,8 +210,11 @@ OPERATIONS = (
         "POST",
         "object",
         ("uploads",),
-        headers=_NEW_OBJECT_HEADERS
-        | _allow_any_value("x-amz-checksum-type", "x-amz-sdk-checksum-algorithm"),
+        headers={
+            **_NEW_OBJECT_HEADERS,
+            **_CHECKSUM_TYPE_HEADERS,
+            "x-amz-sdk-checksum-algorithm": _ANY_VALUE,
+        },
     ),
     Operation(
         "CompleteMultipartUpload",
@@ -189,9 +223,8 @@ OPERATIONS = (
         ("uploadId",),
         headers={
             **_WRITE_CONDITIONS,
-            **_allow_any_value("x-amz-checksum-type", "x-amz-mp-object-size"),
-            # This excludes a composite checksum, which ends with "-" and the number of parts.
-            **dict.fromkeys(CHECKSUM_HEADERS, "[^-]*"),
+            **_CHECKSUM_TYPE_HEADERS,
+            **_allow_any_value(*CHECKSUM_HEADERS, "x-amz-mp-object-size"),
         },
     ),
     Operation("AbortMultipartUpload", "DELETE", "object", ("uploadId",)),
@@ -199,6 +232,9 @@ OPERATIONS = (
 )
 
 _DELETE_ENTRY_FIELDS = _allow_any_value("ETag", "Key") | {"VersionId": "null"}
+_PART_ENTRY_FIELDS = _allow_any_value(
+    "ETag", "PartNumber", *(f"Checksum{algorithm}" for algorithm in CHECKSUM_ALGORITHMS)
+)
 
 
 def identify_operation(request: HttpRequest, resource: Resource) -> str:
@@ -229,6 +265,12 @@ def identify_operation(request: HttpRequest, resource: Resource) -> str:
 def validate_delete_objects_entry(entry: Mapping[str, str]) -> None:
     """Raise `S3Error` if an `Object` element of DeleteObjects has an unsupported child."""
     _reject_unsupported_params(entry.items(), _DELETE_ENTRY_FIELDS)
+
+
+def validate_part_entry(entry: Mapping[str, str]) -> None:
+    """Raise `S3Error` if a `Part` element of CompleteMultipartUpload has an unsupported child."""
+    # Go clients send the fields that they do not use as empty elements.
+    _reject_unsupported_params((item for item in entry.items() if item[1]), _PART_ENTRY_FIELDS)
 
 
 def _reject_unsupported_params(parameters: Iterable[tuple[str, str]], allowed: Allowlist) -> None:

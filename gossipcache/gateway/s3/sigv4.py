@@ -22,12 +22,16 @@ MAX_CLOCK_SKEW_S = 900
 """Allowed clock skew between client and node, which also bounds replays."""
 MAX_URL_LIFETIME_S = 7 * 86400
 _AMZ_DATE_PATTERN = re.compile(r"(\d{4})(\d\d)(\d\d)T(\d\d)(\d\d)(\d\d)Z", re.ASCII)
+_V2_REQUIRED_PARAMS = frozenset(("AWSAccessKeyId", "Expires", "Signature"))
 _V2_SIGNED_PARAMS = frozenset(
-    ("location", "partNumber", "uploads", "uploadId", "versionId", "delete")
-)
+    ("acl", "delete", "location", "partNumber", "tagging", "uploadId", "uploads", "versionId",
+     "versioning")
+)  # fmt: skip
 """The query parameters that Signature Version 2 covers, besides `response-*`."""
 _IMPLICITLY_SIGNED_HEADERS = ("x-amz-date", "x-amz-content-sha256")
 """Headers that Signature Version 4 covers even if SignedHeaders omits them."""
+_ENDPOINT_PATH_PATTERN = re.compile(r"^/+s3(?=[/?]|$)")
+"""No bucket can be called `s3`, because its name needs at least three characters."""
 _WHITESPACE_PATTERN = re.compile(r"\s+", re.ASCII)
 """ASCII only: headers are decoded as Latin-1, where the UTF-8 byte 0xA0 would count as a space."""
 _EMPTY_SHA256 = hashlib.sha256().hexdigest()
@@ -76,6 +80,23 @@ class SigV2Signature:
         return _is_equal_constant_time(b64encode(digest).decode(), self.signature)
 
 
+def has_aws_signature(request: HttpRequest) -> bool:
+    """Return whether the request claims to be signed for AWS, even in a way that we reject."""
+    authorization = request.headers.get("authorization", "")
+    return authorization.startswith(("AWS ", "AWS4-")) or is_presigned(request)
+
+
+def is_presigned(request: HttpRequest) -> bool:
+    """Return whether the URL has a signature, which takes precedence over a password."""
+    query = request.query
+    return query.get("X-Amz-Algorithm") == ALGORITHM or query.keys() >= _V2_REQUIRED_PARAMS
+
+
+def remove_endpoint_path(target: str) -> str:
+    """Return a request target without its leading `/s3`, if it has one."""
+    return _ENDPOINT_PATH_PATTERN.sub("", target)
+
+
 def move_query_params_to_headers(request: HttpRequest) -> HttpRequest:
     """Return a copy of `request` with header-like query parameters moved into its headers.
 
@@ -94,7 +115,7 @@ def move_query_params_to_headers(request: HttpRequest) -> HttpRequest:
 def move_endpoint_path_to_host(request: HttpRequest) -> HttpRequest:
     """Return the request as s3cmd signs it, with `/s3` as part of the host and not of the path."""
     host = f"{request.headers.get('host', '')}/s3"
-    target = request.target.removeprefix("/s3")
+    target = remove_endpoint_path(request.target)
     return replace(request, target=target, headers=request.headers | {"host": host})
 
 
@@ -104,14 +125,14 @@ def parse_sigv2(request: HttpRequest) -> SigV2Signature | None:
     Raises `ValueError` if the signature is malformed.
     """
     query = request.query
-    if not {"AWSAccessKeyId", "Signature", "Expires"} <= query.keys():
+    if not query.keys() >= _V2_REQUIRED_PARAMS:
         return None
     headers = move_query_params_to_headers(request).headers
     amz_names = sorted(name for name in headers if name.startswith("x-amz-"))
     parts = sorted(
         name for name in query if name in _V2_SIGNED_PARAMS or name.startswith("response-")
     )
-    path = request.target.partition("?")[0].removeprefix("/s3")
+    path = remove_endpoint_path(request.target).partition("?")[0]
     named = [f"{name}={query[name]}" if query[name] else name for name in parts]
     lines = [
         request.method,
@@ -136,7 +157,8 @@ def parse_sigv4(request: HttpRequest) -> SigV4Signature | None:
     if query.get("X-Amz-Algorithm") == ALGORITHM:
         fields = {name.removeprefix("X-Amz-"): text for name, text in query.items()}
         time, valid_s = fields.get("Date", ""), int(fields.get("Expires", ""))
-        if not 0 < valid_s <= MAX_URL_LIFETIME_S:
+        # A URL without a positive lifetime is well-formed, but has expired.
+        if abs(valid_s) > MAX_URL_LIFETIME_S:
             raise ValueError("a presigned URL must expire within seven days")
         content = headers.get("x-amz-content-sha256", UNSIGNED_PAYLOAD)
     elif headers.get("authorization", "").startswith(ALGORITHM):

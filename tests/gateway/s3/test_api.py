@@ -21,6 +21,7 @@ import pytest
 
 from gossipcache.errors import IntegrityError, UsageError
 from gossipcache.gateway.s3.chunked import AwsChunkedDecoder
+from gossipcache.gateway.s3.multipart import MIN_PART_BYTES
 from gossipcache.gateway.s3.sigv4 import (
     ChunkSignatureVerifier,
     build_canonical_request,
@@ -325,6 +326,19 @@ def test_list_objects_paginates_with_prefix_and_delimiter(gateways: Gateways) ->
     assert two("GET", "/s3/lists?max-keys=x").status == 400
 
 
+def test_list_objects_v2_names_owner_only_when_requested(gateways: Gateways) -> None:
+    one, _ = gateways
+    one("PUT", "/s3/owned/key", b"")
+    for query, count in (("", 1), ("list-type=2", 0), ("list-type=2&fetch-owner=true", 1)):
+        assert len(xml_texts(one("GET", f"/s3/owned?{query}"), "Owner")) == count
+
+
+def test_error_repeats_request_id_of_its_response(token_gateway: GatewayClient) -> None:
+    first, second = (token_gateway("GET", "/s3/bucket/key") for _ in range(2))
+    assert xml_texts(first, "RequestId") == [first.headers["x-amz-request-id"]]
+    assert first.headers["x-amz-request-id"] != second.headers["x-amz-request-id"]
+
+
 def test_buckets_can_be_created_listed_and_deleted(gateways: Gateways) -> None:
     one, two = gateways
     assert two("HEAD", "/s3/made").status == 404
@@ -360,6 +374,10 @@ def test_conditional_and_range_requests(gateways: Gateways) -> None:
     assert two("PUT", path, b"second", {"If-Match": '"other"'}).status == 412
     assert two("PUT", path, b"second", {"If-Match": etag}).status == 200
     assert one("GET", path).body == b"second"
+    beyond = two("GET", path, headers={"Range": "bytes=6-"})
+    assert (beyond.status, xml_texts(beyond, "Code")) == (416, ["InvalidRange"])
+    assert beyond.headers["content-range"] == "bytes */6"
+    assert xml_texts(two("PUT", f"{path}-2", b"", {"If-Match": etag}), "Code") == ["NoSuchKey"]
 
 
 def test_put_rejects_checksum_mismatch(gateways: Gateways) -> None:
@@ -382,7 +400,7 @@ def test_unsigned_chunked_upload_verifies_trailing_checksum(gateways: Gateways, 
     one, two = gateways
     data, path = os.urandom(size), f"/s3/chunks/{size}"
     headers = {
-        "content-encoding": "gzip,aws-chunked",
+        "content-encoding": "deflate, gzip,aws-chunked",
         "x-amz-content-sha256": "STREAMING-UNSIGNED-PAYLOAD-TRAILER",
         "x-amz-trailer": "x-amz-checksum-crc32",
         "x-amz-decoded-content-length": str(size),
@@ -394,12 +412,12 @@ def test_unsigned_chunked_upload_verifies_trailing_checksum(gateways: Gateways, 
         end = b"0\r\nx-amz-checksum-crc32:%s\r\n\r\n" % checksum
         assert one("PUT", path, iter([*body, end]), headers).status == status
     got = two("GET", path)
-    assert (got.body, got.headers["content-encoding"]) == (data, "gzip")
+    assert (got.body, got.headers["content-encoding"]) == (data, "deflate, gzip")
 
 
 def test_multipart_upload_accepts_parts_in_any_order_on_any_node(gateways: Gateways) -> None:
     one, two = gateways
-    path, parts = "/s3/parts/key", [os.urandom(2**20 + 5), b"", b"end"]
+    path, parts = "/s3/parts/key", [os.urandom(MIN_PART_BYTES + 5), bytes(MIN_PART_BYTES), b""]
     begun = one("POST", f"{path}?uploads", headers={"Content-Type": "x/y", "x-amz-meta-a": "b"})
     (upload_id,) = xml_texts(begun, "UploadId")
     etags = {}
@@ -425,8 +443,8 @@ def test_multipart_upload_accepts_parts_in_any_order_on_any_node(gateways: Gatew
     got = one("GET", path)
     assert (got.body, got.headers["etag"]) == (b"".join(parts), etag)
     assert (got.headers["content-type"], got.headers["x-amz-meta-a"]) == ("x/y", "b")
-    across = one("GET", path, headers={"Range": f"bytes={2**20}-"})
-    assert across.body == parts[0][-5:] + b"end"
+    across = one("GET", path, headers={"Range": f"bytes={MIN_PART_BYTES}-"})
+    assert across.body == parts[0][-5:] + parts[1]
     assert xml_texts(two("POST", f"{path}?uploadId=none", b"<a/>"), "Code") == ["NoSuchUpload"]
     assert xml_texts(two("DELETE", f"{path}?uploadId={upload_id}"), "Code") == ["NoSuchUpload"]
 
@@ -450,6 +468,10 @@ def test_copy_object_and_upload_part_copy(gateways: Gateways) -> None:
     beyond = source | {"x-amz-copy-source-range": "bytes=8-10"}
     cut = two("PUT", f"{upload}&partNumber=1", headers=beyond)
     assert (cut.status, xml_texts(cut, "Code")) == (416, ["InvalidRange"])
+    for malformed in ("2-4", "bytes=2-", "bytes=4-2", "bytes=0-1,3-4"):
+        headers = source | {"x-amz-copy-source-range": malformed}
+        refused = two("PUT", f"{upload}&partNumber=1", headers=headers)
+        assert xml_texts(refused, "Code") == ["InvalidArgument"]
     missing = {"x-amz-copy-source": "/copies/none"}
     assert xml_texts(two("PUT", "/s3/copies/x", headers=missing), "Code") == ["NoSuchKey"]
 
@@ -458,6 +480,8 @@ def test_copy_object_replaces_metadata_when_source_is_destination(gateways: Gate
     """rclone updates a modification time this way."""
     one, two = gateways
     etag = one("PUT", "/s3/copies/self", b"data", {"x-amz-meta-mtime": "1"}).headers["etag"]
+    unchanged = two("PUT", "/s3/copies/self", headers={"x-amz-copy-source": "copies/self"})
+    assert xml_texts(unchanged, "Code") == ["InvalidRequest"]
     headers = {
         "x-amz-copy-source": "copies/self",
         "x-amz-metadata-directive": "REPLACE",

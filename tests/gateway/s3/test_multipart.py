@@ -11,7 +11,8 @@ import pytest
 import trio
 
 from gossipcache.errors import NoSpace
-from gossipcache.gateway.s3.api import KEEPALIVE_INTERVAL_S, _send_slow_document
+from gossipcache.gateway.s3.multipart import MIN_PART_BYTES
+from gossipcache.gateway.s3.responses import KEEPALIVE_INTERVAL_S, send_slow_document
 from gossipcache.model.ids import INTERNAL_PREFIX
 from gossipcache.testing import cluster
 from tests.gateway.conftest import GatewayClient, GatewayResponse
@@ -32,7 +33,7 @@ def complete(gateway: GatewayClient, upload: str, *etags: str) -> GatewayRespons
 
 def test_complete_returns_md5_of_part_md5s_and_ends_upload(gateways: Gateways) -> None:
     one, two = gateways
-    upload, parts = create_upload(one, "/s3/completed/key"), [b"one", b"two"]
+    upload, parts = create_upload(one, "/s3/completed/key"), [bytes(MIN_PART_BYTES), b"two"]
     stale = one("PUT", f"{upload}&partNumber=1", b"replaced").headers["etag"]
     etags = [
         two("PUT", f"{upload}&partNumber={number}", part).headers["etag"]
@@ -44,8 +45,28 @@ def test_complete_returns_md5_of_part_md5s_and_ends_upload(gateways: Gateways) -
     expected = f'"{hashlib.md5(b"".join(digests)).hexdigest()}-2"'
     assert xml_texts(complete(one, upload, *etags), "ETag") == [expected]
     assert xml_texts(two("GET", "/s3/completed"), "ETag") == [expected]
-    assert two.node.read("completed/key") == b"onetwo"
+    assert two.node.read("completed/key") == b"".join(parts)
     assert xml_texts(two("GET", "/s3/completed?uploads"), "Key") == []
+
+
+def test_complete_succeeds_again_when_request_is_identical(gateways: Gateways) -> None:
+    """SDKs repeat the request if its response is lost."""
+    one, two = gateways
+    upload = create_upload(one, "/s3/repeated/key")
+    etag = one("PUT", f"{upload}&partNumber=1", b"part").headers["etag"]
+    first, second = complete(one, upload, etag), complete(two, upload, etag)
+    assert (second.status, second.body) == (200, first.body)
+    assert xml_texts(complete(two, upload, "0" * 32), "Code") == ["NoSuchUpload"]
+    one("PUT", "/s3/repeated/key", b"newer")
+    assert xml_texts(complete(two, upload, etag), "Code") == ["NoSuchUpload"]
+
+
+def test_complete_is_refused_when_part_before_last_is_small(gateways: Gateways) -> None:
+    one, _ = gateways
+    upload = create_upload(one, "/s3/small-parts/key")
+    etags = [one("PUT", f"{upload}&partNumber={number}", b"a").headers["etag"] for number in "12"]
+    assert xml_texts(complete(one, upload, *etags), "Code") == ["EntityTooSmall"]
+    assert complete(one, upload, etags[0]).status == 200
 
 
 def test_upload_requests_fail_when_upload_was_aborted(gateways: Gateways) -> None:
@@ -108,9 +129,9 @@ async def test_slow_response_sends_whitespace_until_document_is_ready(
             raise NoSpace("the store is full")
         return "<ETag/>"
 
-    exchange = AsyncMock(response_started=False)
+    exchange = AsyncMock(response_started=False, response_headers={})
     exchange.start_response.side_effect = lambda *_: setattr(exchange, "response_started", True)
-    await _send_slow_document(exchange, "Result", build_fields)
+    await send_slow_document(exchange, "Result", build_fields)
     chunks = [call.args[0] for call in exchange.write.await_args_list]
     assert chunks.count(b" ") == 2
     assert ElementTree.fromstring(b"".join(chunks)).tag.endswith(root)
@@ -118,14 +139,14 @@ async def test_slow_response_sends_whitespace_until_document_is_ready(
 
 
 def test_abort_and_complete_free_space_of_parts() -> None:
-    settings = {"gateway.listen": "127.0.0.1:0", "store.quota_bytes": 8 * 2**20}
+    settings = {"gateway.listen": "127.0.0.1:0", "store.quota_bytes": 24 * 2**20}
     with cluster(nodes=1, settings=settings) as (node,):
         gateway = GatewayClient(node)
         for turn in range(6):
             upload = create_upload(gateway, "/s3/bucket/key")
             etags = [
-                gateway("PUT", f"{upload}&partNumber={number}", os.urandom(2**20)).headers["etag"]
-                for number in (1, 2)
+                gateway("PUT", f"{upload}&partNumber={number}", os.urandom(size)).headers["etag"]
+                for number, size in ((1, MIN_PART_BYTES), (2, 2**20))
             ]
             ended = complete(gateway, upload, *etags) if turn % 2 else gateway("DELETE", upload)
             assert ended.status in (200, 204)

@@ -12,6 +12,7 @@ from zlib import crc32
 
 import pytest
 
+from gossipcache.gateway.s3.multipart import MIN_PART_BYTES
 from gossipcache.gateway.s3.sigv4 import parse_sigv2
 from tests.gateway.conftest import LIMIT_S, GatewayClient, GatewayResponse
 from tests.gateway.s3.test_api import aws_example_request, xml_texts
@@ -79,7 +80,10 @@ UNSUPPORTED: list[tuple[str, str, dict[str, str]]] = [
     ("POST", "uploads", {"x-amz-object-lock-mode": "COMPLIANCE"}),
     ("POST", "restore", {}),
     ("GET", "versionId=older", {}),
-    ("GET", "partNumber=2", {}),
+    ("GET", "attributes", {"x-amz-object-attributes": "ETag,Owner"}),
+    ("PUT", "acl", {"x-amz-acl": "public-read"}),
+    ("PUT", "acl", {"x-amz-grant-read": "id=other"}),
+    ("POST", "uploads", {"x-amz-checksum-algorithm": "XXHASH64"}),
 ]
 
 
@@ -206,22 +210,39 @@ def test_put_verifies_checksum_when_content_is_already_stored(gateway: GatewayCl
 
 def test_complete_multipart_upload_verifies_whole_object(gateway: GatewayClient, etag: str) -> None:
     upload = f"{KEY}?uploadId={xml_texts(gateway('POST', f'{KEY}?uploads'), 'UploadId')[0]}"
-    rows = ""
-    for number, part in enumerate((b"one", b"two"), 1):
+    rows, one, two = "", bytes(MIN_PART_BYTES), b"two"
+    for number, part in enumerate((one, two), 1):
         part_etag = gateway("PUT", f"{upload}&partNumber={number}", part).headers["etag"]
         rows += f"<Part><PartNumber>{number}</PartNumber><ETag>{part_etag}</ETag></Part>"
     document = f"<CompleteMultipartUpload>{rows}</CompleteMultipartUpload>".encode()
-    right = {"x-amz-checksum-crc32": encode_crc32(b"onetwo"), "x-amz-mp-object-size": "6"}
+    right = {
+        "x-amz-checksum-crc32": encode_crc32(one + two),
+        "x-amz-mp-object-size": str(len(one + two)),
+    }
     for wrong, error in (
-        ({"x-amz-checksum-crc32": encode_crc32(b"twoone")}, (400, ["BadDigest"])),
-        ({"x-amz-checksum-crc32": "AAAAAA==-2"}, (501, ["NotImplemented"])),
+        ({"x-amz-checksum-crc32": encode_crc32(two + one)}, (400, ["BadDigest"])),
+        ({"x-amz-checksum-crc32": "AAAAAA==-2"}, (400, ["InvalidRequest"])),
         ({"x-amz-mp-object-size": "7"}, (400, ["InvalidRequest"])),
     ):
         assert error_of(gateway("POST", upload, document, right | wrong)) == error
     assert gateway("HEAD", KEY).headers["etag"] == etag
     assert gateway("POST", upload, document, right).status == 200
-    assert gateway("GET", KEY).body == b"onetwo"
-    assert gateway("GET", f"{KEY}?partNumber=1").status == 501
+    assert gateway("GET", KEY).body == one + two
+    stored = gateway("HEAD", KEY, headers={"x-amz-checksum-mode": "ENABLED"}).headers
+    assert stored["x-amz-checksum-crc32"] == right["x-amz-checksum-crc32"]
+
+
+@pytest.mark.usefixtures("etag")
+def test_put_acl_accepts_only_current_acl(gateway: GatewayClient) -> None:
+    for url in (f"{KEY}?acl", "/s3/strict?acl"):
+        acl = gateway("GET", url)
+        assert xml_texts(acl, "Permission") == ["FULL_CONTROL"]
+        assert gateway("PUT", url, acl.body).status == 200
+        assert gateway("PUT", url, headers={"x-amz-acl": "private"}).status == 200
+        assert gateway("PUT", url, acl.body.replace(b"gossipcache", b"other")).status == 501
+        assert gateway("PUT", url).status == 400
+    assert gateway("GET", KEY).body == b"first"
+    assert error_of(gateway("GET", f"{KEY}-2?acl")) == (404, ["NoSuchKey"])
 
 
 def test_condition_holds_when_header_is_repeated(gateway: GatewayClient, etag: str) -> None:

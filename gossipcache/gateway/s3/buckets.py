@@ -1,0 +1,231 @@
+"""Create, list and delete buckets.
+
+A bucket exists while it has a marker or an object, because other interfaces store names without
+creating buckets. For the same reason, a client may write to a bucket that was never created.
+DeleteBucket leaves a tombstone, which makes such writes fail until the bucket exists again.
+"""
+
+from __future__ import annotations
+
+import re
+from contextlib import suppress
+
+from gossipcache.errors import NoSpace, NotPermitted, PreconditionFailed
+from gossipcache.gateway.auth import current_token
+from gossipcache.gateway.frontend import FrontendContext
+from gossipcache.gateway.objects import BUCKET_MARKER_PREFIX
+from gossipcache.gateway.paths import PathInfo, PathResolver
+from gossipcache.gateway.s3.bodies import BodyReader
+from gossipcache.gateway.s3.documents import (
+    OWNER_XML,
+    format_element,
+    format_fields,
+    format_timestamp,
+)
+from gossipcache.gateway.s3.listings import (
+    decode_continuation_token,
+    encode_continuation_token,
+    format_entry,
+    get_key_encoder,
+    parse_page_size,
+    read_page,
+)
+from gossipcache.gateway.s3.multipart import UPLOAD_TTL_S, delete_uploads
+from gossipcache.gateway.s3.operations import S3Error
+from gossipcache.gateway.s3.request import S3Request, is_bucket_name
+from gossipcache.gateway.s3.responses import send_document
+from gossipcache.model.ids import AUXILIARY_PREFIX
+from gossipcache.requests import DeleteRequest, ImportRequest, TaskQuery
+
+TOMBSTONE_PREFIX = f"{AUXILIARY_PREFIX}s3-deleted-buckets/"
+"""Followed by `BUCKET/`, so that only a member that may write there can publish the tombstone."""
+TOMBSTONE_TTL_S = UPLOAD_TTL_S
+"""No multipart upload that started before the deletion outlives the tombstone."""
+MAX_BUCKETS_PER_PAGE = 10_000
+_NOT_A_HOST_NAME_PATTERN = re.compile(r"\.[.-]|-\.|^([0-9]+\.){3}[0-9]+$")
+"""Only CreateBucket refuses these names, so that what other interfaces store stays visible."""
+
+
+class BucketStore:
+    """The markers and tombstones of buckets."""
+
+    def __init__(self, context: FrontendContext) -> None:
+        self._objects = context.objects
+        self._paths = PathResolver(context)
+
+    async def create(self, bucket: str) -> None:
+        """Create a bucket unless it has a marker."""
+        if not await self._has_marker(bucket):
+            await self._put_marker(bucket)
+
+    async def delete(self, bucket: str) -> None:
+        """Delete an empty bucket and its multipart uploads."""
+        if await self._paths.has_entries(f"{bucket}/"):
+            raise S3Error(409, "BucketNotEmpty", f"bucket {bucket} is not empty")
+        marker = TaskQuery(BUCKET_MARKER_PREFIX + bucket)
+        if not await self._objects.delete(DeleteRequest(marker)) and not _is_confined_to(bucket):
+            raise _make_no_such_bucket_error(bucket)
+        tombstone = ImportRequest(None, _get_tombstone_cid(bucket), ttl_s=TOMBSTONE_TTL_S)
+        # A peer cannot renew the tombstone that another member left when it deleted the bucket.
+        with suppress(NotPermitted):
+            await self._objects.put(tombstone, b"")
+        await delete_uploads(self._objects, f"{bucket}/")
+
+    async def check_exists(self, bucket: str) -> None:
+        """Raise `S3Error` unless the bucket has a marker or an object."""
+        if not await self._has_marker(bucket) and not await self._paths.has_entries(f"{bucket}/"):
+            raise _make_no_such_bucket_error(bucket)
+
+    async def check_not_deleted(self, bucket: str) -> None:
+        """Raise `S3Error` if the bucket was deleted recently, and does not exist again."""
+        # There is rarely a tombstone, and `find` would send more requests to explain the miss.
+        if await self._objects.find_many([_get_tombstone_cid(bucket)]):
+            await self.check_exists(bucket)
+
+    async def retain(self, bucket: str) -> None:
+        """Make a bucket outlive its last object. Call this before deleting objects.
+
+        `aws s3 rb --force` deletes all objects, and then expects that it can delete the bucket.
+        """
+        if await self._has_marker(bucket):
+            return
+        if await self._paths.has_entries(f"{bucket}/"):
+            # A node whose store is full must still be able to delete objects.
+            with suppress(NoSpace):
+                await self._put_marker(bucket)
+        else:
+            await self.check_not_deleted(bucket)
+
+    async def _has_marker(self, bucket: str) -> bool:
+        marker = TaskQuery(BUCKET_MARKER_PREFIX + bucket)
+        return _is_confined_to(bucket) or await self._objects.find(marker) is not None
+
+    async def _put_marker(self, bucket: str) -> None:
+        marker = ImportRequest(None, BUCKET_MARKER_PREFIX + bucket, if_digest="none")
+        with suppress(PreconditionFailed):  # A concurrent request has created it.
+            await self._objects.put(marker, b"")
+
+
+class BucketHandlers:
+    """The handlers of the operations on buckets."""
+
+    def __init__(self, context: FrontendContext) -> None:
+        self._objects = context.objects
+        self._paths = PathResolver(context)
+        self._buckets = BucketStore(context)
+        self._bodies = BodyReader(context)
+
+    async def create_bucket(self, request: S3Request) -> None:
+        if _NOT_A_HOST_NAME_PATTERN.search(request.bucket):
+            hint = "use a valid host name, and not an IP address"
+            raise S3Error(
+                400, "InvalidBucketName", f"invalid bucket name: {request.bucket!r}", hint
+            )
+        await self._bodies.read_body(request)
+        await self._buckets.create(request.bucket)
+        await request.exchange.respond(200, b"", [("location", f"/{request.bucket}")])
+
+    async def delete_bucket(self, request: S3Request) -> None:
+        await self._buckets.delete(request.bucket)
+        await request.exchange.respond(204, b"", [])
+
+    async def head_bucket(self, request: S3Request) -> None:
+        await self._buckets.check_exists(request.bucket)
+        await request.exchange.respond(200, b"", [])
+
+    async def get_location(self, request: S3Request) -> None:
+        await self._buckets.check_exists(request.bucket)
+        await send_document(request.exchange, "LocationConstraint")
+
+    async def get_versioning(self, request: S3Request) -> None:
+        await self._buckets.check_not_deleted(request.bucket)
+        await send_document(request.exchange, "VersioningConfiguration")
+
+    async def get_tagging(self, request: S3Request) -> None:
+        await self._buckets.check_not_deleted(request.bucket)
+        await send_document(request.exchange, "Tagging", format_element("TagSet"))
+
+    async def list_buckets(self, request: S3Request) -> None:
+        prefix = request.query.get("prefix")
+        after = decode_continuation_token(request.query.get("continuation-token", ""))
+        limit = parse_page_size(request.query, "max-buckets", MAX_BUCKETS_PER_PAGE)
+        buckets = {
+            entry.path.removesuffix("/"): entry
+            async for entry in self._paths.iter_entries("", delimiter="/")
+            if entry.is_directory
+        }
+        async for task in self._objects.iter_tasks(BUCKET_MARKER_PREFIX):
+            buckets[task.cid.removeprefix(BUCKET_MARKER_PREFIX)] = PathInfo.from_task(task)
+        names = sorted(
+            name
+            for name in buckets
+            if is_bucket_name(name) and name.startswith(prefix or "") and name > after
+        )
+        rows = [
+            format_element(
+                "Bucket",
+                format_fields(Name=name, CreationDate=format_timestamp(buckets[name].modified_at)),
+            )
+            for name in names[:limit]
+        ]
+        token = encode_continuation_token(names[limit - 1]) if 0 < limit < len(names) else None
+        await send_document(
+            request.exchange,
+            "ListAllMyBucketsResult",
+            OWNER_XML,
+            format_element("Buckets", *rows),
+            format_fields(ContinuationToken=token, Prefix=prefix),
+        )
+
+    async def list_objects(self, request: S3Request) -> None:
+        """Handle ListObjects and ListObjectsV2 (`list-type=2`)."""
+        query, base = request.query, f"{request.bucket}/"
+        prefix, delimiter = query.get("prefix", ""), query.get("delimiter", "")
+        is_v1 = query.get("list-type") != "2"
+        token = query.get("continuation-token")
+        after = query.get("marker" if is_v1 else "start-after", "")
+        start = decode_continuation_token(token) if token else after
+        limit, encode = parse_page_size(query, "max-keys"), get_key_encoder(query)
+        entries, is_truncated = await read_page(
+            self._paths.iter_entries(
+                base + prefix, after=base + start if start else "", delimiter=delimiter
+            ),
+            limit,
+        )
+        if not entries:
+            await self._buckets.check_exists(request.bucket)
+        last = entries[-1].path.removeprefix(base) if is_truncated else None
+        fields = format_fields(
+            Name=request.bucket,
+            Prefix=encode(prefix),
+            MaxKeys=limit,
+            IsTruncated=str(is_truncated).lower(),
+            Delimiter=encode(delimiter) or None,
+            EncodingType=query.get("encoding-type"),
+        )
+        if is_v1:
+            fields += format_fields(Marker=encode(after), NextMarker=last and encode(last))
+        else:
+            fields += format_fields(
+                KeyCount=len(entries),
+                StartAfter=encode(after) or None,
+                ContinuationToken=token,
+                NextContinuationToken=last and encode_continuation_token(last),
+            )
+        owner = OWNER_XML if is_v1 or query.get("fetch-owner") == "true" else ""
+        rows = [format_entry(encode(one.path.removeprefix(base)), one, owner) for one in entries]
+        await send_document(request.exchange, "ListBucketResult", fields, *rows)
+
+
+def _get_tombstone_cid(bucket: str) -> str:
+    return f"{TOMBSTONE_PREFIX}{bucket}/"
+
+
+def _is_confined_to(bucket: str) -> bool:
+    """Return whether the token's prefix is inside a bucket, which then counts as existing."""
+    return current_token.get().prefix.startswith(f"{bucket}/")
+
+
+def _make_no_such_bucket_error(bucket: str) -> S3Error:
+    hint = f"create it with `aws s3 mb s3://{bucket}`"
+    return S3Error(404, "NoSuchBucket", f"no such bucket: {bucket!r}", hint)

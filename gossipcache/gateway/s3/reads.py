@@ -1,0 +1,177 @@
+"""Read objects, their parts and their attributes."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from functools import partial
+
+from gossipcache.errors import PreconditionFailed, UsageError
+from gossipcache.gateway.frontend import FrontendContext
+from gossipcache.gateway.objects import SANDBOX_HEADER
+from gossipcache.gateway.paths import PathInfo, PathResolver, is_modified_since, matches_etag
+from gossipcache.gateway.s3.checksums import Checksum
+from gossipcache.gateway.s3.documents import format_element, format_fields
+from gossipcache.gateway.s3.listings import parse_page_size
+from gossipcache.gateway.s3.metadata import (
+    ObjectPart,
+    count_parts,
+    find_object_checksum,
+    find_object_parts,
+    select_stored_headers,
+)
+from gossipcache.gateway.s3.multipart import parse_part_number
+from gossipcache.gateway.s3.operations import STORED_HEADERS, S3Error, make_not_implemented_error
+from gossipcache.gateway.s3.request import S3Request
+from gossipcache.gateway.s3.responses import send_document
+from gossipcache.httpd.connection import Headers
+from gossipcache.httpd.ranges import requested_range, send_range
+
+_NOT_MODIFIED_HEADERS = ("cache-control", "expires", "last-modified")
+"""The headers that a 304 response repeats, besides the ETag (RFC 9110, section 15.4.5)."""
+
+
+class ReadHandlers:
+    """The handlers of the operations that read an object."""
+
+    def __init__(self, context: FrontendContext) -> None:
+        self._objects = context.objects
+        self._paths = PathResolver(context)
+
+    async def get_object(self, request: S3Request) -> None:
+        """Handle GetObject and HeadObject."""
+        exchange = request.exchange
+        async with self._paths.open_for_request(exchange.request, request.path) as (info, reader):
+            if not evaluate_read_conditions(request.headers, info):
+                await _send_not_modified(request, info)
+                return
+            byte_range, content_headers = _select_content(request, info)
+            headers = [SANDBOX_HEADER, *build_object_headers(request.query, info), *content_headers]
+            open_range = None if reader is None else partial(self._objects.stream, reader)
+            await send_range(exchange, info.size, info.etag, headers, open_range, byte_range)
+
+    async def get_tagging(self, request: S3Request) -> None:
+        await self._paths.stat(request.path)
+        await send_document(request.exchange, "Tagging", format_element("TagSet"))
+
+    async def get_attributes(self, request: S3Request) -> None:
+        wanted = request.headers.get("x-amz-object-attributes", "").replace(" ", "").split(",")
+        if wanted == [""]:
+            raise UsageError("the request names no attributes", "set x-amz-object-attributes")
+        info = await self._paths.stat(request.path)
+        if not evaluate_read_conditions(request.headers, info):
+            await _send_not_modified(request, info)
+            return
+        checksum = find_object_checksum(info)
+        elements = {
+            "ETag": format_fields(ETag=info.etag.strip('"')),
+            "Checksum": format_element("Checksum", format_checksum(checksum)) if checksum else "",
+            "ObjectParts": _format_object_parts(request.headers, info),
+            "StorageClass": format_fields(StorageClass="STANDARD"),
+            "ObjectSize": format_fields(ObjectSize=info.size),
+        }
+        request.exchange.response_headers["last-modified"] = info.last_modified
+        selected = [element for name, element in elements.items() if name in wanted]
+        await send_document(request.exchange, "GetObjectAttributesResponse", *selected)
+
+
+def evaluate_read_conditions(headers: Mapping[str, str], info: PathInfo, prefix: str = "") -> bool:
+    """Evaluate the conditional headers of a read request (RFC 9110, section 13.2.2).
+
+    Returns False if the client's copy is up to date, and raises `PreconditionFailed` if
+    a precondition fails. `prefix` is prepended to each header name.
+    """
+    if (wanted := headers.get(f"{prefix}if-match")) is not None:
+        has_changed = not matches_etag(wanted, info.etag)
+    else:
+        has_changed = bool(is_modified_since(headers.get(f"{prefix}if-unmodified-since"), info))
+    if has_changed:
+        raise PreconditionFailed("the object has changed")
+    if (known := headers.get(f"{prefix}if-none-match")) is not None:
+        return not matches_etag(known, info.etag)
+    return is_modified_since(headers.get(f"{prefix}if-modified-since"), info) is not False
+
+
+def build_object_headers(query: Mapping[str, str], info: PathInfo) -> Headers:
+    """Return the response headers that do not depend on the requested range."""
+    headers = {"content-type": info.content_type, **select_stored_headers(info.metadata)}
+    headers["last-modified"] = info.last_modified
+    # A presigned URL can override these response headers.
+    for name in STORED_HEADERS:
+        if text := query.get(f"response-{name}"):
+            headers[name] = text
+    return list(headers.items())
+
+
+def format_checksum(checksum: Checksum | None) -> str:
+    """Return the XML elements for an object's checksum and its type."""
+    return format_fields(**checksum.fields, ChecksumType=checksum.type) if checksum else ""
+
+
+async def _send_not_modified(request: S3Request, info: PathInfo) -> None:
+    headers = build_object_headers(request.query, info)
+    repeated = [header for header in headers if header[0] in _NOT_MODIFIED_HEADERS]
+    await request.exchange.respond(304, b"", [("etag", info.etag), *repeated])
+
+
+def _select_content(request: S3Request, info: PathInfo) -> tuple[tuple[int, int] | None, Headers]:
+    """Return the range to send, or None for the entire object, and the headers that describe it."""
+    headers: list[tuple[str, str]] = []
+    object_checksum = find_object_checksum(info)
+    if "partNumber" in request.query:
+        if "range" in request.headers:
+            raise UsageError("cannot read both a range and a part", "omit Range or partNumber")
+        part = _find_part(info, parse_part_number(request.query["partNumber"]))
+        byte_range, checksum = (part.start, part.stop) if info.size else None, part.checksum
+        if count := count_parts(info):
+            headers.append(("x-amz-mp-parts-count", str(count)))
+    else:
+        byte_range = requested_range(request.exchange.request, info.size, info.etag)
+        # Clients compare the checksum with the bytes that they receive.
+        checksum = object_checksum if byte_range is None else None
+    if byte_range is not None and byte_range[0] == byte_range[1]:
+        request.exchange.response_headers["content-range"] = f"bytes */{info.size}"
+        message = f"invalid range: it selects none of the object's {info.size} bytes"
+        raise S3Error(416, "InvalidRange", message, "request a range within the object")
+    if checksum and object_checksum and "x-amz-checksum-mode" in request.headers:
+        headers += [checksum.header, ("x-amz-checksum-type", object_checksum.type)]
+    return byte_range, headers
+
+
+def _find_part(info: PathInfo, number: int) -> ObjectPart:
+    """Return a part by its position. An object that was stored in one request has one part."""
+    if count_parts(info) is None:
+        parts = [ObjectPart(0, info.size, find_object_checksum(info))]
+    elif (recorded := find_object_parts(info)) is not None:
+        parts = recorded
+    else:
+        raise make_not_implemented_error("'partNumber' on an object with so many part sizes")
+    if number > len(parts):
+        hint = f"use a number from 1 to {len(parts)}"
+        raise S3Error(400, "InvalidPart", f"invalid part number: {number}", hint)
+    return parts[number - 1]
+
+
+def _format_object_parts(headers: Mapping[str, str], info: PathInfo) -> str:
+    if (count := count_parts(info)) is None:
+        return ""
+    if (parts := find_object_parts(info)) is None:
+        return format_element("ObjectParts", format_fields(PartsCount=count))
+    after = int(headers.get("x-amz-part-number-marker", 0))
+    limit = parse_page_size(headers, "x-amz-max-parts")
+    page = parts[after : after + limit]
+    fields = format_fields(
+        PartsCount=count,
+        PartNumberMarker=after,
+        NextPartNumberMarker=after + len(page),
+        MaxParts=limit,
+        IsTruncated=str(bool(page) and after + len(page) < count).lower(),
+    )
+    rows = [
+        format_element(
+            "Part",
+            format_fields(PartNumber=number, Size=part.stop - part.start),
+            format_fields(**part.checksum.fields) if part.checksum else "",
+        )
+        for number, part in enumerate(page, after + 1)
+    ]
+    return format_element("ObjectParts", fields, *rows)
