@@ -41,12 +41,13 @@ clients: $(VENV)/.installed-clients
 	$(BIN)/python -m pytest -r s tests/gateway/clients.py
 
 $(VENV)/.installed-clients: $(VENV)/.installed-dev
-	$(BIN)/python -m pip install --quiet --disable-pip-version-check huggingface_hub pyarrow s3fs
+	$(BIN)/python -m pip install --quiet --disable-pip-version-check \
+		huggingface_hub minio pyarrow s3fs
 	# Pin boto3, because pip would otherwise backtrack for a long time.
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check \
 		"boto3==$$($(BIN)/python -c 'import botocore; print(botocore.__version__)')"
 	! command -v micromamba || micromamba create --quiet --yes --prefix $(VENV)/clients \
-		--channel conda-forge awscli bazel=7 buildah ccache podman rclone skopeo
+		--channel conda-forge awscli bazel=7 buildah ccache minio-client podman rclone restic skopeo
 	touch $@
 
 # Test the console in a real browser and update its screenshots. On Debian: apt install chromium

@@ -447,6 +447,83 @@ def test_boto3_copies_presigns_and_reports_refusals(signed_gateways: Gateways, f
         assert client.head_object(Bucket="boto3", Key=version)["ContentLength"] == len(data)
 
 
+@pytest.mark.parametrize("algorithm", ["CRC32", "SHA256"])
+def test_boto3_reads_checksums_and_parts(
+    signed_gateways: Gateways, files: Path, algorithm: str
+) -> None:
+    boto3 = pytest.importorskip("boto3")
+    one, two = (
+        boto3.client("s3", endpoint_url=f"http://{gateway.address}") for gateway in signed_gateways
+    )
+    data, target = (files / "large").read_bytes(), {"Bucket": "boto3", "Key": algorithm}
+    one.upload_file(str(files / "large"), **target, ExtraArgs={"ChecksumAlgorithm": algorithm})
+    found = two.get_object_attributes(**target, ObjectAttributes=["Checksum", "ObjectParts"])
+    assert found["Checksum"]["ChecksumType"] == "COMPOSITE"
+    parts = [
+        two.get_object(**target, PartNumber=part["PartNumber"], ChecksumMode="ENABLED")
+        for part in found["ObjectParts"]["Parts"]
+    ]
+    assert all(f"Checksum{algorithm}" in part for part in parts)
+    assert b"".join(part["Body"].read() for part in parts) == data
+
+
+def test_minio_py(signed_gateways: Gateways, files: Path, tmp_path: Path) -> None:
+    minio = pytest.importorskip("minio")
+    one, two = (
+        minio.Minio(gateway.address, access_key="any", secret_key=WRITE_TOKEN, secure=False)
+        for gateway in signed_gateways
+    )
+    bucket = {"bucket_name": "minio"}
+    large = bucket | {"object_name": "é large"}
+    one.make_bucket(**bucket)
+    one.fput_object(**large, file_path=str(files / "large"))
+    two.fget_object(**large, file_path=str(tmp_path / "large"))
+    assert_same_tree(files / "large", tmp_path / "large")
+    assert [found.object_name for found in two.list_objects(**bucket)] == ["é large"]
+    run("curl", "-sSfo", tmp_path / "signed", two.presigned_get_object(**large))
+    assert_same_tree(files / "large", tmp_path / "signed")
+    two.remove_object(**large)
+    two.remove_bucket(**bucket)
+    assert not one.bucket_exists(**bucket)
+
+
+def test_mc(signed_gateways: Gateways, files: Path, tmp_path: Path) -> None:
+    if "MinIO" not in run("mc", "--version"):
+        pytest.skip("mc is Midnight Commander")
+    mc = ("mc", "--config-dir", tmp_path / "config")
+    for alias, gateway in zip(("one", "two"), signed_gateways, strict=True):
+        run(*mc, "alias", "set", alias, f"http://{gateway.address}", "any", WRITE_TOKEN)
+    # The name of this bucket is also the path of another front end.
+    run(*mc, "mb", "one/cache")
+    run(*mc, "mirror", files, "one/cache/there")
+    run(*mc, "mirror", "two/cache/there", tmp_path / "got")
+    assert_same_tree(files, tmp_path / "got")
+    for algorithm in ("CRC32C", "CRC32-FO", "CRC64NVME", "SHA256"):
+        run(*mc, "cp", "--recursive", "--checksum", algorithm, files, f"one/cache/{algorithm}")
+    run(*mc, "mv", "two/cache/there/large", "two/cache/moved")
+    assert "moved" in run(*mc, "stat", "one/cache/moved")
+    run(*mc, "rb", "--force", "two/cache")
+    assert "cache" not in run(*mc, "ls", "one")
+
+
+def test_restic(signed_gateways: Gateways, files: Path, tmp_path: Path) -> None:
+    (tmp_path / "password").write_text("password")
+    one, two = (
+        (
+            "restic", "--no-cache", "--password-file", tmp_path / "password",
+            "--repo", f"s3:http://{gateway.address}/restic",
+        )
+        for gateway in signed_gateways
+    )  # fmt: skip
+    run(*one, "init")
+    run(*one, "backup", files / "sub")
+    run(*one, "backup", files)
+    run(*two, "forget", "--group-by", "", "--keep-last", "1", "--prune")
+    run(*one, "check", "--read-data")
+    run(*two, "restore", "latest", "--target", tmp_path / "got")
+    assert_same_tree(files, tmp_path / "got" / files.relative_to("/"))
+
+
 def test_s3fs(signed_gateways: Gateways, files: Path, tmp_path: Path) -> None:
     s3fs = pytest.importorskip("s3fs")
     one, two = (s3fs.S3FileSystem(endpoint_url=s3_endpoint(gateway)) for gateway in signed_gateways)
