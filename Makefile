@@ -33,12 +33,13 @@ $(LOWEST)/.installed: pyproject.toml
 	touch $@
 
 # Test the gateways with real clients. micromamba, if present, installs those that are not Python
-# packages; missing clients are skipped. On Debian, also: apt install containerd curl docker.io gcc
+# packages; missing clients are skipped. On Debian, also:
+#   apt install containerd curl docker.io docker-registry gcc
 # conda-forge's buildah does not search its own prefix for netavark.
 clients: $(VENV)/.installed-clients
 	CONTAINERS_HELPER_BINARY_DIR="$(abspath $(VENV))/clients/lib/podman" \
 	PATH="$(abspath $(BIN)):$(abspath $(VENV))/clients/bin:$$PATH" \
-	$(BIN)/python -m pytest -r s tests/gateway/clients.py
+	$(BIN)/python -m pytest -r s tests/gateway/clients.py tests/gateway/mirror/origins.py
 
 $(VENV)/.installed-clients: $(VENV)/.installed-dev
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check \
@@ -47,7 +48,8 @@ $(VENV)/.installed-clients: $(VENV)/.installed-dev
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check \
 		"boto3==$$($(BIN)/python -c 'import botocore; print(botocore.__version__)')"
 	! command -v micromamba || micromamba create --quiet --yes --prefix $(VENV)/clients \
-		--channel conda-forge awscli bazel=7 buildah ccache minio-client podman rclone restic skopeo
+		--channel conda-forge awscli bazel=7 buildah ccache minio-client podman rclone restic \
+		seaweedfs skopeo
 	touch $@
 
 # Test the console in a real browser and update its screenshots. On Debian: apt install chromium

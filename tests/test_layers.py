@@ -83,6 +83,8 @@ ALLOWED_SYSTEM_APIS = {
     "gateway.mirror.origin": {"socket", "trio.socket"},
     # The logins for a real registry, which Kubernetes mounts through a symlink.
     "gateway.oci.mirror": {"trio.Path"},
+    # botocore may fetch credentials from the network, and cannot be cancelled.
+    "gateway.s3.mirror": {"trio.to_thread"},
     # It runs only over real sockets, whose speed it measures.
     "net.aead_stream": {"time"},
     # A constant.

@@ -9,12 +9,22 @@ from __future__ import annotations
 import logging
 from collections.abc import Awaitable, Callable
 
+import trio
+
 from gossipcache.errors import GossipcacheError, NotFound
 from gossipcache.gateway.auth import Token
 from gossipcache.gateway.frontend import Frontend, FrontendContext
+from gossipcache.gateway.mirror.files import FileCache
+from gossipcache.gateway.mirror.origin import run_clients
 from gossipcache.gateway.s3.acls import AclHandlers
 from gossipcache.gateway.s3.buckets import BucketHandlers, BucketStore
-from gossipcache.gateway.s3.operations import Resource, S3Error, identify_operation
+from gossipcache.gateway.s3.mirror import BucketMirror
+from gossipcache.gateway.s3.operations import (
+    Resource,
+    S3Error,
+    identify_operation,
+    make_not_implemented_error,
+)
 from gossipcache.gateway.s3.reads import ReadHandlers
 from gossipcache.gateway.s3.request import S3Request, check_bucket_name, parse_object_url
 from gossipcache.gateway.s3.responses import REQUEST_ID_HEADER, XML_HEADER, build_error_document
@@ -46,6 +56,9 @@ class S3Frontend(Frontend):
     def __init__(self, context: FrontendContext) -> None:
         super().__init__(context)
         self._buckets = BucketStore(context)
+        files, origins = FileCache(context, "s3"), context.node.services.config.gateway.s3_origins
+        mirrors = (BucketMirror(context, origin, files) for origin in origins)
+        self._mirrors = {mirror.bucket: mirror for mirror in mirrors}
         acls, buckets, reads = AclHandlers(context), BucketHandlers(context), ReadHandlers(context)
         uploads, writes = UploadHandlers(context), WriteHandlers(context)
         self._handlers: dict[str, Callable[[S3Request], Awaitable[None]]] = {
@@ -78,12 +91,20 @@ class S3Frontend(Frontend):
             "UploadPartCopy": uploads.copy_part,
         }
 
+    async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        await run_clients(self._mirrors.values(), task_status)
+
     async def handle_request(self, exchange: Exchange) -> None:
         self._assign_request_id(exchange)
         await self._dispatch(self._parse_request(exchange))
 
     async def _dispatch(self, request: S3Request) -> None:
         """Run the handler of the request's operation. Every valid request passes through here."""
+        if (mirror := self._mirrors.get(request.bucket)) is not None:
+            await mirror.handle_request(request)
+            return
+        if parse_object_url(request.headers.get("x-amz-copy-source", ""))[0] in self._mirrors:
+            raise make_not_implemented_error("a copy from a mirrored bucket")
         try:
             await self._handlers[request.operation](request)
         except NotFound:

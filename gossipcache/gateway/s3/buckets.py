@@ -114,6 +114,8 @@ class BucketHandlers:
         self._paths = PathResolver(context)
         self._buckets = BucketStore(context)
         self._bodies = BodyReader(context)
+        origins = context.node.services.config.gateway.s3_origins
+        self._mirrored = [origin.rpartition("/")[2] for origin in origins]
 
     async def create_bucket(self, request: S3Request) -> None:
         if _NOT_A_HOST_NAME_PATTERN.search(request.bucket):
@@ -156,6 +158,10 @@ class BucketHandlers:
         }
         async for task in self._objects.iter_tasks(BUCKET_MARKER_PREFIX):
             buckets[task.cid.removeprefix(BUCKET_MARKER_PREFIX)] = PathInfo.from_task(task)
+        granted = current_token.get().prefix
+        for name in self._mirrored:
+            if _is_confined_to(name) or f"{name}/".startswith(granted):
+                buckets[name] = PathInfo(f"{name}/", created_at=0)
         names = sorted(
             name
             for name in buckets

@@ -9,18 +9,14 @@ import hashlib
 from base64 import b64decode, b64encode
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from typing import NamedTuple, Protocol
+from typing import NamedTuple
 
 from gossipcache.errors import IntegrityError, UsageError
+from gossipcache.gateway.mirror.files import Hasher
 from gossipcache.model.ids import is_hex_digest
 from gossipcache.system.filesystem import Buffer
 
 _HEADER_PREFIX = "x-amz-checksum-"
-
-
-class _Hash(Protocol):
-    def update(self, data: Buffer, /) -> None: ...
-    def digest(self) -> bytes: ...
 
 
 class _Crc:
@@ -40,7 +36,7 @@ class _Crc:
         return self._value.to_bytes(self._size_bytes, "big")
 
 
-_CHECKSUM_FACTORIES: dict[str, Callable[[], _Hash]] = {
+CHECKSUM_FACTORIES: dict[str, Callable[[], Hasher]] = {
     "content-md5": hashlib.md5,
     "x-amz-checksum-crc32": partial(_Crc, "CRC32-ISO-HDLC", 4),
     "x-amz-checksum-crc32c": partial(_Crc, "CRC32-ISCSI", 4),
@@ -51,7 +47,7 @@ _CHECKSUM_FACTORIES: dict[str, Callable[[], _Hash]] = {
     "x-amz-checksum-sha512": hashlib.sha512,
     "x-amz-content-sha256": hashlib.sha256,
 }
-CHECKSUM_HEADERS = tuple(name for name in _CHECKSUM_FACTORIES if name.startswith(_HEADER_PREFIX))
+CHECKSUM_HEADERS = tuple(name for name in CHECKSUM_FACTORIES if name.startswith(_HEADER_PREFIX))
 CHECKSUM_ALGORITHMS = tuple(name.removeprefix(_HEADER_PREFIX).upper() for name in CHECKSUM_HEADERS)
 
 
@@ -93,12 +89,12 @@ def find_checksums(headers: Mapping[str, str]) -> list[Checksum]:
 
 def compute_composite_checksum(algorithm: str, part_values: Sequence[str]) -> Checksum:
     """Return the checksum of the parts' checksums. Raises `ValueError` if one is not base64."""
-    hasher = _CHECKSUM_FACTORIES[get_checksum_header(algorithm)]()
+    hasher = CHECKSUM_FACTORIES[get_checksum_header(algorithm)]()
     hasher.update(b"".join(b64decode(value, validate=True) for value in part_values))
     return Checksum(algorithm, f"{_encode_digest(hasher)}-{len(part_values)}")
 
 
-def _encode_digest(hasher: _Hash) -> str:
+def _encode_digest(hasher: Hasher) -> str:
     return b64encode(hasher.digest()).decode()
 
 
@@ -118,7 +114,7 @@ class ChecksumVerifier:
         names = self._trailers.union(name for name, _ in self._expected)
         if algorithm is not None:
             names.add(get_checksum_header(algorithm))
-        self._hashes = {name: _CHECKSUM_FACTORIES[name]() for name in names}
+        self._hashes = {name: CHECKSUM_FACTORIES[name]() for name in names}
 
     @property
     def is_empty(self) -> bool:

@@ -42,9 +42,9 @@ class ReadHandlers:
         exchange = request.exchange
         async with self._paths.open_for_request(exchange.request, request.path) as (info, reader):
             if not evaluate_read_conditions(request.headers, info):
-                await _send_not_modified(request, info)
+                await send_not_modified(request, info)
                 return
-            byte_range, content_headers = _select_content(request, info)
+            byte_range, content_headers = select_content(request, info)
             headers = [SANDBOX_HEADER, *build_object_headers(request.query, info), *content_headers]
             open_range = None if reader is None else partial(self._objects.stream, reader)
             await send_range(exchange, info.size, info.etag, headers, open_range, byte_range)
@@ -59,7 +59,7 @@ class ReadHandlers:
             raise UsageError("the request names no attributes", "set x-amz-object-attributes")
         info = await self._paths.stat(request.path)
         if not evaluate_read_conditions(request.headers, info):
-            await _send_not_modified(request, info)
+            await send_not_modified(request, info)
             return
         checksum = find_object_checksum(info)
         elements = {
@@ -107,13 +107,13 @@ def format_checksum(checksum: Checksum | None) -> str:
     return format_fields(**checksum.fields, ChecksumType=checksum.type) if checksum else ""
 
 
-async def _send_not_modified(request: S3Request, info: PathInfo) -> None:
+async def send_not_modified(request: S3Request, info: PathInfo) -> None:
     headers = build_object_headers(request.query, info)
     repeated = [header for header in headers if header[0] in _NOT_MODIFIED_HEADERS]
     await request.exchange.respond(304, b"", [("etag", info.etag), *repeated])
 
 
-def _select_content(request: S3Request, info: PathInfo) -> tuple[tuple[int, int] | None, Headers]:
+def select_content(request: S3Request, info: PathInfo) -> tuple[tuple[int, int] | None, Headers]:
     """Return the range to send, or None for the entire object, and the headers that describe it."""
     headers: list[tuple[str, str]] = []
     object_checksum = find_object_checksum(info)

@@ -1,0 +1,240 @@
+"""A read-only, read-through cache for a bucket on another S3 server."""
+
+from __future__ import annotations
+
+import re
+from base64 import b64decode
+from collections.abc import Mapping
+from contextlib import suppress
+from email.utils import parsedate_to_datetime
+from functools import partial
+from typing import TYPE_CHECKING
+from urllib.parse import quote, urlencode
+
+import msgspec
+import trio
+
+from gossipcache.errors import (
+    GossipcacheError,
+    IntegrityError,
+    NodeUnreachable,
+    NotFound,
+    NotPermitted,
+    UsageError,
+)
+from gossipcache.gateway.auth import current_token
+from gossipcache.gateway.frontend import FrontendContext
+from gossipcache.gateway.mirror.files import FileCache, MirroredFile, OriginChecksum
+from gossipcache.gateway.mirror.origin import INSTALL_HINT, OriginAuth, OriginClient
+from gossipcache.gateway.mirror.responses import ResponseCache
+from gossipcache.gateway.objects import SANDBOX_HEADER, check_name
+from gossipcache.gateway.paths import PathInfo
+from gossipcache.gateway.s3.checksums import CHECKSUM_FACTORIES
+from gossipcache.gateway.s3.metadata import select_stored_headers
+from gossipcache.gateway.s3.operations import S3Error, make_not_implemented_error
+from gossipcache.gateway.s3.reads import (
+    build_object_headers,
+    evaluate_read_conditions,
+    select_content,
+    send_not_modified,
+)
+from gossipcache.gateway.s3.request import S3Request
+from gossipcache.gateway.s3.responses import XML_HEADER, send_document
+from gossipcache.httpd.exchange import decode_json, parse_uint
+
+if TYPE_CHECKING:
+    import httpx2
+
+_REGION_SOURCES = ("region", ["AWS_REGION", "AWS_DEFAULT_REGION"], "us-east-1", None)
+"""The key in ~/.aws/config, the variables and the default. botocore alone ignores AWS_REGION."""
+_REGION_PATTERN = re.compile(r"(?<=\.)[a-z]{2}(-[a-z]+)+-[0-9]+(?=\.amazonaws\.com)")
+_LISTING_PARAMS = frozenset((
+    "continuation-token", "delimiter", "encoding-type", "fetch-owner", "list-type", "marker",
+    "max-keys", "prefix", "start-after",
+))  # fmt: skip
+_CHECKSUM_PREFERENCE = tuple(
+    f"x-amz-checksum-{name}"
+    for name in ("sha256", "sha512", "sha1", "md5", "crc64nvme", "crc32c", "crc32")
+)
+
+
+class _ObjectVersion(msgspec.Struct):
+    size: int
+    etag: str
+    modified_at: int
+    metadata: dict[str, str]
+    checksum: tuple[str, bytes] | None
+    """The header that names the algorithm, and the digest."""
+
+
+class BucketMirror(OriginClient):
+    """The mirror of one entry of `gateway.s3_origins`."""
+
+    def __init__(self, context: FrontendContext, origin: str, files: FileCache) -> None:
+        address, _, self.bucket = origin.rpartition("/")
+        super().__init__(address, "gateway.s3_origins")
+        self._files = files
+        self._responses = ResponseCache(context)
+        self._auth = _AwsAuth(address)
+
+    async def handle_request(self, request: S3Request) -> None:
+        """Serve a read of the bucket, and refuse everything else."""
+        match request.operation:
+            case "GetObject" | "HeadObject":
+                await self._get_object(request)
+            case "ListObjects":
+                await self._list_objects(request)
+            case "HeadBucket":
+                await request.exchange.respond(200, b"", [])
+            case "GetBucketLocation":
+                await send_document(request.exchange, "LocationConstraint")
+            case operation if request.exchange.request.method == "GET":
+                raise make_not_implemented_error(f"{operation} on a mirrored bucket")
+            case _:
+                raise NotPermitted(
+                    f"cannot modify {self.bucket}: the mirror is read-only",
+                    f"send the request to {self.address}",
+                )
+
+    def translate_rejection(self, response: httpx2.Response, message: str) -> GossipcacheError:
+        match response.status_code:
+            case 401 | 403:
+                return NotPermitted(message, "check the name, and the node's AWS credentials")
+            case 404:
+                return NotFound(message, "check the name")
+            case 412:  # Clients retry after this status.
+                return S3Error(
+                    503, "ServiceUnavailable", "the object has just changed", "try again"
+                )
+        return UsageError(message, "check the request, and the node's AWS region and credentials")
+
+    async def _get_object(self, request: S3Request) -> None:
+        check_name(request.path)
+        if "partNumber" in request.query:
+            raise make_not_implemented_error("'partNumber' on a mirrored bucket")
+        # The origin might resolve these, and so leave the bucket or the token's prefix.
+        if not {".", ".."}.isdisjoint(re.split(r"[/\\]", request.key)):
+            raise make_not_implemented_error("a key with '.' or '..' on a mirrored bucket")
+        path = f"/{quote(request.path)}"
+        data = await self._responses.revalidate(
+            ("s3", self.address, path), partial(self._head, path)
+        )
+        version = decode_json(data, _ObjectVersion)
+        info = PathInfo(
+            request.path, version.modified_at, version.size, version.etag, version.metadata
+        )
+        if not evaluate_read_conditions(request.headers, info):
+            await send_not_modified(request, info)
+            return
+        select_content(request, info)  # Rejects an unsatisfiable range as S3 does.
+        checksum = None
+        if version.checksum is not None:
+            name, digest = version.checksum
+            checksum = OriginChecksum(CHECKSUM_FACTORIES[name], digest, "crc" not in name)
+        file = MirroredFile(
+            ("s3-file", self.address, path, version.etag, str(version.size)),
+            version.size,
+            version.etag,
+            checksum,
+            partial(self.iter_range, path, self._auth, {"if-match": version.etag}, version.size),
+        )
+        try:
+            await self._files.send(
+                request.exchange, file, build_object_headers(request.query, info)
+            )
+        except IntegrityError as error:  # Its usual status would blame the request.
+            raise S3Error(502, "InternalError", error.message, error.hint) from error
+
+    async def _head(self, path: str) -> bytes:
+        async with self.open(
+            "HEAD", path, self._auth, {"x-amz-checksum-mode": "ENABLED"}
+        ) as response:
+            # Headers are bytes. The gateway represents them as Latin-1.
+            headers = {
+                name.decode().lower(): text.decode("latin-1") for name, text in response.headers.raw
+            }
+        size, etag = parse_uint(headers.get("content-length")), headers.get("etag", "")
+        if size is None or not re.fullmatch('"[!#-~]+"', etag):
+            raise self.make_invalid_response_error(f"no size or ETag for {path}")
+        modified_at = 0
+        with suppress(ValueError):
+            modified_at = int(parsedate_to_datetime(headers.get("last-modified", "")).timestamp())
+        metadata = dict(sorted(select_stored_headers(headers).items()))
+        version = _ObjectVersion(size, etag, modified_at, metadata, _select_checksum(headers))
+        return msgspec.json.encode(version)
+
+    async def _list_objects(self, request: S3Request) -> None:
+        prefix = f"{self.bucket}/{request.query.get('prefix', '')}"
+        granted = current_token.get().prefix
+        if not prefix.startswith(granted) or (granted and ".." in prefix):
+            raise NotPermitted(
+                f"cannot list {prefix!r}: the token is confined to the prefix {granted!r}",
+                "list that prefix, or use another token",
+            )
+        params = sorted(item for item in request.query.items() if item[0] in _LISTING_PARAMS)
+        path = f"/{self.bucket}?{urlencode(params, quote_via=quote)}".removesuffix("?")
+
+        async def fetch() -> bytes:
+            return (await self.read(path, self._auth))[0]
+
+        document = await self._responses.revalidate(("s3", self.address, path), fetch)
+        await request.exchange.respond(200, document, [XML_HEADER, SANDBOX_HEADER])
+
+
+def _select_checksum(headers: Mapping[str, str]) -> tuple[str, bytes] | None:
+    """Return the strongest checksum of an entire object that its headers contain."""
+    found = {}
+    for name in _CHECKSUM_PREFERENCE:
+        if name in headers and headers.get("x-amz-checksum-type") != "COMPOSITE":
+            with suppress(ValueError):  # Some servers mark a composite one only by "-PARTS".
+                found[name] = b64decode(headers[name], validate=True)
+    # With KMS or a customer's key, an ETag looks like an MD5 but is not.
+    is_encrypted = headers.get("x-amz-server-side-encryption", "AES256") != "AES256"
+    if not is_encrypted and (md5 := re.fullmatch('"([0-9a-f]{32})"', headers["etag"])):
+        found["x-amz-checksum-md5"] = bytes.fromhex(md5[1])
+    return next(((name, found[name]) for name in _CHECKSUM_PREFERENCE if name in found), None)
+
+
+class _AwsAuth(OriginAuth):
+    """Signs requests with botocore, which also finds and refreshes the node's credentials."""
+
+    def __init__(self, address: str) -> None:
+        try:
+            import botocore.session  # Optional, and slow to import.
+        except ImportError as error:
+            raise UsageError(
+                "cannot use gateway.s3_origins: botocore is not installed", INSTALL_HINT
+            ) from error
+        self._address = address
+        self._session = botocore.session.Session({"region": _REGION_SOURCES})
+        self._limiter = trio.CapacityLimiter(1)
+        self._is_anonymous = False
+
+    async def build_headers(self, request: httpx2.Request) -> Mapping[str, str]:
+        from botocore.exceptions import BotoCoreError, ClientError
+
+        try:
+            # Refreshing the credentials can block on the network.
+            return await trio.to_thread.run_sync(
+                self._sign, request, abandon_on_cancel=True, limiter=self._limiter
+            )
+        except (BotoCoreError, ClientError) as error:
+            raise NodeUnreachable(
+                f"cannot get the credentials for {self._address}: {error}",
+                "check the node's AWS configuration",
+            ) from error
+
+    def _sign(self, request: httpx2.Request) -> dict[str, str]:
+        from botocore.auth import S3SigV4Auth
+        from botocore.awsrequest import AWSRequest
+
+        # botocore would search again each time, and wait for a metadata server that is not there.
+        credentials = None if self._is_anonymous else self._session.get_credentials()
+        if credentials is None:
+            self._is_anonymous = True
+            return {}
+        match = _REGION_PATTERN.search(self._address)
+        region = match[0] if match else self._session.get_config_variable("region")
+        signed = AWSRequest(request.method, str(request.url), dict(request.headers))
+        S3SigV4Auth(credentials.get_frozen_credentials(), "s3", region).add_auth(signed)
+        return dict(signed.headers.items())

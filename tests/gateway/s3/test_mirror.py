@@ -1,0 +1,197 @@
+"""Tests for mirrored buckets. `make clients` repeats the main ones with a real S3 server."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import zlib
+from base64 import b64encode
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from urllib.parse import parse_qsl, quote
+
+import pytest
+
+from gossipcache.gateway.s3.sigv4 import parse_sigv4
+from gossipcache.httpd.exchange import HttpRequest
+from gossipcache.testing import cluster
+from tests.fakes.origin import FakeOrigin, OriginRequest, OriginResponse
+from tests.gateway.conftest import (
+    READ_TOKEN,
+    WRITE_TOKEN,
+    GatewayClient,
+    GatewayResponse,
+    write_token_file,
+)
+
+SECRET_KEY = "the node's secret key"
+CONFINED_TOKEN = "token-for-one-prefix"
+MODIFIED = "Sat, 01 Jan 2000 00:00:00 GMT"
+
+
+class FakeBucket(FakeOrigin):
+    """An S3 server with the bucket `data`, which checks signatures."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.objects: dict[str, tuple[bytes, dict[str, str]]] = {}
+
+    def put(self, key: str, data: bytes, headers: dict[str, str] | None = None) -> None:
+        standard = {"etag": f'"{hashlib.md5(data).hexdigest()}"', "last-modified": MODIFIED}
+        self.objects[f"/data/{key}"] = data, standard | (headers or {})
+
+    def route(self, request: OriginRequest) -> OriginResponse:
+        query = tuple(parse_qsl(request.query, keep_blank_values=True))
+        target = f"{quote(request.path)}?{request.query}"
+        signature = parse_sigv4(
+            HttpRequest(request.method, (), query, dict(request.headers), None, target)
+        )
+        if signature is None or not signature.is_signed_by(SECRET_KEY):
+            return OriginResponse(403)
+        if request.path == "/data":
+            return OriginResponse(
+                body=f"<ListBucketResult>{request.query}</ListBucketResult>".encode()
+            )
+        if request.path not in self.objects:
+            return OriginResponse(404)
+        data, headers = self.objects[request.path]
+        return OriginResponse(200, data, dict(headers), is_file=True)
+
+
+@pytest.fixture(scope="module")
+def bucket() -> Iterator[FakeBucket]:
+    with FakeBucket() as bucket:
+        yield bucket
+
+
+@pytest.fixture(scope="module")
+def gateways(
+    bucket: FakeBucket, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[list[GatewayClient]]:
+    tokens = tmp_path_factory.mktemp("bucket") / "tokens"
+    write_token_file(tokens)
+    tokens.write_text(f"{tokens.read_text()}read {CONFINED_TOKEN} prefix=data/team/\n")
+    settings = {
+        "listen": "127.0.0.1:0",
+        "tokens": str(tokens),
+        "s3_origins": f"{bucket.address}/data",
+    }
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("AWS_ACCESS_KEY_ID", "node")
+        patch.setenv("AWS_SECRET_ACCESS_KEY", SECRET_KEY)
+        patch.setenv("AWS_SESSION_TOKEN", "session")
+        with cluster(2, {f"gateway.{key}": value for key, value in settings.items()}) as nodes:
+            yield [GatewayClient(node) for node in nodes]
+
+
+def send(
+    gateway: GatewayClient, path: str, method: str = "GET", token: str = READ_TOKEN, **headers: str
+) -> GatewayResponse:
+    named = {name.replace("_", "-"): text for name, text in headers.items()}
+    return gateway(method, f"/s3/{path}", None, {"Authorization": f"Bearer {token}", **named})
+
+
+def test_mirror_fetches_each_version_once_and_serves_last_when_origin_is_down(
+    bucket: FakeBucket, gateways: list[GatewayClient], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for count in (1, 2):
+        data = os.urandom(2**20 + 1)
+        bucket.put("é a+b", data, {"etag": f'"version-{count}"'})
+        with ThreadPoolExecutor(2) as pool:
+            responses = pool.map(send, gateways, ["data/%C3%A9%20a%2Bb"] * 2)
+        assert [response.body == data for response in responses] == [True, True]
+        assert bucket.downloads["/data/é a+b"] == count
+    monkeypatch.setattr(bucket, "is_down", True)
+    assert send(gateways[0], "data/%C3%A9%20a%2Bb").body == data
+    assert send(gateways[0], "data/uncached").status == 503
+
+
+def test_mirror_forgets_object_when_origin_has_deleted_it(
+    bucket: FakeBucket, gateways: list[GatewayClient], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    bucket.put("deleted", b"data")
+    assert send(gateways[0], "data/deleted").status == 200
+    del bucket.objects["/data/deleted"]
+    assert b"NoSuchKey" in send(gateways[0], "data/deleted").body
+    monkeypatch.setattr(bucket, "is_down", True)
+    assert send(gateways[1], "data/deleted").status == 503
+
+
+def test_mirror_honors_metadata_conditions_and_ranges(
+    bucket: FakeBucket, gateways: list[GatewayClient]
+) -> None:
+    bucket.put("typed", b"0123", {"content-type": "text/csv", "x-amz-meta-a": "b"})
+    part = send(gateways[0], "data/typed", range="bytes=1-2")
+    assert (part.status, part.body, part.headers["content-type"]) == (206, b"12", "text/csv")
+    assert (part.headers["x-amz-meta-a"], part.headers["last-modified"]) == ("b", MODIFIED)
+    assert send(gateways[0], "data/typed", if_none_match=part.headers["etag"]).status == 304
+    assert send(gateways[0], "data/typed", if_match='"other"').status == 412
+    assert b"InvalidRange" in send(gateways[0], "data/typed", range="bytes=9-").body
+
+
+@pytest.mark.parametrize(
+    ("headers", "is_served"),
+    [
+        ({"etag": f'"{"0" * 32}"'}, False),
+        ({"etag": f'"{"0" * 32}"', "x-amz-server-side-encryption": "aws:kms"}, True),
+        ({"x-amz-checksum-sha256": b64encode(bytes(32)).decode()}, False),
+        ({"etag": '"a-2"', "x-amz-checksum-crc32": "AAAAAA=="}, False),
+        ({"etag": '"b-2"', "x-amz-checksum-crc32": "AAAAAA==-2"}, True),
+        (
+            {
+                "etag": '"c-2"',
+                "x-amz-checksum-crc32": b64encode(zlib.crc32(b"data").to_bytes(4)).decode(),
+            },
+            True,
+        ),
+    ],
+)
+def test_mirror_verifies_checksum_when_origin_gives_one_for_whole_object(
+    bucket: FakeBucket, gateways: list[GatewayClient], headers: dict[str, str], is_served: bool
+) -> None:
+    key = hashlib.md5(repr(headers).encode()).hexdigest()
+    bucket.put(key, b"data", headers)
+    assert send(gateways[0], f"data/{key}").status == (200 if is_served else 502)
+
+
+def test_mirror_lists_through_origin_and_refuses_writes(gateways: list[GatewayClient]) -> None:
+    assert (
+        b">list-type=2&prefix=a%20b%2F<" in send(gateways[0], "data?prefix=a+b/&list-type=2").body
+    )
+    assert b"<Name>data</Name>" in send(gateways[0], "").body
+    for method, path in (("PUT", "data/key"), ("DELETE", "data/key"), ("DELETE", "data")):
+        assert send(gateways[0], path, method, WRITE_TOKEN).status == 403
+    copy = send(gateways[0], "local/key", "PUT", WRITE_TOKEN, x_amz_copy_source="data/typed")
+    assert copy.status == 501
+
+
+@pytest.mark.parametrize(
+    ("path", "status"),
+    [
+        ("data/team/own", 200),
+        ("data?prefix=team/", 200),
+        ("data/secret", 403),
+        ("data", 403),
+        ("data?prefix=team", 403),
+        ("data/team/../secret", 501),
+        ("data/team/%2e%2e/%2e%2e/other/key", 501),
+    ],
+)
+def test_mirror_confines_token_to_its_prefix(
+    bucket: FakeBucket, gateways: list[GatewayClient], path: str, status: int
+) -> None:
+    bucket.put("team/own", b"own")
+    bucket.put("secret", b"secret")
+    assert send(gateways[0], path, token=CONFINED_TOKEN).status == status
+
+
+def test_mirror_sends_no_credentials_when_origin_redirects(
+    bucket: FakeBucket, gateways: list[GatewayClient], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    bucket.put("moved", b"data")
+    with FakeBucket() as other:
+        monkeypatch.setattr(bucket, "redirect_to", other.address)
+        send(gateways[0], "data/moved")
+    sent = {name for request in other.log for name in request.headers}
+    assert "host" in sent
+    assert sent.isdisjoint(("authorization", "x-amz-security-token"))
