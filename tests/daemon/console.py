@@ -16,6 +16,7 @@ from gossipcache.testing import cluster
 from tests.browser import Page, open_browser
 from tests.e2e.cluster import BackgroundCall, Node, create_cluster, wait_until
 from tests.e2e.test_overview import create_conflict
+from tests.fakes.origin import FakeHub
 from tests.gateway.conftest import READ_TOKEN, WRITE_TOKEN, GatewayClient, write_token_file
 
 IMAGES = Path(__file__).parents[2] / "docs" / "images"
@@ -173,6 +174,21 @@ def test_overview_shows_traffic_conflicts_and_failures(window: Page, tmp_path: P
         window.wait_for_text("gossipcache cluster forget")
         window.open("about:blank")
     assert not window.problems
+
+
+def test_overview_shows_what_mirrors_have_saved(window: Page) -> None:
+    with FakeHub({"model.bin": bytes(3 * 2**20)}) as hub:
+        settings = {"gateway.listen": "127.0.0.1:0", "gateway.hub_origin": hub.address}
+        with cluster(nodes=2, settings=settings) as mirrors:
+            one, two = map(GatewayClient, mirrors)
+            for gateway in (one, two, two):
+                assert gateway("GET", "/me/model/resolve/main/model.bin").status == 200
+            window.set_viewport(*WIDE)
+            window.open(f"http://{one.address}/")
+            window.wait_for_text("of 3 downloads")
+            assert "3.0 MiB" in window.evaluate(read_tile("From origins"))
+            assert "6.0 MiB" in window.evaluate(read_tile("Saved"))
+            window.open("about:blank")
 
 
 def test_overview_stays_usable_when_members_are_many_and_hostile(page: Page) -> None:
