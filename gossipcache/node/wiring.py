@@ -405,7 +405,8 @@ class NodeServices:
     def _may_found_ring(self) -> bool:
         members = self._membership.members()
         is_missing = any(member.is_scheduler and not member.is_live for member in members)
-        return self._membership.joined.is_set() and not is_missing
+        has_joined = self._membership.joined.is_set() and not self._membership.is_discovering
+        return has_joined and not is_missing
 
     def _list_other_live_members(self) -> list[NodeId]:
         return [node for node in self._get_live_members() if node != self.services.node_id]

@@ -99,6 +99,10 @@ class PushPull:
         """Set after the first successful push/pull, or immediately if there is nobody to join."""
         self.join_attempted = trio.Event()
         """Set once this node has joined, or the initial attempts have all failed."""
+        self.is_discovering = False
+        """True until we have tried every address of a DNS seed, and reached most of them."""
+        self._was_reached: dict[Address, bool] = {}
+        """The result of the latest attempt at each address during discovery."""
         rpc.register_handler(SyncOpenRequest, self._handle_sync_open)
         rpc.register_handler(SyncRangeRequest, self._handle_sync_range)
         rpc.register_handler(SyncPush, self._handle_sync_push)
@@ -112,6 +116,7 @@ class PushPull:
         """Attach the SWIM state machine, and record the seeds and saved members to join."""
         self._core = core
         self._seeds = seeds
+        self.is_discovering = any(seed.is_dns for seed in seeds)
         # Operators often give every node the same seed list, so it may include us.
         self._join_targets = {seed: seed for seed in seeds if seed not in core.me.addresses}
         for saved in saved_members:
@@ -152,11 +157,21 @@ class PushPull:
             return
         others = [address for address in addresses if address not in core.me.addresses]
         for address in others:
-            member = core.table.get_by_address(address)
-            if member is None or not member.is_live:
+            if not self._is_live_member(address):
                 await self._run_push_pull(address, seed)
+        # A result is None while an earlier call is still making the first attempt.
+        results = [
+            address not in others or self._is_live_member(address) or self._was_reached.get(address)
+            for address in addresses
+        ]
+        if None not in results and 2 * results.count(True) > len(results):
+            self.is_discovering = False
         if not others:
             self._remove_join_target(seed)  # We are the first node behind this name.
+
+    def _is_live_member(self, address: Address) -> bool:
+        member = self._running_core.table.get_by_address(address)
+        return member is not None and member.is_live
 
     async def _run_push_pull(self, target: NodeId | Address, seed: Address | None = None) -> None:
         """Run a push/pull with `target`.
@@ -169,6 +184,7 @@ class PushPull:
         self._in_flight.add(target)
         # Everything that a joining node pulls is already known to the cluster.
         rebroadcast = not (isinstance(target, Address) and core.table.is_alone)
+        was_reached = True
         try:
             request = self._build_open_request(core)
             if isinstance(target, Address):
@@ -194,8 +210,11 @@ class PushPull:
             if not isinstance(target, Address):
                 self._metrics.count("member_sync_failures")
             self._record_join_failure(seed or target, error)
+            was_reached = False
         finally:
             self._in_flight.discard(target)
+        if self.is_discovering and isinstance(target, Address):
+            self._was_reached[target] = was_reached
 
     async def _exchange_member_lists(
         self, core: SwimCore, node: NodeId, opened: SyncOpenResponse, *, rebroadcast: bool

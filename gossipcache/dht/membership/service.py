@@ -312,6 +312,11 @@ class MembershipService:
         """Whether this is a peer that has not reached any scheduler for a while."""
         return self._core is not None and self._core.is_isolated(trio.current_time())
 
+    @property
+    def is_discovering(self) -> bool:
+        """Whether other nodes behind our DNS seed may be forming a group that we do not know."""
+        return self._push_pull.is_discovering
+
     def reauthorize_members(self) -> None:
         """Recheck every member's roles after a policy change, and remove revoked nodes."""
         if self._core is not None:
@@ -381,6 +386,7 @@ class MembershipService:
             self._forgotten.add(node)
             self._down_since.pop(node, None)
         self._push_pull.mark_joined()  # They may be all that a restarted survivor is waiting for.
+        self._push_pull.is_discovering = False
         self._notify_changed()
 
     def is_forgotten(self, node_id: NodeId) -> bool:

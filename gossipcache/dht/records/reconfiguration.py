@@ -148,6 +148,8 @@ class Reconfigurer:
         if not acceptor.ring.number:
             self._has_seen_ring = any(other.ring.number for other in responses.values())
             is_first = live[0] == acceptor.me and len(responses) == len(live) - 1
+            # A scheduler that has joined during the exchange may be founding a ring too.
+            is_first = is_first and live == self._list_live()
             if is_first and not self._has_seen_ring and self._view.may_found_ring():
                 known_epoch = self._view.get_known_epoch()
                 acceptor.bootstrap_ring(create_epoch(known_epoch, now_s, self._proposer.rng))

@@ -117,3 +117,22 @@ async def test_state_transfer_resumes_when_sources_fall_silent_between_pages() -
     await reconfigurer.step(0.0)
     assert new.describe_ring().is_ready
     assert cursors == [b""] * 3 + [bytes(32)] * 3
+
+
+async def test_scheduler_founds_no_ring_when_another_joins_during_exchange() -> None:
+    live = [TWO, THREE]
+
+    class JoiningScheduler(PreviousReplicas):
+        async def multicast(
+            self,
+            messages: Mapping[NodeId, Message],
+            is_sufficient: Callable[[ResponsesByNode], bool],
+        ) -> ResponsesByNode:
+            live.append(ONE)
+            return await super().multicast(messages, is_sufficient)
+
+    others, acceptor = JoiningScheduler(), make_acceptor(TWO)
+    others.live = {THREE: make_acceptor(THREE)}
+    view = SchedulerView(lambda: live, lambda _node: False, lambda: True)
+    await Reconfigurer(Proposer(acceptor, others, random.Random(1)), view).step(0.0)
+    assert not acceptor.ring.number
