@@ -9,6 +9,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from datetime import timedelta
+from pathlib import Path
 from typing import Any, TypeVar, cast
 
 import click
@@ -120,15 +121,25 @@ def node_group() -> None:
 @_add_setting_options
 @click.option("--invite", metavar="TOKEN",
               help="Invite token or token file for joining a cluster.")  # fmt: skip
+@click.option("--cluster-secret", metavar="FILE",
+              help="Form a cluster with the nodes that have the same secret.")  # fmt: skip
 @global_options
 @pass_options
-def run_command(options: GlobalOptions, /, invite: str | None, **flags: object) -> None:
+def run_command(
+    options: GlobalOptions, /, invite: str | None, cluster_secret: str | None, **flags: object
+) -> None:
     """Run the node in the foreground.
 
     SIGINT or SIGTERM shuts the node down gracefully; a second signal forces it to exit. Flags apply
     to this run only and are not saved in config.toml.
+
+    With --cluster-secret, nodes need neither 'cluster init' nor an invite, and can start in any
+    order. They find each other through --join, and all of them are trusted.
     """
-    from gossipcache.client.autostart import freeze_gc_after_imports
+    from gossipcache.client.autostart import freeze_gc_after_imports, read_settings
+
+    if invite is not None and cluster_secret is not None:
+        raise click.UsageError("--invite and --cluster-secret cannot be combined")
 
     with freeze_gc_after_imports():
         from gossipcache.daemon.process import run_foreground
@@ -140,6 +151,11 @@ def run_command(options: GlobalOptions, /, invite: str | None, **flags: object) 
 
         seeds = join_before_start(options.home, parse_invite_token(read_token_argument(invite)))
         overrides["join"] = (*seeds, *cast("tuple[str, ...]", overrides.get("join", ())))
+    if cluster_secret is not None:
+        from gossipcache.client.enroll import join_with_secret
+
+        addresses = read_settings(options.home, overrides)["join"]
+        join_with_secret(options.home, Path(cluster_secret), addresses)
     run_foreground(options.home, overrides)
 
 

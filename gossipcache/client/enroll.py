@@ -1,4 +1,4 @@
-"""Exchange an invite token for cluster credentials.
+"""Obtain cluster credentials with an invite token or a cluster secret.
 
 The CLI does this before the node starts, so it uses blocking sockets.
 """
@@ -15,14 +15,24 @@ import time
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from itertools import islice
+from pathlib import Path
 from typing import Any, TypeVar
 
 from gossipcache.auth.credentials import Credentials
-from gossipcache.auth.invites import InviteToken, hash_signing_key
+from gossipcache.auth.invites import (
+    ROLE_AUTO_SCHEDULER,
+    ROLE_PEER,
+    InviteClaims,
+    InviteToken,
+    hash_signing_key,
+    sign_invite_claims,
+)
 from gossipcache.auth.trust import (
     CLUSTER_ID_BYTES,
+    FOUNDER_INVITE_ID,
     ClusterIdentity,
     build_credentials,
+    create_cluster,
     extract_root_key,
     hash_root_certificate,
     load_trust_store,
@@ -37,10 +47,11 @@ from gossipcache.errors import (
     NodeUnreachable,
     NotPermitted,
     ProtocolError,
+    UsageError,
     from_code,
 )
-from gossipcache.home.directory import Home
-from gossipcache.model.ids import Address, NodeId, parse_address
+from gossipcache.home.directory import Home, read_secret_file
+from gossipcache.model.ids import DNS_PREFIX, Address, NodeId, parse_address
 from gossipcache.protocol.codec import Message, decode, encode
 from gossipcache.protocol.messages.enrollment import (
     JOIN_DOMAIN,
@@ -60,6 +71,8 @@ REQUEST_TIMEOUT_S = 5.0
 BUSY_RETRY_TIMEOUT_S = 60.0
 MAX_REDIRECTS = 8
 """How many schedulers to try that peers have named, in addition to the invite's addresses."""
+MIN_SECRET_LENGTH = 32
+"""The root certificate is public, so guesses at a cluster secret can be checked offline."""
 _MAX_REPORTED_FAILURES = 3
 ENROLLMENT_ALPN = "gossipcache-join/1"
 _MAX_RESPONSE_BYTES = MAX_POLICY_BYTES + MAX_ENROLLMENT_MESSAGE_BYTES
@@ -146,6 +159,43 @@ def join_before_start(home: Home, invite: InviteToken) -> list[str]:
     home.write_credentials(credentials)
     home.write_seed_addresses(seeds)
     return seeds
+
+
+def join_with_secret(home: Home, secret_path: Path, seeds: Iterable[Address]) -> None:
+    """Become a trusted member of the cluster whose keys derive from the secret in a file.
+
+    We request admission from `seeds` first, because a running member knows whether another
+    scheduler is needed. If none responds, we issue our own credentials. Any number of nodes may do
+    so concurrently, because they all derive the same certificate authority.
+
+    Raises:
+        UsageError: The secret is too short.
+        Conflict: The node belongs to another cluster.
+    """
+    secret = read_secret_file(secret_path).strip()
+    if len(secret) < MIN_SECRET_LENGTH:
+        raise UsageError(
+            f"invalid cluster secret in {secret_path}: shorter than {MIN_SECRET_LENGTH} characters",
+            "replace it with the output of 'openssl rand -hex 32'",
+        )
+    root_seed, signing_seed = (
+        hashlib.blake2b(secret, person=purpose, digest_size=32).digest()
+        for purpose in (b"gossipcache-root", b"gossipcache-sign")
+    )
+    home.prepare()
+    signing_key = Identity(signing_seed)
+    own = create_cluster(root_seed, signing_seed, Identity(home.ensure_node_key_seed()))
+    claims = InviteClaims(FOUNDER_INVITE_ID, ROLE_PEER | ROLE_AUTO_SCHEDULER)
+    invite = InviteToken(
+        hash_root_certificate(own.root),
+        hash_signing_key(signing_key.public_key),
+        sign_invite_claims(signing_key, claims),
+        tuple(Address(seed.host.removeprefix(DNS_PREFIX), seed.port) for seed in seeds),
+    )
+    try:
+        join_before_start(home, invite)
+    except NodeUnreachable:
+        home.write_credentials(own._replace(code=_fingerprint_invite(invite), is_volunteer=True))
 
 
 def _fingerprint_invite(invite: InviteToken) -> bytes:
