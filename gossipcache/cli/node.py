@@ -101,6 +101,8 @@ def _add_setting_options(command: F) -> F:
         click.option("--download-rate", metavar="RATE", help="Download limit, such as 100MiB/s."),
         click.option("--max-uploads", metavar="N", hidden=True,
                      help="Maximum number of concurrent piece uploads (default: 64)."),
+        click.option("--drain-timeout", "drain_timeout_s", metavar="DURATION",
+                     help="On SIGTERM, spend up to this long handing off records and last copies."),
         click.option("--insecure-plaintext", is_flag=True, hidden=True,
                      help="Allow --http and --gateway on a non-loopback address without TLS."),
         click.option("--log-level", metavar="LEVEL",

@@ -144,9 +144,23 @@ def stop_autostarted_node(home: Home) -> None:
 async def _serve_until_stopped(
     home: Home, settings: Settings, mode: RunMode, on_ready: ReadyCallback, limits: dict[str, int]
 ) -> None:
-    stopping, serving = trio.Event(), trio.Event()
+    stopping, serving, draining = trio.Event(), trio.Event(), trio.Event()
+    drain_timeout_s = settings["drain_timeout_s"]
+
+    def on_signal(signum: int) -> None:
+        if stopping.is_set() or draining.is_set():
+            _exit_now(128 + signum)
+        should_drain = signum == signal.SIGTERM and drain_timeout_s and serving.is_set()
+        (draining if should_drain else stopping).set()
+
+    async def drain_and_stop(node: Node) -> None:
+        await draining.wait()
+        _log.info("draining")
+        await run_and_log_errors(node.metrics, "draining", node.drain_before_stop, drain_timeout_s)
+        stopping.set()
+
     async with trio.open_nursery() as outer:
-        await outer.start(_stop_on_signal, stopping)
+        await outer.start(_receive_signals, on_signal)
         outer.start_soon(_enforce_shutdown_deadline, stopping, serving, outer.cancel_scope)
         async with (
             running_node(
@@ -192,6 +206,7 @@ async def _serve_until_stopped(
             )
             if mode == "auto" and not settings.has_listeners:
                 nursery.start_soon(_stop_when_idle, control, settings["idle_timeout_s"], stopping)
+            nursery.start_soon(drain_and_stop, node)
             await stopping.wait()
             _log.info("stopping")
             nursery.cancel_scope.cancel()
@@ -222,22 +237,17 @@ async def _enforce_shutdown_deadline(
         cancel_scope.cancel()
 
 
-async def _stop_on_signal(
-    stopping: trio.Event, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
+async def _receive_signals(
+    on_signal: Callable[[int], None], task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
 ) -> None:
-    """Start a graceful shutdown on the first signal, and exit immediately on the second.
-
-    SIGHUP is treated like SIGINT and SIGTERM unless it is ignored, as under nohup(1).
-    """
+    """Call `on_signal` for SIGINT and SIGTERM, and for SIGHUP unless nohup(1) has ignored it."""
     signums = [signal.SIGINT, signal.SIGTERM]
     if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:
         signums.append(signal.SIGHUP)
     with trio.open_signal_receiver(*signums) as received:
         task_status.started()
         async for signum in received:
-            if stopping.is_set():
-                _exit_now(128 + signum)
-            stopping.set()
+            on_signal(signum)
 
 
 async def _stop_when_idle(control: ControlServer, idle_s: float, stopping: trio.Event) -> None:

@@ -125,6 +125,8 @@ class NodeContext:
     """Serializes batches of small files, because concurrent ones would contend for the GIL."""
     drain_lock: trio.Lock = field(default_factory=trio.Lock)
     """Acquired when a drain starts, and released only if it fails."""
+    is_stopping: bool = False
+    """Whether `drain_before_stop` has started. Other nodes must then not rely on our copies."""
     recovery: Future[RecoveryResult] | None = None
     """The latest `cluster recover` on this node."""
     eviction_retry_at: float = -inf

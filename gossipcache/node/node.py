@@ -226,6 +226,7 @@ class Node:
     diagnose_availability = _bind(stat_commands.diagnose_availability)
     list_transfers = _bind(stat_commands.list_transfers)
     list_changes = _bind(stat_commands.list_changes)
+    drain_before_stop = _bind(drain.drain_before_stop)
     find_unreplicated = _bind(drain.find_unreplicated)
     list_tasks = _bind(maintenance.list_tasks)
     look_up_stored_tasks = _bind(maintenance.look_up)

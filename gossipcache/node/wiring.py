@@ -463,6 +463,9 @@ class NodeServices:
             for node, old in before.items():
                 if (new := self._last_live_members.get(node)) is None:
                     self._scheduler.on_member_down(node)
+                    # A member that was declared dead may still be running, and use its grants.
+                    if (member := self._membership.get_member(node)) and member.state == "left":
+                        self._scheduler.revoke_evictions(node)
                 elif new is not old:
                     hosts = [address.host for address in new.addresses]
                     if old.address.host not in hosts:

@@ -220,6 +220,11 @@ class HolderIndex:
             self._eviction_grants.move_to_end((task_id, sender))
         return granted
 
+    def revoke_evictions(self, node_id: NodeId) -> None:
+        """Revoke the grants of a node that has stopped, so that its copies count if it restarts."""
+        for key in [key for key in self._eviction_grants if key[1] == node_id]:
+            del self._eviction_grants[key]
+
     def mark_offline(self, node_id: NodeId) -> None:
         """Remove a node's entries, and remember which copies it had."""
         lease = self._remove_node(node_id)

@@ -242,6 +242,9 @@ class Scheduler:
                 granted.append(task_id)
         return EvictResponse(granted=tuple(granted))
 
+    def revoke_evictions(self, node_id: NodeId) -> None:
+        self._holder_index.revoke_evictions(node_id)
+
     def on_register(
         self, message: RegisterPeerRequest, sender: NodeId, now: float
     ) -> SessionResponse:

@@ -118,6 +118,9 @@ class SchedulerServer:
         self._outbox += self._scheduler.on_member_down(node_id, trio.current_time())
         self._wakeup.notify()
 
+    def revoke_evictions(self, node_id: NodeId) -> None:
+        self._scheduler.revoke_evictions(node_id)
+
     def on_record_changed(self, task_id: TaskId) -> None:
         """Notify the holders and children of a task whose record was written."""
         if effects := self._scheduler.on_record_changed(task_id):

@@ -16,7 +16,7 @@ import pytest
 
 from gossipcache.client.api import ControlClient
 from gossipcache.home.directory import Home
-from tests.e2e.cluster import LIMIT_S
+from tests.e2e.cluster import LIMIT_S, create_cluster, random_file, wait_until
 from tests.forkserver import run_forked
 
 
@@ -157,3 +157,15 @@ def test_standalone_files_are_published_to_first_cluster(
     assert second.run("export", "kept", str(tmp_path / "out")).returncode == 0
     assert (tmp_path / "out").read_bytes() == b"imported alone"
     assert first.run("import", "-i", "deleted", str(tmp_path / "file")).returncode == 0
+
+
+def test_sigterm_hands_off_last_copy_when_drain_timeout_is_set(tmp_path: Path) -> None:
+    with create_cluster(tmp_path) as cluster:
+        staying, leaving = cluster.add(), cluster.add("--drain-timeout", "1m")
+        leaving.expect_members(2)
+        source = random_file(tmp_path / "source", 1000)
+        leaving.import_file(source, "model")
+        os.kill(leaving.pid, signal.SIGTERM)
+        wait_until(lambda: not leaving.is_running, "the node exits")
+        assert not staying.export("model", tmp_path / "copy")["warnings"]
+        assert (tmp_path / "copy").read_bytes() == source.read_bytes()

@@ -1,7 +1,8 @@
-"""The `node drain` command: copy tasks to other nodes, so that this node can leave safely."""
+"""Copy tasks and records to other nodes, so that this node can leave safely."""
 
 from __future__ import annotations
 
+import logging
 import shlex
 from collections.abc import Sequence
 from contextlib import suppress
@@ -9,7 +10,7 @@ from contextlib import suppress
 import trio
 
 from gossipcache.dht.ring import RECORD_REPLICAS
-from gossipcache.errors import Busy, NoSpace, NotPermitted, QuorumLost
+from gossipcache.errors import Busy, GossipcacheError, NoSpace, NotPermitted, QuorumLost
 from gossipcache.model.ids import NodeId, TaskId
 from gossipcache.model.results import DrainResult, UnreplicatedTask, UnreplicatedTasks
 from gossipcache.model.timeouts import RPC_TIMEOUT_S
@@ -34,7 +35,10 @@ MAX_REPLICATION_ATTEMPTS = 3
 ANNOUNCE_FLUSH_TIMEOUT_S = 5.0
 HANDOFF_TIMEOUT_S = 15.0
 MIN_HANDOFF_RECORDS_PER_S = 1000
+HANDOFF_RETRY_DELAY_S = 5.0
 UNREPLICATED_CHECK_TIMEOUT_S = 2.0
+
+_log = logging.getLogger(__name__)
 
 
 async def drain(
@@ -80,6 +84,51 @@ async def drain(
         raise
 
 
+async def drain_before_stop(services: NodeContext, timeout_s: float) -> None:
+    """Hand off this node's records and last copies, in case it does not return after it stops.
+
+    Unlike `drain`, this leaves our copies announced, so that the others wait for a restart before
+    they replace them. The node stops regardless of the result, so failures are only logged.
+    """
+    services.is_stopping = True
+    work = _DrainOperation(services, ProgressTracker())
+    with trio.move_on_after(timeout_s):
+        await services.drain_lock.acquire()
+        # Start the records immediately, because we may be killed before the copies are complete.
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(_leave_ring_before_stop, services)
+            with suppress(GossipcacheError):
+                await work.run()
+        try:
+            result = await work.run()  # Retry, and include what was imported meanwhile.
+        except GossipcacheError as error:
+            _log.warning("cannot drain: %s", error.message)
+        else:
+            fields = {"copied": result.copied, "copied_bytes": result.copied_bytes}
+            _log.info("drained", extra={"fields": fields})
+        return
+    _log.warning("cannot drain: timed out after %g s", timeout_s)
+
+
+async def _leave_ring_before_stop(services: NodeContext) -> None:
+    """Leave the ring, waiting for a node on standby to take over if no scheduler can."""
+    membership, trust = services.membership, services.policy.trust
+    # Leave even if we are not on the ring yet, or it could add us while we copy files.
+    while membership.me.is_scheduler:
+        if len(membership.schedulers()) > 1 and await _try_leave_ring(services):
+            membership.mark_inactive()  # Without records, we would refuse all eviction grants.
+            return
+        if not any(
+            member.is_live and not member.is_scheduler and trust.is_trusted(member.node_id)
+            for member in membership.members()
+        ):
+            _log.warning("cannot hand off the records: no other scheduler can take them")
+            return
+        # If all schedulers are stopping, one has to stay until the standbys miss the others.
+        if all(services.node_id <= node for node in membership.ring().members):
+            await trio.sleep(HANDOFF_RETRY_DELAY_S)
+
+
 def _check_successor(services: NodeContext) -> bool:
     """Return whether other members depend on our records. Raises if nobody can take them over."""
     membership = services.membership
@@ -97,14 +146,17 @@ def _check_successor(services: NodeContext) -> bool:
 
 async def _hand_off_records(services: NodeContext) -> None:
     """Wait until the ring no longer needs this scheduler, or else it would count as crashed."""
-    if not _check_successor(services):
-        return
+    if _check_successor(services) and not await _try_leave_ring(services):
+        _check_no_offline_member(services)
+        raise _make_last_scheduler_error()  # The others are draining too.
+
+
+async def _try_leave_ring(services: NodeContext) -> bool:
     record_count = services.records.record_count
     with trio.move_on_after(HANDOFF_TIMEOUT_S + record_count / MIN_HANDOFF_RECORDS_PER_S):
         await services.records.leave_ring()
-        return
-    _check_no_offline_member(services)
-    raise _make_last_scheduler_error()  # The others are draining too.
+        return True
+    return False
 
 
 def _check_no_offline_member(services: NodeContext) -> None:
@@ -129,7 +181,7 @@ class _DrainOperation:
         self._services = services
         self._tracker = tracker
         self.released: dict[TaskId, int] = {}
-        """The generation of each task that we no longer announce, as it has enough other copies."""
+        """The generation of each task that has enough other copies."""
         self._done_bytes: dict[TaskId, int] = {}
         self._copied_bytes: dict[TaskId, int] = {}
         self._failures: dict[str, str] = {}
@@ -138,6 +190,7 @@ class _DrainOperation:
     async def run(self) -> DrainResult:
         index = self._services.store.index
         self._tracker.start_phase("draining", 0)
+        self._failures.clear()
         # An import can add or replace a task during a pass.
         while references := [
             item
@@ -163,7 +216,7 @@ class _DrainOperation:
             goals = await self._replicate(references, extra_copies)
             required = {}
             for item, goal in zip(references, goals, strict=True):
-                if len(goal.holders) < (count := _count_achievable_copies(services, item.copies)):
+                if len(goal.holders) < (count := _count_needed_copies(services, item)):
                     causes[item.task_id] = goal.explain_shortage(services)
                 else:
                     causes[item.task_id] = "other holders are dropping their copies too"
@@ -171,7 +224,8 @@ class _DrainOperation:
             released = await release_copies(services, required, wait=True)
             for item in references:
                 if item.task_id in released:
-                    services.announcer.withdraw(item.task_id)
+                    if not services.is_stopping:
+                        services.announcer.withdraw(item.task_id)
                     self.released[item.task_id] = item.generation
                     self._record_progress(services.node_id, item.signed, item.size)
             references = [item for item in references if item.task_id not in released]
@@ -197,7 +251,7 @@ class _DrainOperation:
         goals = [
             CopyGoal(
                 item.signed,
-                _count_achievable_copies(services, item.copies + extra_copies),
+                _count_needed_copies(services, item, extra_copies),
                 preferred=known.get(item.task_id, ()),
             )
             for item in references
@@ -214,8 +268,9 @@ class _DrainOperation:
         self._tracker.done_bytes += max(0, done_bytes - before)
 
 
-def _count_achievable_copies(services: NodeContext, copies: int) -> int:
-    """Limit `copies` to the number of other nodes that can store one, with a minimum of 1."""
+def _count_needed_copies(services: NodeContext, item: Reference, extra_copies: int = 0) -> int:
+    """Return how many other nodes must hold a task: at least 1, and at most all that can."""
+    copies = (1 if services.is_stopping else item.copies) + extra_copies
     return max(1, min(copies, len(list_storage_nodes(services))))
 
 

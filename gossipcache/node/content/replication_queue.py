@@ -166,7 +166,8 @@ class ReplicationQueue:
         blob = index.find_blob(requested.blob_id)
         is_stored = blob is not None and blob.state == "complete"
         is_new = not index.is_referenced(requested.blob_id, requested.task_id)
-        if services.drain_lock.locked() and (is_new or job.reference.is_pending or not is_stored):
+        is_unchanged = is_stored and not is_new and not job.reference.is_pending
+        if services.is_stopping or (services.drain_lock.locked() and not is_unchanged):
             raise NotPermitted("the node is being drained")
         if is_stored:
             if is_new:  # A new name takes no space, but it keeps a spare copy from being evicted.

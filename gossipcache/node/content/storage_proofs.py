@@ -136,7 +136,7 @@ async def handle_storage_proof(
 
     def prove(task_id: bytes, manifest_hash: bytes) -> bytes | None:
         current = store.index.find_current(TaskId(task_id))
-        if current is None or current.manifest_hash != manifest_hash:
+        if services.is_stopping or current is None or current.manifest_hash != manifest_hash:
             return None
         with suppress(GossipcacheError, OSError):
             if store.index.get_blob(current.blob_id).state == "complete":
