@@ -57,7 +57,7 @@ console: $(VENV)/.installed-dev
 	$(BIN)/python -m pytest -r s tests/daemon/console.py
 
 # Validate deploy/. Requires helm and systemd-analyze. If etcd, kube-apiserver and kubectl are
-# installed, the chart is also applied to a real API server.
+# installed, the chart is also applied to a real API server. As root, its pods run as processes.
 deploy: $(VENV)/.installed-dev
 	helm lint deploy/helm/gossipcache
 	$(BIN)/python -m pip install --quiet kubernetes-validate

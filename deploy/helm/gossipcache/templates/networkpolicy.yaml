@@ -1,15 +1,13 @@
-# Restrict cluster traffic to gossipcache pods. Any pod may scrape the metrics.
+# Restrict cluster traffic to gossipcache pods. Anyone may reach the metrics, and the gateway, which
+# requires a token.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
   name: {{ .Release.Name }}
-  labels:
-    app.kubernetes.io/name: gossipcache
-    app.kubernetes.io/instance: {{ .Release.Name }}
+  labels: {{- include "gossipcache.labels" . | nindent 4 }}
 spec:
   podSelector:
-    matchLabels:
-      app.kubernetes.io/name: gossipcache
+    matchLabels: {{- include "gossipcache.labels" . | nindent 6 }}
   policyTypes: [Ingress]
   ingress:
     - from:
@@ -19,7 +17,8 @@ spec:
       ports:
         - { port: {{ .Values.port }}, protocol: TCP }
         - { port: {{ .Values.port }}, protocol: UDP }
-    {{- if .Values.metrics.enabled }}
     - ports:
+        - { port: {{ .Values.gateway.port }}, protocol: TCP }
+        {{- if .Values.metrics.enabled }}
         - { port: {{ .Values.metrics.port }}, protocol: TCP }
-    {{- end }}
+        {{- end }}
