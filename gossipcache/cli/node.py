@@ -443,6 +443,22 @@ def status_command(options: GlobalOptions) -> None:
         options.warn(problem["message"], problem["hint"])
 
 
+@node_group.command("ready", epilog=format_examples("node ready"))
+@global_options
+@pass_options
+def ready_command(options: GlobalOptions) -> None:
+    """Check that the node has found its cluster.
+
+    This is meant for a container's readiness probe. The exit code is 4 if the node is not running,
+    and 5 if it has not reached enough members since it started.
+    """
+    if not ControlClient(options.home).call("GET", "/v1/status", timeout_s=5.0)["ready"]:
+        raise QuorumLost(
+            "the node has not reached enough members yet", "run 'gossipcache members' for details"
+        )
+    options.print_result({"ready": True}, lambda: ["ready"])
+
+
 @node_group.command("logs", epilog=format_examples("node logs --follow"))
 @click.option("-n", "--lines", default=100, show_default=True, help="Number of lines to show.")
 @click.option("-f", "--follow", is_flag=True, help="Keep printing new lines.")

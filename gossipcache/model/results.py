@@ -668,6 +668,8 @@ class NodeStatus(Struct, frozen=True):
     """The epoch of the records, or 0 if this node has not read any."""
     degraded: bool = False
     """Whether this scheduler knows of records that have no quorum."""
+    ready: bool = False
+    """Whether the node has found its cluster and the ring. It stays true during later outages."""
 
 
 class DrainResult(Struct, frozen=True):

@@ -139,6 +139,7 @@ class Node:
         )
         self._running: NodeServices | None = None
         self._started_at = 0.0
+        self._was_ready = False
         self._reachable_until = 0.0
         """The Trio time until which imports skip the reachability check."""
         self.node_id = identity.node_id
@@ -528,7 +529,16 @@ class Node:
             records=services.records.record_count,
             epoch=services.records.epoch_counter,
             degraded=services.records.is_degraded,
+            ready=self._is_ready(),
         )
+
+    def _is_ready(self) -> bool:
+        membership = self.services.membership
+        # A scheduler that is still waiting to found a ring is active, but has no records.
+        has_records = self.services.records.ring.number or not membership.me.is_scheduler
+        if membership.joined.is_set() and membership.ring().members and has_records:
+            self._was_ready = True
+        return self._was_ready
 
 
 @contextmanager

@@ -9,10 +9,10 @@ import pytest
 
 from gossipcache.auth.credentials import Credentials
 from gossipcache.client.enroll import join_with_secret
-from gossipcache.errors import ClusterMismatch, Conflict, UsageError
+from gossipcache.errors import ClusterMismatch, Conflict, QuorumLost, UsageError
 from gossipcache.home.directory import Home, write_private_file
 from gossipcache.model.ids import parse_address
-from tests.e2e.cluster import Cluster, Node, create_cluster, random_file
+from tests.e2e.cluster import Cluster, Node, create_cluster, random_file, wait_until
 
 
 @pytest.fixture
@@ -50,6 +50,14 @@ def test_secret_admits_node_that_issued_own_credentials(cluster: Cluster, tmp_pa
     assert not second.import_file(source, "model")["warnings"]
     first.export("model", tmp_path / "copy")
     assert (tmp_path / "copy").read_bytes() == source.read_bytes()
+
+
+def test_ready_succeeds_only_when_node_has_found_cluster(cluster: Cluster, tmp_path: Path) -> None:
+    secret = write_secret(tmp_path, "a" * 32)
+    alone = start_node(cluster, secret, "127.0.0.1:1")
+    assert alone.run("node", "ready").returncode == QuorumLost.exit_code
+    joined = start_node(cluster, secret, start_node(cluster, secret).address)
+    wait_until(lambda: joined.run("node", "ready").returncode == 0, "the node is ready")
 
 
 def test_secret_puts_node_on_standby_when_five_schedulers_exist(
