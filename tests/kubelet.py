@@ -52,7 +52,7 @@ class Pod:
         return self.machine.directory / path.lstrip("/")
 
     def wait_ready(self) -> None:
-        """Wait for the startup probe, and check the liveness probe."""
+        """Wait for the startup and readiness probes, and check the liveness probe."""
         container = self._spec["containers"][0]
         name = container["startupProbe"]["tcpSocket"]["port"]
         (port,) = (item["containerPort"] for item in container["ports"] if item["name"] == name)
@@ -62,14 +62,23 @@ class Pod:
             probe = f": < /dev/tcp/{self.machine.address}/{port}"
             return self.machine.run("bash", "-c", probe, exit_code=None).returncode == 0
 
+        def is_ready() -> bool:
+            probe = container["readinessProbe"]["exec"]["command"]
+            return self.exec(*probe, exit_code=None).returncode == 0
+
         wait_until(is_listening, "the startup probe succeeds")
+        wait_until(is_ready, "the readiness probe succeeds")
         self.exec(*container["livenessProbe"]["exec"]["command"])
 
-    def exec(self, *command: str | Path) -> str:
-        """Run a command in the first container, as `kubectl exec` does, and return its output."""
+    def exec(
+        self, *command: str | Path, exit_code: int | None = 0
+    ) -> subprocess.CompletedProcess[str]:
+        """Run a command in the first container, as `kubectl exec` does."""
         enter = ("nsenter", f"--target={self._processes[0].pid}", "--mount", "--uts")
         environment = self._build_environment(self._spec["containers"][0])
-        return self.machine.run(*enter, *_format_env_command(environment), *command).stdout
+        return self.machine.run(
+            *enter, *_format_env_command(environment), *command, exit_code=exit_code
+        )
 
     def terminate(self) -> None:
         for process in self._processes:

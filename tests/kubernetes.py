@@ -231,7 +231,7 @@ def controller(namespace: Namespace, tmp_path: Path) -> Iterator[Controller]:
 
 
 def gossipcache(pod: Pod, *arguments: str | Path) -> Any:
-    return json.loads(pod.exec("gossipcache", "--json", *arguments))
+    return json.loads(pod.exec("gossipcache", "--json", *arguments).stdout)
 
 
 def wait_for_ring(pods: list[Pod], scheduler_count: int) -> None:

@@ -115,6 +115,10 @@ spec:
             tcpSocket: { port: gateway }
             failureThreshold: 150
             periodSeconds: 2
+          readinessProbe:
+            exec: { command: [gossipcache, node, ready] }
+            timeoutSeconds: 10
+            periodSeconds: 10
           livenessProbe:
             exec: { command: [gossipcache, node, status, --json] }
             timeoutSeconds: 10
