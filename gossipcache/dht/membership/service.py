@@ -289,6 +289,7 @@ class MembershipService:
                 if datagrams is not None:
                     receive_loop = partial(self._receive_loop, core, datagrams)
                     nursery.start_soon(supervise, self._metrics, "UDP receive loop", receive_loop)
+                    nursery.start_soon(supervise, self._metrics, "join loop", self._finish_join)
                 task_status.started()
         finally:
             self._nursery = self._transport.datagrams = None
@@ -594,6 +595,15 @@ class MembershipService:
     def _reschedule_timer(self, deadline: float) -> None:
         if deadline != self._timer_deadline:
             self._timer_deadline = self._timer_scope.deadline = deadline
+
+    async def _finish_join(self) -> None:
+        """Join through a member that contacted us first, because we never dial a live seed."""
+        await self.join_attempted.wait()
+        while not self.joined.is_set():
+            me = self._identity.node_id
+            if others := [m.node_id for m in self.members() if m.is_live and m.node_id != me]:
+                await self._push_pull.sync_with_member(self._env.rng.choice(others))
+            await trio.sleep(self._config.swim.probe_interval_s)
 
     async def _receive_loop(self, core: SwimCore, datagrams: DatagramSocket) -> None:
         while True:

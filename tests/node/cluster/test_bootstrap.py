@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 import trio
 
@@ -71,6 +73,24 @@ def test_schedulers_found_one_ring_when_started_concurrently(
 def test_schedulers_found_ring_when_one_never_starts(bootstrap: Bootstrap, absent: str) -> None:
     async def test(world: SimCluster) -> None:
         await world.start_all(name for name in bootstrap.add_machines(world, 3) if name != absent)
+        await bootstrap.expect_one_ring(world)
+
+    run_in_cluster(test, nodes=0)
+
+
+@pytest.mark.parametrize("has_dns", [True, False])
+@pytest.mark.parametrize("order", [("n0", "n1"), ("n1", "n0")])
+def test_schedulers_found_ring_when_first_has_stopped_waiting(
+    bootstrap: Bootstrap, order: tuple[str, str], has_dns: bool
+) -> None:
+    async def test(world: SimCluster) -> None:
+        bootstrap.add_machines(world, 2)
+        for name in order:
+            if not has_dns:
+                machine = world.machines[name]
+                machine.config = replace(machine.config, join=tuple(bootstrap.addresses))
+            await world.start(name)
+            await trio.sleep(SETTLE_S)
         await bootstrap.expect_one_ring(world)
 
     run_in_cluster(test, nodes=0)
