@@ -81,12 +81,17 @@ async def _wait_until_needed(services: NodeContext) -> None:
 async def _step_down_when_surplus(services: NodeContext) -> None:
     """Wait until the cluster has too many schedulers, and then hand off this node's records."""
     membership = services.membership
+    active = membership.ring().members
 
     def get_delay_s() -> float:
-        active = membership.ring().members
+        nonlocal active
+        previous, active = active, membership.ring().members
         if len(active) <= WANTED_SCHEDULERS or services.drain_lock.locked():
             return inf
         rank = sum(node > services.node_id for node in active)
+        # The last five wait for the others to finish stepping down, or too few would remain.
+        if active != previous and len(active) - rank <= WANTED_SCHEDULERS:
+            return inf
         return ROLE_CHANGE_DELAY_S + DELAY_PER_RANK_S * rank if services.records.is_stable else inf
 
     while True:

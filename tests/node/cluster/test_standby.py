@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+import pytest
 import trio
 
 from gossipcache.model.warnings import PROVISIONAL_WRITE_WARNING, STALE_READ_WARNING
@@ -85,3 +86,20 @@ def test_volunteers_serve_degraded_when_all_schedulers_die_at_once() -> None:
         await world.delete(peer, "new")
 
     run_in_cluster(test, nodes=5)
+
+
+@pytest.mark.soak
+def test_five_schedulers_remain_when_many_volunteers_step_down() -> None:
+    async def test(world: SimCluster) -> None:
+        for _ in range(40):
+            machine = world.add_machine()
+            assert machine.credentials is not None
+            machine.credentials = machine.credentials._replace(is_volunteer=True)
+        await world.start_all(world.machines)
+        await trio.sleep(20)
+        for _ in range(int(2 * SETTLE_S)):
+            await trio.sleep(1)
+            assert len(list_schedulers(world)) >= 5
+        assert len(list_schedulers(world)) == 5
+
+    run_in_cluster(test, nodes=0)
