@@ -24,6 +24,7 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from bench.netns import Machine, Network, create_network, get_namespaces_unavailable_reason
+from gossipcache.home.directory import Home
 from tests.e2e.cluster import random_file, wait_until
 from tests.kubelet import Pod
 
@@ -90,7 +91,7 @@ def free_port() -> int:
         return int(server.getsockname()[1])
 
 
-VALUES = {
+VALUES: dict[str, dict[str, Any]] = {
     "defaults": {},
     "invite": {"inviteSecret": "invite"},
     "all values": {
@@ -103,6 +104,7 @@ VALUES = {
             "hubOrigin": "https://huggingface.co",
             "ociOrigins": ["docker.io", "http://registry.example:5000"],
             "s3Origins": ["https://s3.eu-west-1.amazonaws.com/bucket"],
+            "ociAuthSecret": "registry",
         },
         "containerd": {"enabled": True},
         "metrics": {"enabled": True},
@@ -153,8 +155,7 @@ def namespace(kubeconfig: Path, tmp_path: Path) -> Namespace:
 
 @pytest.mark.parametrize("name", VALUES)
 def test_api_server_accepts_chart(namespace: Namespace, tmp_path: Path, name: str) -> None:
-    values: Any = VALUES[name]
-    rendered = tmp_path / "rendered.yaml"
+    values, rendered = VALUES[name], tmp_path / "rendered.yaml"
     rendered.write_text(namespace.helm("template", **values))
     namespace.kubectl("apply", "--server-side", "--warnings-as-errors", "-f", rendered)
     namespace.kubectl("delete", "-f", rendered)
@@ -362,16 +363,52 @@ def test_second_release_joins_as_peers_when_given_invite(
     assert not gossipcache(worker, "cluster", "settings", "show")["is_trusted"]
 
 
-def push_image(client: Machine, url: str, token: str = "") -> None:
+def test_node_applies_all_values(
+    namespace: Namespace, controller: Controller, tmp_path: Path
+) -> None:
+    token, cert, key = "t" * 16, tmp_path / "cert.pem", tmp_path / "key.pem"
+    subject = ("-subj", "/CN=gateway", "-keyout", key, "-out", cert)
+    client = controller.machines[1]
+    client.run("openssl", "req", "-x509", "-newkey", "ed25519", "-nodes", *subject)
+    create_secret = partial(namespace.kubectl, "create", "secret")
+    create_secret("tls", "tls", f"--cert={cert}", f"--key={key}")
+    create_secret("docker-registry", "registry", "--docker-username=a", "--docker-password=b")
+    for name, items in {
+        "cluster": [f"secret={'s' * 32}"],
+        "tokens": [f"tokens=read {token}", f"read-token={token}"],
+        "aws": ["AWS_ACCESS_KEY_ID=id", "AWS_SECRET_ACCESS_KEY=key"],
+    }.items():
+        create_secret("generic", name, *(f"--from-literal={item}" for item in items))
+    namespace.helm("install", **VALUES["all values"])
+    (pod,) = controller.create_pods(controller.machines[0])
+    running = Home(pod.get_host_path("/var/lib/gossipcache")).read_running_node()
+    assert running is not None
+    expected = {
+        "gateway.hub_origin": "https://huggingface.co",
+        "gateway.oci_origins": ["http://registry.example:5000", "https://docker.io"],
+        "gateway.s3_origins": ["https://s3.eu-west-1.amazonaws.com/bucket"],
+        "gateway.copies": 3,
+        "insecure_plaintext": False,
+        "zone": "oslo",
+    }
+    assert {name: running.settings[name] for name in expected} == expected
+    assert "auths" in pod.exec("cat", running.settings["gateway.oci_auth_file"]).stdout
+    assert pod.exec("printenv", "AWS_ACCESS_KEY_ID").stdout == "id\n"
+    url = f"https://{pod.machine.address}:{GATEWAY_PORT}/v2/"
+    assert request(client, url, token, "--insecure") == 200
+    assert request(client, f"http://{pod.machine.address}:7812/metrics") == 200
+
+
+def push_image(client: Machine, url: str) -> None:
     """Push an image without layers to the repository at `url`, with the tag `v1`."""
     config = json.dumps({"url": url})
     digest = f"sha256:{hashlib.sha256(config.encode()).hexdigest()}"
-    assert request(client, f"{url}/blobs/uploads/?digest={digest}", token, "-d", config) == 201
+    assert request(client, f"{url}/blobs/uploads/?digest={digest}", "", "-d", config) == 201
     media_type = "application/vnd.oci.image.manifest.v1+json"
     descriptor = {"mediaType": media_type.replace("manifest", "config"), "digest": digest}
     manifest = {"schemaVersion": 2, "config": descriptor | {"size": len(config)}, "layers": []}
     options = ("-XPUT", "-H", f"Content-Type: {media_type}", "-d", json.dumps(manifest))
-    assert request(client, f"{url}/manifests/v1", token, *options) == 201
+    assert request(client, f"{url}/manifests/v1", "", *options) == 201
 
 
 @pytest.mark.skipif(shutil.which("containerd") is None, reason="needs containerd")
@@ -398,14 +435,15 @@ def test_containerd_uses_mirror_and_falls_back_to_registry(
     wait_until(address.exists, "containerd listens")
     pull = ("ctr", "--address", address, "content", "fetch", "--hosts-dir", hosts)
 
-    token = namespace.read_secret("cache-gateway")["write-token"]
-    push_image(machine, f"{get_gateway_url(pod)}/v2/docker.io/library/app", token)
-    machine.run(*pull, "docker.io/library/app:v1")  # The machine cannot reach Docker Hub.
-
     machine.gossipcache("node", "start", "--gateway", upstream)
-    push_image(machine, f"http://{upstream}/v2/app")
+    for name in ("mirrored", "direct"):
+        push_image(machine, f"http://{upstream}/v2/{name}")
+    machine.run(*pull, f"{upstream}/mirrored:v1")
+    machine.gossipcache("node", "stop")
+    machine.run(*pull, f"{upstream}/mirrored:v1")  # Only the mirror can resolve the tag now.
+    machine.gossipcache("node", "start")
     pod.crash_node()
-    machine.run(*pull, f"{upstream}/app:v1")
+    machine.run(*pull, f"{upstream}/direct:v1")
 
     controller.delete_pods(pod)
     assert sorted(hosts.rglob("*")) == [foreign.parent, foreign]

@@ -32,6 +32,8 @@ gateway:
   hubOrigin: ""
   ociOrigins: []
   s3Origins: []
+  # A Secret of the type kubernetes.io/dockerconfigjson, with logins for `ociOrigins`.
+  ociAuthSecret: ""
 
 containerd:
   # Whether each machine pulls the images of `gateway.ociOrigins` through its own gateway.

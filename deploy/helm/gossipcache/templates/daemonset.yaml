@@ -89,6 +89,9 @@ spec:
             {{- with $gateway.ociOrigins }}
             - { name: GOSSIPCACHE_GATEWAY_OCI_ORIGINS, value: {{ join "," . | quote }} }
             {{- end }}
+            {{- if $gateway.ociAuthSecret }}
+            - { name: GOSSIPCACHE_GATEWAY_OCI_AUTH_FILE, value: /run/secrets/oci/.dockerconfigjson }
+            {{- end }}
             {{- with $gateway.s3Origins }}
             - { name: GOSSIPCACHE_GATEWAY_S3_ORIGINS, value: {{ join "," . | quote }} }
             {{- end }}
@@ -133,6 +136,9 @@ spec:
             {{- if $gateway.tlsSecret }}
             - { name: tls, mountPath: /run/secrets/tls, readOnly: true }
             {{- end }}
+            {{- if $gateway.ociAuthSecret }}
+            - { name: oci, mountPath: /run/secrets/oci, readOnly: true }
+            {{- end }}
             - { name: scratch, mountPath: /tmp }
         {{- if .Values.containerd.enabled }}
         - name: containerd-mirror
@@ -169,6 +175,10 @@ spec:
           secret: { secretName: {{ include "gossipcache.tokenSecret" . }}, defaultMode: 0400 }
         {{- with $gateway.tlsSecret }}
         - name: tls
+          secret: { secretName: {{ . }}, defaultMode: 0400 }
+        {{- end }}
+        {{- with $gateway.ociAuthSecret }}
+        - name: oci
           secret: { secretName: {{ . }}, defaultMode: 0400 }
         {{- end }}
         {{- if .Values.containerd.enabled }}
