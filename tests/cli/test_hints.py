@@ -54,7 +54,7 @@ def iter_commands(command: click.Command) -> Iterator[click.Command]:
 def find_unknown_word(arguments: str) -> str | None:
     """Return the first command name or flag in `arguments` that click would reject."""
     command: click.Command = cli
-    words = iter(arguments.partition(" | ")[0].split())
+    words = iter(re.split(r" \| | -- ", arguments)[0].split())
     for word in words:
         ctx = click.Context(command)
         if re.match("--?[a-zA-Z]", word):
