@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from gossipcache.client.api import ControlClient, RawProgressCallback
-from gossipcache.errors import Conflict, GossipcacheError, NodeUnreachable, TaskNotFound
+from gossipcache.errors import Conflict, GossipcacheError, NodeUnreachable, QuorumLost, TaskNotFound
 from gossipcache.requests import ImportRequest, TaskQuery
 
 MAX_ATTEMPTS = 3
@@ -37,7 +37,7 @@ def get_or_create(
     while True:
         with client.open_claim(name, timeout_s, on_progress) as claim:
             if not claim["exists"]:
-                request = request._replace(replace=claim["replace"])
+                request = request._replace(if_digest=claim["if_digest"])
                 imported = _create_and_import(client, request, create, on_progress)
         attempts += 1
         try:
@@ -63,6 +63,11 @@ def _create_and_import(
                 f"cannot create {request.cid!r}: nothing was written to the output path",
                 "write a file or directory to the path that is passed ($GOSSIPCACHE_OUTPUT)",
             )
+        request = request._replace(path=path)
         with suppress(Conflict):  # Another version was imported meanwhile, and all must use it.
-            return client.import_path(request._replace(path=path), on_progress)
+            with suppress(QuorumLost):
+                return client.import_path(request, on_progress)
+            # A conditional write cannot be provisional.
+            request = request._replace(replace=request.if_digest is not None, if_digest=None)
+            return client.import_path(request, on_progress)
     return None

@@ -350,8 +350,10 @@ async def push_task(call: ApiCall, request: PushRequest) -> None:
 async def claim_task(call: ApiCall, params: ClaimParams) -> None:
     """Respond that the task exists, or let the client create it until it disconnects."""
 
-    async def hold_claim(replace: bool) -> None:
-        await call.exchange.write(encode_line({"result": {"exists": False, "replace": replace}}))
+    async def hold_claim(if_digest: str | None) -> None:
+        await call.exchange.write(
+            encode_line({"result": {"exists": False, "if_digest": if_digest}})
+        )
         await trio.sleep_forever()
 
     wait = partial(

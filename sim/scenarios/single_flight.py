@@ -33,7 +33,7 @@ async def single_flight(ctx: ScenarioContext) -> None:
     creators: list[str] = []
     has_started, ended_at = [trio.Event() for _ in range(3)], [cluster.clock.now]
 
-    async def create(name: str, node: SimNode, _replace: bool) -> None:
+    async def create(name: str, node: SimNode, _if_digest: str | None) -> None:
         creators.append(name)
         if len(creators) != len(ended_at):
             cluster.report_violation(f"creators overlap or repeat: {creators}")

@@ -29,7 +29,7 @@ from gossipcache.system.concurrency import run_with_background
 async def create_once(
     services: NodeContext,
     name: TaskQuery,
-    create: Callable[[bool], Awaitable[object]],
+    create: Callable[[str | None], Awaitable[object]],
     *,
     user: int | None = None,
     timeout_s: float | None = None,
@@ -37,8 +37,8 @@ async def create_once(
 ) -> None:
     """Return once `name` can be downloaded, after calling `create` if it is this caller's turn.
 
-    `create(replace)` must import the name. `replace` is true if it exists, but no reachable node
-    has its content.
+    `create(digest)` must import the name. If it exists but no reachable node has its content,
+    `digest` identifies the version to replace.
 
     Raises:
         NotPermitted: Nobody has or is creating the name, and this node or `user` may not write it.
@@ -67,7 +67,7 @@ async def create_once(
             check_node_permission(services, name, None, "create")
         else:
             check_write_permission(services, unavailable, "replace", user)
-        await create(unavailable is not None)
+        await create(None if unavailable is None else unavailable.manifest.digest)
         return True
 
     async def report_until_timeout() -> None:

@@ -36,10 +36,10 @@ class Callers:
         timeout_s: float | None = None,
         progress: Callable[[Progress], None] | None = None,
     ) -> None:
-        async def create(node: SimNode, replace: bool) -> None:
+        async def create(node: SimNode, if_digest: str | None) -> None:
             self.creators.append(name)
             await trio.sleep(duration_s)
-            request = ImportRequest(None, NAME.cid, NAME.tag, replace=replace)
+            request = ImportRequest(None, NAME.cid, NAME.tag, if_digest=if_digest)
             oracle = self.world.oracle
             with oracle.track_mutation(oracle.begin_import((NAME.cid, NAME.tag), name.encode())):
                 self.results.append(await node.import_bytes(request, name.encode()))
