@@ -17,6 +17,7 @@ from gossipcache.protocol.manifest import Manifest
 COMMIT_MEDIA_TYPE = "application/vnd.gossipcache.commit+json"
 MAX_INDEX_BYTES = 32 * 2**20
 
+FileSize = Annotated[int, msgspec.Meta(ge=0, le=2**46)]
 _OptionalDigest = Annotated[str, msgspec.Meta(pattern=r"^(sha256:[0-9a-f]{64})?\Z")]
 
 
@@ -36,7 +37,7 @@ class Descriptor(msgspec.Struct, frozen=True, rename="camel"):
 class IndexedFile(msgspec.Struct, frozen=True):
     """One file in a Hub commit."""
 
-    size: Annotated[int, msgspec.Meta(ge=0, le=2**46)]
+    size: FileSize
     digest: _OptionalDigest
     """Empty for a small upstream file, whose SHA-256 the Hub does not report."""
     source: str = ""

@@ -8,7 +8,7 @@ import threading
 from collections import Counter
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Self
 from urllib.parse import unquote
@@ -148,6 +148,8 @@ class FakeHub(FakeOrigin):
         self.files = dict(files)
         self.tokens = {HUB_TOKEN}
         """The tokens that may read the restricted repositories."""
+        self.gated = {"gated"}
+        self.denial = OriginResponse(401, headers={"x-error-code": "GatedRepo"})
 
     def route(self, request: OriginRequest) -> OriginResponse:
         token = request.headers.get("authorization", "").removeprefix("Bearer ")
@@ -155,7 +157,7 @@ class FakeHub(FakeOrigin):
             case "me", "private", *_ if token not in self.tokens:
                 return OriginResponse(401, headers={"x-error-code": "RepoNotFound"})
             case "me", "model" | "gated" | "private" as name, action, _, *rest:
-                may_read = name != "gated" or token in self.tokens
+                may_read = name not in self.gated or token in self.tokens
                 response = self._serve(name, action, "/".join(rest), may_read=may_read)
                 response.headers["set-cookie"] = f"session={token}; Path=/"
                 return response
@@ -164,13 +166,13 @@ class FakeHub(FakeOrigin):
     def _serve(self, name: str, action: str, path: str, *, may_read: bool) -> OriginResponse:
         if action == "revision":
             about = {"sha": COMMIT, "pipeline_tag": "x", "downloads": len(self.log)}
-            flags = {"gated": name == "gated" and "manual", "private": name == "private"}
+            flags = {"gated": name in self.gated and "manual", "private": name == "private"}
             return OriginResponse(body=json.dumps(about | flags).encode())
         if action == "tree":
             entries = [_describe_hub_file(*item, may_read=may_read) for item in self.files.items()]
             return OriginResponse(body=json.dumps(entries).encode())
         if not may_read and path != "README.md":
-            return OriginResponse(401, headers={"x-error-code": "GatedRepo"})
+            return replace(self.denial, headers=dict(self.denial.headers))
         return OriginResponse(body=self.files[path], is_file=True)
 
 

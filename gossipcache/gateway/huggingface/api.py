@@ -27,6 +27,7 @@ from gossipcache.errors import (
     Conflict,
     GossipcacheError,
     IntegrityError,
+    NodeUnreachable,
     NotFound,
     NotPermitted,
     PreconditionFailed,
@@ -47,6 +48,7 @@ from gossipcache.gateway.huggingface.commits import (
     decode_commit,
     derive_commit_id,
     format_commit_date,
+    is_commit_id,
     validate_repo_path,
 )
 from gossipcache.gateway.huggingface.mirror import HubMirror, hub_token
@@ -114,7 +116,6 @@ _REPO_ACTION_PATTERN = re.compile(
 _RESERVED_OWNERS = frozenset(("api", "cache", "datasets", "lfs", "oci", "s3", "spaces", "v2"))
 """Path prefixes that would be ambiguous as the owner of a model."""
 _REPO_NAME_PATTERN = re.compile(r"[A-Za-z0-9_][A-Za-z0-9._-]{0,95}")
-_COMMIT_ID_PATTERN = re.compile(r"[0-9a-f]{40}")
 _COMBINED_TOKEN_PATTERN = re.compile(r"(?:(.*):)?(hf_[\w.-]+)", re.ASCII)
 """`GATEWAY_TOKEN:HUB_TOKEN` or a Hub token alone, because clients can send only one token."""
 
@@ -280,7 +281,7 @@ class HubFrontend(Frontend):
         self, repository: Repository, revision: str, path: str = ""
     ) -> _Revision:
         """Resolve a branch, tag or commit id in order to read `path`, or raise `HubNotFound`."""
-        if not _COMMIT_ID_PATTERN.fullmatch(revision):
+        if not is_commit_id(revision):
             if (signed := await self._mirror.find_published(repository, revision)) is not None:
                 return await self._read_revision(signed)
         elif not await self._mirror.has_revision(repository, revision) and (
@@ -395,7 +396,10 @@ class HubFrontend(Frontend):
             async with self.objects.open(select_blob(found.directory), path) as reader:
                 await self.objects.send(exchange, reader, etag, headers)
         elif file.source:
-            await self._mirror.send_file(exchange, repository, found.commit, path, headers)
+            commit = found.commit
+            if found.signed is not None:
+                commit = await self._resolve_source(repository, path, file)
+            await self._mirror.send_file(exchange, repository, commit, path, headers)
         else:
             async with self.objects.open(TaskQuery(file.digest)) as reader:
                 if self._origin is not None:
@@ -405,6 +409,22 @@ class HubFrontend(Frontend):
                         raise IntegrityError(f"size mismatch for {file.digest}")
                     await run_with_keepalive(exchange, partial(self.objects.verify, reader))
                 await self.objects.send(exchange, reader, etag, headers)
+
+    async def _resolve_source(self, repository: Repository, path: str, file: RepoFile) -> Commit:
+        """Return the upstream's commit for a file that an uploaded commit says is from there.
+
+        An upload must not decide what is fetched under a hash, nor who may read it.
+        """
+        if not is_commit_id(file.source):
+            raise IntegrityError(f"invalid source of {path!r}: {file.source[:100]!r}")
+        commit = await self._mirror.resolve(repository, file.source, path)
+        if commit is None:
+            raise NodeUnreachable(
+                f"cannot fetch {path!r}: no upstream Hub is configured", "set gateway.hub_origin"
+            )
+        if commit.files.get(path) != file:
+            raise IntegrityError(f"cannot fetch {path!r}: it differs from the upstream's file")
+        return commit
 
     async def _send_directory_listing(
         self, exchange: Exchange, repository: Repository, revision: str, directory: str
@@ -573,7 +593,7 @@ class HubFrontend(Frontend):
     async def _receive_commit(
         self, exchange: Exchange, repository: Repository, revision: str
     ) -> None:
-        if "create_pr" in exchange.request.query or _COMMIT_ID_PATTERN.fullmatch(revision):
+        if "create_pr" in exchange.request.query or is_commit_id(revision):
             raise UsageError("commits must target a branch", "use a branch name such as 'main'")
         await self._mirror.check_upload_allowed(repository)
         changes = _CommitChanges()
@@ -675,7 +695,7 @@ class HubFrontend(Frontend):
         self, exchange: Exchange, repository: Repository, name: str, start: str, metadata: Metadata
     ) -> None:
         """Create a branch or tag at the revision `start`."""
-        if _COMMIT_ID_PATTERN.fullmatch(name):
+        if is_commit_id(name):
             raise UsageError(
                 "a branch or tag name must not look like a commit ID", "use another name"
             )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import re
 from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass
@@ -129,6 +130,10 @@ def compute_git_blob_id(data: bytes) -> str:
 def create_git_blob_hasher(size: int) -> hashlib._Hash:
     """Return a hash object that computes the Git blob ID of `size` bytes of content."""
     return hashlib.sha1(b"blob %d\0" % size, usedforsecurity=False)
+
+
+def is_commit_id(text: str) -> bool:
+    return re.fullmatch(f"[0-9a-f]{{{COMMIT_ID_DIGITS}}}", text) is not None
 
 
 def derive_commit_id(digest: str) -> str:

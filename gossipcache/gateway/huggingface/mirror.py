@@ -11,7 +11,6 @@ caller may read it. All other content is fetched anonymously.
 from __future__ import annotations
 
 import hashlib
-import re
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from contextvars import ContextVar
@@ -228,10 +227,12 @@ class HubMirror:
         """
 
         async def confirm() -> bytes:
-            await origin.check_access(repository.to_upstream(), commit.id, path, token)
+            await origin.check_access(repository.to_upstream(), commit, path, token)
             return CONFIRMED
 
-        await self._responses.revalidate(("hub-access", repository.path, path, token), confirm)
+        # A caller can exhaust its own rate limit, so that is no outage.
+        key = ("hub-access", repository.path, path, token)
+        await self._responses.revalidate(key, confirm, outages=(NodeUnreachable,))
 
     # Files
 
@@ -243,15 +244,10 @@ class HubMirror:
         path: str,
         headers: Headers,
     ) -> None:
-        """Send a file that a commit lists with a `source`."""
+        """Send a file of a commit that `resolve` has returned for that path."""
         file, origin = commit.files[path], self._origin
-        if origin is None:
-            raise NodeUnreachable(
-                f"cannot fetch {path!r}: no upstream Hub is configured", "set gateway.hub_origin"
-            )
+        assert origin is not None
         token = hub_token.get() if commit.is_restricted else ""
-        if not re.fullmatch("[0-9a-f]{40}|[0-9a-f]{64}", file.etag):
-            raise origin.make_invalid_response_error(f"invalid hash for {path!r}")
         create_hasher = (
             hashlib.sha256 if file.digest else partial(create_git_blob_hasher, file.size)
         )
@@ -262,7 +258,15 @@ class HubMirror:
             OriginChecksum(create_hasher, bytes.fromhex(file.etag)),
             partial(origin.iter_file, repository.to_upstream(), path, file, token),
         )
-        await self._files.send(exchange, mirrored, headers)
+        try:
+            await self._files.send(exchange, mirrored, headers)
+        except HubAccessDenied:
+            if commit.is_restricted or exchange.response_started or not hub_token.get():
+                raise
+            # It has been gated since we cached the commit, which is never refreshed.
+            commit = msgspec.structs.replace(commit, is_restricted=True)
+            await self._authorize(origin, repository, commit, path, hub_token.get())
+            await self.send_file(exchange, repository, commit, path, headers)
 
 
 def build_revision_key(repository: Repository, revision: str) -> MirrorKey:

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, get_args
+from typing import TYPE_CHECKING, Annotated, Any, get_args
 from urllib.parse import quote
 
 import msgspec
 
-from gossipcache.errors import GossipcacheError, NodeUnreachable
+from gossipcache.errors import GossipcacheError, NotPermitted
 from gossipcache.gateway.huggingface.commits import (
     MAIN_BRANCH,
     Commit,
@@ -18,9 +18,12 @@ from gossipcache.gateway.huggingface.commits import (
     HubNotFound,
     RepoFile,
     Repository,
+    is_commit_id,
     validate_repo_path,
 )
 from gossipcache.gateway.mirror.origin import OriginAuth, OriginClient, StaticAuth
+from gossipcache.model.ids import is_hex_digest
+from gossipcache.protocol.index import FileSize
 
 if TYPE_CHECKING:
     import httpx2
@@ -36,8 +39,8 @@ class _LfsInfo(msgspec.Struct):
 class _TreeEntry(msgspec.Struct):
     type: str
     path: str
-    size: int
-    oid: str
+    size: FileSize
+    oid: Annotated[str, msgspec.Meta(pattern=r"^[0-9a-f]{40}\Z")]
     lfs: _LfsInfo | None = None
 
 
@@ -64,7 +67,9 @@ class UpstreamHub(OriginClient):
         """
         about, is_restricted = await self._fetch_info(repository, revision, token)
         commit_id = str(about.get("sha"))
-        path = f"{_build_api_path(repository)}/tree/{quote(commit_id, safe='')}?recursive=true"
+        if not is_commit_id(commit_id):
+            raise self.make_invalid_response_error("invalid commit id")
+        path = f"{_build_api_path(repository)}/tree/{commit_id}?recursive=true"
         auth = _build_auth(token if is_restricted else "")
         files: dict[str, RepoFile] = {}
         for page in await self.read_json_pages(path, auth, list[_TreeEntry]):
@@ -83,20 +88,30 @@ class UpstreamHub(OriginClient):
             is_restricted=is_restricted,
         )
         if is_restricted:  # Without access, the listing has asterisks instead of hashes.
-            await self.check_access(repository, commit_id, commit.largest_path, token)
+            await self.check_access(repository, commit, commit.largest_path, token)
+        if not all(file.blob or is_hex_digest(file.etag) for file in files.values()):
+            raise self.make_invalid_response_error("invalid hash of a file")
         return commit
 
     async def check_access(
-        self, repository: Repository, commit_id: str, path: str, token: str
+        self, repository: Repository, commit: Commit, path: str, token: str
     ) -> None:
-        """Raise `HubAccessDenied` or `HubNotFound` unless the caller may download a file."""
-        url = _build_file_path(repository, commit_id, path)
+        """Raise `NotPermitted` or `HubNotFound` unless the caller may download a file."""
+        url, file = _build_file_path(repository, commit.id, path), commit.files.get(path)
         try:
-            async with self.open("HEAD", url, _build_auth(token), stay_on_origin=True):
-                pass
+            async with self.open("HEAD", url, _build_auth(token), stay_on_origin=True) as response:
+                headers = response.headers
         except HubNotFound as error:
-            if error.hub_error_code != "EntryNotFound":
-                raise
+            if file is None and error.hub_error_code == "EntryNotFound":
+                return
+            raise
+        # A proxy may refuse by redirecting to a login page, so the response must describe the file.
+        has_size = file is not None and headers.get("content-length") == str(file.size)
+        if headers.get("x-repo-commit") != commit.id and not (response.is_success and has_size):
+            raise HubAccessDenied(
+                f"cannot fetch {url} from {self.address}: it responds with another page",
+                "set HF_TOKEN to your Hub token",
+            )
 
     def iter_file(
         self, repository: Repository, path: str, file: RepoFile, token: str, start: int, stop: int
@@ -115,7 +130,7 @@ class UpstreamHub(OriginClient):
             known = {str(each): each for each in get_args(HubErrorCode)}
             hint = "check the name; if the repository is private, set HF_TOKEN to your Hub token"
             return HubNotFound(known.get(code, "RepoNotFound"), message, hint)
-        return NodeUnreachable(message, "check gateway.hub_origin")
+        return NotPermitted(message, "check gateway.hub_origin")
 
     async def _fetch_info(
         self, repository: Repository, revision: str, token: str
@@ -141,4 +156,4 @@ def _build_api_path(repository: Repository) -> str:
 
 
 def _build_file_path(repository: Repository, commit_id: str, path: str) -> str:
-    return f"/{repository.path}/resolve/{quote(commit_id, safe='')}/{quote(path)}"
+    return f"/{repository.path}/resolve/{commit_id}/{quote(path)}"

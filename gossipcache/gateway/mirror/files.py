@@ -75,6 +75,8 @@ PEER_GRACE_PERIOD_S = 60.0
 MIN_PEER_RATE_BYTES_S = 2**20
 """We stop waiting for a peer that fetches or serves a file more slowly than this."""
 MAX_INLINE_HASH_BYTES = 64 * 1024
+CORRUPTION_NOTICE_DURATION_S = 300.0
+"""How long downloads of a file cannot be resumed after the origin has sent it corrupt."""
 MAX_CHECKED_COPIES = 10_000
 
 OriginKind = Literal["hub", "oci", "s3"]
@@ -101,7 +103,10 @@ class MirroredFile:
     """One immutable version of a file at an origin."""
 
     key: MirrorKey
-    """Files with the same key share one copy, so it must change with the content."""
+    """Files with the same key share one copy, and its unverified spool.
+
+    It must therefore change with the content, and differ between origins.
+    """
     size: int
     etag: str
     checksum: OriginChecksum | None
@@ -136,17 +141,17 @@ class _FetchResult(NamedTuple):
 
 
 class FileCache:
-    """The files of one kind of origin."""
+    """The files of one origin."""
 
     def __init__(self, context: FrontendContext, kind: OriginKind) -> None:
         self.context = context
         self._kind = kind
         self._metrics = context.node.metrics
-        self._saved_bytes = 0
         self._fetches = SharedJobs[MirrorKey, _FetchResult](context.background, "a fetch")
         self._limiter = trio.CapacityLimiter(MAX_CONCURRENT_FETCHES)
         self._is_genuine: dict[tuple[MirrorKey, BlobId], bool] = {}
         """The outcome of hashing the copies of peers, oldest first."""
+        self._corrupt_until: dict[MirrorKey, float] = {}
 
     async def send(self, exchange: Exchange, file: MirroredFile, headers: Headers) -> None:
         """Respond to GET or HEAD with a file, or with the requested range.
@@ -161,6 +166,11 @@ class FileCache:
     async def _open_range(
         self, exchange: Exchange, file: MirroredFile, start: int, stop: int
     ) -> AsyncIterator[AsyncIterator[Buffer]]:
+        if start and trio.current_time() < self._corrupt_until.get(file.key, -math.inf):
+            raise IntegrityError(
+                "cannot resume the download: the origin has just sent a corrupt copy of the file",
+                "delete the partial file, and download it from the start",
+            )
         sender, receiver = trio.open_memory_channel[Buffer](0)
 
         async def produce() -> None:
@@ -175,6 +185,25 @@ class FileCache:
                     yield chunks
         except BaseExceptionGroup as group:
             raise unwrap_single_error(group) from None
+
+    def record_corruption(self, file: MirroredFile) -> None:
+        """Keep clients from completing the corrupt bytes that they may have received."""
+        now = trio.current_time()
+        self._corrupt_until = {key: end for key, end in self._corrupt_until.items() if end > now}
+        self._corrupt_until[file.key] = now + CORRUPTION_NOTICE_DURATION_S
+
+    @asynccontextmanager
+    async def open_copy(
+        self, signed: SignedManifest, start: int, stop: int, *, prefetch: bool = True
+    ) -> AsyncIterator[AsyncIterator[Buffer]]:
+        """Provide a range of a copy."""
+        objects = self.context.objects
+        async with objects.open(select_blob(signed), prefetch=prefetch) as reader:
+            # A peer could republish a genuine blob as a directory, which would read as an archive.
+            if reader.signed.manifest.kind != "file":
+                raise IntegrityError("a peer has tampered with the cached file")
+            async with objects.stream(reader, start, stop) as chunks:
+                yield chunks
 
     async def find_trusted_copy(self, file: MirroredFile) -> SignedManifest | None:
         """Return a copy that can be served without hashing it first."""
@@ -208,23 +237,26 @@ class FileCache:
         self._metrics.count("mirror_sent_bytes", size_bytes, origin=self._kind)
         if source == "peer":
             self._metrics.count("mirror_peer_bytes", size_bytes, origin=self._kind)
-        self._add_saved_bytes(size_bytes)
+        self._update_saved_bytes()
 
     def _count_origin_bytes(self, size_bytes: int) -> None:
         self._metrics.count("mirror_origin_bytes", size_bytes, origin=self._kind)
-        self._add_saved_bytes(-size_bytes)
+        self._update_saved_bytes()
 
-    def _add_saved_bytes(self, size_bytes: int) -> None:
-        self._saved_bytes += size_bytes
-        self._metrics.set("mirror_saved_bytes", self._saved_bytes, origin=self._kind)
+    def _update_saved_bytes(self) -> None:
+        value = partial(self._metrics.value, origin=self._kind)
+        saved_bytes = value("mirror_sent_bytes") - value("mirror_origin_bytes")
+        self._metrics.set("mirror_saved_bytes", saved_bytes, origin=self._kind)
 
     async def _fetch(self, file: MirroredFile) -> _FetchResult:
         services = self.context.node.services
         if file.size > services.store.quota.limit_bytes:
             raise NoSpace("the file is larger than the cache")  # Do not evict everything in vain.
 
+        deadline = trio.current_time() + 2 * file.peer_timeout_s  # To wait, and then to download.
+
         async def find() -> _FetchResult | None:
-            signed = await self._find_usable_copy(file)
+            signed = await self._find_usable_copy(file, deadline)
             return None if signed is None else _FetchResult(signed, "peer")
 
         async def create() -> _FetchResult:
@@ -243,18 +275,15 @@ class FileCache:
         is_trusted = self.context.node.services.is_trusted(signed.publisher)
         return is_trusted or self._is_genuine.get((file.key, signed.blob_id), False)
 
-    async def _find_usable_copy(self, file: MirroredFile) -> SignedManifest | None:
-        objects = self.context.objects
+    async def _find_usable_copy(self, file: MirroredFile, deadline: float) -> SignedManifest | None:
+        """Return an available copy. Those of peers are hashed, unless `deadline` passes first."""
         for signed in await find_entries(self.context, file.key):
             try:
                 if self._is_trusted(file, signed):
-                    async with (
-                        objects.open(select_blob(signed), prefetch=False) as reader,
-                        objects.stream(reader, 0, 1),
-                    ):
+                    async with self.open_copy(signed, 0, 1, prefetch=False):
                         return signed
                 if file.is_verifiable and (file.key, signed.blob_id) not in self._is_genuine:
-                    is_genuine = await self._hash_copy(file, signed)
+                    is_genuine = await self._hash_copy(file, signed, deadline)
                     self._record_check(file, signed, is_genuine)
                     if is_genuine:
                         return signed
@@ -264,15 +293,12 @@ class FileCache:
                 continue
         return None
 
-    async def _hash_copy(self, file: MirroredFile, signed: SignedManifest) -> bool:
-        if (signed.manifest.kind, signed.manifest.size) != ("file", file.size):
+    async def _hash_copy(self, file: MirroredFile, signed: SignedManifest, deadline: float) -> bool:
+        if signed.manifest.size != file.size:
             return False
-        objects, verifier = self.context.objects, _Verifier(self.context, file)
-        with trio.move_on_after(file.peer_timeout_s), suppress(IntegrityError):
-            async with (
-                objects.open(select_blob(signed)) as reader,
-                objects.stream(reader, 0, reader.size) as chunks,
-            ):
+        verifier = _Verifier(self.context, file)
+        with trio.move_on_at(deadline), suppress(IntegrityError):
+            async with self.open_copy(signed, 0, file.size) as chunks:
                 async for chunk in chunks:
                     await verifier.update(chunk)
             return True
@@ -301,7 +327,8 @@ class FileCache:
                 if taken is not None:
                     self._record_check(file, taken, False)
                 raise
-        if (signed := await self._find_usable_copy(file)) is None:
+        deadline = trio.current_time() + file.peer_timeout_s
+        if (signed := await self._find_usable_copy(file, deadline)) is None:
             raise Conflict("a peer has replaced the file")
         return signed
 
@@ -387,7 +414,12 @@ class _RangeCopier:
                 if self._offset > self._start:
                     raise
         if self._offset < self._stop:
-            await self._copy_uncached()
+            try:
+                await self._copy_uncached()
+            except IntegrityError:
+                if self._file.is_spooled:
+                    self._cache.record_corruption(self._file)
+                raise
 
     async def _copy_uncached(self) -> None:
         file, size = self._file, self._stop - self._start
@@ -442,11 +474,7 @@ class _RangeCopier:
         return b"", "origin"
 
     async def _copy_from_store(self, signed: SignedManifest, source: _Source) -> None:
-        objects = self._cache.context.objects
-        async with (
-            objects.open(select_blob(signed)) as reader,
-            objects.stream(reader, self._offset, self._stop) as chunks,
-        ):
+        async with self._cache.open_copy(signed, self._offset, self._stop) as chunks:
             async for chunk in chunks:
                 await self._send(chunk, source)
 

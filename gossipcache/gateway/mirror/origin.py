@@ -8,9 +8,9 @@ from __future__ import annotations
 import socket
 import ssl
 from abc import ABC, abstractmethod
-from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Mapping
-from contextlib import aclosing, asynccontextmanager
-from ipaddress import ip_address
+from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Iterator, Mapping
+from contextlib import aclosing, asynccontextmanager, contextmanager
+from ipaddress import IPv4Address, IPv6Address, IPv6Network, ip_address
 from types import MappingProxyType
 from typing import TYPE_CHECKING, TypeVar
 
@@ -25,6 +25,9 @@ if TYPE_CHECKING:
 
 CONNECT_TIMEOUT_S = 10.0
 READ_TIMEOUT_S = 30.0
+REQUEST_TIMEOUT_S = 120.0
+"""The limit for the headers of a response, for a document, and for all pages of one."""
+MIN_BYTES_PER_READ_TIMEOUT = 32 * 1024
 MAX_REDIRECTS = 10
 MAX_DOWNLOAD_ATTEMPTS = 5
 """A download fails after this many consecutive attempts that each yield less than one chunk."""
@@ -33,7 +36,7 @@ CHUNK_BYTES = 2**20
 CHUNK_TIMEOUT_S = 0.05
 """A slow download yields smaller chunks, at this interval."""
 MAX_DOCUMENT_BYTES = 64 * 2**20
-"""The limit for a response that is read into memory, or for all pages of one."""
+_NAT64_NETWORK = IPv6Network("64:ff9b::/96")
 NO_HEADERS: Mapping[str, str] = MappingProxyType({})
 INSTALL_HINT = "run `pip install '.[origins]'` in the source directory"
 
@@ -70,6 +73,9 @@ class OriginClient(ABC):
 
     Every request raises `NodeUnreachable` or `Busy` if the origin is down or overloaded.
     """
+
+    max_document_bytes = MAX_DOCUMENT_BYTES
+    """The limit for a response that is read into memory, or for all pages of one."""
 
     def __init__(self, address: str, setting: str) -> None:
         self.address = address
@@ -132,7 +138,7 @@ class OriginClient(ABC):
                         raise self._translate_status(response, first.path)
                     yield response
                     return
-        except (httpx2.RequestError, httpx2.InvalidURL) as error:
+        except (httpx2.RequestError, httpx2.InvalidURL, UnicodeError) as error:
             raise self._translate_connection_error(error) from error
         raise NodeUnreachable(f"cannot fetch {first.path} from {self.address}: too many redirects")
 
@@ -152,7 +158,8 @@ class OriginClient(ABC):
                 extensions={"timeout": self._client.timeout.as_dict()},
             )
             request.headers.update(await auth.build_headers(request))
-            response = await self._client.send(request, stream=True)
+            with self._limit_duration():
+                response = await self._client.send(request, stream=True)
             if response.status_code != 401 or not may_retry:
                 return response
             await response.aclose()
@@ -163,21 +170,24 @@ class OriginClient(ABC):
     async def read(
         self, path: str, auth: OriginAuth, headers: Mapping[str, str] = NO_HEADERS
     ) -> tuple[bytes, httpx2.Response]:
-        """Fetch a document of at most `MAX_DOCUMENT_BYTES`."""
+        """Fetch a document of at most `max_document_bytes`."""
         data = bytearray()
         async with self.open("GET", path, auth, headers) as response:
-            async for part in response.aiter_raw():
-                data += part
-                self._check_document_size(len(data))
+            with self._limit_duration():
+                async with aclosing(_iter_body(response)) as chunks:
+                    async for chunk in chunks:
+                        data += chunk
+                        self._check_document_size(len(data))
         return bytes(data), response
 
     async def read_json_pages(self, path: str, auth: OriginAuth, kind: type[T]) -> list[T]:
         """Fetch a JSON document, and the further pages that its Link header names (RFC 8288)."""
         import httpx2
 
-        pages, size_bytes = [], 0
+        pages, size_bytes, started_at = [], 0, trio.current_time()
         while True:
-            data, response = await self.read(path, auth)
+            with self._limit_duration(started_at):
+                data, response = await self.read(path, auth)
             size_bytes += len(data) + 1024  # This also limits the number of empty pages.
             self._check_document_size(size_bytes)
             pages.append(self.decode_json(data, kind))
@@ -226,7 +236,7 @@ class OriginClient(ABC):
                         response.headers.get("etag", etag),
                     ):
                         raise self.make_invalid_response_error("it ignored the If-Match header")
-                    async with aclosing(_coalesce(response.aiter_raw())) as chunks:
+                    async with aclosing(_iter_body(response)) as chunks:
                         async for chunk in chunks:
                             if offset + len(chunk) > stop:
                                 raise self.make_invalid_response_error("the body is too long")
@@ -252,8 +262,16 @@ class OriginClient(ABC):
             f"invalid response from {self.address}: {cause}", f"check {self._setting}"
         )
 
+    @contextmanager
+    def _limit_duration(self, started_at: float | None = None) -> Iterator[None]:
+        """Time out an origin that sends just enough to defeat the read timeout."""
+        with trio.move_on_at((started_at or trio.current_time()) + REQUEST_TIMEOUT_S) as scope:
+            yield
+        if scope.cancelled_caught:
+            raise NodeUnreachable(f"cannot reach {self.address}: timed out", "try again later")
+
     def _check_document_size(self, size_bytes: int) -> None:
-        if size_bytes > MAX_DOCUMENT_BYTES:
+        if size_bytes > self.max_document_bytes:
             raise self.make_invalid_response_error("it is too large")
 
     def _translate_status(self, response: httpx2.Response, path: str) -> GossipcacheError:
@@ -303,7 +321,8 @@ async def check_redirect(origin: httpx2.URL, target: httpx2.URL, setting: str) -
     if target.host == origin.host and target.scheme in ("https", origin.scheme):
         return
     is_allowed = target.scheme == "https" and (
-        await _is_public_host(target.host) or not await _is_public_host(origin.host)
+        all(await _classify_addresses(target.host))
+        or not any(await _classify_addresses(origin.host))
     )
     if not is_allowed:
         raise NotPermitted(
@@ -313,31 +332,51 @@ async def check_redirect(origin: httpx2.URL, target: httpx2.URL, setting: str) -
         )
 
 
-async def _is_public_host(host: str) -> bool:
-    """Return whether all addresses of `host` are public.
+async def _classify_addresses(host: str) -> list[bool]:
+    """Return for each address of `host` whether it is public.
 
     A host that we cannot resolve counts as public, because it is reachable only through a proxy.
     """
     try:
         found = await trio.socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
-    except (OSError, UnicodeError):
-        return True
-    return all(ip_address(address[0]).is_global for *_, address in found)
+    except OSError:
+        return [True]
+    return [_unwrap_ipv4(ip_address(address[0])).is_global for *_, address in found]
+
+
+def _unwrap_ipv4(address: IPv4Address | IPv6Address) -> IPv4Address | IPv6Address:
+    """Return the IPv4 address that a NAT64 or 6to4 address leads to."""
+    if isinstance(address, IPv4Address):
+        return address
+    if address in _NAT64_NETWORK:
+        return IPv4Address(address.packed[-4:])
+    return address.sixtofour or address
 
 
 def _is_same_server(one: httpx2.URL, other: httpx2.URL) -> bool:
     return (one.scheme, one.host, one.port) == (other.scheme, other.host, other.port)
 
 
-async def _coalesce(parts: AsyncIterator[bytes]) -> AsyncGenerator[bytes, None]:
-    """Join small reads, because each chunk costs a thread switch."""
+async def _iter_body(response: httpx2.Response) -> AsyncGenerator[bytes, None]:
+    """Yield a body in chunks, because each costs a thread switch. Time out if it trickles."""
+    import httpx2
+
     pending: list[bytes] = []
-    size_bytes, deadline = 0, 0.0
-    async for part in parts:
-        pending.append(part)
-        size_bytes += len(part)
-        if size_bytes >= CHUNK_BYTES or trio.current_time() >= deadline:
-            yield b"".join(pending)
-            pending, size_bytes, deadline = [], 0, trio.current_time() + CHUNK_TIMEOUT_S
+    size_bytes, flush_at = 0, 0.0
+    recent_bytes, waited_s, waiting_since = 0, 0.0, trio.current_time()
+    async with aclosing(response.aiter_raw()) as parts:
+        async for part in parts:
+            pending.append(part)
+            size_bytes += len(part)
+            recent_bytes += len(part)
+            waited_s += trio.current_time() - waiting_since
+            if recent_bytes >= MIN_BYTES_PER_READ_TIMEOUT:
+                recent_bytes, waited_s = 0, 0.0
+            elif waited_s > READ_TIMEOUT_S:
+                raise httpx2.ReadTimeout("")
+            if size_bytes >= CHUNK_BYTES or trio.current_time() >= flush_at:
+                yield b"".join(pending)  # noqa: ASYNC119 (no cancel scope)
+                pending, size_bytes, flush_at = [], 0, trio.current_time() + CHUNK_TIMEOUT_S
+            waiting_since = trio.current_time()
     if pending:
         yield b"".join(pending)

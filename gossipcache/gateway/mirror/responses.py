@@ -48,9 +48,14 @@ class ResponseCache:
         return trio.current_time() < self._retry_at
 
     async def revalidate(
-        self, key: MirrorKey, fetch: Callable[[], Awaitable[bytes]], *, max_age_s: float = 0.0
+        self,
+        key: MirrorKey,
+        fetch: Callable[[], Awaitable[bytes]],
+        *,
+        max_age_s: float = 0.0,
+        outages: tuple[type[GossipcacheError], ...] = (Busy, NodeUnreachable),
     ) -> bytes:
-        """Return the origin's current response, or its last one if it is down or slow.
+        """Return the origin's current response, or its last one after a timeout or `outages`.
 
         `fetch` must return a non-empty response. If it raises `NotFound` or `NotPermitted`, the
         cached one is discarded. A response is not revalidated until it is `max_age_s` old.
@@ -69,7 +74,7 @@ class ResponseCache:
                 raise
             except trio.TooSlowError:
                 self._retry_at = trio.current_time() + ORIGIN_RETRY_INTERVAL_S
-            except (Busy, NodeUnreachable):
+            except outages:
                 if not known:
                     raise
             else:

@@ -34,7 +34,6 @@ from gossipcache.gateway.frontend import (
     FrontendContext,
     build_auth_challenge_headers,
 )
-from gossipcache.gateway.mirror.files import FileCache
 from gossipcache.gateway.mirror.origin import run_clients
 from gossipcache.gateway.objects import (
     CACHE_TTL_S,
@@ -100,8 +99,8 @@ class RegistryFrontend(Frontend):
     def __init__(self, context: FrontendContext) -> None:
         super().__init__(context)
         self._uploads = UploadManager(context)
-        files, origins = FileCache(context, "oci"), context.node.services.config.gateway.oci_origins
-        mirrors = (RegistryMirror(context, origin, files) for origin in origins)
+        origins = context.node.services.config.gateway.oci_origins
+        mirrors = (RegistryMirror(context, origin) for origin in origins)
         self._mirrors = {_encode_host(mirror.host): mirror for mirror in mirrors}
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:

@@ -6,7 +6,6 @@ See the "Token Authentication Specification" of the CNCF Distribution project fo
 from __future__ import annotations
 
 import hashlib
-import math
 import re
 from base64 import b64encode
 from functools import partial
@@ -30,6 +29,8 @@ if TYPE_CHECKING:
 
 DOCKER_HUB = "docker.io"
 DOCKER_HUB_ADDRESS = "https://registry-1.docker.io"
+DIGEST_CACHE_TTL_S = 60.0
+"""The size of a blob cannot change, but the registry may have misreported it."""
 MAX_CACHED_TOKENS = 1024
 ACCEPT_HEADERS = {
     # The same for all clients, so that a tag has one digest in the cache.
@@ -79,13 +80,15 @@ class RegistryMirror(OriginClient):
     back to the registry with its own credentials.
     """
 
-    def __init__(self, context: FrontendContext, origin: str, files: FileCache) -> None:
+    max_document_bytes = 4 * 2**20
+
+    def __init__(self, context: FrontendContext, origin: str) -> None:
         self.host = origin.partition("://")[2]
         """The name that clients know the registry by, with its port if any."""
         address = DOCKER_HUB_ADDRESS if self.host == DOCKER_HUB else origin
         super().__init__(address, "gateway.oci_origins")
         self._auth_file = context.node.services.config.gateway.oci_auth_file
-        self._files = files
+        self._files = FileCache(context, "oci")
         self._responses = ResponseCache(context)
         self._auths: dict[str, _RegistryAuth] = {}
         """By repository, oldest first."""
@@ -99,14 +102,14 @@ class RegistryMirror(OriginClient):
         data = await self._responses.revalidate(
             (*prefix, reference),
             partial(self._describe, name, kind, reference),
-            max_age_s=math.inf if ":" in reference else 0.0,
+            max_age_s=DIGEST_CACHE_TTL_S if ":" in reference else 0.0,
         )
         found = decode_json(data, _Description)
         if reference != found.digest and not await self._responses.find((*prefix, found.digest)):
             await self._responses.store((*prefix, found.digest), data)  # For when it is down.
         path = f"/v2/{name}/{kind}/{found.digest}"
         file = MirroredFile(
-            ("oci-file", found.digest, str(found.size)),
+            ("oci-file", self.address, found.digest, str(found.size)),
             found.size,
             f'"{found.digest}"',
             OriginChecksum(hashlib.sha256, bytes.fromhex(found.digest.removeprefix("sha256:"))),

@@ -14,7 +14,6 @@ import trio
 from gossipcache.errors import GossipcacheError, NotFound
 from gossipcache.gateway.auth import Token
 from gossipcache.gateway.frontend import Frontend, FrontendContext
-from gossipcache.gateway.mirror.files import FileCache
 from gossipcache.gateway.mirror.origin import run_clients
 from gossipcache.gateway.s3.acls import AclHandlers
 from gossipcache.gateway.s3.buckets import BucketHandlers, BucketStore
@@ -56,8 +55,8 @@ class S3Frontend(Frontend):
     def __init__(self, context: FrontendContext) -> None:
         super().__init__(context)
         self._buckets = BucketStore(context)
-        files, origins = FileCache(context, "s3"), context.node.services.config.gateway.s3_origins
-        mirrors = (BucketMirror(context, origin, files) for origin in origins)
+        origins = context.node.services.config.gateway.s3_origins
+        mirrors = (BucketMirror(context, origin) for origin in origins)
         self._mirrors = {mirror.bucket: mirror for mirror in mirrors}
         acls, buckets, reads = AclHandlers(context), BucketHandlers(context), ReadHandlers(context)
         uploads, writes = UploadHandlers(context), WriteHandlers(context)

@@ -70,10 +70,10 @@ class _ObjectVersion(msgspec.Struct):
 class BucketMirror(OriginClient):
     """The mirror of one entry of `gateway.s3_origins`."""
 
-    def __init__(self, context: FrontendContext, origin: str, files: FileCache) -> None:
+    def __init__(self, context: FrontendContext, origin: str) -> None:
         address, _, self.bucket = origin.rpartition("/")
         super().__init__(address, "gateway.s3_origins")
-        self._files = files
+        self._files = FileCache(context, "s3")
         self._responses = ResponseCache(context)
         self._auth = _AwsAuth(address)
 
@@ -157,7 +157,7 @@ class BucketMirror(OriginClient):
         if size is None or not re.fullmatch('"[!#-~]+"', etag):
             raise self.make_invalid_response_error(f"no size or ETag for {path}")
         modified_at = 0
-        with suppress(ValueError):
+        with suppress(OverflowError, ValueError):
             modified_at = int(parsedate_to_datetime(headers.get("last-modified", "")).timestamp())
         metadata = dict(sorted(select_stored_headers(headers).items()))
         version = _ObjectVersion(size, etag, modified_at, metadata, _select_checksum(headers))

@@ -281,6 +281,19 @@ def test_mirror_serves_origin_when_peer_publishes_false_manifest(
     run_mirror(test)
 
 
+def test_mirror_serves_origin_when_peer_publishes_genuine_file_as_commit(
+    run_mirror: ScenarioRunner, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setitem(FILES, "config.json", b"{}")
+
+    async def test(scenario: MirrorScenario) -> None:
+        cid, metadata = build_file_name("config.json").cid, (("content-type", COMMIT_MEDIA_TYPE),)
+        await scenario.put(ATTACKER, b"{}", cid, metadata=metadata, indexed_size=1)
+        assert await scenario.download(PEER, "config.json") == b"{}"
+
+    run_mirror(test)
+
+
 @on_each_gateway
 def test_mirror_ignores_revisions_of_peer(run_mirror: ScenarioRunner, gateway: str) -> None:
     async def test(scenario: MirrorScenario) -> None:

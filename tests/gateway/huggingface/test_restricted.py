@@ -14,8 +14,9 @@ import pytest
 from gossipcache.gateway.huggingface.commits import RepoFile, Repository
 from gossipcache.gateway.huggingface.mirror import build_file_key
 from gossipcache.gateway.mirror.names import build_shared_name
+from gossipcache.protocol.index import COMMIT_MEDIA_TYPE
 from gossipcache.testing import cluster
-from tests.fakes.origin import HUB_TOKEN, FakeHub
+from tests.fakes.origin import COMMIT, HUB_TOKEN, FakeHub, OriginResponse
 from tests.gateway.conftest import (
     READ_TOKEN,
     WRITE_TOKEN,
@@ -23,6 +24,7 @@ from tests.gateway.conftest import (
     GatewayResponse,
     write_token_file,
 )
+from tests.gateway.oci.test_api import digest_of
 
 FILES = {"README.md": b"public", "config.json": b"{}", "model.bin": os.urandom(2**20 + 1)}
 HUB_LIKE_GATEWAY_TOKEN = "hf_this_is_a_gateway_token"
@@ -79,6 +81,57 @@ def test_restricted_file_is_served_to_earlier_callers_only_when_origin_is_down(
     monkeypatch.setattr(hub, "is_down", True)
     tokens = (HUB_TOKEN, "hf_revoked", "hf_new", "")
     assert [get(two, path, token).status for token in tokens] == [200, 503, 503, 503]
+
+
+@pytest.mark.parametrize(
+    "denial",
+    [
+        OriginResponse(302, headers={"location": "https://sso.example/login"}),
+        OriginResponse(200, b"<html>Log in</html>"),
+        OriginResponse(429),
+        OriginResponse(451),
+    ],
+    ids=lambda denial: denial.status,
+)
+def test_restricted_file_is_withheld_when_origin_refuses_unconventionally(
+    hub: FakeHub,
+    gateways: list[GatewayClient],
+    monkeypatch: pytest.MonkeyPatch,
+    denial: OriginResponse,
+) -> None:
+    path = "/me/gated/resolve/main/config.json"
+    hub.tokens.add("hf_former")
+    assert get(gateways[0], path, "hf_former").status == 200
+    hub.tokens.remove("hf_former")
+    monkeypatch.setattr(hub, "denial", denial)
+    assert get(gateways[0], path, "hf_former").status in (403, 503)
+
+
+@pytest.mark.parametrize("source", [COMMIT, ".."])
+def test_restricted_file_is_withheld_when_uploaded_commit_lists_it(
+    gateways: list[GatewayClient], source: str
+) -> None:
+    gateway, data = gateways[0], FILES["model.bin"]
+    assert get(gateway, "/me/private/resolve/main/model.bin", HUB_TOKEN).status == 200
+    file = {"size": len(data), "digest": digest_of(data), "source": source}
+    forged = {"mediaType": COMMIT_MEDIA_TYPE, "is_restricted": True, "files": {"model.bin": file}}
+    document, headers = json.dumps(forged).encode(), {"Authorization": f"Bearer {WRITE_TOKEN}"}
+    assert gateway("PUT", "/v2/forged/manifests/v1", document, headers).status == 201
+    gateway.node.copy("oci/forged", "me/private", "v1", to_tag="forged", replace=True)
+    assert get(gateway, "/me/private/resolve/forged/model.bin").status in (404, 422)
+
+
+def test_pinned_commit_is_completed_with_token_when_it_has_become_gated(
+    hub: FakeHub, gateways: list[GatewayClient]
+) -> None:
+    assert get(gateways[0], f"/me/model/resolve/{COMMIT}/config.json").status == 200
+    hub.gated.add("model")
+    path = f"/me/model/resolve/{COMMIT}/model.bin"
+    assert [get(gateways[0], path, token).status for token in ("", HUB_TOKEN, "")] == [
+        403,
+        200,
+        403,
+    ]
 
 
 def test_restricted_file_is_unreachable_through_other_front_ends(

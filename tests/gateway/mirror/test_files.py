@@ -102,6 +102,8 @@ def test_mirror_withholds_last_chunk_and_caches_nothing_when_origin_is_corrupt(
             with pytest.raises((ConnectionError, http.client.IncompleteRead)):
                 response.read()
     assert gateways[0]("GET", build_path("corrupt")).body == FILES["corrupt"]
+    for gateway in gateways[:2]:
+        assert gateway("GET", build_path("corrupt"), headers={"Range": "bytes=9-"}).status == 422
 
 
 def test_mirror_counts_hits_and_bytes_by_source(gateways: list[GatewayClient]) -> None:

@@ -21,7 +21,7 @@ LOGIN = b64encode(b"user:password").decode()
 
 
 class FakeRegistry(FakeOrigin):
-    """A registry with one repository, `team/app`, that requires a bearer token."""
+    """A registry with one repository, `team/app`, that requires a bearer token if it has one."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -49,7 +49,7 @@ class FakeRegistry(FakeOrigin):
             if (authorization, dict(parse_qsl(request.query))) != (f"Basic {LOGIN}", scope):
                 return OriginResponse(401)
             return OriginResponse(body=json.dumps({"token": self.token}).encode())
-        if authorization != f"Bearer {self.token}":
+        if self.token and authorization != f"Bearer {self.token}":
             challenge = f'Bearer realm="{self.realm}",service="fake",scope="everything"'
             return OriginResponse(401, headers={"www-authenticate": challenge})
         if request.path == "/v2/team/app/tags/list":
@@ -156,3 +156,21 @@ def test_mirror_contacts_no_other_server_when_client_or_registry_names_one(
         monkeypatch.setattr(registry, "token", "fourth")
         assert gateways[0]("GET", build_path(registry, "manifests/other")).status == 403
         assert not other.log
+
+
+def test_mirror_does_not_stream_blob_of_other_registry_when_digests_are_equal() -> None:
+    with FakeRegistry() as honest, FakeRegistry() as malicious:
+        _, layer = honest.push("v1")
+        malicious.content[digest_of(layer)] = bytes(len(layer))
+        honest.token = malicious.token = ""
+        origins = [honest.address, malicious.address]
+        with cluster(1, {"gateway.listen": "127.0.0.1:0", "gateway.oci_origins": origins}) as (
+            node,
+        ):
+            gateway, endpoint = GatewayClient(node), f"blobs/{digest_of(layer)}"
+            with malicious.stall_next_download():
+                for registry in (malicious, honest):
+                    part = gateway(
+                        "GET", build_path(registry, endpoint), None, {"Range": "bytes=0-9"}
+                    )
+    assert part.body == layer[:10]

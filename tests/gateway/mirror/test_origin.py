@@ -1,0 +1,48 @@
+"""Tests for the client's limits on an origin that keeps sending, but too slowly."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from contextlib import aclosing
+
+import httpx2
+import pytest
+import trio
+import trio.testing
+
+from gossipcache.errors import NodeUnreachable
+from gossipcache.gateway.huggingface.upstream import UpstreamHub
+from gossipcache.gateway.mirror.origin import ANONYMOUS, OriginClient
+
+SIZE = 2**30
+
+
+class _Trickle(httpx2.AsyncByteStream):
+    def __aiter__(self) -> AsyncIterator[bytes]:
+        return self
+
+    async def __anext__(self) -> bytes:
+        await trio.sleep(2)
+        return b" "
+
+
+@pytest.fixture
+def client(autojump_clock: trio.testing.MockClock) -> OriginClient:
+    def respond(request: httpx2.Request) -> httpx2.Response:
+        content_range = request.headers.get("range", "").replace("=", " ")
+        return httpx2.Response(200, headers={"content-range": content_range}, stream=_Trickle())
+
+    client = UpstreamHub("http://127.0.0.1")
+    client._client = httpx2.AsyncClient(transport=httpx2.MockTransport(respond))
+    return client
+
+
+async def test_read_times_out_when_origin_trickles(client: OriginClient) -> None:
+    with trio.fail_after(600), pytest.raises(NodeUnreachable):
+        await client.read("/", ANONYMOUS)
+
+
+async def test_iter_range_times_out_when_origin_trickles(client: OriginClient) -> None:
+    async with aclosing(client.iter_range("/", ANONYMOUS, {}, SIZE, 0, SIZE)) as chunks:
+        with trio.fail_after(600), pytest.raises(NodeUnreachable):
+            _ = [chunk async for chunk in chunks]
