@@ -8,14 +8,15 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 
 import trio
 
 from gossipcache.errors import GossipcacheError, NotFound
-from gossipcache.gateway.auth import Token
+from gossipcache.gateway.auth import Token, current_token
 from gossipcache.gateway.frontend import Frontend, FrontendContext
 from gossipcache.gateway.mirror.origin import run_clients
-from gossipcache.gateway.s3.acls import AclHandlers
+from gossipcache.gateway.s3.acls import AclHandlers, has_any_credentials, is_public_operation
 from gossipcache.gateway.s3.buckets import BucketHandlers, BucketStore
 from gossipcache.gateway.s3.mirror import BucketMirror
 from gossipcache.gateway.s3.operations import (
@@ -60,6 +61,7 @@ class S3Frontend(Frontend):
         self._mirrors = {mirror.bucket: mirror for mirror in mirrors}
         acls, buckets, reads = AclHandlers(context), BucketHandlers(context), ReadHandlers(context)
         uploads, writes = UploadHandlers(context), WriteHandlers(context)
+        self._acls = acls
         self._handlers: dict[str, Callable[[S3Request], Awaitable[None]]] = {
             "AbortMultipartUpload": uploads.abort_upload,
             "CompleteMultipartUpload": uploads.complete_upload,
@@ -99,6 +101,9 @@ class S3Frontend(Frontend):
 
     async def _dispatch(self, request: S3Request) -> None:
         """Run the handler of the request's operation. Every valid request passes through here."""
+        if current_token.get().is_public_only:
+            await self._acls.serve_public(request, self._handlers[request.operation])
+            return
         if (mirror := self._mirrors.get(request.bucket)) is not None:
             await mirror.handle_request(request)
             return
@@ -156,6 +161,16 @@ class S3Frontend(Frontend):
         ]
         await exchange.respond(200, b"", headers)
         return False
+
+    async def authenticate(self, exchange: Exchange) -> Token:
+        """Admit an anonymous request that an ACL might allow, and authenticate any other."""
+        if self.access.tokens is not None and not has_any_credentials(exchange.request):
+            with suppress(S3Error):
+                request = self._parse_request(exchange)
+                if is_public_operation(request) and request.bucket not in self._mirrors:
+                    # We skip `Exchange.authenticate`, so the connection acquires no slot.
+                    return Token("read", prefix=f"{request.bucket}/", is_public_only=True)
+        return await super().authenticate(exchange)
 
     # Signatures
 

@@ -13,7 +13,7 @@ from contextlib import suppress
 from gossipcache.errors import NoSpace, NotPermitted, PreconditionFailed
 from gossipcache.gateway.auth import current_token
 from gossipcache.gateway.frontend import FrontendContext
-from gossipcache.gateway.objects import BUCKET_MARKER_PREFIX
+from gossipcache.gateway.objects import BUCKET_MARKER_PREFIX, expect_manifest, is_permitted
 from gossipcache.gateway.paths import PathInfo, PathResolver
 from gossipcache.gateway.s3.bodies import BodyReader
 from gossipcache.gateway.s3.documents import (
@@ -58,6 +58,30 @@ class BucketStore:
         if not await self._has_marker(bucket):
             await self._put_marker(bucket)
 
+    async def create_with_acl(self, bucket: str, is_public: bool) -> None:
+        """Create a bucket, or raise `S3Error` if it exists with another ACL.
+
+        rclone sends CreateBucket with an object's ACL, which must not expose existing names.
+        """
+        query = TaskQuery(BUCKET_MARKER_PREFIX + bucket)
+        marker = await self._objects.find(query)
+        if marker is None and not (is_public and await self._paths.has_entries(f"{bucket}/")):
+            await self._put_marker(bucket, is_public)
+            marker = await self._objects.find(query)
+        if self._objects.is_public(marker) != is_public:
+            message = f"cannot create bucket {bucket!r}: it exists with another ACL"
+            raise S3Error(409, "BucketAlreadyOwnedByYou", message, "use PutBucketAcl")
+
+    async def set_acl(self, bucket: str, is_public: bool) -> None:
+        """Replace the marker, which only a token for the whole bucket can access."""
+        cid, acl = BUCKET_MARKER_PREFIX + bucket, self._objects.build_acl_metadata(is_public)
+        if not (is_public or is_permitted(cid) or await self._objects.has_public_acl(cid)):
+            return  # A token for part of the bucket may confirm that it is private.
+        marker = await self._objects.find(TaskQuery(cid, consistent=True))
+        if acl != (() if marker is None else marker.manifest.metadata):
+            request = ImportRequest(None, cid, metadata=acl)
+            await self._objects.put(expect_manifest(request, marker), b"")
+
     async def delete(self, bucket: str) -> None:
         """Delete an empty bucket and its multipart uploads."""
         if await self._paths.has_entries(f"{bucket}/"):
@@ -100,8 +124,9 @@ class BucketStore:
         marker = TaskQuery(BUCKET_MARKER_PREFIX + bucket)
         return _is_confined_to(bucket) or await self._objects.find(marker) is not None
 
-    async def _put_marker(self, bucket: str) -> None:
-        marker = ImportRequest(None, BUCKET_MARKER_PREFIX + bucket, if_digest="none")
+    async def _put_marker(self, bucket: str, is_public: bool = False) -> None:
+        acl = self._objects.build_acl_metadata(is_public)
+        marker = ImportRequest(None, BUCKET_MARKER_PREFIX + bucket, if_digest="none", metadata=acl)
         with suppress(PreconditionFailed):  # A concurrent request has created it.
             await self._objects.put(marker, b"")
 
@@ -124,7 +149,11 @@ class BucketHandlers:
                 400, "InvalidBucketName", f"invalid bucket name: {request.bucket!r}", hint
             )
         await self._bodies.read_body(request)
-        await self._buckets.create(request.bucket)
+        has_acl = bool(request.headers.get("x-amz-acl"))
+        if request.grants_public_read or (has_acl and is_permitted(request.bucket)):
+            await self._buckets.create_with_acl(request.bucket, request.grants_public_read)
+        else:
+            await self._buckets.create(request.bucket)
         await request.exchange.respond(200, b"", [("location", f"/{request.bucket}")])
 
     async def delete_bucket(self, request: S3Request) -> None:

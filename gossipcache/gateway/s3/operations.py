@@ -74,8 +74,8 @@ _BODY_HEADERS = {
     "x-amz-decoded-content-length": "[0-9]{1,20}",
     "x-amz-trailer": "|".join(CHECKSUM_HEADERS),
 }
-# These ACLs grant nothing beyond what tokens do.
-_ACL_HEADERS = {"x-amz-acl": "|private|bucket-owner-read|bucket-owner-full-control"}
+# The bucket-owner ACLs are the same as private, because everything has the same owner.
+_ACL_HEADERS = {"x-amz-acl": "|private|public-read|bucket-owner-read|bucket-owner-full-control"}
 _NEW_OBJECT_HEADERS = {
     **_ACL_HEADERS,
     **_allow_any_value("x-amz-meta-*", "x-amz-storage-class"),

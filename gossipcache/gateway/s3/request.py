@@ -16,7 +16,7 @@ _BUCKET_NAME_PATTERN = re.compile(r"[a-z0-9][a-z0-9.-]{1,61}[a-z0-9]")
 
 @dataclass(frozen=True)
 class S3Request:
-    """An authenticated request that has only supported parameters."""
+    """A request that has only supported parameters."""
 
     exchange: Exchange
     operation: str
@@ -35,6 +35,10 @@ class S3Request:
     def path(self) -> str:
         """The name of the object in the cache."""
         return f"{self.bucket}/{self.key}"
+
+    @property
+    def grants_public_read(self) -> bool:
+        return self.headers.get("x-amz-acl") == "public-read"
 
     @property
     def checksum_algorithm(self) -> str | None:

@@ -82,6 +82,7 @@ class UploadHandlers:
     async def create_upload(self, request: S3Request) -> None:
         await self._buckets.check_not_deleted(request.bucket)
         metadata, algorithm = extract_metadata(request.headers), request.checksum_algorithm
+        metadata += self._objects.build_acl_metadata(request.grants_public_read)
         check_space_for_checksums(metadata, ChecksumVerifier({}, algorithm).get_checksums())
         checksum_type = request.headers.get("x-amz-checksum-type")
         if algorithm is not None and checksum_type is None:

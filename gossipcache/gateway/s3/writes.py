@@ -43,7 +43,9 @@ class WriteHandlers:
 
     async def put_object(self, request: S3Request) -> None:
         await self._buckets.check_not_deleted(request.bucket)
-        target = await build_put_request(self._paths, request, extract_metadata(request.headers))
+        acl = self._objects.build_acl_metadata(request.grants_public_read)
+        metadata = extract_metadata(request.headers) + acl
+        target = await build_put_request(self._paths, request, metadata)
         await self._bodies.store_body(request, target, request.checksum_algorithm)
 
     async def copy_object(self, request: S3Request) -> None:
@@ -62,7 +64,8 @@ class WriteHandlers:
                 "cannot copy an object to itself: nothing would change",
                 "set x-amz-metadata-directive to REPLACE",
             )
-        metadata = extract_metadata(headers if is_replacing else source.metadata)
+        acl = self._objects.build_acl_metadata(request.grants_public_read)
+        metadata = extract_metadata(headers if is_replacing else source.metadata) + acl
         target = await build_put_request(self._paths, request, metadata)
         checksum = find_object_checksum(source)
         if source.signed is not None and algorithm in (None, checksum and checksum.algorithm):
@@ -85,7 +88,7 @@ class WriteHandlers:
         async with self._paths.open(source_path) as (source, reader):
             check_copy_conditions(headers, source)
             if not is_replacing:
-                target = target._replace(metadata=extract_metadata(source.metadata))
+                target = target._replace(metadata=extract_metadata(source.metadata) + acl)
             if algorithm is None and (checksum := find_object_checksum(source)):
                 algorithm = checksum.algorithm
             checksums = ChecksumVerifier({}, algorithm)

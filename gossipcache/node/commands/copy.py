@@ -68,14 +68,15 @@ async def copy(services: NodeContext, request: CopyRequest) -> ImportResult:
                     " current version and a different name"
                 )
             check_write_permission(services, source, "move", request.user)
+        metadata, keep_ttl = request.metadata, request.move or request.keep_ttl
         manifest = replace(
             old,
             task_id=task_id,
             cid=request.cid,
             tag=request.tag,
-            metadata=old.metadata if request.metadata is None else tuple(sorted(request.metadata)),
-            expires_at=old.expires_at if request.move else None,
-            retention=old.retention if request.move and old.retention == "cache" else "keep",
+            metadata=old.metadata_without_acl if metadata is None else tuple(sorted(metadata)),
+            expires_at=old.expires_at if keep_ttl else None,
+            retention=old.retention if keep_ttl and old.retention == "cache" else "keep",
         )
         local = services.store.index.find_reference(source.task_id, source.blob_id)
         item = Publication(
@@ -125,7 +126,7 @@ async def rollback(
             record.generation if query.version is None else record.get_generation(query.version)
         )
         item = Publication(
-            manifest=previous.manifest,
+            manifest=replace(previous.manifest, metadata=previous.manifest.metadata_without_acl),
             content=previous,
             condition=str(expected),
             user=user,

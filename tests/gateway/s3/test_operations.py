@@ -69,7 +69,8 @@ UNSUPPORTED: list[tuple[str, str, dict[str, str]]] = [
     ("PUT", "", {"x-amz-server-side-encryption-customer-algorithm": "AES256"}),
     ("PUT", "x-amz-object-lock-mode=COMPLIANCE", {}),
     ("PUT", "x-amz-meta-a%20b=c", {}),
-    ("PUT", "", {"x-amz-acl": "public-read"}),
+    ("PUT", "", {"x-amz-acl": "public-read-write"}),
+    ("PUT", "", {"x-amz-acl": "authenticated-read"}),
     ("PUT", "", {"x-amz-tagging": "a=b"}),
     ("PUT", "", {"x-amz-checksum-xxhash64": "AAAAAAAAAAA="}),
     ("PUT", "", {"x-amz-trailer": "x-amz-checksum-xxhash64"}),
@@ -81,7 +82,7 @@ UNSUPPORTED: list[tuple[str, str, dict[str, str]]] = [
     ("POST", "restore", {}),
     ("GET", "versionId=older", {}),
     ("GET", "attributes", {"x-amz-object-attributes": "ETag,Owner"}),
-    ("PUT", "acl", {"x-amz-acl": "public-read"}),
+    ("PUT", "acl", {"x-amz-acl": "public-read-write"}),
     ("PUT", "acl", {"x-amz-grant-read": "id=other"}),
     ("POST", "uploads", {"x-amz-checksum-algorithm": "XXHASH64"}),
 ]
@@ -233,7 +234,7 @@ def test_complete_multipart_upload_verifies_whole_object(gateway: GatewayClient,
 
 
 @pytest.mark.usefixtures("etag")
-def test_put_acl_accepts_only_current_acl(gateway: GatewayClient) -> None:
+def test_put_acl_accepts_private_acl_and_refuses_other_grantee(gateway: GatewayClient) -> None:
     for url in (f"{KEY}?acl", "/s3/strict?acl"):
         acl = gateway("GET", url)
         assert xml_texts(acl, "Permission") == ["FULL_CONTROL"]
