@@ -40,6 +40,7 @@ FLAGS: dict[str, tuple[str, list[str]]] = {
     "--upload-rate": ("transfer.upload_rate", ["1MiB/s"]),
     "--download-rate": ("transfer.download_rate", ["2MiB/s"]),
     "--max-uploads": ("transfer.max_uploads", ["7"]),
+    "--drain-timeout": ("drain_timeout_s", ["1s"]),
     "--insecure-plaintext": ("insecure_plaintext", []),
     "--log-level": ("log_level", ["warning"]),
     "--log-format": ("log_format", ["json"]),
