@@ -27,7 +27,7 @@ class _Trickle(httpx2.AsyncByteStream):
 
 
 @pytest.fixture
-def client(autojump_clock: trio.testing.MockClock) -> OriginClient:
+def client() -> OriginClient:
     def respond(request: httpx2.Request) -> httpx2.Response:
         content_range = request.headers.get("range", "").replace("=", " ")
         return httpx2.Response(200, headers={"content-range": content_range}, stream=_Trickle())
@@ -37,12 +37,16 @@ def client(autojump_clock: trio.testing.MockClock) -> OriginClient:
     return client
 
 
-async def test_read_times_out_when_origin_trickles(client: OriginClient) -> None:
+async def test_read_times_out_when_origin_trickles(
+    client: OriginClient, autojump_clock: trio.testing.MockClock
+) -> None:
     with trio.fail_after(600), pytest.raises(NodeUnreachable):
         await client.read("/", ANONYMOUS)
 
 
-async def test_iter_range_times_out_when_origin_trickles(client: OriginClient) -> None:
+async def test_iter_range_times_out_when_origin_trickles(
+    client: OriginClient, autojump_clock: trio.testing.MockClock
+) -> None:
     async with aclosing(client.iter_range("/", ANONYMOUS, {}, SIZE, 0, SIZE)) as chunks:
         with trio.fail_after(600), pytest.raises(NodeUnreachable):
             _ = [chunk async for chunk in chunks]
