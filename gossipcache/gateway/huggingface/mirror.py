@@ -30,9 +30,10 @@ from gossipcache.gateway.huggingface.commits import (
     create_git_blob_hasher,
 )
 from gossipcache.gateway.huggingface.upstream import UpstreamHub
-from gossipcache.gateway.mirror.files import FileCache, MirroredFile, OriginChecksum
+from gossipcache.gateway.mirror.files import MirroredFile, OriginChecksum
 from gossipcache.gateway.mirror.names import MirrorKey, build_shared_name, is_trusted_by_others
 from gossipcache.gateway.mirror.responses import ResponseCache
+from gossipcache.gateway.mirror.sender import FileSender
 from gossipcache.gateway.objects import MAX_RESPONSE_DELAY_S
 from gossipcache.httpd.connection import Headers
 from gossipcache.httpd.exchange import Exchange
@@ -68,7 +69,7 @@ class HubMirror:
         self._origin = origin
         self._read_commit = read_commit
         self._responses = ResponseCache(context)
-        self._files = FileCache(context, "hub")
+        self._files = FileSender(context, "hub")
         # The keys include the token, so that one caller never gets the error of another.
         self._lookups = SharedJobs[MirrorKey, Commit](context.background, "a Hub lookup")
         self._refreshes = SharedJobs[MirrorKey, Commit](context.background, "a Hub refresh")

@@ -1,6 +1,9 @@
 """The read-through cache behind the Hub, registry and S3 mirrors.
 
-`origin` is the HTTP client. `responses` caches what an origin says about a name, such as the digest
-of a tag. `files` fetches content once for the cluster, and streams it meanwhile. Both store
-internal tasks under the names in `names`.
+A mirror first resolves a name, such as a tag, with the HTTP client in `origin`. `responses` caches
+the result. The mirror then describes the content as a `files.MirroredFile` and passes it to
+`sender`, which streams it to the client while `fetcher` imports it once for the cluster.
+
+`names` defines the internal names under which responses and files are stored, and `metrics` counts
+the hits and bytes.
 """

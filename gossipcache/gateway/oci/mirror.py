@@ -17,9 +17,10 @@ import trio
 
 from gossipcache.errors import GossipcacheError, NotFound, UsageError
 from gossipcache.gateway.frontend import FrontendContext
-from gossipcache.gateway.mirror.files import FileCache, MirroredFile, OriginChecksum
+from gossipcache.gateway.mirror.files import MirroredFile, OriginChecksum
 from gossipcache.gateway.mirror.origin import OriginClient, StaticAuth
 from gossipcache.gateway.mirror.responses import ResponseCache
+from gossipcache.gateway.mirror.sender import FileSender
 from gossipcache.gateway.objects import DEFAULT_CONTENT_TYPE
 from gossipcache.httpd.exchange import Exchange, decode_json, parse_uint
 from gossipcache.protocol.index import compute_sha256_cid
@@ -88,7 +89,7 @@ class RegistryMirror(OriginClient):
         address = DOCKER_HUB_ADDRESS if self.host == DOCKER_HUB else origin
         super().__init__(address, "gateway.oci_origins")
         self._auth_file = context.node.services.config.gateway.oci_auth_file
-        self._files = FileCache(context, "oci")
+        self._files = FileSender(context, "oci")
         self._responses = ResponseCache(context)
         self._auths: dict[str, _RegistryAuth] = {}
         """By repository, oldest first."""

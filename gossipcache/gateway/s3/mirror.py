@@ -24,9 +24,10 @@ from gossipcache.errors import (
 )
 from gossipcache.gateway.auth import current_token
 from gossipcache.gateway.frontend import FrontendContext
-from gossipcache.gateway.mirror.files import FileCache, MirroredFile, OriginChecksum
+from gossipcache.gateway.mirror.files import MirroredFile, OriginChecksum
 from gossipcache.gateway.mirror.origin import INSTALL_HINT, OriginAuth, OriginClient
 from gossipcache.gateway.mirror.responses import ResponseCache
+from gossipcache.gateway.mirror.sender import FileSender
 from gossipcache.gateway.objects import SANDBOX_HEADER, check_name
 from gossipcache.gateway.paths import PathInfo
 from gossipcache.gateway.s3.checksums import CHECKSUM_FACTORIES
@@ -73,7 +74,7 @@ class BucketMirror(OriginClient):
     def __init__(self, context: FrontendContext, origin: str) -> None:
         address, _, self.bucket = origin.rpartition("/")
         super().__init__(address, "gateway.s3_origins")
-        self._files = FileCache(context, "s3")
+        self._files = FileSender(context, "s3")
         self._responses = ResponseCache(context)
         self._auth = _AwsAuth(address)
 

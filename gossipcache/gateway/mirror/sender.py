@@ -1,0 +1,230 @@
+"""Serve a mirrored file, even while it is still arriving.
+
+The first request for a file starts its fetch. Until that has finished, responses follow the spool
+of the fetching node, unless it is a peer, and then continue from the store. A complete response is
+hashed on the way, and its last chunk is withheld unless the checksum matches. A range that the
+spool does not reach in time is requested from the origin.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import aclosing, asynccontextmanager, suppress
+from functools import partial
+
+import trio
+
+from gossipcache.errors import (
+    Busy,
+    Conflict,
+    IntegrityError,
+    NodeUnreachable,
+    NoSpace,
+    NotFound,
+    NotPermitted,
+    TaskNotFound,
+    TimedOut,
+)
+from gossipcache.gateway.frontend import FrontendContext
+from gossipcache.gateway.mirror.fetcher import FetchResult, FileFetcher
+from gossipcache.gateway.mirror.files import ChecksumVerifier, MirroredFile
+from gossipcache.gateway.mirror.metrics import ByteSource, MirrorMetrics, OriginKind
+from gossipcache.gateway.mirror.names import (
+    MirrorKey,
+)
+from gossipcache.gateway.objects import (
+    MAX_RESPONSE_DELAY_S,
+    SANDBOX_HEADER,
+    prepend_chunk,
+    run_with_keepalive,
+)
+from gossipcache.httpd.connection import Headers
+from gossipcache.httpd.exchange import Exchange
+from gossipcache.httpd.ranges import send_content
+from gossipcache.node.content.single_flight import find_claimant
+from gossipcache.node.content.spool import read_spool
+from gossipcache.protocol.manifest import SignedManifest
+from gossipcache.system.concurrency import (
+    Future,
+    run_with_background,
+    unwrap_single_error,
+)
+from gossipcache.system.filesystem import Buffer
+
+MAX_SMALL_RANGE_BYTES = 4 * 2**20
+"""Larger ranges are usually the parts of a parallel download, which the fetch will reach soon."""
+SMALL_RANGE_TIMEOUT_S = 0.5
+LARGE_RANGE_TIMEOUT_S = 30.0
+CLAIMANT_POLL_INTERVAL_S = 0.02
+CORRUPTION_NOTICE_DURATION_S = 300.0
+"""How long downloads of a file cannot be resumed after the origin has sent it corrupt."""
+
+
+class FileSender:
+    """Responds to requests for the files of one origin."""
+
+    def __init__(self, context: FrontendContext, kind: OriginKind) -> None:
+        self.context = context
+        self.metrics = MirrorMetrics(context.node.metrics, kind)
+        self.fetcher = FileFetcher(context, self.metrics)
+        self._corrupt_until: dict[MirrorKey, float] = {}
+
+    async def send(self, exchange: Exchange, file: MirroredFile, headers: Headers) -> None:
+        """Respond to GET or HEAD with a file, or with the requested range.
+
+        Raises `IntegrityError` if the origin's content does not match its checksum, and the errors
+        of `file.iter_range`.
+        """
+        open_range = partial(self._open_range, exchange, file) if file.size else None
+        await send_content(exchange, file.size, file.etag, [SANDBOX_HEADER, *headers], open_range)
+
+    @asynccontextmanager
+    async def _open_range(
+        self, exchange: Exchange, file: MirroredFile, start: int, stop: int
+    ) -> AsyncIterator[AsyncIterator[Buffer]]:
+        if start and trio.current_time() < self._corrupt_until.get(file.key, -math.inf):
+            raise IntegrityError(
+                "cannot resume the download: the origin has just sent a corrupt copy of the file",
+                "delete the partial file, and download it from the start",
+            )
+        send_channel, receive_channel = trio.open_memory_channel[Buffer](0)
+
+        async def produce() -> None:
+            await _RangeCopier(self, file, start, stop, send_channel.send).run()
+            send_channel.close()
+
+        try:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(produce)
+                first = await run_with_keepalive(exchange, receive_channel.receive)
+                async with aclosing(prepend_chunk(first, receive_channel)) as chunks:
+                    yield chunks
+        except BaseExceptionGroup as group:
+            raise unwrap_single_error(group) from None
+
+    def record_corruption(self, file: MirroredFile) -> None:
+        """Keep clients from completing the corrupt bytes that they may have received."""
+        now = trio.current_time()
+        self._corrupt_until = {key: end for key, end in self._corrupt_until.items() if end > now}
+        self._corrupt_until[file.key] = now + CORRUPTION_NOTICE_DURATION_S
+
+
+class _RangeCopier:
+    """Writes one range of a file, taking each part from the best source that has it."""
+
+    def __init__(
+        self,
+        sender: FileSender,
+        file: MirroredFile,
+        start: int,
+        stop: int,
+        write: Callable[[Buffer], Awaitable[None]],
+    ) -> None:
+        self._sender = sender
+        self._fetcher = sender.fetcher
+        self._services = sender.context.node.services
+        self._file = file
+        self._start, self._offset, self._stop = start, start, stop
+        self._write = write
+        self._verifier: ChecksumVerifier | None = None
+        self._fetch: Future[FetchResult] | None = None
+        self._is_miss = False
+
+    async def run(self) -> None:
+        if (signed := await self._fetcher.find_trusted_copy(self._file)) is not None:
+            is_local = self._services.store.index.has_complete_blob(signed.blob_id)
+            try:
+                await self._copy_from_store(signed, "local" if is_local else "peer")
+            except (IntegrityError, NodeUnreachable, NoSpace, TaskNotFound):
+                if self._offset > self._start:
+                    raise
+        if self._offset < self._stop:
+            try:
+                await self._copy_uncached()
+            except IntegrityError:
+                if self._file.is_spooled:
+                    self._sender.record_corruption(self._file)
+                raise
+
+    async def _copy_uncached(self) -> None:
+        file, size = self._file, self._stop - self._start
+        timeout_s = math.inf
+        if size == file.size:
+            self._verifier = ChecksumVerifier(self._sender.context, file)
+        elif file.is_spooled and size > MAX_SMALL_RANGE_BYTES:
+            timeout_s = LARGE_RANGE_TIMEOUT_S
+        elif file.is_spooled:
+            timeout_s = SMALL_RANGE_TIMEOUT_S
+            # A client that reads the footers of many files must not make us fetch them all.
+            if self._fetcher.would_queue(file) and await self._try_copy_from_origin():
+                return
+        self._fetch = fetch = self._fetcher.start_fetch(file)
+        while self._offset < self._stop and not fetch.done.is_set():
+            with trio.move_on_after(timeout_s) as waiting:
+                data, source = await self._read_spool(fetch.done)
+            if waiting.cancelled_caught:
+                await self._try_copy_from_origin()
+                timeout_s = math.inf
+            elif data:
+                await self._send(data, source)
+        if self._offset < self._stop:
+            try:
+                await self._copy_from_store(*await fetch.wait())
+            except (Conflict, NoSpace, NotFound, NotPermitted, TimedOut):
+                # It cannot be cached, or the origin has refused the caller who started the fetch.
+                await self._copy_from_origin()
+
+    async def _read_spool(self, done: trio.Event) -> tuple[bytes, ByteSource]:
+        """Wait for the next bytes. They are empty if `done` is set first."""
+        services, file = self._services, self._file
+
+        async def cancel_when_done() -> None:
+            await done.wait()
+            scope.cancel()
+
+        async def read() -> tuple[bytes, ByteSource]:
+            while True:
+                node = find_claimant(services, file.shared_name)
+                if node is None or not services.is_trusted(node):
+                    await trio.sleep(CLAIMANT_POLL_INTERVAL_S)
+                elif data := await read_spool(
+                    services, node, file.task_id, self._offset, self._stop
+                ):
+                    return data, "origin" if node == services.node_id else "peer"
+
+        with trio.CancelScope() as scope:
+            if file.is_spooled:
+                return await run_with_background(cancel_when_done, read)
+            await done.wait()
+        return b"", "origin"
+
+    async def _copy_from_store(self, signed: SignedManifest, source: ByteSource) -> None:
+        async with self._fetcher.open_copy(signed, self._offset, self._stop) as chunks:
+            async for chunk in chunks:
+                await self._send(chunk, source)
+
+    async def _try_copy_from_origin(self) -> bool:
+        with suppress(Busy, NodeUnreachable):
+            await self._copy_from_origin()
+        return self._offset == self._stop
+
+    async def _copy_from_origin(self) -> None:
+        origin = self._fetcher.iter_origin(self._file, self._offset, self._stop)
+        async with aclosing(origin) as chunks:
+            async for chunk in chunks:
+                await self._send(chunk, "origin")
+
+    async def _send(self, chunk: Buffer, source: ByteSource) -> None:
+        self._offset += len(chunk)
+        self._is_miss |= source == "origin"
+        if self._verifier is not None:
+            await self._verifier.update(chunk)
+        if self._offset == self._stop:
+            if self._verifier is not None and self._fetch is not None:
+                # A client expects that what it has downloaded is cached.
+                with trio.move_on_after(MAX_RESPONSE_DELAY_S):
+                    await self._fetch.done.wait()
+            self._sender.metrics.count_download(is_miss=self._is_miss)
+        self._sender.metrics.count_sent_bytes(len(chunk), source)
+        await self._write(chunk)
