@@ -80,7 +80,7 @@ ALLOWED_SYSTEM_APIS = {
     "model.units": {"datetime"},
     "gateway.huggingface.commits": {"datetime"},
     # An origin is on the internet and may redirect to hosts that need a DNS lookup.
-    "gateway.mirror.origin": {"socket", "trio.socket"},
+    "gateway.mirror.redirects": {"socket", "trio.socket"},
     # The logins for a real registry, which Kubernetes mounts through a symlink.
     "gateway.oci.mirror": {"trio.Path"},
     # botocore may fetch credentials from the network, and cannot be cancelled.

@@ -20,7 +20,8 @@ from gossipcache.errors import GossipcacheError, NodeUnreachable, NotPermitted
 from gossipcache.gateway.huggingface.commits import RepoFile, Repository
 from gossipcache.gateway.huggingface.upstream import UpstreamHub
 from gossipcache.gateway.mirror import origin as origin_module
-from gossipcache.gateway.mirror.origin import MAX_DOWNLOAD_ATTEMPTS, check_redirect
+from gossipcache.gateway.mirror.origin import MAX_DOWNLOAD_ATTEMPTS
+from gossipcache.gateway.mirror.redirects import check_redirect
 from gossipcache.httpd.exchange import Exchange
 from gossipcache.httpd.server import HttpServer
 from gossipcache.testing import cluster
