@@ -53,6 +53,7 @@ from gossipcache.gateway.huggingface.commits import (
 )
 from gossipcache.gateway.huggingface.mirror import HubMirror, hub_token
 from gossipcache.gateway.huggingface.upstream import UpstreamHub
+from gossipcache.gateway.mirror.origin import run_clients
 from gossipcache.gateway.objects import (
     DEFAULT_CONTENT_TYPE,
     SANDBOX_HEADER,
@@ -152,10 +153,7 @@ class HubFrontend(Frontend):
         self._commit_locks: WeakValueDictionary[str, trio.Lock] = WeakValueDictionary()
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        if self._origin is None:
-            task_status.started()
-        else:
-            await self._origin.run(task_status=task_status)
+        await run_clients([] if self._origin is None else [self._origin], task_status)
 
     def get_required_permission(self, request: HttpRequest) -> Permission:
         """Return the required permission. `paths-info` is a POST, but needs only read access."""

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator
-from contextlib import suppress
 from typing import TYPE_CHECKING, Annotated, Any, get_args
 from urllib.parse import quote
 
@@ -21,7 +20,7 @@ from gossipcache.gateway.huggingface.commits import (
     is_commit_id,
     validate_repo_path,
 )
-from gossipcache.gateway.mirror.origin import OriginAuth, OriginClient, StaticAuth
+from gossipcache.gateway.mirror.origin import ANONYMOUS, OriginAuth, OriginClient, StaticAuth
 from gossipcache.model.ids import is_hex_digest
 from gossipcache.protocol.index import FileSize
 
@@ -140,10 +139,13 @@ class UpstreamHub(OriginClient):
         The first attempt is anonymous, so that nothing that needed a token can count as public.
         """
         path = f"{_build_api_path(repository)}/revision/{quote(revision, safe='')}"
-        with suppress(*((HubAccessDenied, HubNotFound) if token else ())):
-            (about, *_) = await self.read_json_pages(path, _build_auth(""), dict[str, Any])
+        try:
+            about, *_ = await self.read_json_pages(path, ANONYMOUS, dict[str, Any])
             return about, bool(about.get("gated") or about.get("private"))
-        (about, *_) = await self.read_json_pages(path, _build_auth(token), dict[str, Any])
+        except (HubAccessDenied, HubNotFound):
+            if not token:
+                raise
+        about, *_ = await self.read_json_pages(path, _build_auth(token), dict[str, Any])
         return about, True
 
 

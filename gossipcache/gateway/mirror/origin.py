@@ -126,8 +126,8 @@ class OriginClient(ABC):
             first = url = httpx2.URL(self.address).join(path)
             for _ in range(MAX_REDIRECTS):
                 await check_redirect(httpx2.URL(self.address), url, self._setting)
-                allowed = auth if _is_same_server(url, first) else ANONYMOUS
-                async with aclosing(await self._send(method, url, allowed, headers)) as response:
+                hop_auth = auth if _is_same_server(url, first) else ANONYMOUS
+                async with aclosing(await self._send(method, url, hop_auth, headers)) as response:
                     if response.has_redirect_location:
                         url = url.join(response.headers["location"])
                         if not stay_on_origin or _is_same_server(url, first):
@@ -215,24 +215,21 @@ class OriginClient(ABC):
     ) -> AsyncGenerator[bytes, None]:
         """Yield the bytes `[start, stop)` of a file of `size` bytes, resuming after errors.
 
-        A failure of the first connection is not retried, because another node may have better
-        connectivity.
+        A failure to connect is not retried until some data has arrived, because another node may
+        have better connectivity.
         """
         import httpx2
 
-        offset, attempts = start, 0
+        offset, attempts, etag = start, 0, headers.get("if-match")
         while True:
             before, is_partial = offset, (offset, stop) != (0, size)
-            wanted = {"range": f"bytes={offset}-{stop - 1}"} if is_partial else {}
+            range_header = {"range": f"bytes={offset}-{stop - 1}"} if is_partial else {}
             try:
-                async with self.open("GET", path, auth, {**headers, **wanted}) as response:
+                async with self.open("GET", path, auth, {**headers, **range_header}) as response:
                     content_range = response.headers.get("content-range", "")
                     if is_partial and not content_range.startswith(f"bytes {offset}-"):
                         raise self.make_invalid_response_error("it ignored the Range header")
-                    if (etag := headers.get("if-match")) not in (
-                        None,
-                        response.headers.get("etag", etag),
-                    ):
+                    if etag is not None and response.headers.get("etag", etag) != etag:
                         raise self.make_invalid_response_error("it ignored the If-Match header")
                     async with aclosing(_iter_body(response)) as chunks:
                         async for chunk in chunks:
