@@ -2,5 +2,6 @@
 
 Start with `server`, which authorizes each request and routes it to a front end: `webdav`, `oci`,
 `s3` or `huggingface`. `frontend` explains how to add one. All front ends store their data through
-`objects`, and `paths` presents it as a tree of files to `webdav` and `s3`.
+`objects`, and `paths` presents it as a tree of files to `webdav` and `s3`. `mirror` is the
+read-through cache that `oci`, `s3` and `huggingface` share.
 """

@@ -23,7 +23,7 @@ class _Crc:
     """A CRC calculator with a `hashlib`-style interface."""
 
     def __init__(self, model: str, size_bytes: int) -> None:
-        import anycrc  # Only S3 uploads need this extension module.
+        import anycrc  # Only S3 checksums need this extension module.
 
         self._model = anycrc.Model(model)
         self._size_bytes = size_bytes
