@@ -49,7 +49,7 @@ async def create_once(
 
     async def find() -> Literal[True] | None:
         nonlocal unavailable
-        unavailable = None
+        unavailable = reference = None
         try:
             reference, _ = await resolve(services, name)
             if not services.store.index.has_complete_blob(reference.blob_id):
@@ -57,7 +57,8 @@ async def create_once(
         except (QuorumLost, TaskNotFound):
             return None
         except (IntegrityError, NodeUnreachable):
-            unavailable = reference.signed
+            # On an isolated node, `resolve` reports a missing name as `NodeUnreachable`.
+            unavailable = None if reference is None else reference.signed
             return None
         return True
 

@@ -106,3 +106,14 @@ def test_create_once_replaces_name_when_its_only_holder_is_dead() -> None:
         assert await read_content(world, "n4", NAME.cid, tag=NAME.tag) == b"n0"
 
     run_in_cluster(test, peers=2)
+
+
+def test_create_once_creates_name_when_all_other_members_are_dead() -> None:
+    async def test(world: SimCluster) -> None:
+        callers = Callers(world)
+        await world.kill("n1")
+        await trio.sleep(30)  # Until it has been declared dead.
+        await callers.call("n0")
+        assert callers.creators == ["n0"]
+
+    run_in_cluster(test, nodes=1, peers=1)
