@@ -78,7 +78,8 @@ def once_command(
     if not target:
         raise click.UsageError("invalid output path: ''")
     path = target if target == "-" else absolute_path(target)
-    if path != "-" and is_regular_destination(path):
+    is_stream = path == "-" or not is_regular_destination(path)
+    if not is_stream:
         check_destination(path, overwrite=overwrite)
     request = ExportRequest(
         TaskQuery(cid, tag),
@@ -102,6 +103,7 @@ def once_command(
             partial(export, client, request, bar),
             timeout_s=timeout_s,
             on_progress=bar,
+            may_retry=not is_stream,  # It would be appended to what we have already written.
         )
     if imported is not None:
         print_import_warnings(options, imported, ttl_s)

@@ -26,8 +26,11 @@ def get_or_create(
     *,
     timeout_s: float | None,
     on_progress: RawProgressCallback | None,
+    may_retry: bool = True,
 ) -> tuple[R, dict[str, Any] | None]:
     """Ensure that the name of `request` exists, and then call `download`.
+
+    With `may_retry`, start over if the content becomes unavailable during the download.
 
     Returns:
         The result of `download`, and the `ImportResult` fields if this caller created the name.
@@ -43,7 +46,7 @@ def get_or_create(
         try:
             return download(), imported
         except (NodeUnreachable, TaskNotFound):  # Its only holder has died, or it has expired.
-            if imported is not None or attempts == MAX_ATTEMPTS:
+            if not may_retry or imported is not None or attempts == MAX_ATTEMPTS:
                 raise
 
 

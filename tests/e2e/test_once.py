@@ -16,8 +16,9 @@ import anyio
 import pytest
 
 from gossipcache import AsyncCache, Cache
+from gossipcache.errors import NodeUnreachable
 from gossipcache.model.results import Progress
-from tests.e2e.cluster import LIMIT_S, Node, create_cluster, wait_until
+from tests.e2e.cluster import LIMIT_S, Node, create_cluster, random_file, wait_until
 from tests.fakes.origin import COMMIT, FakeHub
 from tests.forkserver import ForkedProcess
 
@@ -87,6 +88,30 @@ def test_get_or_create_takes_over_when_creator_is_killed(nodes: list[Node], tmp_
         creator.wait()
     assert path.read_text() == "second"
     assert waited_for[0].startswith(nodes[0].name)
+
+
+@pytest.mark.soak
+def test_once_does_not_restart_stream_when_holder_dies(tmp_path: Path) -> None:
+    source, output = random_file(tmp_path / "source", 16 * 2**20), tmp_path / "out"
+    with create_cluster(tmp_path) as cluster, output.open("wb") as stdout:
+        holder, reader, _ = cluster.start(3)
+        holder.import_file(source, "streamed", copies=1)
+        holder.limit(upload_rate="2MiB")
+        command = [sys.executable, "-P", "-m", "gossipcache", "--home", str(reader.home.path)]
+        script = f'cp {source} "$GOSSIPCACHE_OUTPUT"'
+        caller = ForkedProcess(
+            [*command, "once", "-i", "streamed", "-O", "-", "--", "sh", "-c", script],
+            env=os.environ, stdin=subprocess.DEVNULL, stdout=stdout, stderr=subprocess.DEVNULL,
+        )  # fmt: skip
+        try:
+            wait_until(lambda: output.stat().st_size > 0, "the stream has started")
+            holder.kill()
+            caller.wait(2 * LIMIT_S)
+        finally:
+            caller.kill()
+            caller.wait()
+    assert caller.returncode == NodeUnreachable.exit_code
+    assert source.read_bytes().startswith(output.read_bytes())
 
 
 def test_get_or_create_returns_imported_version_when_name_appears_meanwhile(
