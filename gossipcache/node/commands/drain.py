@@ -285,13 +285,17 @@ def _make_no_destination_error(failures: dict[str, str]) -> NoSpace:
 
 
 async def find_unreplicated(services: NodeContext) -> UnreplicatedTasks:
-    """Find the tasks that have no complete copy on any other live node.
+    """Find the tasks that have no complete copy on any other live node, and cannot be recreated.
 
     If this node is the only member, no tasks are reported.
     """
     index = services.store.index
     references = services.list_unexpired() if list_storage_nodes(services) else []
-    references = [item for item in references if index.has_complete_blob(item.blob_id)]
+    references = [
+        item
+        for item in references
+        if index.has_complete_blob(item.blob_id) and item.retention != "cache"
+    ]
     found: list[UnreplicatedTask] = []
     checked_count = 0
 

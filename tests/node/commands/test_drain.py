@@ -284,6 +284,7 @@ def test_find_unreplicated_lists_tasks_without_other_copies() -> None:
     async def test(world: SimCluster) -> None:
         for cid in ("b", "a", "shared"):
             await world.import_content("n0", cid, SIZE)
+        await world.import_content("n0", "mirrored", SIZE, retention="cache")
         await world.export("n1", "shared", sync=True)
         found = await world.run_on_node("n0", lambda node: node.find_unreplicated())
         assert ([task.cid for task in found.tasks], found.unchecked) == (["a", "b"], 0)
