@@ -24,6 +24,7 @@ from gossipcache.cli.options import (
     tag_option,
     timeout_option,
 )
+from gossipcache.cli.output import format_task_name
 from gossipcache.client.exports import check_destination, export, get_umask, is_regular_destination
 from gossipcache.client.once import get_or_create
 from gossipcache.errors import GossipcacheError, UsageError
@@ -107,6 +108,7 @@ def once_command(
         )
     if imported is not None:
         print_import_warnings(options, imported, ttl_s)
+        options.notify(f"created and imported {format_task_name(imported)}")
     print_export_result(options, result | {"created": imported is not None}, target)
 
 

@@ -43,7 +43,7 @@ from gossipcache.client.file import TaskFile, TaskWriter, read_range
 from gossipcache.client.http import ConnectionPool, warning_handler
 from gossipcache.client.once import get_or_create
 from gossipcache.client.prefix_delete import plan_deletion, run_deletion
-from gossipcache.errors import TaskNotFound, UsageError
+from gossipcache.errors import TaskNotFound, UsageError, WrongType
 from gossipcache.home.directory import resolve_home
 from gossipcache.model.ids import encode_task_name
 from gossipcache.model.path_filter import PathFilter, Patterns
@@ -357,6 +357,8 @@ class Cache:
         Raises:
             NotPermitted: If the entry has to be created, but the caller may not write its name.
         """
+        if not callable(create):
+            raise WrongType(f"invalid create: {create!r}", "pass the name, a function and the tag")
         path, imported = get_or_create(
             self._ensure_node(),
             ImportRequest(None, cid, tag, ttl_s, copies),
