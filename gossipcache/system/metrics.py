@@ -57,7 +57,11 @@ _MIRROR_METRICS: tuple[tuple[Literal["counter", "gauge"], str, str], ...] = (
     ("counter", "hits", "Downloads from a mirror that this node served without the origin."),
     ("counter", "misses", "Downloads for which this node fetched content from the origin."),
     ("counter", "sent_bytes", "Bytes that a mirror sent to its clients."),
-    ("counter", "peer_bytes", "The part of those bytes that came from other nodes."),
+    (
+        "counter",
+        "peer_bytes",
+        "The part of those bytes that this node first had to download from others.",
+    ),
     ("counter", "origin_bytes", "Bytes that this node fetched from the origin."),
     ("gauge", "saved_bytes", "Bytes sent to clients, less those fetched. Sum it over all nodes."),
 )

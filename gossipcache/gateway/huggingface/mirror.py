@@ -124,12 +124,12 @@ class HubMirror:
 
         async def confirm() -> bytes:
             if await origin.has_repository(repository.to_upstream(), token):
-                raise NotPermitted("the repository exists")
+                raise NotFound("the repository is not absent")
             return CONFIRMED
 
         try:
             await self._responses.revalidate(key, confirm, max_age_s=REVISION_CACHE_TTL_S)
-        except NotPermitted:
+        except NotFound:
             return False
         return True
 
@@ -231,9 +231,8 @@ class HubMirror:
             await origin.check_access(repository.to_upstream(), commit, path, token)
             return CONFIRMED
 
-        # A caller can exhaust its own rate limit, so that is no outage.
         key = ("hub-access", repository.path, path, token)
-        await self._responses.revalidate(key, confirm, outages=(NodeUnreachable,))
+        await self._responses.revalidate(key, confirm, is_access_check=True)
 
     # Files
 

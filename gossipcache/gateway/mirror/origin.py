@@ -81,18 +81,25 @@ class OriginClient(ABC):
         self._client: httpx2.AsyncClient | None = None
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Keep the pool open until cancelled. Raises `UsageError` if httpx2 is not installed."""
+        """Keep the pool open until cancelled. Raises `UsageError` if it cannot be created."""
         try:
             import httpx2  # Optional, and slow to import.
         except ImportError as error:
             raise UsageError(
                 f"cannot use {self._setting}: httpx2 is not installed", INSTALL_HINT
             ) from error
-        async with httpx2.AsyncClient(
-            timeout=httpx2.Timeout(READ_TIMEOUT_S, connect=CONNECT_TIMEOUT_S),
-            # The gateway limits its clients, and slow ones must not block the others.
-            limits=httpx2.Limits(max_connections=None, max_keepalive_connections=20),
-        ) as self._client:
+        try:
+            self._client = httpx2.AsyncClient(
+                timeout=httpx2.Timeout(READ_TIMEOUT_S, connect=CONNECT_TIMEOUT_S),
+                # The gateway limits its clients, and slow ones must not block the others.
+                limits=httpx2.Limits(max_connections=None, max_keepalive_connections=20),
+            )
+        except (ImportError, OSError, ValueError) as error:
+            raise UsageError(
+                f"cannot use {self._setting}: {error}",
+                "check SSL_CERT_FILE, SSL_CERT_DIR and the proxy variables",
+            ) from error
+        async with self._client:
             task_status.started()
             await trio.sleep_forever()
 

@@ -5,6 +5,7 @@ Such a response cannot be verified, so a gateway accepts it only from itself or 
 
 from __future__ import annotations
 
+import logging
 import math
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
@@ -34,6 +35,8 @@ ORIGIN_RETRY_INTERVAL_S = 10.0
 """How long cached responses are used without revalidation after the origin has timed out."""
 STALE_RESPONSE_WARNING = "the origin is unreachable, so this may have been replaced or deleted"
 
+_log = logging.getLogger(__name__)
+
 
 class ResponseCache:
     """The cached responses of one origin. An empty response records a refusal."""
@@ -53,12 +56,16 @@ class ResponseCache:
         fetch: Callable[[], Awaitable[bytes]],
         *,
         max_age_s: float = 0.0,
-        outages: tuple[type[GossipcacheError], ...] = (Busy, NodeUnreachable),
+        is_access_check: bool = False,
     ) -> bytes:
-        """Return the origin's current response, or its last one after a timeout or `outages`.
+        """Return the origin's current response, or its last one if it is down or slow.
 
-        `fetch` must return a non-empty response. If it raises `NotFound` or `NotPermitted`, the
-        cached one is discarded. A response is not revalidated until it is `max_age_s` old.
+        Args:
+            fetch: Returns a non-empty response. `NotFound` discards the cached one.
+            max_age_s: A younger response is not revalidated.
+            is_access_check: Whether `fetch` uses the caller's credentials rather than the node's.
+                `NotPermitted` then discards the response too, and a rate limit is no outage,
+                because a caller can exhaust its own.
         """
         signed = await self.find(key)
         known = b"" if signed is None else await self.read(signed)
@@ -68,14 +75,19 @@ class ResponseCache:
             try:
                 with trio.fail_after(MAX_RESPONSE_DELAY_S if known else math.inf):
                     current = await fetch()
-            except (NotFound, NotPermitted):
-                if known:
-                    await self.store(key, b"")
-                raise
             except trio.TooSlowError:
                 self._retry_at = trio.current_time() + ORIGIN_RETRY_INTERVAL_S
-            except outages:
-                if not known:
+                _log.warning("an origin has not responded within %g s", MAX_RESPONSE_DELAY_S)
+            except GossipcacheError as error:
+                is_denied = is_access_check and isinstance(error, NotPermitted)
+                if is_denied or isinstance(error, NotFound):
+                    if known:
+                        await self.store(key, b"")
+                    raise
+                # Many clients show only the status.
+                _log.warning("a request to an origin failed: %s", error.message)
+                is_busy = isinstance(error, Busy) and not is_access_check
+                if not (known and (is_busy or isinstance(error, NodeUnreachable))):
                     raise
             else:
                 if current != known or max_age_s:

@@ -42,7 +42,7 @@ from gossipcache.gateway.objects import (
     check_name,
     is_permitted,
 )
-from gossipcache.gateway.oci.mirror import RegistryMirror
+from gossipcache.gateway.oci.mirror import RegistryDenied, RegistryMirror
 from gossipcache.gateway.uploads import Upload, UploadManager
 from gossipcache.httpd.exchange import (
     JSON_HEADER,
@@ -67,6 +67,12 @@ _TAG_PATTERN = re.compile(r"[a-zA-Z0-9_][a-zA-Z0-9._-]{0,127}")
 _DIGEST_PATTERN = re.compile(r"sha256:[0-9a-f]{64}")
 _IMAGE_MEDIA_TYPE = "application/vnd.oci.image.manifest.v1+json"
 _INDEX_MEDIA_TYPE = "application/vnd.oci.image.index.v1+json"
+_NOT_FOUND_CODES = {
+    "blobs": "BLOB_UNKNOWN",
+    "manifests": "MANIFEST_UNKNOWN",
+    "tags": "NAME_UNKNOWN",
+}
+"""For referrers, NAME_UNKNOWN would keep clients from falling back to the referrers tag."""
 
 
 class RegistryError(GossipcacheError):
@@ -428,9 +434,11 @@ async def _handle_mirror_request(
                 await _send_page(exchange, {"name": name}, "tags", await mirror.list_tags(name))
             case _:
                 raise NotFound("no such registry endpoint")
-    except NotFound as error:
-        code = {"blobs": "BLOB_UNKNOWN", "manifests": "MANIFEST_UNKNOWN"}.get(endpoint)
-        raise RegistryError(404, code or "NAME_UNKNOWN", error.message, error.hint) from error
+    except (NotFound, RegistryDenied) as error:
+        # After a 404, a container runtime tries the registry itself, with its own login.
+        raise RegistryError(
+            404, _NOT_FOUND_CODES.get(endpoint, "UNSUPPORTED"), error.message, error.hint
+        ) from error
     except IntegrityError as error:
         raise RegistryError(502, "UNKNOWN", error.message, error.hint) from error
 
@@ -543,7 +551,12 @@ def _parse_manifest(data: bytes) -> OciManifest:
 
 def _make_manifest_unknown_error(repository: str, reference: str) -> RegistryError:
     message = f"no such manifest in {repository}: {reference}"
-    return RegistryError(404, "MANIFEST_UNKNOWN", message, "push it first")
+    return RegistryError(
+        404,
+        "MANIFEST_UNKNOWN",
+        message,
+        "push it first, or add its registry to gateway.oci_origins",
+    )
 
 
 def _make_digest_mismatch_error(expected: str, found: str) -> IntegrityError:

@@ -15,7 +15,7 @@ from urllib.parse import urlencode
 import msgspec
 import trio
 
-from gossipcache.errors import GossipcacheError, NotFound, UsageError
+from gossipcache.errors import GossipcacheError, NotFound, NotPermitted, UsageError
 from gossipcache.gateway.frontend import FrontendContext
 from gossipcache.gateway.mirror.files import MirroredFile, OriginChecksum
 from gossipcache.gateway.mirror.origin import OriginClient, StaticAuth
@@ -43,6 +43,10 @@ ACCEPT_HEADERS = {
 _CHALLENGE_PARAM_PATTERN = re.compile(r'(\w+)="([^"]*)"')
 
 T = TypeVar("T")
+
+
+class RegistryDenied(NotPermitted):
+    """The registry refuses the node's login, or requires one."""
 
 
 class _Description(msgspec.Struct):
@@ -75,11 +79,7 @@ class _AuthFile(msgspec.Struct):
 
 
 class RegistryMirror(OriginClient):
-    """The mirror of one entry of `gateway.oci_origins`.
-
-    Methods raise `NotFound` if the registry refuses a request, so that a container runtime falls
-    back to the registry with its own credentials.
-    """
+    """The mirror of one entry of `gateway.oci_origins`."""
 
     max_document_bytes = 4 * 2**20
 
@@ -131,7 +131,7 @@ class RegistryMirror(OriginClient):
 
     def translate_rejection(self, response: httpx2.Response, message: str) -> GossipcacheError:
         if response.status_code in (401, 403):
-            return NotFound(message, "check the name; if it is private, set gateway.oci_auth_file")
+            return RegistryDenied(message, "check the name, and the login in gateway.oci_auth_file")
         return NotFound(message, "check the name")
 
     async def read_login(self) -> str:

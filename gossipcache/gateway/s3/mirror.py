@@ -100,6 +100,8 @@ class BucketMirror(OriginClient):
     def translate_rejection(self, response: httpx2.Response, message: str) -> GossipcacheError:
         match response.status_code:
             case 401 | 403:
+                if self._auth.is_anonymous:
+                    message += " (the node has no AWS credentials)"
                 return NotPermitted(message, "check the name, and the node's AWS credentials")
             case 404:
                 return NotFound(message, "check the name")
@@ -211,7 +213,7 @@ class _AwsAuth(OriginAuth):
         self._address = address
         self._session = botocore.session.Session({"region": _REGION_SOURCES})
         self._limiter = trio.CapacityLimiter(1)
-        self._is_anonymous = False
+        self.is_anonymous = False
 
     async def build_headers(self, request: httpx2.Request) -> Mapping[str, str]:
         from botocore.exceptions import BotoCoreError, ClientError
@@ -232,9 +234,9 @@ class _AwsAuth(OriginAuth):
         from botocore.awsrequest import AWSRequest
 
         # botocore would search again each time, and wait for a metadata server that is not there.
-        credentials = None if self._is_anonymous else self._session.get_credentials()
+        credentials = None if self.is_anonymous else self._session.get_credentials()
         if credentials is None:
-            self._is_anonymous = True
+            self.is_anonymous = True
             return {}
         match = _REGION_PATTERN.search(self._address)
         region = match[0] if match else self._session.get_config_variable("region")

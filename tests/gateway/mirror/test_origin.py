@@ -1,4 +1,4 @@
-"""Tests for the client's limits on an origin that keeps sending, but too slowly."""
+"""Tests for the HTTP client that need no gateway."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 import trio
 import trio.testing
 
-from gossipcache.errors import NodeUnreachable
+from gossipcache.errors import NodeUnreachable, UsageError
 from gossipcache.gateway.huggingface.upstream import UpstreamHub
 from gossipcache.gateway.mirror.origin import ANONYMOUS, OriginClient
 
@@ -50,3 +50,11 @@ async def test_iter_range_times_out_when_origin_trickles(
     async with aclosing(client.iter_range("/", ANONYMOUS, {}, SIZE, 0, SIZE)) as chunks:
         with trio.fail_after(600), pytest.raises(NodeUnreachable):
             _ = [chunk async for chunk in chunks]
+
+
+async def test_run_raises_usage_error_when_ca_file_is_missing(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setenv("SSL_CERT_FILE", "/missing")
+    with pytest.raises(UsageError):
+        await UpstreamHub("https://hub.example").run()

@@ -143,6 +143,13 @@ def test_mirror_lists_all_pages_of_tags(
     assert listing["tags"] == ["a", "b"]
 
 
+def test_mirror_reports_unsupported_when_registry_has_no_referrers_api(
+    registry: FakeRegistry, gateways: list[GatewayClient]
+) -> None:
+    response = gateways[0]("GET", build_path(registry, f"referrers/{digest_of(b'image')}"))
+    assert (response.status, error_code(response)) == (404, "UNSUPPORTED")
+
+
 def test_mirror_refuses_push(registry: FakeRegistry, gateways: list[GatewayClient]) -> None:
     assert gateways[0]("PUT", build_path(registry, "manifests/v1"), b"{}").status == 405
 

@@ -117,6 +117,17 @@ def test_mirror_forgets_object_when_origin_has_deleted_it(
     assert send(gateways[1], "data/deleted").status == 503
 
 
+def test_mirror_remembers_object_when_origin_has_refused_one_node(
+    bucket: FakeBucket, gateways: list[GatewayClient], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    bucket.put("kept", b"data")
+    assert send(gateways[0], "data/kept").status == 200
+    monkeypatch.setattr(bucket, "route", lambda _request: OriginResponse(403))
+    assert send(gateways[1], "data/kept").status == 403
+    monkeypatch.setattr(bucket, "is_down", True)
+    assert send(gateways[0], "data/kept").body == b"data"
+
+
 def test_mirror_honors_metadata_conditions_and_ranges(
     bucket: FakeBucket, gateways: list[GatewayClient]
 ) -> None:
