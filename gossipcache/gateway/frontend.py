@@ -67,7 +67,7 @@ class Frontend(ABC):
         """Run background tasks until cancelled. The default implementation has none."""
         task_status.started()
 
-    async def check_origin(self, exchange: Exchange) -> bool:
+    async def check_cross_site(self, exchange: Exchange) -> bool:
         """Raise `NotPermitted` for a cross-site request, before it is authenticated.
 
         Returns False if the request needs no further handling, because it was a CORS preflight.

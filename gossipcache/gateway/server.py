@@ -73,7 +73,7 @@ class Gateway:
         """
         request = exchange.request
         frontend = self._select_frontend(request)
-        if not await frontend.check_origin(exchange):
+        if not await frontend.check_cross_site(exchange):
             return
         if self._load_tokens is not None:
             self._access.tokens = await self._load_tokens()

@@ -13,14 +13,9 @@ from typing import NamedTuple
 
 import trio
 
-from gossipcache.errors import (
-    Conflict,
-    GossipcacheError,
-    IntegrityError,
-    NoSpace,
-)
+from gossipcache.errors import Conflict, GossipcacheError, IntegrityError, NoSpace
 from gossipcache.gateway.frontend import FrontendContext
-from gossipcache.gateway.mirror.files import ChecksumVerifier, MirroredFile
+from gossipcache.gateway.mirror.files import FileVerifier, MirroredFile
 from gossipcache.gateway.mirror.metrics import ByteSource, MirrorMetrics
 from gossipcache.gateway.mirror.names import (
     MirrorKey,
@@ -28,18 +23,13 @@ from gossipcache.gateway.mirror.names import (
     find_entries,
     is_trusted_by_others,
 )
-from gossipcache.gateway.objects import (
-    CACHE_TTL_S,
-)
+from gossipcache.gateway.objects import CACHE_TTL_S
 from gossipcache.model.ids import BlobId
 from gossipcache.node.content.indexes import select_blob
 from gossipcache.node.content.single_flight import run_once
 from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.requests import ImportRequest
-from gossipcache.system.concurrency import (
-    Future,
-    SharedJobs,
-)
+from gossipcache.system.concurrency import Future, SharedJobs
 from gossipcache.system.filesystem import Buffer
 
 MAX_CONCURRENT_FETCHES = 8
@@ -146,7 +136,7 @@ class FileFetcher:
     async def _hash_copy(self, file: MirroredFile, signed: SignedManifest, deadline: float) -> bool:
         if signed.manifest.size != file.size:
             return False
-        verifier = ChecksumVerifier(self._context, file)
+        verifier = FileVerifier(self._context, file)
         with trio.move_on_at(deadline), suppress(IntegrityError):
             async with self.open_copy(signed, 0, file.size) as chunks:
                 async for chunk in chunks:
@@ -160,7 +150,7 @@ class FileFetcher:
             del self._is_genuine[next(iter(self._is_genuine))]
 
     async def _import(self, file: MirroredFile) -> SignedManifest:
-        verifier = ChecksumVerifier(self._context, file)
+        verifier = FileVerifier(self._context, file)
 
         async def iter_verified() -> AsyncGenerator[bytes, None]:
             async with aclosing(self.iter_origin(file, 0, file.size)) as chunks:

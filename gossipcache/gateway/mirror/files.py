@@ -7,14 +7,9 @@ from dataclasses import dataclass
 from functools import cached_property, partial
 from typing import Protocol
 
-from gossipcache.errors import (
-    IntegrityError,
-)
+from gossipcache.errors import IntegrityError
 from gossipcache.gateway.frontend import FrontendContext
-from gossipcache.gateway.mirror.names import (
-    MirrorKey,
-    build_shared_name,
-)
+from gossipcache.gateway.mirror.names import MirrorKey, build_shared_name
 from gossipcache.model.ids import TaskId, derive_task_id
 from gossipcache.requests import MAX_BATCHED_FILE_BYTES, TaskQuery
 from gossipcache.system.filesystem import Buffer
@@ -77,7 +72,7 @@ class MirroredFile:
         return PEER_GRACE_PERIOD_S + self.size / MIN_PEER_RATE_BYTES_S
 
 
-class ChecksumVerifier:
+class FileVerifier:
     """Hashes a file, and raises `IntegrityError` at its last chunk unless the checksum matches."""
 
     def __init__(self, context: FrontendContext, file: MirroredFile) -> None:

@@ -28,11 +28,9 @@ from gossipcache.errors import (
 )
 from gossipcache.gateway.frontend import FrontendContext
 from gossipcache.gateway.mirror.fetcher import FetchResult, FileFetcher
-from gossipcache.gateway.mirror.files import ChecksumVerifier, MirroredFile
+from gossipcache.gateway.mirror.files import FileVerifier, MirroredFile
 from gossipcache.gateway.mirror.metrics import ByteSource, MirrorMetrics, OriginKind
-from gossipcache.gateway.mirror.names import (
-    MirrorKey,
-)
+from gossipcache.gateway.mirror.names import MirrorKey
 from gossipcache.gateway.objects import (
     MAX_RESPONSE_DELAY_S,
     SANDBOX_HEADER,
@@ -45,11 +43,7 @@ from gossipcache.httpd.ranges import send_content
 from gossipcache.node.content.single_flight import find_claimant
 from gossipcache.node.content.spool import read_spool
 from gossipcache.protocol.manifest import SignedManifest
-from gossipcache.system.concurrency import (
-    Future,
-    run_with_background,
-    unwrap_single_error,
-)
+from gossipcache.system.concurrency import Future, run_with_background, unwrap_single_error
 from gossipcache.system.filesystem import Buffer
 
 MAX_SMALL_RANGE_BYTES = 4 * 2**20
@@ -127,7 +121,7 @@ class _RangeCopier:
         self._file = file
         self._start, self._offset, self._stop = start, start, stop
         self._write = write
-        self._verifier: ChecksumVerifier | None = None
+        self._verifier: FileVerifier | None = None
         self._fetch: Future[FetchResult] | None = None
         self._is_miss = False
 
@@ -151,7 +145,7 @@ class _RangeCopier:
         file, size = self._file, self._stop - self._start
         timeout_s = math.inf
         if size == file.size:
-            self._verifier = ChecksumVerifier(self._sender.context, file)
+            self._verifier = FileVerifier(self._sender.context, file)
         elif file.is_spooled and size > MAX_SMALL_RANGE_BYTES:
             timeout_s = LARGE_RANGE_TIMEOUT_S
         elif file.is_spooled:

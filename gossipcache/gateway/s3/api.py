@@ -143,12 +143,12 @@ class S3Frontend(Frontend):
         request_id = self.node.services.env.entropy(8).hex().upper()
         return exchange.response_headers.setdefault(REQUEST_ID_HEADER, request_id)
 
-    async def check_origin(self, exchange: Exchange) -> bool:
+    async def check_cross_site(self, exchange: Exchange) -> bool:
         """Let any site use a presigned URL, because its signature is the permission to do so."""
         request = exchange.request
         # Without tokens we accept every signature, so a site could make one up.
         if self.access.tokens is None or not is_presigned(request):
-            return await super().check_origin(exchange)
+            return await super().check_cross_site(exchange)
         exchange.response_headers.update(CORS_HEADERS)
         if request.method != "OPTIONS" or "access-control-request-method" not in request.headers:
             return True
