@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Callable
 from dataclasses import dataclass
-from functools import cached_property, partial
-from typing import Protocol
+from functools import cached_property
 
 from gossipcache.errors import IntegrityError
 from gossipcache.gateway.frontend import FrontendContext
+from gossipcache.gateway.hashing import Hasher, update_hash
 from gossipcache.gateway.mirror.names import MirrorKey, build_shared_name
 from gossipcache.model.ids import TaskId, derive_task_id
 from gossipcache.requests import MAX_BATCHED_FILE_BYTES, TaskQuery
@@ -17,12 +17,6 @@ from gossipcache.system.filesystem import Buffer
 PEER_GRACE_PERIOD_S = 60.0
 MIN_PEER_RATE_BYTES_S = 2**20
 """We stop waiting for a peer that fetches or serves a file more slowly than this."""
-MAX_INLINE_HASH_BYTES = 64 * 1024
-
-
-class Hasher(Protocol):
-    def update(self, data: Buffer, /) -> None: ...
-    def digest(self) -> bytes: ...
 
 
 @dataclass(frozen=True)
@@ -76,7 +70,7 @@ class FileVerifier:
     """Hashes a file, and raises `IntegrityError` at its last chunk unless the checksum matches."""
 
     def __init__(self, context: FrontendContext, file: MirroredFile) -> None:
-        self._workers = context.node.services.env.workers
+        self._node = context.node
         self._file = file
         self._hasher = None if file.checksum is None else file.checksum.create_hasher()
         self._remaining_bytes = file.size
@@ -84,10 +78,7 @@ class FileVerifier:
     async def update(self, chunk: Buffer) -> None:
         if self._hasher is None or self._file.checksum is None:
             return
-        if len(chunk) <= MAX_INLINE_HASH_BYTES:
-            self._hasher.update(chunk)
-        else:
-            await self._workers.run(partial(self._hasher.update, chunk))
+        await update_hash(self._node, self._hasher.update, chunk)
         self._remaining_bytes -= len(chunk)
         expected = self._file.checksum.expected
         if not self._remaining_bytes and (found := self._hasher.digest()) != expected:

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import hashlib
 import re
-from collections.abc import AsyncGenerator, AsyncIterator, Callable
+from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import aclosing
 from functools import partial
 
 from gossipcache.gateway.frontend import FrontendContext
+from gossipcache.gateway.hashing import update_hash
 from gossipcache.gateway.s3.checksums import ChecksumVerifier
 from gossipcache.gateway.s3.chunked import AwsChunkedDecoder
 from gossipcache.gateway.s3.documents import parse_records
@@ -20,8 +21,6 @@ from gossipcache.requests import MAX_BATCHED_FILE_BYTES, ImportRequest, TaskQuer
 from gossipcache.system.filesystem import Buffer
 
 MAX_XML_BYTES = 4 * 2**20
-MAX_INLINE_HASH_BYTES = 64 * 1024
-"""Hashing this much takes less time than switching to a worker thread."""
 _CONTENT_MD5_PATTERN = re.compile(r"[A-Za-z0-9+/]{22}==")
 
 
@@ -77,7 +76,7 @@ class BodyReader:
 
         async def hash_chunks() -> AsyncGenerator[Buffer, None]:
             async for chunk in chunks:
-                await self._update_hash(md5.update, chunk)
+                await update_hash(self._node, md5.update, chunk)
                 yield chunk
 
         def add_digests(target: ImportRequest) -> ImportRequest:
@@ -88,19 +87,13 @@ class BodyReader:
             await self._objects.put(target, hashed, add_digests)
         return f'"{md5.hexdigest()}"'
 
-    async def _update_hash(self, update: Callable[[Buffer], None], chunk: Buffer) -> None:
-        if len(chunk) <= MAX_INLINE_HASH_BYTES:
-            update(chunk)
-        else:
-            await self._node.services.env.workers.run(partial(update, chunk))
-
     async def verify_chunks(
         self, chunks: AsyncIterator[Buffer], checksums: ChecksumVerifier
     ) -> AsyncGenerator[Buffer, None]:
         """Yield `chunks`, and then raise `IntegrityError` unless they match `checksums`."""
         async for chunk in chunks:
             if not checksums.is_empty:
-                await self._update_hash(checksums.update, chunk)
+                await update_hash(self._node, checksums.update, chunk)
             yield chunk
         checksums.verify({})
 
@@ -115,7 +108,7 @@ class BodyReader:
                 if decoder is not None:
                     data = await self._node.services.env.workers.run(partial(decoder.decode, part))
                 if not checksums.is_empty:
-                    await self._update_hash(checksums.update, data)
+                    await update_hash(self._node, checksums.update, data)
                 size += len(data)
                 yield data  # noqa: ASYNC119 (no cancel scope)
         checksums.verify({} if decoder is None else decoder.finish())

@@ -12,7 +12,7 @@ from functools import partial
 from typing import NamedTuple
 
 from gossipcache.errors import IntegrityError, UsageError
-from gossipcache.gateway.mirror.files import Hasher
+from gossipcache.gateway.hashing import Hasher
 from gossipcache.model.ids import is_hex_digest
 from gossipcache.system.filesystem import Buffer
 
