@@ -447,8 +447,12 @@ def open_scratch_file() -> BinaryIO:
     """Open an anonymous temporary file for content that does not fit in the store."""
     import tempfile
 
-    # Avoid /tmp, which is often backed by memory.
-    return tempfile.TemporaryFile(dir=os.environ.get("TMPDIR") or "/var/tmp", buffering=0)
+    return tempfile.TemporaryFile(dir=get_scratch_directory(), buffering=0)
+
+
+def get_scratch_directory() -> str:
+    """Return the directory for large temporary files. /tmp is often backed by memory."""
+    return os.environ.get("TMPDIR") or "/var/tmp"
 
 
 def _iter_content(file: DiskFile, result: dict[str, Any]) -> Iterator[bytes]:

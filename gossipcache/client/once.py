@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import tempfile
 from collections.abc import Callable
 from contextlib import suppress
@@ -10,6 +9,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from gossipcache.client.api import ControlClient, RawProgressCallback
+from gossipcache.client.exports import get_scratch_directory
 from gossipcache.errors import Conflict, GossipcacheError, NodeUnreachable, QuorumLost, TaskNotFound
 from gossipcache.requests import ImportRequest, TaskQuery
 
@@ -56,8 +56,7 @@ def _create_and_import(
     create: Callable[[Path], object],
     on_progress: RawProgressCallback | None,
 ) -> dict[str, Any] | None:
-    # /tmp is often in memory, and the content may be large.
-    parent = os.environ.get("TMPDIR") or "/var/tmp"
+    parent = get_scratch_directory()
     with tempfile.TemporaryDirectory(prefix="gossipcache-once-", dir=parent) as directory:
         path = Path(directory, "output")
         create(path)
