@@ -1,1 +1,1 @@
-"""Scripts that drive other tools from a separate virtual environment."""
+"""Scripts that need other tools, and run in a separate virtual environment."""
