@@ -14,6 +14,8 @@ from pathlib import Path
 import click
 
 import gossipcache
+from bench.delta import MAX_RUNS, PARTS, measure_delta
+from bench.delta_data import DATA_LAYOUT
 from bench.everyday import measure_everyday
 from bench.gateway import measure_s3
 from bench.gil import measure_gil
@@ -44,6 +46,7 @@ BENCHMARKS: dict[str, Callable[[BenchmarkParams], Report]] = {
     "overload": measure_overload,
     "stat": measure_latency,
     "wan": measure_wan,
+    "delta": measure_delta,
     "seek": measure_seek,
     "watchers": measure_watchers,
     "s3": measure_s3,
@@ -61,16 +64,26 @@ NEEDS_NAMESPACES = {
     "profile",
     "seek",
     "wan",
+    "delta",
     "long-partition",
 }
-DEFAULT_SIZES_MIB = {"one-to-twenty": 256, "gil": 8192}
+DEFAULT_SIZES_MIB = {"one-to-twenty": 256, "gil": 8192, "delta": 96}
+_EPILOG = f"""\
+The layout of --data DIR is as follows. bench/rivals/train_weights.py writes the required paths, and
+optional pairs are generated if they are missing.
+
+\b
+{DATA_LAYOUT}
+"""
 
 
-@click.command()
+@click.command(epilog=_EPILOG)
 @click.argument("name", type=click.Choice(["list", *BENCHMARKS]), default="list")
 @click.option("--runs", default=3, show_default=True, help="Runs of each contender, interleaved.")
 @click.option(
-    "--size-mib", type=int, help="File size.  [default: 1024; 256 for one-to-twenty; 8192 for gil]"
+    "--size-mib",
+    type=int,
+    help="File size.  [default: 1024; 96 for delta; 256 for one-to-twenty; 8192 for gil]",
 )
 @click.option("--tasks", default=100_000, show_default=True, help="Tasks for large-store.")
 @click.option(
@@ -83,6 +96,27 @@ DEFAULT_SIZES_MIB = {"one-to-twenty": 256, "gil": 8192}
     type=click.Path(path_type=Path, exists=True, resolve_path=True),
     help="A checkout of another commit, for gil and wan to compare with.",
 )
+@click.option(
+    "--data",
+    type=click.Path(path_type=Path, exists=True, file_okay=False, resolve_path=True),
+    metavar="DIR",
+    help="Real data for delta; see below.  [default: synthetic data]",
+)
+@click.option(
+    "--part",
+    "parts",
+    type=click.Choice(PARTS),
+    multiple=True,
+    help="A part of delta to run. Repeatable.  [default: all]",
+)
+@click.option(
+    "--rate-mbit",
+    "rates_mbit",
+    type=click.IntRange(min=0),
+    multiple=True,
+    help="A link rate for the time part of delta, or 0 for unlimited. Repeatable; rsync runs only "
+    "at the first.  [default: 100, 1000, 0]",
+)
 @click.option("--json", "as_json", is_flag=True, help="Print the results as JSON.")
 def main(
     name: str,
@@ -91,6 +125,9 @@ def main(
     tasks: int,
     directory: Path | None,
     baseline: Path | None,
+    data: Path | None,
+    parts: tuple[str, ...],
+    rates_mbit: tuple[int, ...],
     as_json: bool,
 ) -> None:
     """Run the benchmark NAME and print its results, or `list` the benchmarks."""
@@ -98,6 +135,8 @@ def main(
         for benchmark_name, benchmark in BENCHMARKS.items():
             click.echo(f"{benchmark_name:<16} {(benchmark.__doc__ or '').splitlines()[0]}")
         return
+    if name == "delta" and not 1 <= runs <= MAX_RUNS:
+        raise click.UsageError(f"invalid number of runs: {runs}\ndelta supports 1 to {MAX_RUNS}")
     if name in NEEDS_NAMESPACES and (reason := get_namespaces_unavailable_reason()):
         raise click.ClickException(f"cannot run {name}: {reason}")
 
@@ -110,7 +149,17 @@ def main(
     compileall.compile_dir(Path(gossipcache.__file__).parent, quiet=1)
     with tempfile.TemporaryDirectory(dir=directory, prefix="gossipcache-bench-") as work_dir:
         size_bytes = (size_mib or DEFAULT_SIZES_MIB.get(name, 1024)) * MIB
-        params = BenchmarkParams(Path(work_dir).resolve(), size_bytes, runs, log, tasks, baseline)
+        params = BenchmarkParams(
+            Path(work_dir).resolve(),
+            size_bytes,
+            runs,
+            log,
+            tasks,
+            baseline,
+            data,
+            parts,
+            rates_mbit,
+        )
         report = BENCHMARKS[name](params)
     click.echo(
         json.dumps(report.as_json())

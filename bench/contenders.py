@@ -77,7 +77,7 @@ def start_gossipcache(
                 receiver.build_command("export", "-i", "bench", "-O", str(output), "-q", *options)
                 for receiver, output in zip(receivers, outputs, strict=True)
             ]
-            _warm_page_cache(sender.home)
+            warm_page_cache(sender.home)
             sample = time_commands(nodes, exports)
             for receiver, output in zip(receivers, outputs, strict=True):
                 receiver.wait_for_downloads()
@@ -89,7 +89,7 @@ def start_gossipcache(
         yield run
 
 
-def _warm_page_cache(directory: Path) -> None:
+def warm_page_cache(directory: Path) -> None:
     """Read all files below `directory`, because the other tools also serve from memory."""
     for path in directory.rglob("*"):
         if path.is_file():

@@ -20,7 +20,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Literal
+from typing import Literal, NamedTuple
 
 GOSSIPCACHE_COMMAND = (sys.executable, "-P", "-m", "gossipcache")
 COMMAND_TIMEOUT_S = 60.0
@@ -55,6 +55,13 @@ while found:
 
 class NamespacesUnavailable(Exception):
     """This machine lacks the privileges or the tools to create network namespaces."""
+
+
+class TrafficCounters(NamedTuple):
+    """The bytes that have passed through a network interface, including packet headers."""
+
+    received_bytes: int
+    sent_bytes: int
 
 
 @dataclass
@@ -106,6 +113,12 @@ class Machine:
         own = ("GOSSIPCACHE_", "XDG_", "HOME")
         kept = {key: text for key, text in os.environ.items() if not key.startswith(own)}
         return kept | {"HOME": str(self.directory), "GOSSIPCACHE_STORE_MIN_FREE": "0"}
+
+    def read_traffic(self) -> TrafficCounters:
+        """Return the counters of the machine's link to the router."""
+        table = Path(f"/proc/{self.holder_pid}/net/dev").read_text()
+        fields = table.partition(" eth0:")[2].split()
+        return TrafficCounters(int(fields[0]), int(fields[8]))
 
     def _kill_processes(self) -> None:
         for process in self._processes:
@@ -226,6 +239,11 @@ class Network:
         bucket = f"root tbf rate {8 * bytes_per_s}bit burst {_BURST_BYTES}b latency 100ms".split()
         machine.run("tc", "qdisc", "replace", "dev", "eth0", *bucket)
         self._run_on_router("tc", "qdisc", "replace", "dev", machine.name, *bucket)
+
+    def remove_bandwidth_limit(self, machine: Machine) -> None:
+        """Remove the limit set by `limit_bandwidth`."""
+        machine.run("tc", "qdisc", "del", "dev", "eth0", "root")
+        self._run_on_router("tc", "qdisc", "del", "dev", machine.name, "root")
 
     @contextmanager
     def add_delay(self, one_way_s: float, loss_fraction: float) -> Iterator[None]:

@@ -7,7 +7,7 @@ import re
 import subprocess
 import sys
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
@@ -78,9 +78,17 @@ def run_node_pair(directory: Path) -> Iterator[tuple[NodeProcess, NodeProcess]]:
 
 @contextmanager
 def run_cluster(
-    machines: Sequence[Machine], directory: Path, port: int, *, encrypted: bool = True
+    machines: Sequence[Machine],
+    directory: Path,
+    port: int,
+    *,
+    encrypted: bool = True,
+    settings: Mapping[str, str] | None = None,
 ) -> Iterator[list[NodeProcess]]:
-    """Run a cluster with one node per machine, creating `directory` for the homes."""
+    """Run a cluster with one node per machine, creating `directory` for the homes.
+
+    Every node starts with `settings` in its configuration file.
+    """
     directory.mkdir()
     endpoints = [
         (directory / machine.name, f"{machine.address}:{port}", machine.enter)
@@ -100,6 +108,8 @@ def run_cluster(
         def start(index: int) -> NodeProcess:
             # Restart the node as our child, so that we can read its CPU and memory usage.
             call(index, "node", "stop")
+            for key, value in (settings or {}).items():
+                call(index, "config", "set", key, value)
             home, listen, enter = endpoints[index]
             return stack.enter_context(run_node(home, listen, enter=enter))
 

@@ -27,6 +27,12 @@ class BenchmarkParams:
     """The number of tasks in a large store."""
     baseline: Path | None = None
     """A checkout of another commit to compare with."""
+    data: Path | None = None
+    """A directory of real data to use instead of synthetic data."""
+    parts: Sequence[str] = ()
+    """The parts of the benchmark to run; empty for all."""
+    rates_mbit: Sequence[int] = ()
+    """The link rates to measure, where 0 is unlimited; empty for the benchmark's defaults."""
 
 
 @dataclass(frozen=True)
