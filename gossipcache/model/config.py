@@ -74,6 +74,8 @@ class TransferConfig:
     """The upload limit for each file, in bytes per second. Unlimited by default."""
     task_download_rate: Rate = None
     """The download limit for each file, in bytes per second. Unlimited by default."""
+    patches: bool = True
+    """Whether to send and receive only the differences between versions, where that is faster."""
     no_progress_timeout_s: Duration = 45.0
     """How long a download may receive no data before it fails. With the default, a stalled command
     fails within a minute, including the lookup and diagnosis."""

@@ -244,6 +244,7 @@ class FetchResult(Struct, frozen=True):
             sources=self.sources,
             warnings=self.warnings,
             method=method,
+            network_bytes=sum(source.size_bytes for source in self.sources),
         )
 
 
@@ -262,6 +263,8 @@ class ExportResult(Struct, frozen=True):
     warnings: tuple[str, ...] = ()
     method: str = "copy"
     """How the output was created from the cached copy: `link`, `reflink` or `copy`."""
+    network_bytes: int = 0
+    """The total of `sources`. It includes patches, and can be far less than `size`."""
 
 
 class DeletedCopy(Struct, frozen=True):
@@ -717,6 +720,9 @@ class FollowedTask(Struct, frozen=True):
     """The digest of the latest content; empty if there is none."""
     cause: str = ""
     """Why the content is missing."""
+    size: int = 0
+    network_bytes: int = 0
+    """What this node has downloaded for the latest content since it started, including patches."""
 
 
 class UnreplicatedTask(Struct, frozen=True):

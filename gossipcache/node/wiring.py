@@ -52,6 +52,7 @@ from gossipcache.node.content.indexes import load_retained_members
 from gossipcache.node.content.inline_fetch import handle_inline_request
 from gossipcache.node.content.maintenance import cleanup_loop, gc_loop, scrub_loop
 from gossipcache.node.content.migration import migrate_local_tasks
+from gossipcache.node.content.patch_policy import handle_download_rate_request
 from gossipcache.node.content.reconciler import Reconciler
 from gossipcache.node.content.replication import copy_repair_loop
 from gossipcache.node.content.replication_queue import ReplicationQueue
@@ -69,7 +70,11 @@ from gossipcache.protocol.messages.diagnostics import (
 from gossipcache.protocol.messages.enrollment import ReadmitRequest, RecoveryDatagram
 from gossipcache.protocol.messages.records import ForgetRequest
 from gossipcache.protocol.messages.replication import ConflictCopyRequest, StorageProofRequest
-from gossipcache.protocol.messages.transfer import InlineContentRequest, SpoolReadRequest
+from gossipcache.protocol.messages.transfer import (
+    DownloadRateRequest,
+    InlineContentRequest,
+    SpoolReadRequest,
+)
 from gossipcache.protocol.signing import Identity
 from gossipcache.schedule.client import SchedulerClient
 from gossipcache.schedule.server import SchedulerServer
@@ -306,6 +311,7 @@ class NodeServices:
         register(
             InlineContentRequest, partial(handle_inline_request, services, scheduler.sample_holders)
         )
+        register(DownloadRateRequest, partial(handle_download_rate_request, services))
         register(SpoolReadRequest, partial(handle_spool_read, services))
         register(
             AvailabilityRequest,

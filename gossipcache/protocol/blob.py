@@ -25,6 +25,8 @@ HUGE_BLOB_BYTES = 64 * 2**30
 """Smaller blobs use at most half of `MAX_PIECE_BYTES`, so that a reader that seeks waits less."""
 MIN_SEGMENT_LEAVES = 16
 """In a directory, a file of this many leaves starts and ends on a leaf boundary."""
+PATCH_LEAVES_PER_LEAF = 16
+"""A patch is small, so it gets smaller leaves, or else a swarm would have too few to exchange."""
 MAX_SEGMENTS = 250
 """An export passes one descriptor for each, and sendmsg(2) takes at most 253."""
 
@@ -55,6 +57,16 @@ class BlobInfo(Struct, frozen=True, array_like=True, gc=False):
     def piece_count(self) -> int:
         """The number of pieces, which is 0 for an empty blob."""
         return -(-self.size // self.piece_size)
+
+    @property
+    def patch_leaf_size(self) -> int:
+        """The leaf size of the patches that lead to this blob."""
+        return self.leaf_size // PATCH_LEAVES_PER_LEAF
+
+    @property
+    def can_be_patched(self) -> bool:
+        """Whether the leaves suit patches. Decoding a chain keeps dozens of them in memory."""
+        return PATCH_LEAVES_PER_LEAF <= self.leaf_size <= LEAF_BYTES
 
     def leaf_length(self, leaf: int) -> int:
         """Return the length of a leaf. Only the last can be shorter than `leaf_size`."""

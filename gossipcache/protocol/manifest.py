@@ -48,7 +48,10 @@ RENEWAL_DOMAIN = b"gossipcache/renewal/1"
 PUBLIC_READ_KEY = "s3-public-read"
 """The metadata key of the S3 ACL `public-read`. Its value is the publisher's ID in hex."""
 MAX_METADATA_BYTES = 4 * 1024
-MAX_MANIFEST_BYTES = 4 * 1024 + MAX_METADATA_BYTES + 19 * MAX_SEGMENTS + 512
+MAX_PATCHES = 8
+MAX_PATCH_FRACTION = 0.5
+"""The limit on the total size of a manifest's patches, relative to its content."""
+MAX_MANIFEST_BYTES = 4 * 1024 + MAX_METADATA_BYTES + 19 * MAX_SEGMENTS + 78 * MAX_PATCHES + 512
 MAX_TOMBSTONE_BYTES = 8 * 1024
 MAX_RENEWAL_BYTES = 2 * 1024
 MAX_PIECES = 2**22
@@ -68,6 +71,14 @@ Generation = Annotated[int, Meta(ge=1, le=2**63 - 1)]
 BlobIdBytes = Digest
 _MetadataText = Annotated[str, Meta(max_length=MAX_METADATA_BYTES)]
 _RETENTION_ORDER = get_args(Retention)
+
+
+class Patch(CompactRecord, frozen=True):
+    """A blob that turns the blob `base` into the next version; see `transfer.patch`."""
+
+    base: BlobIdBytes
+    size: Annotated[int, Meta(ge=1, le=2**63 - 1)]
+    root: Digest
 
 
 class Manifest(CompactRecord, frozen=True, kw_only=True):
@@ -111,6 +122,8 @@ class Manifest(CompactRecord, frozen=True, kw_only=True):
 
     If this manifest has to be replayed, it may displace only its base.
     """
+    patches: Annotated[tuple[Patch, ...], Meta(max_length=MAX_PATCHES)] = ()
+    """The patch that yields this content, then the one that yields that patch's base, and so on."""
 
     @property
     def blob(self) -> BlobInfo:
@@ -199,6 +212,39 @@ class SignedManifest:
     @property
     def task_id(self) -> TaskId:
         return TaskId(self.manifest.task_id)
+
+    @cached_property
+    def patch_views(self) -> tuple[SignedManifest, ...]:
+        """A view of this manifest for each of its patches, with that patch as the content.
+
+        This lets a patch be stored and downloaded as one more blob of the task. `signed` still
+        describes the version, so a view is never sent to another node.
+        """
+        views = (
+            replace(
+                self.manifest,
+                kind="file",
+                size=patch.size,
+                leaf_size=self.manifest.blob.patch_leaf_size,
+                root=patch.root,
+                digest="",
+                listing_size=0,
+                segments=(),
+                patches=(),
+            )
+            for patch in self.manifest.patches
+        )
+        return tuple(SignedManifest(self.signed, view, self.renewal) for view in views)
+
+    @property
+    def is_patch_view(self) -> bool:
+        return not self.manifest.digest
+
+    def find_blob(self, blob_id: BlobId) -> SignedManifest | None:
+        """Return this manifest or one of its `patch_views`, whichever has the given blob."""
+        if blob_id == self.blob_id:
+            return self
+        return next((view for view in self.patch_views if view.blob_id == blob_id), None)
 
 
 class Tombstone(MapRecord, frozen=True, kw_only=True):
@@ -333,9 +379,7 @@ def decode_trusted_manifest(signed: Signed, cluster_id: bytes) -> SignedManifest
 
 def validate_manifest(manifest: Manifest) -> None:
     """Raise `ProtocolError` or `IntegrityError` if `manifest` is inconsistent or over a limit."""
-    is_small = manifest.leaf_size < SMALL_PIECE_THRESHOLD_BYTES
-    max_pieces = MAX_SMALL_PIECE_COUNT if is_small else MAX_PIECES
-    if manifest.blob.leaf_count > MAX_LEAVES or manifest.piece_count > max_pieces:
+    if _is_too_large(manifest.blob):
         raise ProtocolError(
             f"content too large: {manifest.size} bytes", "split it into several files"
         )
@@ -351,9 +395,29 @@ def validate_manifest(manifest: Manifest) -> None:
     if manifest.listing_size > manifest.size or (manifest.kind != "tree" and manifest.listing_size):
         raise ProtocolError("invalid manifest: listing size is inconsistent with the content")
     _validate_segments(manifest)
+    if manifest.patches != limit_patches(manifest.patches, manifest.blob):
+        raise ProtocolError("invalid manifest: its patches are too large")
     scheme = manifest.cid.partition(":")[0]
     if is_digest_cid(manifest.cid) and manifest.cid != manifest.digest:
         raise IntegrityError(f"invalid manifest: {scheme} cid does not match the content digest")
+
+
+def _is_too_large(blob: BlobInfo) -> bool:
+    is_small = blob.leaf_size < SMALL_PIECE_THRESHOLD_BYTES
+    max_pieces = MAX_SMALL_PIECE_COUNT if is_small else MAX_PIECES
+    return blob.leaf_count > MAX_LEAVES or blob.piece_count > max_pieces
+
+
+def limit_patches(patches: Sequence[Patch], target: BlobInfo) -> tuple[Patch, ...]:
+    """Return as many of the first `patches` as a manifest of `target` may list."""
+    kept: list[Patch] = []
+    remaining_bytes = MAX_PATCH_FRACTION * target.size
+    for patch in patches[:MAX_PATCHES] if target.can_be_patched else ():
+        remaining_bytes -= patch.size
+        if remaining_bytes < 0 or _is_too_large(BlobInfo(patch.size, target.patch_leaf_size, b"")):
+            break
+        kept.append(patch)
+    return tuple(kept)
 
 
 def _validate_segments(manifest: Manifest) -> None:

@@ -82,10 +82,10 @@ class ClusterState:
         return None if record is None else record.manifest
 
     def find_manifest(self, task_id: TaskId, blob_id: BlobId) -> SignedManifest | None:
-        """Return the task's current or previous manifest, whichever has the given blob."""
+        """Return the task's current or previous manifest, or their patch, that has the blob."""
         record = self.record_of(task_id)
         known = () if record is None else (record.manifest, record.previous)
-        return next((signed for signed in known if signed and signed.blob_id == blob_id), None)
+        return next(filter(None, (signed.find_blob(blob_id) for signed in known if signed)), None)
 
     def is_deleted(self, task_id: TaskId, generation: int) -> bool:
         """Return whether the task has a tombstone that applies to `generation`."""

@@ -334,6 +334,21 @@ METRICS = (
     MetricDefinition("gauge", "uploads_waiting", "Piece uploads waiting in the queue."),
     MetricDefinition("counter", "pieces_received", "Pieces received and verified."),
     MetricDefinition("counter", "piece_received_bytes", "Bytes received in verified pieces."),
+    MetricDefinition("counter", "patches_created", "Patches that imports on this node created."),
+    MetricDefinition(
+        "counter", "patch_received_bytes", "The part of the received bytes that were patches."
+    ),
+    MetricDefinition(
+        "counter",
+        "patch_rebuilt_bytes",
+        "Bytes that were rebuilt from patches and an older version instead of being downloaded.",
+    ),
+    MetricDefinition(
+        "counter",
+        "patch_failures",
+        "Downloads that fell back to whole pieces, because a patch was unavailable or invalid.",
+        ("cause",),
+    ),
     MetricDefinition("counter", "pieces_rejected", "Received pieces that failed verification."),
     MetricDefinition(
         "counter",

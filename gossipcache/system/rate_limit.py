@@ -13,6 +13,7 @@ This module does no I/O. Callers pass in the monotonic time, in seconds.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Hashable
 from weakref import WeakValueDictionary
 
@@ -142,6 +143,10 @@ class BandwidthLimiter:
     def get_task_rate(self, task_id: TaskId) -> int | None:
         """Return the effective limit for a task."""
         return self.task_rates.get(task_id, self.task_rate)
+
+    def get_lowest_rate(self, task_id: TaskId) -> float:
+        """Return the rate that a task cannot exceed, which is infinite without a limit."""
+        return min(self.rate or math.inf, self.get_task_rate(task_id) or math.inf)
 
     def _update_task_bucket(self, task_id: TaskId, now: float) -> None:
         bucket = self._task_buckets.get(task_id)

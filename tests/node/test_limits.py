@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import pytest
 import trio
 
@@ -14,7 +16,7 @@ KIB, MIB = 1024, 2**20
 SIZE = 128 * PIECE_BYTES  # 8 MiB
 
 
-def make_transfer_config(**rates: int) -> TransferConfig:
+def make_transfer_config(**rates: Any) -> TransferConfig:
     return TransferConfig(leaf_size_bytes=PIECE_BYTES, **rates)
 
 

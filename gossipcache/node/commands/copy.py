@@ -74,6 +74,7 @@ async def copy(services: NodeContext, request: CopyRequest) -> ImportResult:
             task_id=task_id,
             cid=request.cid,
             tag=request.tag,
+            patches=(),  # They are stored and announced under the source's name.
             metadata=old.metadata_without_acl if metadata is None else tuple(sorted(metadata)),
             expires_at=old.expires_at if keep_ttl else None,
             retention=old.retention if keep_ttl and old.retention == "cache" else "keep",

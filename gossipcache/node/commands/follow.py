@@ -37,6 +37,7 @@ from gossipcache.node.context import NodeContext, format_task_name
 from gossipcache.requests import TaskQuery
 from gossipcache.system.concurrency import supervise
 from gossipcache.system.filesystem import write_file_atomically
+from gossipcache.transfer.download.progress import DownloadResult
 from gossipcache.transfer.store.rows import Reference
 
 FOLLOWED_TASKS_FILE_NAME = "followed.json"
@@ -60,7 +61,9 @@ class _Subscription:
     state: str = "waiting"
     digest: str = ""
     cause: str = ""
-    """For `state`, `digest` and `cause`, see `FollowedTask`."""
+    size: int = 0
+    network_bytes: int = 0
+    """For the fields from `state` to here, see `FollowedTask`."""
     version: int = 0
     """The last record version that the loop has seen."""
     scope: trio.CancelScope = field(default_factory=trio.CancelScope)
@@ -138,7 +141,15 @@ class SubscriptionManager:
         references = self._services.store.index.get_references(entry.task_id)
         if entry.state == "complete" and not references:
             return FollowedTask(entry.cid, entry.tag, "waiting", "")  # It was deleted a moment ago.
-        return FollowedTask(entry.cid, entry.tag, entry.state, entry.digest, entry.cause)
+        return FollowedTask(
+            entry.cid,
+            entry.tag,
+            entry.state,
+            entry.digest,
+            entry.cause,
+            entry.size,
+            entry.network_bytes,
+        )
 
     # Persistence
 
@@ -189,7 +200,10 @@ class SubscriptionManager:
         record = records[entry.task_id]
         current = services.get_live_manifest(record)
         entry.version = 0 if record is None else record.version
-        entry.digest = "" if current is None else current.manifest.digest
+        digest = "" if current is None else current.manifest.digest
+        if digest != entry.digest:
+            entry.digest, entry.network_bytes = digest, 0
+        entry.size = 0 if current is None else current.manifest.reported_size
         entry.state, entry.cause = "waiting" if current is None else "fetching", ""
         if record is None or current is None:
             return
@@ -197,16 +211,17 @@ class SubscriptionManager:
         if services.drain_lock.locked() and not is_cached:
             raise Busy("the node is being drained")
         reference = create_reference(current, record)
-        await self._fetch_or_displace(reference)
-        await retain_members(services, reference)
+        download = await self._fetch_or_displace(reference)
+        entry.network_bytes += sum(download.bytes_by_source.values())
+        entry.network_bytes += await retain_members(services, reference)
         await services.announcer.flush_all([entry.task_id], ANNOUNCE_TIMEOUT_S)
         entry.state = "complete"
 
-    async def _fetch_or_displace(self, reference: Reference) -> None:
+    async def _fetch_or_displace(self, reference: Reference) -> DownloadResult:
         """Download a version, dropping the older ones first if that is the only way it fits."""
         services, store = self._services, self._services.store
         try:
-            await fetch_blob(services, reference)
+            return await fetch_blob(services, reference)
         except NoSpace:
             older = [
                 item
@@ -219,4 +234,4 @@ class SubscriptionManager:
             await services.reconciler.update(
                 [reference.task_id], lambda item: "superseded" if item in older else item
             )
-            await fetch_blob(services, reference)
+            return await fetch_blob(services, reference)

@@ -17,6 +17,7 @@ from gossipcache.model.results import ImportResult
 from gossipcache.model.warnings import PROVISIONAL_WRITE_WARNING, STALE_READ_WARNING
 from gossipcache.node.audit import current_caller
 from gossipcache.node.content.eviction import retry_after_eviction
+from gossipcache.node.content.patch_creation import attach_patch
 from gossipcache.node.content.publish import (
     PUBLISH_TIMEOUT_S,
     Publication,
@@ -76,7 +77,8 @@ async def import_file(
         async with _ingest(services, request, source, tracker, spool_key) as (ingested, content):
             final_request = request if finalize is None else finalize()
             item = _prepare(services, final_request, ingested, content)
-            await publish(services, [item], tracker)
+            async with attach_patch(services, item, tracker):
+                await publish(services, [item], tracker)
         is_committed = isinstance(content, Staging) and content.is_committed
         method = ingested.method if is_committed else "copy"
         if item.error is not None:

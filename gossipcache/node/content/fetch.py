@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
-from contextlib import asynccontextmanager, suppress
+from contextlib import ExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import TypeVar
@@ -32,6 +32,7 @@ from gossipcache.model.warnings import STALE_READ_WARNING
 from gossipcache.node.content.availability import check_not_evicted, explain_not_found
 from gossipcache.node.content.eviction import evict_for, evict_for_directory
 from gossipcache.node.content.inline_fetch import InlineContent, InlineFetch, is_inline_size
+from gossipcache.node.content.patch_fetch import fetch_patches
 from gossipcache.node.content.reconciler import create_reference
 from gossipcache.node.context import (
     NodeContext,
@@ -244,7 +245,7 @@ def _find_immutable(services: NodeContext, resolution: Resolution) -> Reference 
     query, task_id = resolution.query, resolution.task_id
     if query.blob_id is not None:
         for item in services.store.index.get_references(task_id):
-            if item.state != "unpublished" and _matches(query, item, None):
+            if item.is_published_version and _matches(query, item, None):
                 return item
     elif is_digest_cid(query.cid) and services.announcer.is_confirmed(task_id):
         current = find_local(services, query)  # A replica would have reported its deletion.
@@ -412,7 +413,7 @@ async def open_blob(
     `DownloadManager.join`.
     """
     index, blob_id = services.store.index, reference.blob_id
-    with services.store.lease(blob_id):
+    with services.store.lease(blob_id), ExitStack() as patch_leases:
         index.touch(blob_id, services.records.clock.confirmed_time())
         on_progress = partial(report_progress, services, tracker)
         if services.store.is_detached(blob_id):
@@ -429,7 +430,10 @@ async def open_blob(
                         raise error
             yield None
             return
-        manifest, reclaim_space = reference.signed.manifest, None
+        patch_sources = await fetch_patches(
+            services, reference, patch_leases, on_progress, fetch_all=fetch_all, source=source
+        )
+        blob, manifest, reclaim_space = index.find_blob(blob_id), reference.signed.manifest, None
         if blob is None and manifest.segments:  # Only the digest tree tells which ones we have.
             reclaim_space = partial(evict_for_directory, services, manifest, is_wanted=is_wanted)
         elif blob is None:
@@ -445,6 +449,7 @@ async def open_blob(
             linger_s=linger_s,
             source=source,
             output_device=output_device,
+            patch_sources=patch_sources,
         ) as download:
             yield download
 

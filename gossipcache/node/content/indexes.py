@@ -166,17 +166,21 @@ async def renew_member(services: NodeContext, digest: str) -> TaskRecord | None:
     return None
 
 
-async def retain_members(services: NodeContext, reference: Reference) -> None:
-    """Download the members of an index, which then stay for as long as it is pinned or followed."""
-    if reference.signed.manifest.kind != "index":
-        return
+async def retain_members(services: NodeContext, reference: Reference) -> int:
+    """Download the members of an index, which then stay for as long as it is pinned or followed.
 
-    async def fetch(digest: str) -> None:
-        member, _ = await resolve(services, TaskQuery(digest), fetch_inline=True)
-        await fetch_blob(services, member)
+    Returns the number of bytes that came from other nodes.
+    """
+    if reference.signed.manifest.kind != "index":
+        return 0
+
+    async def fetch(digest: str) -> int:
+        member, inline = await resolve(services, TaskQuery(digest), fetch_inline=True)
+        download = await fetch_blob(services, member)
+        return member.size if inline else sum(download.bytes_by_source.values())
 
     members = await _register_members(services, reference, local=False)
-    await map_concurrent(members, fetch, limit=MAX_CONCURRENT_MEMBERS)
+    return sum(await map_concurrent(members, fetch, limit=MAX_CONCURRENT_MEMBERS))
 
 
 async def load_retained_members(services: NodeContext) -> None:

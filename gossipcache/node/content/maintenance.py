@@ -79,7 +79,7 @@ async def look_up(services: NodeContext, hex_ids: Sequence[str]) -> StoreLookup:
     digests, superseded = dict[str, str](), dict[str, tuple[str, ...]]()
     for task_id in task_ids:
         for item in index.get_references(task_id):
-            if index.has_complete_blob(item.blob_id):
+            if item.state != "patch" and index.has_complete_blob(item.blob_id):
                 key, digest = task_id.hex(), item.signed.manifest.digest
                 if item.is_current:
                     digests[key] = digest

@@ -95,6 +95,8 @@ class Publication:
     no_wait: bool = False
     action: str = "import"
     """The command, for the audit log."""
+    patch: NewBlob | None = None
+    """The first of the manifest's patches, if that is new."""
 
     error: GossipcacheError | None = None
     is_redundant: bool = False
@@ -374,6 +376,9 @@ class _PublishBatch:
             expires_at=template.expires_at if item.ttl_s is None else int(now_s + item.ttl_s),
             copies=item.copies or max(template.copies, live.manifest.copies if live else 1),
         )
+        if item.patch and not any(live and live.blob_id == p.base for p in manifest.patches[:1]):
+            # The base may have been deleted, and a patch would reveal most of it.
+            manifest = replace(manifest, patches=())
         validate_manifest(manifest)
         return manifest
 
@@ -424,6 +429,10 @@ class _PublishBatch:
             )
             for item in items
         ]
+        for item in items:
+            if item.patch and (view := item.goal.signed.find_blob(item.patch.info.blob_id)):
+                references.append(Reference.create(view, "patch", 0))
+                blobs.append(item.patch)
         with _record_failure(items):
             errors = await services.env.workers.run(
                 partial(services.store.commit, references, blobs)

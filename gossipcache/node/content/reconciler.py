@@ -291,7 +291,7 @@ class Reconciler:
         if reference.task_id not in self.followed_tasks:
             return False
         for item in self._index.get_references(reference.task_id):
-            if item.state != "unpublished" and self._index.has_complete_blob(item.blob_id):
+            if item.is_published_version and self._index.has_complete_blob(item.blob_id):
                 return item.blob_id == reference.blob_id
         return False
 
@@ -508,7 +508,7 @@ class Reconciler:
 
     def _build_announcement(self, task_id: TaskId) -> AnnouncedTask | None:
         """Describe the durable pieces only, because other nodes may drop their copies for ours."""
-        references = sorted(self._index.get_references(task_id), key=lambda r: not r.is_current)
+        references = sorted(self._index.get_references(task_id), key=_rank_for_announcement)
         blobs = (self._index.find_blob(item.blob_id) for item in references)
         if (blob := next(blobs, None)) is None:
             return None
@@ -558,6 +558,8 @@ def plan_references(
         the record                          the reference
         has not confirmed this current one  becomes provisional, to be replayed
         has this blob as current            becomes current
+        lists this patch, or soon may       stays
+        does not list this patch            is removed
         is not of the epoch written to      becomes provisional: the write may have succeeded there
         may be revived by such a replay     stays
         has this blob as previous           becomes previous
@@ -595,6 +597,11 @@ def plan_references(
             return replace(old, epoch=0), None
         if live is not None and old.blob_id == live.blob_id:
             return old.with_manifest(live, "current"), None
+        if old.state == "patch":
+            is_listed = any(signed and signed.find_blob(old.blob_id) for signed in (live, previous))
+            may_be_listed = bool(pending) or any(map(needs_replay, references))
+            is_kept = is_listed or (may_be_listed and old.generation > deleted_version)
+            return old, None if is_kept else "superseded"
         if is_in_doubt(old):
             return replace(old.with_state("current"), version=0, epoch=0), None
         if is_record_lost:
@@ -650,6 +657,11 @@ def plan_degraded_references(
             )
             return list(supersede_references(planned, new))
     return list(planned)
+
+
+def _rank_for_announcement(item: Reference) -> tuple[bool, bool]:
+    """Sort the current blob first, and superseded ones last, because the list may be truncated."""
+    return not item.is_current, item.state == "superseded"
 
 
 def _adopt_equal_content(signed: SignedManifest, item: Reference) -> Reference:

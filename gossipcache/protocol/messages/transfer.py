@@ -32,7 +32,14 @@ from typing import Annotated, Literal
 from msgspec import Meta
 
 from gossipcache.protocol.codec import CompactRecord, Message
-from gossipcache.protocol.manifest import MAX_PIECES, BlobIdBytes, Count, Digest, NodeIdBytes
+from gossipcache.protocol.manifest import (
+    MAX_PIECES,
+    BlobIdBytes,
+    Count,
+    Digest,
+    NodeIdBytes,
+    TaskIdBytes,
+)
 from gossipcache.protocol.messages.records import MAX_TASKS_PER_MESSAGE, TaskIdBatch
 
 MAX_PAGE_BYTES = 32 * 1024
@@ -188,6 +195,22 @@ class InlineContentResponse(Message, frozen=True, kw_only=True, tag="contents"):
     """The requested content, in request order, truncated to fit in one message."""
 
     contents: Annotated[tuple[InlineContentEntry, ...], Meta(max_length=MAX_TASKS_PER_MESSAGE)]
+
+
+class DownloadRateRequest(Message, frozen=True, kw_only=True, tag="download_rate"):
+    """A publisher's request for how fast a holder of the previous version would get a new one.
+
+    The publisher skips the patch if creating it would take longer than it saves.
+    """
+
+    task_id: TaskIdBytes
+
+
+class DownloadRateResponse(Message, frozen=True, kw_only=True, tag="download_rate_reply"):
+    """The rate of the last large download of the requester's content, or else 0."""
+
+    bytes_per_s: Count | None
+    """None if the responder does not use patches."""
 
 
 class SpoolReadRequest(Message, frozen=True, kw_only=True, tag="read_spool"):

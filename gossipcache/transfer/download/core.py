@@ -353,6 +353,10 @@ class DownloadCore:
         }
         return tuple((silent | self._faults).values())
 
+    def restart_stall_timer(self, now: float) -> None:
+        """Disregard the time until now, in which the driver did not need any parent."""
+        self._stall_detector.record_progress(now)
+
     def handle_event(self, event: Event, now: float) -> list[Effect]:
         """Process `event`, ignoring it if it refers to an unknown parent or request."""
         effects: list[Effect] = []

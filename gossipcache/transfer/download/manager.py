@@ -4,7 +4,15 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import AsyncIterator, Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import (
+    AsyncIterator,
+    Callable,
+    Collection,
+    Iterable,
+    Iterator,
+    Mapping,
+    Sequence,
+)
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from dataclasses import dataclass
 from functools import partial
@@ -24,6 +32,7 @@ from gossipcache.transfer.download.progress import (
     DownloadProgressCallback,
     DownloadResult,
     ParentFault,
+    StallDiagnoser,
     StallVerdict,
 )
 from gossipcache.transfer.download.runner import (
@@ -159,6 +168,7 @@ class _Caller:
     reference: Reference
     source: NodeId | None
     output_device: int | None
+    diagnose_stall: StallDiagnoser
 
     @property
     def origin(self) -> tuple[TaskId, NodeId | None]:
@@ -176,6 +186,7 @@ class _SharedDownload:
         signed: SignedManifest,
         compute_digest: str | None = None,
         reclaim_space: SpaceReclaimer | None = None,
+        patch_sources: Mapping[NodeId, int] = {},
     ) -> None:
         self._downloader = downloader
         self._store = downloader.store
@@ -193,6 +204,7 @@ class _SharedDownload:
             self._on_written,
             compute_digest=compute_digest,
             reclaim_space=reclaim_space,
+            patch_sources=patch_sources,
         )
         self._present: int | None = None
         """The bitmap of the readable pieces, or None until the blob has a row in the store."""
@@ -357,6 +369,7 @@ class _SharedDownload:
                 self._nursery.start_soon(self._run_session, caller.reference.signed, scope)
 
     async def _run_session(self, signed: SignedManifest, scope: trio.CancelScope) -> None:
+        await self._demand.needs_parents.wait()
         if self._present is not None:
             have: Collection[int] = PieceSet(self._present, signed.manifest.piece_count)
         else:
@@ -388,8 +401,9 @@ class _SharedDownload:
             return await fail_on_stall_timeout(self._signed, faults, stalled_s, timed_out)
         verdicts: dict[tuple[TaskId, NodeId | None], StallVerdict] = {}
         while caller := next((c for c in self._callers if c.origin not in verdicts), None):
-            diagnose = fail_on_stall_timeout if caller.source else self._downloader.diagnose_stall
-            verdict = await diagnose(caller.reference.signed, faults, stalled_s, timed_out)
+            verdict = await caller.diagnose_stall(
+                caller.reference.signed, faults, stalled_s, timed_out
+            )
             if verdict.error is None:
                 return verdict
             verdicts[caller.origin] = verdict
@@ -484,6 +498,13 @@ class DownloadManager:
         """The number of running downloads."""
         return len(self._running)
 
+    def is_running(self, blob_id: BlobId) -> bool:
+        return blob_id in self._running
+
+    def get_measured_rate(self, publisher: NodeId) -> float:
+        """Return the bytes per second of the last large download of a node's content, or 0."""
+        return self._downloader.measured_rates.get(publisher, 0.0)
+
     def on_references_changed(self, task_ids: Iterable[TaskId]) -> None:
         """Fail the callers whose reference is gone, and finish downloads of imported blobs."""
         changed = frozenset(task_ids)
@@ -503,6 +524,8 @@ class DownloadManager:
         linger_s: float = 0.0,
         source: NodeId | None = None,
         output_device: int | None = None,
+        patch_sources: Mapping[NodeId, int] = {},
+        diagnose_stall: StallDiagnoser | None = None,
     ) -> AsyncIterator[DownloadHandle]:
         """Attach to the download of a blob, starting it if necessary, and hold a lease on it.
 
@@ -520,8 +543,12 @@ class DownloadManager:
                 readers linger, so this also keeps requests short enough for seeking.
             source: A parent to use instead of asking the task's schedulers.
             output_device: See `PieceDemand`.
+            patch_sources: See `PieceDemand`. Ignored if the download is running.
+            diagnose_stall: Replaces that of the `Downloader` for this caller.
         """
-        shared = await self._get_or_start_download(reference.signed, compute_digest, reclaim_space)
+        shared = await self._get_or_start_download(
+            reference.signed, compute_digest, reclaim_space, patch_sources
+        )
         piece_count = reference.signed.manifest.piece_count
         handle = DownloadHandle(
             piece_count,
@@ -530,7 +557,8 @@ class DownloadManager:
             fetch_all=fetch_all,
             may_seek=linger_s > 0,
         )
-        caller = _Caller(handle, reference, source, output_device)
+        default = fail_on_stall_timeout if source else self._downloader.diagnose_stall
+        caller = _Caller(handle, reference, source, output_device, diagnose_stall or default)
         with self._downloader.store.lease(reference.blob_id):
             try:
                 shared.attach(caller)
@@ -611,6 +639,7 @@ class DownloadManager:
         signed: SignedManifest,
         compute_digest: str | None,
         reclaim_space: SpaceReclaimer | None,
+        patch_sources: Mapping[NodeId, int],
     ) -> _SharedDownload:
         while (shared := self._running.get(signed.blob_id)) is not None:
             shared.drop_removed_references([signed.task_id])
@@ -620,7 +649,12 @@ class DownloadManager:
         if self._nursery is None:
             raise Interrupted("the node is not running")
         shared = _SharedDownload(
-            self._downloader, self._open_session, signed, compute_digest, reclaim_space
+            self._downloader,
+            self._open_session,
+            signed,
+            compute_digest,
+            reclaim_space,
+            patch_sources,
         )
         self._running[signed.blob_id] = shared
         metrics = self._downloader.metrics

@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
 from functools import partial
+from typing import TYPE_CHECKING
 
 import trio
 
-from gossipcache.errors import NodeUnreachable
+from gossipcache.errors import IntegrityError, NodeUnreachable
 from gossipcache.model.config import TransferConfig
 from gossipcache.model.ids import BlobId, NodeId
 from gossipcache.net.interface import RpcTransport
-from gossipcache.protocol.bitmap import PieceSet
+from gossipcache.protocol.bitmap import PieceSet, full_bitmap
 from gossipcache.protocol.blob import BlobInfo
 from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.protocol.swarm import ParentSource, PieceReport
@@ -58,10 +60,16 @@ from gossipcache.transfer.download.progress import (
 from gossipcache.transfer.download.writer import IncomingPiece, PieceWriter
 from gossipcache.transfer.limits import TransferLimits
 from gossipcache.transfer.merkle import DigestTree
+from gossipcache.transfer.patch.route import open_chain
 from gossipcache.transfer.store.rows import Reference
 from gossipcache.transfer.store.store import Store
 
+if TYPE_CHECKING:
+    from gossipcache.transfer.patch.decoder import PatchChain
+
 PIECE_REPORT_INTERVAL_S = 0.25
+MIN_MEASURED_LEAVES = 16
+"""The duration of a smaller download says more about latency than about bandwidth."""
 REQUESTS_PER_THREAD = 16
 BUFFER_BYTES_PER_THREAD = 40 * 2**20
 """Bounds the requests of all downloads. Each may occupy a connection, which buffers two leaves."""
@@ -90,6 +98,8 @@ class PieceDemand:
         compute_digest: "sha256" or "blake3", to hash the content as it arrives. The store remembers
             the result, so that `Store.verify_digest` need not read the blob again.
         reclaim_space: Awaited with the digest tree, before the blob is created in the store.
+        patch_sources: The bytes of patches that each node has sent for this download. They are
+            included in its progress and result.
     """
 
     def __init__(
@@ -99,11 +109,15 @@ class PieceDemand:
         *,
         compute_digest: str | None = None,
         reclaim_space: SpaceReclaimer | None = None,
+        patch_sources: Mapping[NodeId, int] = {},
     ) -> None:
         self.on_progress = on_progress
         self.on_written = on_written
         self.compute_digest = compute_digest
         self.reclaim_space = reclaim_space
+        self.patch_sources = patch_sources
+        self.needs_parents = trio.Event()
+        """Set once it is clear that patches will not supply every piece."""
         self.priority_pieces = 0
         """The bitmap of the pieces to fetch first."""
         self.fetch_all = True
@@ -181,12 +195,13 @@ class _ParentTransferStats:
 class DownloadStats:
     """Byte counts for one download, and the per-parent reports pending for the scheduler."""
 
-    def __init__(self, blob: BlobInfo) -> None:
+    def __init__(self, blob: BlobInfo, patch_sources: Mapping[NodeId, int] = {}) -> None:
         self._blob = blob
         self._unreported: dict[NodeId, _ParentTransferStats] = {}
         self.resumed_bytes = 0
         self.done_bytes = 0
-        self.bytes_by_source: dict[NodeId, int] = {}
+        self.received_bytes = 0
+        self.bytes_by_source = dict(patch_sources)
 
     def record_resumed(self, have: PieceSet) -> None:
         """Count the pieces that were in the store when the download started."""
@@ -198,10 +213,15 @@ class DownloadStats:
         self.resumed_bytes += size
         self.done_bytes += size
 
+    def record_patched(self, index: int) -> None:
+        """Count a piece that was rebuilt from patches."""
+        self.done_bytes += self._blob.piece_length(index)
+
     def record_received(self, source: NodeId, index: int, elapsed_s: float) -> None:
         """Count a verified piece that `source` delivered in `elapsed_s`."""
         size = self._blob.piece_length(index)
         self.done_bytes += size
+        self.received_bytes += size
         self.bytes_by_source[source] = self.bytes_by_source.get(source, 0) + size
         stats = self._unreported.setdefault(source, _ParentTransferStats())
         stats.pieces.append(index)
@@ -254,6 +274,8 @@ class Downloader:
         self.diagnose_stall = diagnose_stall
         self.live_pieces = LivePieces()
         """The pieces written so far, shared with `PieceServer` so that it can serve them early."""
+        self.measured_rates: dict[NodeId, float] = {}
+        """The bytes per second of the last large download of each publisher's content."""
         self._running_count = 0
 
     def compute_request_budget(self, blob: BlobInfo) -> int:
@@ -344,7 +366,7 @@ class _DownloadRunner:
             downloader.limits.thread_count,
         )
         self._digest_tree = SharedDigestTree(self._blob)
-        self._stats = DownloadStats(self._blob)
+        self._stats = DownloadStats(self._blob, demand.patch_sources)
         self._writer = PieceWriter(self._workers, downloader.store, self._blob, into)
         self._is_cached = into is None
         self._live_pieces = downloader.live_pieces if self._is_cached else LivePieces()
@@ -355,6 +377,7 @@ class _DownloadRunner:
         """A cancel scope whose deadline tracks the core's next timeout."""
         self._nursery: trio.Nursery | None = None
         self._error: BaseException | None = None
+        self._started_at = trio.current_time()
 
     async def run(self) -> DownloadResult:
         try:
@@ -375,14 +398,23 @@ class _DownloadRunner:
     async def _fetch_pieces(self) -> None:
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
-            self._spawn(self._watch_assignments)
-            self._spawn(self._watch_limits)
-            self._spawn(self._watch_demand)
-            self._spawn(self._open_store_and_deduplicate)
-            self._spawn(self._report_loop)
-            self._spawn(self._timer_loop)
+            self._spawn(self._choose_sources)
         if self._error is None:
             await self._finalize()
+
+    async def _choose_sources(self) -> None:
+        """Take pieces from stored patches, and then from local duplicates and from parents."""
+        if self._signed.manifest.patches and self._is_cached and await self._apply_patches():
+            self._stop()
+            return
+        self._demand.needs_parents.set()
+        self._core.restart_stall_timer(trio.current_time())
+        self._spawn(self._watch_assignments)
+        self._spawn(self._watch_limits)
+        self._spawn(self._watch_demand)
+        self._spawn(self._open_store_and_deduplicate)
+        self._spawn(self._report_loop)
+        self._spawn(self._timer_loop)
 
     # Background tasks
 
@@ -429,11 +461,22 @@ class _DownloadRunner:
 
     async def _open_store_and_deduplicate(self) -> None:
         """Wait for the digest tree, open the store, and copy any local duplicates."""
-        tree = await self._writer.load_stored_tree()
-        if tree is not None:
-            self._digest_tree.set_tree(tree)
-        await self._digest_tree.completed.wait()
+        if not self._digest_tree.completed.is_set():
+            if (tree := await self._writer.load_stored_tree()) is not None:
+                self._digest_tree.set_tree(tree)
+            await self._digest_tree.completed.wait()
         self._dispatch_event(DigestTreeReady())
+        if not self._writer.is_open:
+            await self._open_store()
+        if self._missing_pieces and self._blob.leaf_count > 1:
+            dedup = await self._workers.run(self._find_local_duplicates)
+            self._is_copying = dedup.may_share_files or bool(dedup.copyable_pieces)
+            self._dispatch_demand()
+        self._dispatch_event(StoreReady(self._present_pieces))
+        if self._is_copying:
+            await self._copy_local_duplicates(dedup)
+
+    async def _open_store(self) -> None:
         if self._demand.reclaim_space is not None:
             await self._demand.reclaim_space(self._digest_tree.tree)
         resumed = await self._writer.open(
@@ -444,13 +487,6 @@ class _DownloadRunner:
         self._notify_progress()
         if self._demand.compute_digest is not None:
             self._spawn(self._hash_loop)
-        if not resumed.complete and self._blob.leaf_count > 1:
-            dedup = await self._workers.run(self._find_local_duplicates)
-            self._is_copying = dedup.may_share_files or bool(dedup.copyable_pieces)
-            self._dispatch_demand()
-        self._dispatch_event(StoreReady(resumed.bits))
-        if self._is_copying:
-            await self._copy_local_duplicates(dedup)
 
     async def _hash_loop(self) -> None:
         while True:
@@ -461,8 +497,55 @@ class _DownloadRunner:
     def _present_pieces(self) -> int:
         return self._live_pieces.get_bitmap(self._signed.blob_id) or 0
 
+    @property
+    def _missing_pieces(self) -> int:
+        return full_bitmap(self._blob.piece_count) & ~self._present_pieces
+
     def _has_piece(self, index: int) -> bool:
         return bool(self._present_pieces >> index & 1)
+
+    # Patches
+
+    async def _apply_patches(self) -> bool:
+        """Rebuild pieces as callers need them, and return whether that has completed the blob.
+
+        We stop at the first piece that fails, which bounds the time that a bad patch can cost.
+        """
+        with ExitStack() as files:
+            try:
+                chain = await self._workers.run(
+                    partial(open_chain, self._downloader.store, self._signed, files)
+                )
+            except (IntegrityError, OSError):
+                self._metrics.count("patch_failures", cause="invalid")
+                return False
+            if chain is None:
+                return False
+            self._digest_tree.set_tree(chain.tree)
+            await self._open_store()
+            while missing := self._missing_pieces:
+                wanted = self._demand.priority_pieces & missing
+                if not (wanted or self._demand.fetch_all):
+                    await self._demand.wait_for_change()
+                    continue
+                wanted = wanted or missing
+                index = (wanted & -wanted).bit_length() - 1
+                if not await self._workers.run(partial(self._rebuild_piece, chain, index)):
+                    self._metrics.count("patch_failures", cause="invalid")
+                    return False
+                self._metrics.count("patch_rebuilt_bytes", self._blob.piece_length(index))
+                self._stats.record_patched(index)
+                self._writer.record_piece(index)
+                self._live_pieces.add(self._signed.blob_id, index)
+                self._notify_progress()
+        return True
+
+    def _rebuild_piece(self, chain: PatchChain, index: int) -> bool:
+        try:
+            piece = chain.read_piece(index)
+        except (IntegrityError, OSError):
+            return False
+        return self._writer.write_leaves(index * self._blob.piece_size, piece)
 
     # Deduplication
 
@@ -637,6 +720,8 @@ class _DownloadRunner:
             self._metrics.count("pieces_received")
             self._metrics.count("piece_received_bytes", length)
             self._metrics.received.add(length)
+            if self._signed.is_patch_view:
+                self._metrics.count("patch_received_bytes", length)
             self._stats.record_received(received.parent, index, received.elapsed_s / received.count)
             self._writer.record_piece(index)
             self._live_pieces.add(self._signed.blob_id, index)
@@ -669,6 +754,10 @@ class _DownloadRunner:
             self._parent_source.report_pieces(have if self._is_cached else (), reports)
 
     async def _finalize(self) -> None:
+        if self._stats.received_bytes >= MIN_MEASURED_LEAVES * self._config.leaf_size_bytes:
+            elapsed_s = max(trio.current_time() - self._started_at, 1e-6)
+            rate = self._stats.received_bytes / elapsed_s
+            self._downloader.measured_rates[self._signed.publisher] = rate
         await self._writer.finalize(self._demand.output_device)
         self._report_to_scheduler()
         if self._demand.on_written is not None:

@@ -92,6 +92,10 @@ class PieceWriter:
         self._is_synced = False
 
     @property
+    def is_open(self) -> bool:
+        return self._file is not None
+
+    @property
     def file(self) -> DiskFile:
         """The destination file. The contents of missing pieces are undefined."""
         assert self._file is not None

@@ -231,7 +231,7 @@ class ContentFiles:
         self._disk.remove(path)
         return is_cloned
 
-    def _open_number(self, number: int, mode: OpenMode) -> DiskFile:
+    def open_number(self, number: int, mode: OpenMode) -> DiskFile:
         with self._lock:
             if number in self._detached:
                 return self._disk.duplicate(self._detached[number])
@@ -270,7 +270,7 @@ class ContentFiles:
 
     def open(self, blob: Blob, mode: OpenMode) -> DiskFile:
         """Open a blob's content. A packed blob is always read-only."""
-        file = self._open_number(blob.location.file_number, mode)
+        file = self.open_number(blob.location.file_number, mode)
         if (offset := blob.location.pack_offset) is not None:
             return PackedContent(file, offset, blob.size)
         return self.attach_segments(file, blob.size, blob.segments, mode)
@@ -287,8 +287,8 @@ class ContentFiles:
             number = segments[position].file_number
             if mode == "write" and position not in frozen:
                 with suppress(PermissionError):  # It has been completed and linked by now.
-                    return self._open_number(number, mode)
-            return self._open_number(number, "read")
+                    return self.open_number(number, mode)
+            return self.open_number(number, "read")
 
         extents = [(item.offset, item.size) for item in segments]
         return SegmentedFile(base, size, extents, open_segment, frozen)
@@ -385,6 +385,11 @@ class Staging:
         self.segments = tuple(created)
         base = files.create(self.number, size - sum(segment.size for segment in segments))
         return files.attach_segments(base, size, self.segments, "write")
+
+    def open(self, size: int) -> DiskFile:
+        """Open the staged content for reading."""
+        base = self._files.open_number(self.number, "read")
+        return self._files.attach_segments(base, size, self.segments, "read")
 
     def reserve(self, size_bytes: int) -> None:
         """Reserve space for `size_bytes` more, or raise `NoSpace`."""

@@ -116,7 +116,8 @@ def _rebuild_index(store: Store, now_s: float) -> None:
         segments: tuple[Segment, ...] = ()
         for entry in _read_sidecar(store, number):
             segments = entry.segments or segments
-            if (signed := _verify_entry(entry)) is None:
+            # The manifest of a patch describes other content, and patches are expendable.
+            if entry.state == "patch" or (signed := _verify_entry(entry)) is None:
                 continue
             if signed.blob_id not in blobs:
                 location = Location(number, entry.pack_offset)

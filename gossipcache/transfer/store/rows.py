@@ -36,8 +36,11 @@ complete  Every piece is durable.
 suspect   The file may have been modified. No piece counts until the blob is verified again.
 """
 
-ReferenceState = Literal["unpublished", "current", "previous", "superseded"]
-"""The role of a blob in its task's record, as of the last reconciliation."""
+ReferenceState = Literal["unpublished", "current", "previous", "superseded", "patch"]
+"""The role of a blob in its task's record, as of the last reconciliation.
+
+A patch is not a version of the task. It stays only while a version lists it (`Manifest.patches`).
+"""
 
 RemovalReason = Literal[
     "deleted",
@@ -213,8 +216,9 @@ class Reference(Struct, frozen=True, kw_only=True, array_like=True, gc=False):
 
     @property
     def signed(self) -> SignedManifest:
-        """The manifest, decoded on demand."""
-        return _decode_manifest(Signed(self.payload, self.key, self.signature), self.renewal)
+        """The manifest, decoded on demand. For a patch, see `SignedManifest.patch_views`."""
+        signed = _decode_manifest(Signed(self.payload, self.key, self.signature), self.renewal)
+        return (self.state == "patch" and signed.find_blob(self.blob_id)) or signed
 
     @property
     def manifest_hash(self) -> bytes:
@@ -223,6 +227,11 @@ class Reference(Struct, frozen=True, kw_only=True, array_like=True, gc=False):
     @property
     def is_current(self) -> bool:
         return self.state == "current"
+
+    @property
+    def is_published_version(self) -> bool:
+        """Whether the name refers to this blob, or once did."""
+        return self.state not in ("unpublished", "patch")
 
     @property
     def is_provisional(self) -> bool:
@@ -270,7 +279,8 @@ def merge_reference(existing: Sequence[Reference], new: Reference) -> list[Refer
     if new.is_current and any(_supersedes(item, new) for item in existing):
         new = new.with_state("superseded")  # The record has changed since the caller read it.
     others = [item for item in existing if item.blob_id != new.blob_id]
-    if old := next((item for item in existing if item.blob_id == new.blob_id), None):
+    old = next((item for item in existing if item.blob_id == new.blob_id), None)
+    if old is not None and old.state != "patch":
         is_update = new.is_current and (new.version > 0 or not old.is_current)
         is_own_publish = new.is_pending and new.invite is None
         is_recharged = new.is_current and (new.invite is not None or new.key != old.key)

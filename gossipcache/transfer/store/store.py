@@ -868,7 +868,7 @@ class Store:
             durability = "best_effort"
         self.index.write(durability, references=changed, removed=[item for item, _ in removed])
         for item, reason in removed:
-            if reason != "spare":
+            if reason != "spare" and item.state != "patch":
                 _log_removal(item, reason)
         # An owner outlives the local copy, because it may still delete the task cluster-wide.
         self.index.set_owners(

@@ -1,0 +1,120 @@
+"""Download the patches that lead to a new version, before the download of that version starts.
+
+A patch is one more blob of its task, so it is scheduled, limited and verified like any other.
+Nothing here can make a read fail: without its patches, a version is downloaded whole.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack, suppress
+from functools import partial
+
+from msgspec.structs import replace
+
+from gossipcache.errors import GossipcacheError, NodeUnreachable
+from gossipcache.model.ids import BlobId, NodeId
+from gossipcache.node.content.eviction import evict_for
+from gossipcache.node.content.patch_policy import estimate_download_rate, is_patch_faster
+from gossipcache.node.context import NodeContext
+from gossipcache.protocol.manifest import SignedManifest
+from gossipcache.system.concurrency import map_concurrent
+from gossipcache.transfer.download.progress import DownloadProgress, ParentFault, StallVerdict
+from gossipcache.transfer.patch.route import PatchRoute, find_route
+from gossipcache.transfer.store.rows import Reference
+
+STALL_TIMEOUT_S = 10.0
+"""How long to wait for nodes that claim to have a patch, but send nothing."""
+HOLDER_LOOKUP_TIMEOUT_S = 2.0
+MAX_FRACTION_FOR_RANGES = 1 / 16
+"""The largest patches, relative to the content, that a reader of a range is made to wait for."""
+
+
+async def fetch_patches(
+    services: NodeContext,
+    reference: Reference,
+    leases: ExitStack,
+    on_progress: Callable[[DownloadProgress], None],
+    *,
+    fetch_all: bool,
+    source: NodeId | None,
+) -> Counter[NodeId]:
+    """Store the patches for `reference` if that saves time, and return the bytes from each node.
+
+    If they are complete, `leases` keeps them and their base.
+    """
+    received: dict[BlobId, Counter[NodeId]] = {}
+    if (route := _choose_route(services, reference, fetch_all=fetch_all)) is None:
+        return Counter()
+    store = services.store
+    missing = [item for item in route.patches if not store.index.has_complete_blob(item.blob_id)]
+
+    def record_progress(blob_id: BlobId, progress: DownloadProgress) -> None:
+        received[blob_id] = Counter(progress.bytes_by_source)
+        total = sum(received.values(), Counter[NodeId]())
+        on_progress(DownloadProgress(total.total(), 0, total))
+
+    async def fetch(patch: SignedManifest) -> None:
+        created = Reference.create(patch, "patch", reference.version)
+        async with services.downloads.join(
+            replace(created, invite=reference.invite),
+            on_progress=partial(record_progress, patch.blob_id),
+            source=source,
+            diagnose_stall=partial(_diagnose_stall, services),
+        ) as download:
+            received[patch.blob_id] = Counter((await download.wait_written()).bytes_by_source)
+
+    with ExitStack() as held:
+        for blob_id in (route.base, *(item.blob_id for item in route.patches)):
+            held.enter_context(store.lease(blob_id))
+        needed_bytes = sum(item.manifest.size for item in missing)
+        needed_bytes += 0 if store.index.find_blob(reference.blob_id) else reference.size
+        await evict_for(services, needed_bytes)
+        free_bytes = await services.env.workers.run(store.quota.measure_free_bytes)
+        if store.quota.get_excess_bytes(needed_bytes) > 0 or needed_bytes > free_bytes:
+            return Counter()  # The new version fits only in place of its base.
+        try:
+            await map_concurrent(missing, fetch, limit=len(route.patches))
+        except* (GossipcacheError, OSError):
+            services.metrics.count("patch_failures", cause="unavailable")
+        else:
+            leases.enter_context(held.pop_all())
+    return sum(received.values(), Counter[NodeId]())
+
+
+def _choose_route(
+    services: NodeContext, reference: Reference, *, fetch_all: bool
+) -> PatchRoute | None:
+    signed, index = reference.signed, services.store.index
+    blob = index.find_blob(reference.blob_id)
+    # Readers of ranges keep coming back, and must not wait for a lost patch each time.
+    if services.downloads.is_running(reference.blob_id) or (blob and not fetch_all):
+        return None
+    if not services.config.transfer.patches or (route := find_route(index, signed)) is None:
+        return None
+    missing_bytes = reference.size - (blob.have.count * blob.info.piece_size if blob else 0)
+    patch_bytes = sum(item.manifest.size for item in route.patches)
+    if patch_bytes >= missing_bytes * (1 if fetch_all else MAX_FRACTION_FOR_RANGES):
+        return None
+    rate = estimate_download_rate(services, reference.task_id, signed.publisher)
+    return route if is_patch_faster(rate, missing_bytes, patch_bytes, len(route.patches)) else None
+
+
+async def _diagnose_stall(
+    services: NodeContext,
+    patch: SignedManifest,
+    faults: Sequence[ParentFault],
+    stalled_s: float,
+    timed_out: bool,
+) -> StallVerdict:
+    """Abandon a patch as soon as no working node has it; see `StallDiagnoser`."""
+    excluded = {services.node_id, *(fault.parent for fault in faults if fault.cause != "busy")}
+    if not timed_out and stalled_s < STALL_TIMEOUT_S:
+        with suppress(GossipcacheError):
+            holders = await services.announcer.find_holders(
+                patch.task_id, HOLDER_LOOKUP_TIMEOUT_S, patch.blob_id
+            )
+            if holders.has_all_pieces and {item.node_id for item in holders.online} - excluded:
+                return StallVerdict("", None)
+    return StallVerdict("", NodeUnreachable("cannot download a patch: no node is sending it"))

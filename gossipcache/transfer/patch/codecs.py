@@ -1,0 +1,143 @@
+"""Encode the bytes of a unit relative to a window of the base. No codec knows any file format.
+
+    kind     suits                       body
+    SAME     equal bytes                 none
+    SPARSE   few changes in place        their count, the gaps between them, and new - old of each
+    PLANES   many changes in place       new - old of every byte, with every fourth byte together
+    MATCHES  insertions and moves        Zstandard, with a wider window as the dictionary
+    RAW      anything else               the bytes
+
+Subtraction suits numbers better than XOR does: a weight that moves by one unit in the last place
+always yields 1 or 255. Bytes of equal significance are grouped into *planes*, as by the shuffle
+filter of HDF5.
+
+The decoders raise `ValueError` if a body is invalid, and never allocate more than a small multiple
+of the unit's length.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Callable, Iterable
+
+import numpy as np
+import zstandard
+from numpy.typing import NDArray
+
+ByteArray = NDArray[np.uint8]
+
+MIN_BYTES_PER_SPARSE_CHANGE = 8
+PLANE_COUNT = 4
+_CHANGE_COUNT = struct.Struct("<I")
+_MAX_WINDOW_LOG = 23
+_ENTROPY_CODING = zstandard.ZstdCompressionParameters(
+    strategy=zstandard.STRATEGY_FAST, window_log=17, hash_log=6, min_match=7
+)
+"""Planes have few repeats, so we all but disable the search for them."""
+
+
+class WindowReader:
+    """Content that reads as zeros before its start and after its end."""
+
+    def __init__(self, read_into: Callable[[int, memoryview], int], size: int) -> None:
+        self._read_into = read_into
+        self.size = size
+
+    def read_into(self, offset: int, out: ByteArray) -> None:
+        """Fill `out` from `offset` on. Raises `ValueError` if the content is truncated."""
+        start, end = max(offset, 0), min(offset + len(out), self.size)
+        if end - start != len(out):
+            out[:] = 0
+        if start < end:
+            view = out[start - offset : end - offset].data
+            if self._read_into(start, view) != len(view):
+                raise ValueError("the content is truncated")
+
+    def read(self, offset: int, count: int) -> ByteArray:
+        self.read_into(offset, out := np.empty(count, np.uint8))
+        return out
+
+    def read_dictionary(self, offset: int, count: int) -> zstandard.ZstdCompressionDict:
+        """Return the window of a MATCHES unit, widened by its own length on each side."""
+        content = self.read(offset - count, 3 * count).tobytes()
+        return zstandard.ZstdCompressionDict(content, zstandard.DICT_TYPE_RAWCONTENT)
+
+
+def encode_sparse(new: ByteArray, old: ByteArray, is_changed: NDArray[np.bool_]) -> bytes:
+    positions = np.flatnonzero(is_changed)
+    gaps = positions.astype("<u4")
+    gaps[1:] -= gaps[:-1] + 1
+    low, middle, high, _ = gaps.view(np.uint8).reshape(-1, 4).T
+    planes = (low, middle, high, new[positions] - old[positions])
+    return _CHANGE_COUNT.pack(len(positions)) + _compress_planes(planes)
+
+
+def decode_sparse(body: bytes, window: ByteArray) -> None:
+    """Apply a SPARSE body to `window` in place."""
+    count = int.from_bytes(body[: _CHANGE_COUNT.size], "little")
+    if not 0 < count <= len(window) // MIN_BYTES_PER_SPARSE_CHANGE:
+        raise ValueError(f"invalid number of changes: {count}")
+    _decompress_into(body[_CHANGE_COUNT.size :], planes := np.empty(4 * count, np.uint8))
+    low, middle, high, differences = planes.reshape(4, count)
+    gaps = high.astype(np.intp) << 16 | middle.astype(np.intp) << 8 | low
+    positions = np.cumsum(gaps + 1) - 1
+    if positions[-1] >= len(window):
+        raise ValueError("a change lies outside its unit")
+    window[positions] += differences
+
+
+def encode_planes(new: ByteArray, old: ByteArray) -> bytes:
+    differences = new - old
+    return _compress_planes(differences[first::PLANE_COUNT] for first in range(PLANE_COUNT))
+
+
+def decode_planes(body: bytes, window: ByteArray) -> None:
+    """Apply a PLANES body to `window` in place."""
+    _decompress_into(body, differences := np.empty_like(window))
+    for first, plane in enumerate(np.array_split(differences, PLANE_COUNT)):
+        window[first::PLANE_COUNT] += plane
+
+
+def encode_matches(new: ByteArray, dictionary: zstandard.ZstdCompressionDict) -> bytes:
+    """Encode like `zstd --patch-from`."""
+    window_log = max(zstandard.WINDOWLOG_MIN, (len(new) + len(dictionary) - 1).bit_length())
+    parameters = zstandard.ZstdCompressionParameters(
+        strategy=zstandard.STRATEGY_DFAST,
+        window_log=window_log,
+        hash_log=window_log - 2,
+        chain_log=window_log - 4,
+        min_match=5,
+    )
+    compressor = zstandard.ZstdCompressor(dict_data=dictionary, compression_params=parameters)
+    return compressor.compress(new.data)
+
+
+def decode_matches(body: bytes, dictionary: zstandard.ZstdCompressionDict, out: ByteArray) -> None:
+    _decompress_into(body, out, dictionary)
+
+
+def measure_compressed_size(data: ByteArray) -> int:
+    """Return the size that `data` compresses to without the help of a base."""
+    return len(zstandard.compress(data.data, level=1))
+
+
+def _compress_planes(planes: Iterable[ByteArray]) -> bytes:
+    """Compress planes into one frame. Each ends a block, so it gets a Huffman table of its own."""
+    stream = zstandard.ZstdCompressor(compression_params=_ENTROPY_CODING).compressobj()
+    parts = []
+    for plane in planes:
+        parts.append(stream.compress(np.ascontiguousarray(plane).data))
+        parts.append(stream.flush(zstandard.COMPRESSOBJ_FLUSH_BLOCK))
+    return b"".join((*parts, stream.flush()))
+
+
+def _decompress_into(
+    frame: bytes, out: ByteArray, dictionary: zstandard.ZstdCompressionDict | None = None
+) -> None:
+    # `zstandard.decompress` believes the size in the frame's header, whatever `max_output_size` is.
+    decompressor = zstandard.ZstdDecompressor(dictionary, max_window_size=2**_MAX_WINDOW_LOG)
+    try:
+        if decompressor.stream_reader(frame).readinto(out.data) != len(out):
+            raise ValueError("a body is too short")
+    except zstandard.ZstdError as error:
+        raise ValueError(str(error)) from error

@@ -1,0 +1,56 @@
+"""Find the patches that lead from a stored blob to a new version, and open them."""
+
+from __future__ import annotations
+
+from contextlib import ExitStack, closing
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from gossipcache.errors import GossipcacheError
+from gossipcache.model.ids import BlobId
+from gossipcache.protocol.manifest import SignedManifest
+from gossipcache.system.filesystem import DiskFile
+from gossipcache.transfer.store.index import StoreIndex
+from gossipcache.transfer.store.store import Store
+
+if TYPE_CHECKING:
+    from gossipcache.transfer.patch.decoder import PatchChain
+
+
+@dataclass(frozen=True, slots=True)
+class PatchRoute:
+    """A complete local blob, and the patches to apply to it, oldest first."""
+
+    base: BlobId
+    patches: tuple[SignedManifest, ...]
+    """See `SignedManifest.patch_views`."""
+
+
+def find_route(index: StoreIndex, signed: SignedManifest) -> PatchRoute | None:
+    """Return the shortest route to the content of `signed`. The patches need not be stored."""
+    for position, patch in enumerate(signed.manifest.patches):
+        if index.has_complete_blob(base := BlobId(patch.base)):
+            return PatchRoute(base, signed.patch_views[position::-1])
+    return None
+
+
+def open_chain(store: Store, signed: SignedManifest, files: ExitStack) -> PatchChain | None:
+    """Open a route whose patches are all stored, and keep its blobs until `files` is closed.
+
+    This blocks. It returns None if there is no such route, and raises `IntegrityError` if a patch
+    is invalid.
+    """
+
+    def open_blob(blob_id: BlobId) -> DiskFile:
+        files.enter_context(store.lease(blob_id))
+        return files.enter_context(closing(store.open_complete(blob_id)))
+
+    if (route := find_route(store.index, signed)) is None:
+        return None
+    try:
+        base, patches = open_blob(route.base), [open_blob(item.blob_id) for item in route.patches]
+    except (GossipcacheError, OSError):
+        return None
+    from gossipcache.transfer.patch.decoder import PatchChain
+
+    return PatchChain(base, patches, signed.manifest.blob)
