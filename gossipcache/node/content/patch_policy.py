@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+from functools import partial
 from math import inf
 
-from gossipcache.model.ids import NodeId, TaskId
+from gossipcache.errors import NodeUnreachable
+from gossipcache.model.ids import BlobId, NodeId, TaskId
 from gossipcache.net.interface import Peer
+from gossipcache.node.content.availability import query_availability
 from gossipcache.node.context import NodeContext
-from gossipcache.protocol.manifest import SignedManifest
+from gossipcache.protocol.manifest import MAX_PATCHES, SignedManifest
 from gossipcache.protocol.messages.transfer import DownloadRateRequest, DownloadRateResponse
-from gossipcache.system.concurrency import result_or_error
+from gossipcache.system.concurrency import map_concurrent
 
 APPLIED_BYTES_PER_S = 7e8
 """How fast one core rebuilds, verifies and writes content. Each further patch adds a third."""
@@ -49,23 +52,40 @@ async def handle_download_rate_request(
 
 
 async def poll_slowest_rate(services: NodeContext, base: SignedManifest) -> float | None:
-    """Return the lowest download rate among the other holders of `base`, or 0 if it is unknown.
+    """Return the lowest download rate among the nodes that could use a patch from `base`.
 
-    Returns None if no node could use a patch.
+    Returns 0 if that rate is unknown, and None if there is no such node.
     """
-    task_id, zone_of = base.task_id, services.membership.zone_of
-    found = await result_or_error(
-        lambda: services.announcer.find_holders(task_id, POLL_TIMEOUT_S, base.blob_id)
-    )
-    if isinstance(found, Exception):
+    try:
+        holders = await _find_potential_users(services, base)
+    except NodeUnreachable:
         return 0.0
-    holders = [item.node_id for item in found.online if item.node_id != services.node_id]
     if not holders:
-        return None
+        return 0.0 if await _may_have_offline_users(services, base) else None
+    zone_of = services.membership.zone_of
     holders.sort(key=lambda node: zone_of(node) == zone_of(services.node_id))
-    polled, request = holders[:MAX_POLLED_HOLDERS], DownloadRateRequest(task_id=task_id)
+    polled, request = holders[:MAX_POLLED_HOLDERS], DownloadRateRequest(task_id=base.task_id)
     responses = await services.request_all(polled, request, DownloadRateResponse, POLL_TIMEOUT_S)
     if len(responses) < len(polled):
         return 0.0
     rates = [item.bytes_per_s for item in responses.values() if item.bytes_per_s is not None]
-    return min(services.limits.upload.get_lowest_rate(task_id), *rates) if rates else None
+    return min(services.limits.upload.get_lowest_rate(base.task_id), *rates) if rates else None
+
+
+async def _find_potential_users(services: NodeContext, base: SignedManifest) -> list[NodeId]:
+    """Return the other online holders of every version that the new chain could start from."""
+    older = [BlobId(patch.base) for patch in base.manifest.patches[: MAX_PATCHES - 1]]
+    find_holders = partial(services.announcer.find_holders, base.task_id, POLL_TIMEOUT_S)
+    found = await map_concurrent([base.blob_id, *older], find_holders, limit=MAX_PATCHES)
+    holders = dict.fromkeys(item.node_id for lookup in found for item in lookup.online)
+    return [node for node in holders if node != services.node_id]
+
+
+async def _may_have_offline_users(services: NodeContext, base: SignedManifest) -> bool:
+    if all(services.membership.is_alive(item.node_id) for item in services.membership.members()):
+        return False
+    # The schedulers remember offline holders of the current version only.
+    manifest = base.manifest
+    return bool(
+        manifest.patches or (await query_availability(services, manifest.cid, manifest.tag)).offline
+    )
