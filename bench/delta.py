@@ -1,7 +1,7 @@
 """Measure how new versions reach four followers: with patches, without, and with `rsync -z`.
 
 Two clusters run side by side in separate networks, so that their rounds can be interleaved. They
-differ only in the setting `patches`. Traffic is encrypted, and all flags are the defaults.
+differ only in the setting `transfer.patches`. Traffic is encrypted, and all flags are the defaults.
 
 A node skips a patch if its recent downloads were fast. The cluster with patches therefore always
 downloads the first version of a series at the rate under test.
@@ -219,7 +219,8 @@ def _create_testbed(directory: Path) -> Iterator[_Testbed]:
             cluster = run_cluster(network.machines, homes, NODE_PORT, settings=settings)
             return _Cluster(network, list(stack.enter_context(cluster)), stack)
 
-        patched, plain = start_cluster("patched", {}), start_cluster("plain", {"patches": "false"})
+        patched = start_cluster("patched", {})
+        plain = start_cluster("plain", {"transfer.patches": "false"})
         ssh = stack.enter_context(run_sshd(directory / "ssh", plain.network.machines[0]))
         yield _Testbed(patched, plain, ssh)
 
