@@ -547,6 +547,7 @@ class MemberUsage(Struct, frozen=True):
     conflicts: tuple[tuple[str, str], ...]
     conflict_count: int
     mirror: dict[str, int]
+    patches: dict[str, int]
 
 
 class MemberOverview(Struct, frozen=True):

@@ -60,7 +60,7 @@ export async function refresh() {
   points = Math.min(MAX_CHART_POINTS, (Math.ceil(((oldest + 1) * interval) / 60) * 60) / interval + 1);
   const conflicts = listConflicts();
   show(tiles, ...buildTiles(overview, conflicts));
-  show(panels, throughput(interval), mirrors(), conflicts.count ? conflictList(conflicts) : null);
+  show(panels, throughput(interval), mirrors(), patches(), conflicts.count ? conflictList(conflicts) : null);
   showRows();
 }
 
@@ -128,11 +128,21 @@ function mirrors() {
   const total = (key) => sum(members.map((one) => one.usage?.mirror[key] ?? 0));
   const [hits, downloads, fromOrigin] = [total("hits"), total("hits") + total("misses"), total("origin_bytes")];
   if (!downloads && !fromOrigin) return null;
-  return h("div", { class: "tiles mirrors", "data-key": "mirrors" },
+  return h("div", { class: "tiles savings", "data-key": "mirrors" },
     tile("Mirror hits", null, hits.toLocaleString("en"), `of ${formatCount(downloads, "download")}`),
     tile("From origins", null, bytes(fromOrigin), "since each node started"),
     tile("From other nodes", null, bytes(total("peer_bytes")), `of ${bytes(total("sent_bytes"))} served`),
     tile("Saved", null, bytes(Math.max(0, total("sent_bytes") - fromOrigin)), "not fetched from origins"));
+}
+
+function patches() {
+  const total = (key) => sum(members.map((one) => one.usage?.patches[key] ?? 0));
+  const [rebuilt, received] = [total("rebuilt_bytes"), total("received_bytes")];
+  if (!rebuilt && !received) return null;
+  return h("div", { class: "tiles savings", "data-key": "patches" },
+    tile("Rebuilt from patches", null, bytes(rebuilt), "since each node started"),
+    tile("Patches transferred", null, bytes(received), "between nodes"),
+    tile("Saved by patches", null, bytes(Math.max(0, rebuilt - received)), "not transferred"));
 }
 
 function conflictList({ names }) {

@@ -27,6 +27,7 @@ from gossipcache.protocol.messages.diagnostics import (
     MAX_LISTED_CONFLICTS,
     MAX_OFFLINE_SCHEDULERS,
     MirrorCounts,
+    PatchCounts,
     StatusRequest,
     StatusResponse,
 )
@@ -62,6 +63,9 @@ async def handle_status_request(
         offline=tuple(records.list_offline_members()[:MAX_OFFLINE_SCHEDULERS]),
         mirror=MirrorCounts(
             *(services.metrics.sum(f"mirror_{name}") for name in MirrorCounts.__struct_fields__)
+        ),
+        patches=PatchCounts(
+            *(services.metrics.sum(f"patch_{name}") for name in PatchCounts.__struct_fields__)
         ),
     )
 
@@ -222,4 +226,5 @@ def _describe_usage(status: StatusResponse, age_s: float) -> MemberUsage:
         ),
         conflict_count=status.conflict_count,
         mirror=asdict(status.mirror),
+        patches=asdict(status.patches),
     )

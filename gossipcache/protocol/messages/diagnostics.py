@@ -133,6 +133,13 @@ class MirrorCounts(CompactRecord, frozen=True):
     origin_bytes: Count = 0
 
 
+class PatchCounts(CompactRecord, frozen=True):
+    """The totals of a node's `patch_*_bytes` counters since it started."""
+
+    received_bytes: Count = 0
+    rebuilt_bytes: Count = 0
+
+
 class StatusResponse(Message, frozen=True, kw_only=True, tag="status"):
     """The responder's status. `epoch`, `is_degraded` and `offline` count only from a scheduler."""
 
@@ -152,6 +159,7 @@ class StatusResponse(Message, frozen=True, kw_only=True, tag="status"):
     offline: Annotated[tuple[NodeIdBytes, ...], Meta(max_length=MAX_OFFLINE_SCHEDULERS)]
     """The offline schedulers that the ring still needs."""
     mirror: MirrorCounts = MirrorCounts()
+    patches: PatchCounts = PatchCounts()
 
 
 NONCE_BYTES = 16
