@@ -38,6 +38,7 @@ from gossipcache.cli.output import (
     format_address,
     format_fields,
     format_task_name,
+    format_transfer_size,
     print_error,
     print_stderr,
 )
@@ -253,6 +254,9 @@ def export_command(
     With --delete, they are deleted once the new content is in place, and so is any entry that has
     the wrong type. Mount points, node home directories and paths that --include or --exclude leave
     out are kept. If something cannot be deleted, the exit code is 7.
+
+    If an earlier version is cached, only a patch is downloaded where that is faster. The result
+    shows how much was transferred; with --json, that is network_bytes.
 
     In a directory, --link applies to files of 16 MiB or more.
 
@@ -650,10 +654,16 @@ def _format_node(node: dict[str, Any]) -> str:
 
 
 def _format_export_result(result: dict[str, Any]) -> Iterator[str]:
-    seconds = result["seconds"]
-    rate = f", {format_size(result['size'] / seconds)}/s" if seconds > 0 else ""
-    yield f"wrote {result['path']}: {format_size(result['size'])} in {seconds:.2f} s{rate}"
+    seconds, network_bytes = result["seconds"], result["network_bytes"]
+    if network_bytes and result["resumed_bytes"]:
+        # We omit the rate, because it would read as that of the network.
+        size, rate = format_transfer_size(result["size"], network_bytes), ""
+    else:
+        size = format_size(result["size"])
+        rate = f", {format_size(result['size'] / seconds)}/s" if seconds > 0 else ""
+    yield f"wrote {result['path']}: {size} in {seconds:.2f} s{rate}"
     for source in sorted(result["sources"], key=lambda source: str(source["name"])):
         yield f"  {format_size(source['size_bytes'])} from {source['name']}"
     if result["resumed_bytes"]:
-        yield f"  {format_size(result['resumed_bytes'])} already cached"
+        origin = "reused from the cache" if network_bytes else "already cached"
+        yield f"  {format_size(result['resumed_bytes'])} {origin}"

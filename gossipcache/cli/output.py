@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from gossipcache.errors import GossipcacheError
-from gossipcache.model.units import format_size
+from gossipcache.model.units import format_count, format_size
 
 if TYPE_CHECKING:
     from rich.progress import Progress, TaskID
@@ -81,6 +81,12 @@ def format_task_name(task: dict[str, Any]) -> str:
     return f"{task['cid'] or task['task_id']}" + (f" (tag {task['tag']})" if task["tag"] else "")
 
 
+def format_transfer_size(size_bytes: int, network_bytes: int) -> str:
+    """Return `256.6 MiB, 2.9 MiB transferred`, or only the size if nothing was transferred."""
+    transferred = f", {format_size(network_bytes)} transferred" if network_bytes else ""
+    return format_size(size_bytes) + transferred
+
+
 def format_address(address: str) -> str:
     """Return `address`, or `local` for a standalone node, which does not listen on a port."""
     return "local" if address.endswith(":0") else address
@@ -139,13 +145,12 @@ class ProgressBar:
             self._phase = phase
             # Phases run at different speeds, so restart the rate and time estimates.
             self._progress.reset(self._task_id)
-        sources = len(event.get("sources") or ())
         self._progress.update(
             self._task_id,
             description=phase,
             completed=event["done_bytes"],
             total=event.get("total_bytes") or None,
-            sources=f"{sources} source{'' if sources == 1 else 's'}" if sources else "",
+            sources=_format_sources(event),
         )
 
     def _start_display(self) -> None:
@@ -180,6 +185,15 @@ class ProgressBar:
         )
         self._task_id = self._progress.add_task(self._phase, total=None, sources="")
         self._progress.start()
+
+
+def _format_sources(event: dict[str, Any]) -> str:
+    """Return the number of sources, or what they sent if the progress is ahead of that."""
+    if not (sources := event.get("sources")):
+        return ""
+    if (network_bytes := sum(sources.values())) < event["done_bytes"]:
+        return f"{format_size(network_bytes)} transferred"
+    return format_count(len(sources), "source")
 
 
 def format_record_health(overview: Mapping[str, Any]) -> str:

@@ -16,7 +16,7 @@ from gossipcache.cli.options import (
     task_argument,
     timeout_option,
 )
-from gossipcache.cli.output import format_table, format_task_name
+from gossipcache.cli.output import format_table, format_task_name, format_transfer_size
 from gossipcache.client.api import task_query_fields, task_url_path
 from gossipcache.errors import PartialFailure, UsageError
 from gossipcache.model.units import format_count
@@ -85,13 +85,13 @@ def follow_command(
     persists across restarts, and NAME does not have to exist yet.
 
     The latest version is never evicted. While it is downloading, 'gossipcache export NAME --local'
-    returns the previous one.
+    returns the previous one. --list shows its size, and how much was transferred to get it.
     """
     if list_followed:
         if task is not None:
             raise click.UsageError("--list does not take a name")
         listing = options.connect(autostart=not no_start).call("GET", "/v1/followed")
-        header = ("NAME", "TAG", "STATE", "DIGEST")
+        header = ("NAME", "TAG", "STATE", "SIZE", "DIGEST")
         options.print_result(
             listing, lambda: format_table(header, map(_format_followed_row, listing["tasks"]))
         )
@@ -120,7 +120,8 @@ def unfollow_command(options: GlobalOptions, task: TaskQuery) -> None:
 
 def _format_followed_row(task: dict[str, Any]) -> tuple[object, ...]:
     state = f"{task['state']} ({task['cause']})" if task["cause"] else task["state"]
-    return task["cid"], task["tag"] or "-", state, task["digest"] or "-"
+    size = format_transfer_size(task["size"], task["network_bytes"]) if task["digest"] else "-"
+    return task["cid"], task["tag"] or "-", state, size, task["digest"] or "-"
 
 
 def _format_copy_state(copy: dict[str, Any]) -> str:

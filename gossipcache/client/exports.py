@@ -13,6 +13,7 @@ import os
 import stat
 import time
 from binascii import a2b_base64
+from collections import Counter
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
 from functools import partial
@@ -181,7 +182,11 @@ def _export_commit(
     def report_progress(progress: dict[str, Any]) -> None:
         assert on_progress is not None
         done_bytes = total["size"] + progress["done_bytes"]
-        on_progress(progress | {"done_bytes": done_bytes, "total_bytes": listing.content_size})
+        received = Counter(progress.get("sources", {}))
+        for source in sources.values():
+            received[source["name"]] += source["size_bytes"]
+        totals = {"done_bytes": done_bytes, "total_bytes": listing.content_size}
+        on_progress(progress | totals | {"sources": dict(received)})
 
     @contextmanager
     def open_file(entry: FileEntry) -> Iterator[tuple[ContentFile, bool]]:

@@ -644,6 +644,7 @@ async def _send_framed_content(exchange: Exchange, reader: TaskReader, *, size_o
     if sent_bytes != stop - start:
         raise GossipcacheError(f"content truncated after {sent_bytes} of {stop - start} bytes")
     sources = await reader.get_download_sources() if sent_bytes == reader.size else ()
+    network_bytes = sum(source.size_bytes for source in sources)
     result = {
         "size": sent_bytes,
         "total": reader.size,
@@ -653,7 +654,8 @@ async def _send_framed_content(exchange: Exchange, reader: TaskReader, *, size_o
         "kind": reader.kind,
         "is_cached": reader.is_cached,
         "sources": sources,
-        "resumed_bytes": max(0, sent_bytes - sum(source.size_bytes for source in sources)),
+        "resumed_bytes": max(0, sent_bytes - network_bytes),
+        "network_bytes": network_bytes,
     }
     await _finish_with_result(exchange, result)
 

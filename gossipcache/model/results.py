@@ -231,6 +231,8 @@ class FetchResult(Struct, frozen=True):
     version: int = 0
     """The version of the content, as `history` lists it."""
     blob_id: str = ""
+    network_bytes: int = 0
+    """See `ExportResult`."""
 
     def to_export_result(self, path: str, seconds: float, method: str = "copy") -> ExportResult:
         """Build the result of exporting this content to `path`."""
@@ -244,7 +246,7 @@ class FetchResult(Struct, frozen=True):
             sources=self.sources,
             warnings=self.warnings,
             method=method,
-            network_bytes=sum(source.size_bytes for source in self.sources),
+            network_bytes=self.network_bytes,
         )
 
 
@@ -257,6 +259,7 @@ class ExportResult(Struct, frozen=True):
     bytes_by_source: dict[str, int]
     """Bytes downloaded, keyed by node id."""
     resumed_bytes: int
+    """How much of `size` was not downloaded, because it was cached or rebuilt from patches."""
     digest: str
     sources: tuple[DownloadSource, ...] = ()
     """Like `bytes_by_source`, with node names."""

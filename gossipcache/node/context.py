@@ -294,6 +294,16 @@ class ProgressTracker:
     def start_phase(self, phase: str, total_bytes: int) -> None:
         self.phase, self.done_bytes, self.total_bytes = phase, 0, total_bytes
 
+    @contextmanager
+    def enter_phase(self, phase: str, total_bytes: int) -> Iterator[None]:
+        """Report `phase` for the duration of the block, and then restart the current one."""
+        outer = self.phase, self.total_bytes
+        self.start_phase(phase, total_bytes)
+        try:
+            yield
+        finally:
+            self.start_phase(*outer)
+
     def set_waiting_for(self, waits_for: str) -> None:
         """Record which nodes the command is waiting for. Pass "" when it is no longer stalled."""
         if not self.waits_for:

@@ -30,3 +30,12 @@ def test_progress_bar_resets_when_phase_changes() -> None:
         bar({"phase": "copying", "done_bytes": 0, "total_bytes": 9})
         assert bar._progress is not None
         assert not bar._progress.finished
+
+
+def test_progress_bar_shows_transferred_bytes_when_progress_is_ahead() -> None:
+    event = {"phase": "export", "total_bytes": 2**20, "sources": {"a": 1024, "b": 1024}}
+    with ProgressBar("export", enabled=True, notify=print) as bar:
+        for done_bytes, expected in ((2048, "2 sources"), (2**19, "2.0 KiB transferred")):
+            bar(event | {"done_bytes": done_bytes})
+            assert bar._progress is not None
+            assert bar._progress.tasks[0].fields["sources"] == expected

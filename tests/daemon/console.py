@@ -16,6 +16,7 @@ from gossipcache.testing import cluster
 from tests.browser import Page, open_browser
 from tests.e2e.cluster import BackgroundCall, Node, create_cluster, wait_until
 from tests.e2e.test_overview import create_conflict
+from tests.e2e.test_patches import DOWNLOAD_RATE, make_training_step
 from tests.fakes.origin import FakeHub
 from tests.gateway.conftest import READ_TOKEN, WRITE_TOKEN, GatewayClient, write_token_file
 
@@ -189,6 +190,21 @@ def test_overview_shows_what_mirrors_have_saved(window: Page) -> None:
             assert "3.0 MiB" in window.evaluate(read_tile("From origins"))
             assert "6.0 MiB" in window.evaluate(read_tile("Saved"))
             window.open("about:blank")
+
+
+def test_overview_shows_what_patches_have_saved(window: Page) -> None:
+    settings = {"gateway.listen": "127.0.0.1:0", "transfer.download_rate": DOWNLOAD_RATE}
+    with cluster(nodes=2, settings=settings) as (publisher, reader):
+        for content in make_training_step():
+            publisher.import_bytes(content, "model", replace=True)
+            reader.get("model")
+        window.set_viewport(*WIDE)
+        window.open(f"http://{GatewayClient(publisher).address}/")
+        window.wait_for_text("Saved by patches")
+        assert "20.0 MiB" in window.evaluate(read_tile("Rebuilt from patches"))
+        assert " KiB" in window.evaluate(read_tile("Patches transferred"))
+        assert "19.8 MiB" in window.evaluate(read_tile("Saved by patches"))
+        window.open("about:blank")
 
 
 def test_overview_stays_usable_when_members_are_many_and_hostile(page: Page) -> None:

@@ -84,14 +84,15 @@ def test_follower_catches_up_after_being_killed(tmp_path: Path) -> None:
         digest = publish("one")
         assert "-t latest" in follow("follow", "model")
         follow("unfollow", "model")
-        complete = (FollowedTask("model", "latest", "complete", digest),)
+        complete = (FollowedTask("model", "latest", "complete", digest, size=3, network_bytes=3),)
         wait_until(lambda: cache.followed() == complete, "the first content is here")
         there.kill()
         digest = publish("two")
         cluster.restart(there)
-        complete = (FollowedTask("model", "latest", "complete", digest),)
+        complete = (FollowedTask("model", "latest", "complete", digest, size=3, network_bytes=3),)
         wait_until(lambda: cache.followed() == complete, "the second content is here")
-        assert follow("follow", "--list").split()[-4:] == ["model", "latest", "complete", digest]
+        row = follow("follow", "--list").splitlines()[-1].split()
+        assert [*row[:3], row[-1]] == ["model", "latest", "complete", digest]
         here.kill()
         assert cache.read("model", "latest") == b"two"
         follow("unfollow", "model", "-t", "latest")
@@ -108,6 +109,10 @@ def test_followers_skip_intermediate_versions(tmp_path: Path) -> None:
     def has_begun(node: Node) -> bool:
         return node.metric("pieces_received") > 0
 
+    def has_newest(cache: Cache) -> bool:
+        [task] = cache.followed()
+        return (task.state, task.digest) == ("complete", newest[-1])
+
     newest: list[str] = []
     with create_cluster(tmp_path / "nodes", MANY_SMALL_PIECES) as cluster:
         here, *followers = cluster.start(4)
@@ -120,7 +125,6 @@ def test_followers_skip_intermediate_versions(tmp_path: Path) -> None:
                 wait_until(partial(has_begun, node), "all have begun")
             for _ in range(5):
                 publish()
-        complete = (FollowedTask("model", "", "complete", newest[-1]),)
-        wait_until(lambda: all(one.followed() == complete for one in caches), "all have the newest")
+        wait_until(lambda: all(map(has_newest, caches)), "all have the newest")
         for node in followers:
             assert node.metric("piece_received_bytes") < 3 * LARGE_FILE_BYTES

@@ -164,6 +164,7 @@ def _build_result(
         is_commit=is_commit(manifest),
         version=manifest.generation,
         blob_id=signed.blob_id.hex(),
+        network_bytes=sum(download.bytes_by_source.values()),
     )
 
 

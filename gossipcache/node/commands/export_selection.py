@@ -60,13 +60,14 @@ async def export_selection(
     size, sources = len(header) + listing.content_size, reader.tracker.bytes_by_source
     result = FetchResult(
         size=size,
-        resumed_bytes=max(0, size - sum(sources.values())),
+        resumed_bytes=max(0, size - sources.total()),
         digest=manifest.digest,
         sources=services.describe_download_sources(sources),
         listing_size=len(header),
         times=times,
         version=manifest.generation,
         blob_id=reader.signed.blob_id.hex(),
+        network_bytes=sources.total(),
     )
     return ExportHandle(file, result)
 

@@ -431,7 +431,13 @@ async def open_blob(
             yield None
             return
         patch_sources = await fetch_patches(
-            services, reference, patch_leases, on_progress, fetch_all=fetch_all, source=source
+            services,
+            reference,
+            patch_leases,
+            on_progress,
+            fetch_all=fetch_all,
+            source=source,
+            tracker=tracker,
         )
         blob, manifest, reclaim_space = index.find_blob(blob_id), reference.signed.manifest, None
         if blob is None and manifest.segments:  # Only the digest tree tells which ones we have.

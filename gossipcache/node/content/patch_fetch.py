@@ -17,7 +17,7 @@ from gossipcache.errors import GossipcacheError, NodeUnreachable
 from gossipcache.model.ids import BlobId, NodeId
 from gossipcache.node.content.eviction import evict_for
 from gossipcache.node.content.patch_policy import estimate_download_rate, is_patch_faster
-from gossipcache.node.context import NodeContext
+from gossipcache.node.context import NodeContext, ProgressTracker
 from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.system.concurrency import map_concurrent
 from gossipcache.transfer.download.progress import DownloadProgress, ParentFault, StallVerdict
@@ -39,6 +39,7 @@ async def fetch_patches(
     *,
     fetch_all: bool,
     source: NodeId | None,
+    tracker: ProgressTracker | None,
 ) -> Counter[NodeId]:
     """Store the patches for `reference` if that saves time, and return the bytes from each node.
 
@@ -68,14 +69,15 @@ async def fetch_patches(
     with ExitStack() as held:
         for blob_id in (route.base, *(item.blob_id for item in route.patches)):
             held.enter_context(store.lease(blob_id))
-        needed_bytes = sum(item.manifest.size for item in missing)
+        needed_bytes = patch_bytes = sum(item.manifest.size for item in missing)
         needed_bytes += 0 if store.index.find_blob(reference.blob_id) else reference.size
         await evict_for(services, needed_bytes)
         free_bytes = await services.env.workers.run(store.quota.measure_free_bytes)
         if store.quota.get_excess_bytes(needed_bytes) > 0 or needed_bytes > free_bytes:
             return Counter()  # The new version fits only in place of its base.
         try:
-            await map_concurrent(missing, fetch, limit=len(route.patches))
+            with (tracker or ProgressTracker()).enter_phase("patch", patch_bytes):
+                await map_concurrent(missing, fetch, limit=len(route.patches))
         except* (GossipcacheError, OSError):
             services.metrics.count("patch_failures", cause="unavailable")
         else:
