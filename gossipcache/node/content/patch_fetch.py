@@ -11,6 +11,7 @@ from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
 from functools import partial
 
+import trio
 from msgspec.structs import replace
 
 from gossipcache.errors import GossipcacheError, NodeUnreachable
@@ -26,6 +27,8 @@ from gossipcache.transfer.store.rows import Reference
 
 STALL_TIMEOUT_S = 10.0
 """How long to wait for nodes that claim to have a patch, but send nothing."""
+ASSUMED_BYTES_PER_S = 1e6
+"""The download rate on which the timeout for patches is based, until we have measured one."""
 HOLDER_LOOKUP_TIMEOUT_S = 2.0
 MAX_FRACTION_FOR_RANGES = 1 / 16
 """The largest patches, relative to the content, that a reader of a range is made to wait for."""
@@ -76,9 +79,12 @@ async def fetch_patches(
         if store.quota.get_excess_bytes(needed_bytes) > 0 or needed_bytes > free_bytes:
             return Counter()  # The new version fits only in place of its base.
         try:
-            with (tracker or ProgressTracker()).enter_phase("patch", patch_bytes):
+            with (
+                trio.fail_after(_compute_timeout(services, reference.signed)),
+                (tracker or ProgressTracker()).enter_phase("patch", patch_bytes),
+            ):
                 await map_concurrent(missing, fetch, limit=len(route.patches))
-        except* (GossipcacheError, OSError):
+        except* (GossipcacheError, OSError, trio.TooSlowError):
             services.metrics.count("patch_failures", cause="unavailable")
         else:
             leases.enter_context(held.pop_all())
@@ -101,6 +107,13 @@ def _choose_route(
         return None
     rate = estimate_download_rate(services, reference.task_id, signed.publisher)
     return route if is_patch_faster(rate, missing_bytes, patch_bytes, len(route.patches)) else None
+
+
+def _compute_timeout(services: NodeContext, signed: SignedManifest) -> float:
+    """Allow patches as long as the whole version would take, since a trickle is not a stall."""
+    rate = services.downloads.get_measured_rate(signed.publisher) or ASSUMED_BYTES_PER_S
+    rate = min(rate, services.limits.download.get_lowest_rate(signed.task_id))
+    return STALL_TIMEOUT_S + signed.manifest.size / rate
 
 
 async def _diagnose_stall(

@@ -289,6 +289,15 @@ def test_export_falls_back_when_honest_version_inherits_invalid_patch() -> None:
     run_with_base(test)
 
 
+def test_export_falls_back_when_only_holder_of_patch_trickles() -> None:
+    async def test(world: SimCluster) -> None:
+        await inherit_chain(world, random_content(SIZE // 3))
+        world.node(ATTACKER).services.limits.upload.set_rate(2000, trio.current_time())
+        await check_export(world, within_s=2 * STALL_TIMEOUT_S)
+
+    run_with_base(test)
+
+
 @pytest.mark.parametrize(
     "fields",
     [
