@@ -30,7 +30,8 @@ from gossipcache.transfer.patch.layout import (
 
 MAX_DECODES_PER_LEAF = 4
 """Bounds the work of each patch, in multiples of the target's size. Windows that jump around would
-otherwise multiply it at every step of a chain."""
+otherwise multiply it at every step of a chain. It also bounds how often a patch is read, because
+all leaves could share one record that is slow to decode."""
 CACHED_LEAVES = 5
 """A MATCHES window spans up to four leaves."""
 
@@ -76,6 +77,7 @@ class _PatchDecoder:
         self._leaf_size = target.leaf_size
         self._leaf_count = -(-size // target.leaf_size)
         self._remaining_decodes = MAX_DECODES_PER_LEAF * target.leaf_count
+        self._remaining_record_bytes = MAX_DECODES_PER_LEAF * self._file_size
         self._cache: dict[int, ByteArray] = {}
         index_end = locate_index_entry(self._leaf_count, self._leaf_count)
         if magic != MAGIC or index_end > self._file_size:
@@ -104,7 +106,7 @@ class _PatchDecoder:
         return data
 
     def _decode_leaf(self, leaf: int, out: ByteArray) -> None:
-        if not self._remaining_decodes:
+        if not self._remaining_decodes or self._remaining_record_bytes < 0:
             raise ValueError("it takes too much work")
         self._remaining_decodes -= 1
         entry = self._file.read_at(locate_index_entry(self._leaf_count, leaf), INDEX_ENTRY.size)
@@ -112,6 +114,7 @@ class _PatchDecoder:
         max_size = len(out) + MAX_UNITS_PER_LEAF * UNIT_HEADER.size
         if size > max_size or offset + size > self._file_size:
             raise ValueError(f"bad index entry for leaf {leaf}")
+        self._remaining_record_bytes -= size
         record, position = self._file.read_at(offset, size), 0
         for _ in range(MAX_UNITS_PER_LEAF):
             kind, length, window_offset, body_size = UNIT_HEADER.unpack_from(record, position)

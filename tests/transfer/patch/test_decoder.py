@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 import tracemalloc
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 
 import pytest
 import zstandard
@@ -33,6 +33,7 @@ from tests.transfer.patch.helpers import (
     describe_content,
     forge_patch,
     pack_unit,
+    pad_frame,
     read_chain,
 )
 
@@ -175,3 +176,11 @@ def test_chain_decodes_only_needed_leaves_when_intermediate_version_is_huge() ->
     last = BytesFile(forge_patch(CONTENT, IDENTITY))
     assert read_chain(PatchChain(BytesFile(CONTENT), [huge, last], INFO), INFO) == CONTENT
     assert huge.read_bytes < 100 * LEAF_COUNT
+
+
+def test_patch_has_bounded_cost_when_leaves_share_slow_record() -> None:
+    record = pack_unit(UnitKind.PLANES, LEAF, 0, pad_frame(bytes(LEAF), LEAF))
+    patch = CountingFile(forge_patch(CONTENT, [record] * LEAF_COUNT))
+    with suppress(IntegrityError):
+        read_chain(PatchChain(BytesFile(CONTENT), [patch], INFO), INFO)
+    assert patch.read_bytes <= (MAX_DECODES_PER_LEAF + 1) * patch.size()
