@@ -78,8 +78,8 @@ class PatchPlan:
     def __init__(self, base: Content, target: Content) -> None:
         self.base, self.target = base.info, target.info
         self.target_digests = target.tree.digests
-        leaf_size = target.info.leaf_size
-        offsets = {base.tree.get_leaf_digest(n): n * leaf_size for n in range(base.tree.leaf_count)}
+        leaf_size, stride = target.info.leaf_size, base.info.leaf_size
+        offsets = {base.tree.get_leaf_digest(n): n * stride for n in range(base.tree.leaf_count)}
         offsets[hash_zeros(leaf_size)] = -leaf_size
         self.changed_leaves: list[int] = []
         self.unchanged_records: dict[int, bytes] = {}

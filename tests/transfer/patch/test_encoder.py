@@ -95,6 +95,11 @@ def test_round_trip_handles_tiny_content(base_size: int, target_size: int) -> No
     check_round_trip(BASE[:base_size], STEP[:target_size])
 
 
+def test_round_trip_handles_base_with_other_leaf_size() -> None:
+    target = STEP[: 2 * LEAF] + BASE[3000:4000]
+    check_round_trip(BASE, target, describe_content(BASE, leaf_size=1000))
+
+
 def import_directory(
     harness: StoreHarness, cid: str, files: Mapping[str, bytes]
 ) -> tuple[bytes, Content]:
