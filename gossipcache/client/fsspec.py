@@ -23,10 +23,11 @@ from fsspec.utils import other_paths, stringify_path
 
 from gossipcache.client.cache import Cache
 from gossipcache.client.file import TaskWriter
+from gossipcache.client.http import warning_handler
 from gossipcache.client.prefix_delete import list_all_or_fail
 from gossipcache.errors import Conflict, NoSpace, NotPermitted, TaskNotFound
 from gossipcache.model.ids import MAX_CID_BYTES
-from gossipcache.model.results import ClusterTask, StatResult
+from gossipcache.model.results import ClusterTask, ImportResult, StatResult
 
 if TYPE_CHECKING:
     from _typeshed import ReadableBuffer
@@ -46,18 +47,27 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
     """An fsspec file system backed by the cluster's tasks.
 
     Writing a file replaces the task with that name. See `Cache` for the `home` and `start`
-    arguments, and `Cache.open` for `whole`.
+    arguments, `Cache.open` for `whole`, and `Cache.import_file` for `copies`, which applies to
+    every file that is written.
     """
 
     protocol = "gossipcache"
     root_marker = ""
 
     def __init__(
-        self, home: str | None = None, *, start: bool = True, whole: bool = False, **options: Any
+        self,
+        home: str | None = None,
+        *,
+        start: bool = True,
+        whole: bool = False,
+        copies: int | None = None,
+        **options: Any,
     ) -> None:
         super().__init__(**options)
         self._cache = Cache(home, start=start)
         self._whole = whole
+        # fsspec passes the value of $FSSPEC_GOSSIPCACHE_COPIES as a string.
+        self._copies = None if copies is None else int(copies)
         self._known_directories: set[tuple[str, str]] = set()
         """The (cid, tag) of the directory tasks seen so far, which `_resolve_path` tries early."""
 
@@ -164,7 +174,9 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
         else:
             name, tag = _split_tag(self._strip_protocol(rpath))
             with _translate_errors(rpath):
-                self._cache.import_file(lpath, name, tag, replace=True)
+                _log_warnings(
+                    self._cache.import_file(lpath, name, tag, copies=self._copies, replace=True)
+                )
         callback.relative_update(size)
 
     def get(
@@ -423,7 +435,12 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
             if is_exclusive and self.exists(path):
                 raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), path)
             return self._cache._open_writer(
-                name, tag, is_exclusive=is_exclusive, autocommit=autocommit, writer_type=_FileWriter
+                name,
+                tag,
+                is_exclusive=is_exclusive,
+                copies=self._copies,
+                autocommit=autocommit,
+                writer_type=_FileWriter,
             )
         if mode != "rb":
             raise NotImplementedError(f"invalid mode: {mode!r}\nhint: use 'rb', 'wb' or 'xb'")
@@ -507,8 +524,12 @@ class _FileWriter(TaskWriter):
             return super().write(buffer)
 
     def commit(self) -> None:
+        if self._is_finished:
+            return
         with self._translate_errors():
             super().commit()
+        assert self.result is not None
+        _log_warnings(self.result)
 
     @contextmanager
     def _translate_errors(self) -> Iterator[None]:
@@ -519,6 +540,12 @@ class _FileWriter(TaskWriter):
             if self._request.replace or error.code != Conflict.code:
                 raise
             raise FileExistsError(errno.EEXIST, error.message, self.name) from error
+
+
+def _log_warnings(result: ImportResult) -> None:
+    """Log problems such as missing copies, because fsspec's callers never see the result."""
+    for warning in result.warnings:
+        warning_handler.get()(warning)
 
 
 def _make_member_error(action: str, path: str) -> PermissionError:

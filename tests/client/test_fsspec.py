@@ -292,6 +292,29 @@ def test_exists_fails_when_node_is_unreachable(tmp_path: Path) -> None:
         CacheFileSystem(str(tmp_path), start=False).exists("x")
 
 
+def test_written_files_survive_writer_node_when_copies_is_set(tmp_path: Path) -> None:
+    (tmp_path / "local").write_bytes(b"2")
+    with cluster(nodes=3) as (writer, reader, _):
+        files = CacheFileSystem(str(writer.home), start=False, copies=2)
+        files.pipe_file("piped", b"1")
+        files.put_file(str(tmp_path / "local"), "put")
+        files.pipe_file("moved.tmp", b"3")
+        files.mv("moved.tmp", "moved")
+        writer.kill()
+        assert [reader.read(name) for name in ("piped", "put", "moved")] == [b"1", b"2", b"3"]
+
+
+def test_write_logs_warning_when_copies_are_missing(
+    files: Any, node: LocalNode, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    (tmp_path / "local").write_bytes(b"2")
+    replicated = CacheFileSystem(str(node.home), start=False, copies=2)
+    replicated.pipe_file("piped", b"1")
+    replicated.put_file(str(tmp_path / "local"), "put")
+    assert [record.levelname for record in caplog.records] == ["WARNING"] * 2
+    assert files.cat(["piped", "put"]) == {"piped": b"1", "put": b"2"}
+
+
 def test_open_file_has_size(files: Any) -> None:
     files.pipe_file("x", b"123")
     with files.open("x") as file:
