@@ -7,7 +7,7 @@ JOBS ?= $(shell expr $$(nproc) + 2)
 # Without cached bytecode, every worker and subprocess would compile the tests again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: collect clients console demo deploy docs test test-lowest lint types determinism check soak soak-faults soak-cluster clean
+.PHONY: collect clients console demo deploy docs test test-lowest lint types determinism check soak soak-faults soak-cluster weights clean
 
 # Start three nodes, import a file, kill the importer, and export the file from another node.
 demo: $(VENV)/.installed
@@ -55,6 +55,18 @@ $(VENV)/.installed-clients: $(VENV)/.installed-dev
 # Test the console in a real browser and update its screenshots. On Debian: apt install chromium
 console: $(VENV)/.installed-dev
 	$(BIN)/python -m pytest -r s tests/daemon/console.py
+
+# Run the PyTorch examples of docs/how-to/distribute-weights.md on real nodes. PyTorch is large, so
+# it gets a separate environment. The first run downloads a model of 270 MB.
+WEIGHTS := $(VENV)-weights
+weights: $(WEIGHTS)/.installed
+	$(WEIGHTS)/bin/python -m pytest -s tests/e2e/pytorch.py
+
+$(WEIGHTS)/.installed: pyproject.toml
+	$(PYTHON) -m venv $(WEIGHTS)
+	$(WEIGHTS)/bin/python -m pip install --quiet --disable-pip-version-check \
+		-e '.[test]' torch==2.13.0 'transformers>=5,<6'
+	touch $@
 
 # Validate deploy/. Requires helm and systemd-analyze. If etcd, kube-apiserver and kubectl are
 # installed, the chart is also applied to a real API server. As root, its pods run as processes.
@@ -115,7 +127,7 @@ check: $(VENV)/.installed-dev
 	[ $$status = 0 ] || { echo "FAILED: lint, types, determinism or collection; see above the tests"; exit 1; }
 
 clean:
-	rm -rf $(VENV) $(LOWEST) build
+	rm -rf $(VENV) $(LOWEST) $(WEIGHTS) build
 
 $(BIN)/python:
 	$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "gossipcache needs Python 3.11 or newer: make PYTHON=python3.11")'

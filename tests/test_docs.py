@@ -8,6 +8,7 @@ import shlex
 import shutil
 import subprocess
 import sys
+import textwrap
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -65,6 +66,17 @@ def test_documented_limits_are_valid_settings() -> None:
     assert documented <= known
     (example,) = re.findall(r"```toml\n(.+?)```", text, re.DOTALL)
     assert load_settings({}, {}, example, "config.toml")["transfer.upload_rate"] == 100 * 2**20
+
+
+def test_weights_guide_quotes_examples_verbatim() -> None:
+    guide = (ROOT / "docs/how-to/distribute-weights.md").read_text()
+    examples = "".join(path.read_text() for path in (ROOT / "docs/examples").glob("*.py"))
+    quotes = re.findall(r"```python\n(.+?)```", guide, re.DOTALL)
+    assert quotes
+    for quote in quotes:
+        # Methods are quoted as functions, between which ruff puts two blank lines.
+        methods = textwrap.indent(quote.replace("\n\n\n", "\n\n"), "    ")
+        assert quote in examples or methods in examples
 
 
 @pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="needs systemd-analyze")

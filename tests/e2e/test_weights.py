@@ -1,9 +1,8 @@
-"""Tests that run the programs in docs/how-to/distribute-weights.md against real nodes."""
+"""Tests with a trainer and workers that do not need PyTorch. `make weights` runs real ones."""
 
 from __future__ import annotations
 
 import os
-import re
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -15,12 +14,63 @@ import pytest
 from tests.e2e.cluster import Node, create_cluster, wait_until
 
 ROOT = Path(__file__).parents[2]
-GUIDE = (ROOT / "docs/how-to/distribute-weights.md").read_text()
-TRAINER, WORKER = re.findall(r"```python\n(.*?)```", GUIDE, re.DOTALL)
+TRAINER = """
+import time
+from itertools import count
+
+import numpy as np
+from safetensors.numpy import save
+
+from gossipcache import Cache
+from gossipcache.errors import GossipcacheError
+
+cache = Cache()
+for step in count(1):
+    weights = {"layer": np.full((512, 512), step, dtype=np.float32)}
+    try:
+        cache.import_bytes(save(weights), "policy", "latest", replace=True)
+    except GossipcacheError as error:
+        print(f"cannot publish step {step}: {error}", flush=True)
+    else:
+        print(step, flush=True)
+    time.sleep(0.5)
+"""
+WORKER = """
+import threading
+import time
+
+import numpy as np
+from safetensors.numpy import load_file
+
+from gossipcache import Cache
+from gossipcache.errors import GossipcacheError
+
+cache = Cache()
+cache.follow("policy", "latest")
+weights: dict[str, np.ndarray] = {}
+
+
+def reload_weights() -> None:
+    global weights
+    for _ in cache.watch("policy", "latest"):
+        try:
+            cache.export("policy", "policy.safetensors", "latest", overwrite=True, link=True)
+        except GossipcacheError as error:
+            print(f"keeping the old weights: {error}", flush=True)
+        else:
+            weights = load_file("policy.safetensors")
+
+
+threading.Thread(target=reload_weights, daemon=True).start()
+while True:
+    if weights:
+        print(int(weights["layer"].mean()), flush=True)
+    time.sleep(0.1)
+"""
 
 
 class Program:
-    """A program from the guide, running against a node."""
+    """A trainer or a worker, running against a node."""
 
     def __init__(self, text: str, node: Node) -> None:
         folder = node.home.path / "program"
@@ -66,7 +116,7 @@ def test_workers_update_weights_while_nodes_die_and_join(tmp_path: Path, count: 
             return stack.enter_context(run_program(text, node))
 
         first, *nodes = cluster.start(count)
-        trainer = start(TRAINER.replace("sleep(2)", "sleep(0.5)"), first)
+        trainer = start(TRAINER, first)
         workers = [start(WORKER, node) for node in nodes]
         wait_until(lambda: all(worker.steps for worker in workers), "all have weights")
         late = start(WORKER, cluster.add())

@@ -1,0 +1,77 @@
+"""Train a sharded model up to step STEPS, starting from the latest checkpoint in the cache.
+
+Usage, on each machine: torchrun OPTIONS checkpoint.py STEPS
+"""
+
+import hashlib
+import sys
+from typing import Any
+
+import fsspec
+import torch
+import torch.distributed as dist
+import torch.distributed.checkpoint as dcp
+from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
+from torch.distributed.fsdp import fully_shard
+
+RUN_URL = "gossipcache://run-7"
+
+# With a single copy, each rank's shard would be lost with its machine.
+fsspec.config.conf["gossipcache"] = {"copies": 2}
+
+
+def save_checkpoint(model: torch.nn.Module, optimizer: torch.optim.Optimizer, step: int) -> None:
+    dcp.save(build_state(model, optimizer), checkpoint_id=f"{RUN_URL}/{step}")
+
+
+def restore_checkpoint(model: torch.nn.Module, optimizer: torch.optim.Optimizer) -> int:
+    """Load the latest complete checkpoint and return its step, or 0 if there is none."""
+    # Rank 0 writes .metadata after all shards, so an interrupted save does not have one.
+    paths = fsspec.filesystem("gossipcache").glob(f"{RUN_URL}/*/.metadata")
+    step = max((int(path.split("/")[-2]) for path in paths), default=0)
+    if step:
+        state = build_state(model, optimizer)
+        dcp.load(state, checkpoint_id=f"{RUN_URL}/{step}")
+        set_state_dict(
+            model, optimizer, model_state_dict=state["model"], optim_state_dict=state["optimizer"]
+        )
+    return step
+
+
+def build_state(model: torch.nn.Module, optimizer: torch.optim.Optimizer) -> dict[str, Any]:
+    model_state, optimizer_state = get_state_dict(model, optimizer)
+    return {"model": model_state, "optimizer": optimizer_state}
+
+
+def hash_shard(model: torch.nn.Module, optimizer: torch.optim.Optimizer) -> str:
+    """Return a short hash of this rank's part of the weights and of the optimizer state."""
+    digest = hashlib.sha256()
+    for value in model.parameters():
+        state = optimizer.state[value]
+        for tensor in (value, state["exp_avg"], state["exp_avg_sq"]):
+            digest.update(tensor.detach().to_local().numpy().data)
+        digest.update(state["step"].numpy().data)
+    return digest.hexdigest()[:12]
+
+
+def main(steps: int) -> None:
+    dist.init_process_group("gloo")
+    torch.manual_seed(0)
+    model = torch.nn.Sequential(*(torch.nn.Linear(1024, 1024) for _ in range(4)))
+    fully_shard(model, mesh=dist.init_device_mesh("cpu", (dist.get_world_size(),)))
+    optimizer = torch.optim.AdamW(model.parameters(), lr=1e-5)
+
+    if start := restore_checkpoint(model, optimizer):
+        print(f"restored step {start}: shard {hash_shard(model, optimizer)}", flush=True)
+    for step in range(start + 1, steps + 1):
+        torch.manual_seed(step * dist.get_world_size() + dist.get_rank())
+        model(torch.randn(8, 1024)).square().mean().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        save_checkpoint(model, optimizer, step)
+        print(f"saved step {step}: shard {hash_shard(model, optimizer)}", flush=True)
+    dist.destroy_process_group()
+
+
+if __name__ == "__main__":
+    main(int(sys.argv[1]))
