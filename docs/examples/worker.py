@@ -47,10 +47,9 @@ class Worker:
         self._loaded.set()
         with safe_open(PATH, "pt") as file:
             step = file.metadata()["step"]
-        network_bytes = sum(result.bytes_by_source.values())
         print(
             f"loaded step {step}: weights {hash_weights(self.model)},"
-            f" size {result.size / 1e6:.1f} MB, network {network_bytes / 1e6:.1f} MB",
+            f" size {result.size / 1e6:.1f} MB, network {result.network_bytes / 1e6:.1f} MB",
             flush=True,
         )
 

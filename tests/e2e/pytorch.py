@@ -66,7 +66,7 @@ class Transcript:
 
 def mask_variable_text(text: str) -> str:
     """Mask hashes, completions and patch sizes, because rounding differs between CPUs."""
-    return re.sub(r"\b[0-9a-f]{12}\b|(?<=completed ).*|(?<=network )\d\d?\.\d", "*", text)
+    return re.sub(r"\b[0-9a-f]{12}\b|(?<=completed ).*|(?<=network )[1-9]\d?\.\d", "*", text)
 
 
 class Program:
