@@ -1,6 +1,7 @@
 """Files and directories that start with their own label, so that any reader can verify them.
 
-A label is a unique word and a size, such as `v17:200000`.
+A label is a unique word and a size, such as `v17:200000`. Contents whose word starts with
+`SIMILAR_PREFIX` differ in only a few bytes, so nodes send patches between them.
 """
 
 from __future__ import annotations
@@ -14,13 +15,23 @@ from tests.faults.history import CORRUPT
 
 MAX_RANDOM_BYTES = 1_200_000
 """The rest of a larger file is a hole, which is slow to verify but free to transfer."""
+SIMILAR_PREFIX = "similar"
+CHANGE_STRIDE_BYTES = 100
+"""Similar contents differ in every leaf, so that a mix of two versions cannot go unnoticed."""
 _LABEL = re.compile(rb"(\w+:\d{1,8})\n")
 
 
 def generate_bytes(label: str) -> bytes:
     size_bytes = int(label.rpartition(":")[2])
-    data = f"{label}\n".encode() + random.Random(label).randbytes(min(size_bytes, MAX_RANDOM_BYTES))
-    return data.ljust(size_bytes, b"\0")
+    header, rng = f"{label}\n".encode(), random.Random(label)
+    random_bytes = min(size_bytes, MAX_RANDOM_BYTES)
+    if not label.startswith(SIMILAR_PREFIX):
+        return (header + rng.randbytes(random_bytes)).ljust(size_bytes, b"\0")
+    data = bytearray(random.Random(SIMILAR_PREFIX).randbytes(random_bytes))
+    changed = slice(rng.randrange(CHANGE_STRIDE_BYTES), None, CHANGE_STRIDE_BYTES)
+    data[changed] = rng.randbytes(len(data[changed]))
+    data[: len(header)] = header
+    return bytes(data).ljust(size_bytes, b"\0")
 
 
 def generate_directory(label: str) -> dict[str, bytes]:

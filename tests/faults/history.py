@@ -96,6 +96,8 @@ class History(Struct):
     operations: list[Operation] = []
     faults: list[Fault] = []
     samples: list[ResourceSample] = []
+    patch_metrics: dict[str, int] = {}
+    """The totals of the nodes' patch counters, without the last moments of killed processes."""
     conflict_copies: list[str] = []
     """The digests that were listed under conflict tags at the end."""
     incidents: list[str] = []

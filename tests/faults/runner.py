@@ -92,7 +92,7 @@ class _Run:
         testbed.create_cluster()
         testbed.wait_for_recovery()
         self._workload.follow()
-        with self._workload.run_clients():
+        with self._workload.run_clients(warm_hosts=spared or testbed.hosts[:1]):
             self._wait_for_progress()
             for planned in plan_faults(
                 config.seed, config.faults, targets, len(testbed.schedulers)
@@ -108,6 +108,9 @@ class _Run:
         self._workload.read_final_state()
         history.conflict_copies = self._workload.list_conflict_copies()
         testbed.wait_for_recovery()
+        history.patch_metrics = testbed.collect_patch_metrics()
+        if not history.patch_metrics.get("patch_rebuilt_bytes"):
+            history.incidents.append("no node applied a patch")
 
     def _inject(self, planned: PlannedFault) -> None:
         kind = FAULT_KINDS[planned.kind]
@@ -116,6 +119,7 @@ class _Run:
         duration_s = min(planned.duration_s, self._config.max_fault_s)
         # Restarting a victim would otherwise hide that it had already exited.
         self._testbed.wait_for_recovery()
+        self._history.patch_metrics = self._testbed.collect_patch_metrics()
         fault = Fault(planned.kind, names, self._stopwatch.elapsed_s(), None, kind.erases_data)
         self._history.faults.append(fault)
         self._log(f"{fault.start_s:6.1f} s  {fault.kind} {' '.join(names)} for {duration_s:.1f} s")

@@ -26,6 +26,7 @@ def format_summary(history: History, violations: list[Violation]) -> str:
             for kind in sorted({op.kind for op in operations})
         ),
         f"  {commands} ran on the command line; the longest operation took {longest_s:.1f} s",
+        f"patches: {_describe_patches(Counter(history.patch_metrics))}",
         f"faults: {_format_counts(fault.kind for fault in history.faults)}",
         f"violations: {_format_counts(violation.kind for violation in violations)}",
     ]
@@ -41,6 +42,15 @@ def _format_counts(keys: Iterable[str]) -> str:
     counts = Counter(keys)
     details = ", ".join(f"{count} {key}" for key, count in counts.most_common())
     return f"{counts.total()} ({details})" if counts else "0"
+
+
+def _describe_patches(metrics: Counter[str]) -> str:
+    return (
+        f"{metrics['patches_created']} created,"
+        f" {metrics['patch_rebuilt_bytes'] / 1e6:.0f} MB rebuilt,"
+        f" {metrics['patch_failures_unavailable']} unavailable,"
+        f" {metrics['patch_failures_invalid']} invalid"
+    )
 
 
 def _describe_violation(violation: Violation, history: History) -> Iterator[str]:

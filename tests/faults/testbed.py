@@ -9,6 +9,7 @@ import signal
 import statistics
 import subprocess
 import time
+from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
@@ -110,6 +111,8 @@ class Testbed:
         self.hosts = hosts
         self.schedulers = [host for host in hosts if host.role == "scheduler"]
         self._network = network
+        self._patch_metrics: dict[tuple[str, int], dict[str, int]] = {}
+        """The latest counters of each process, by host name and process ID."""
 
     @property
     def network(self) -> Network:
@@ -154,6 +157,16 @@ class Testbed:
             return len(alive) == len(self.hosts) and ring == {s.node.id for s in self.schedulers}
 
         wait_for(lambda: all(map(is_recovered, self.hosts)), "membership to converge")
+
+    def collect_patch_metrics(self) -> dict[str, int]:
+        """Poll the nodes, and return the totals of all processes that have ever been polled."""
+        for host in self.hosts:
+            with suppress(GossipcacheError):
+                metrics = host.node.client.call("GET", "/v1/status", timeout_s=TIMEOUT_S)["metrics"]
+                self._patch_metrics[host.name, host.node.pid] = {
+                    name: value for name, value in metrics.items() if name.startswith("patch")
+                }
+        return dict(sum(map(Counter, self._patch_metrics.values()), Counter[str]()))
 
     def find_tracebacks(self) -> Iterator[str]:
         """Yield the first traceback in each log."""

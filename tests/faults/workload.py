@@ -5,17 +5,19 @@ from __future__ import annotations
 import random
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
+from functools import partial
 from itertools import count
 
 from gossipcache.errors import GossipcacheError, TaskNotFound
 from gossipcache.node.content.conflicts import CONFLICT_TAG_PREFIX
 from tests.faults.checker import TRANSIENT_ERRORS
 from tests.faults.client import COPIES, DIRECTORY_NAME, RecordingClient
+from tests.faults.content import SIMILAR_PREFIX
 from tests.faults.history import Operation, OperationKind
-from tests.faults.testbed import POLL_INTERVAL_S, TIMEOUT_S, wait_for
+from tests.faults.testbed import POLL_INTERVAL_S, TIMEOUT_S, Host, wait_for
 
 FOLLOWED_NAME = "followed"
 COUNTER_NAME = "counter"
@@ -31,6 +33,8 @@ SIZE_WEIGHTS = {100: 5, 200_000: 4, 1_200_000: 1}
 """Content that is sent inline, in one piece, and in many pieces."""
 FOLLOWED_SIZE_BYTES = 24_000_000
 """Mostly a hole. The size widens the window in which a replace can race with an export."""
+SIMILAR_FRACTION = 0.85
+"""How many versions of the followed name resemble each other. The rest break a chain of patches."""
 ACTION_WEIGHTS = {
     "create": 10,
     "delete": 5,
@@ -64,8 +68,12 @@ class Workload:
         return [*SHARED_NAMES, *self._contested, *(f"entry-{number}" for number in entries)]
 
     @contextmanager
-    def run_clients(self) -> Iterator[None]:
-        """Write the shared names, and run the clients in threads until the block ends."""
+    def run_clients(self, warm_hosts: Sequence[Host] = ()) -> Iterator[None]:
+        """Write the shared names, and run the clients in threads until the block ends.
+
+        Each of `warm_hosts` creates a patch first. The first patch imports NumPy into a node, which
+        would look like a memory leak if it happened later.
+        """
         rng = random.Random(self._seed)
         missing = list(SHARED_NAMES)
 
@@ -75,6 +83,9 @@ class Workload:
             return not missing
 
         wait_for(write_shared_names, "the first imports")
+        for client in self._by_host:
+            if client.host in warm_hosts:
+                wait_for(partial(self._create_patch, client, rng), f"a patch on {client.host.name}")
         threads = [
             threading.Thread(target=self._run_client, args=(index,), daemon=True)
             for index in range(len(self._clients))
@@ -153,6 +164,12 @@ class Workload:
         with ThreadPoolExecutor(4) as pool:
             list(pool.map(read_until_converged, self.list_names()))
 
+    def _create_patch(self, client: RecordingClient, rng: random.Random) -> bool:
+        """Replace the followed name, and return whether the client's node has created a patch."""
+        client.run("export", FOLLOWED_NAME)
+        self._write(client, rng, "replace", FOLLOWED_NAME)
+        return client.host.node.metric("patches_created") > 0
+
     def _run_client(self, index: int) -> None:
         client, rng = self._clients[index], random.Random(f"{self._seed} {index}")
         while not self._stopping.wait(rng.uniform(0, 2 * self._think_time_s)):
@@ -212,7 +229,9 @@ class Workload:
         use_cli: bool = False,
     ) -> Operation:
         (size_bytes,) = rng.choices(list(SIZE_WEIGHTS), list(SIZE_WEIGHTS.values()))
+        prefix = "v"
         if name == FOLLOWED_NAME:
             size_bytes = FOLLOWED_SIZE_BYTES
-        label = f"v{next(self._serials)}:{size_bytes}"
+            prefix = SIMILAR_PREFIX if rng.random() < SIMILAR_FRACTION else prefix
+        label = f"{prefix}{next(self._serials)}:{size_bytes}"
         return client.run(kind, name, label=label, condition=condition, use_cli=use_cli)
