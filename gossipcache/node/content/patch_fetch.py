@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from functools import partial
 
 import trio
@@ -32,6 +32,8 @@ ASSUMED_BYTES_PER_S = 1e6
 HOLDER_LOOKUP_TIMEOUT_S = 2.0
 MAX_FRACTION_FOR_RANGES = 1 / 16
 """The largest patches, relative to the content, that a reader of a range is made to wait for."""
+_CONGESTION_CAUSES = ("busy", "silent", "unreachable")
+"""A working parent shows these on a slow link, where a whole download would cost the most."""
 
 
 async def fetch_patches(
@@ -124,12 +126,15 @@ async def _diagnose_stall(
     timed_out: bool,
 ) -> StallVerdict:
     """Abandon a patch as soon as no working node has it; see `StallDiagnoser`."""
-    excluded = {services.node_id, *(fault.parent for fault in faults if fault.cause != "busy")}
+    failed = (fault.parent for fault in faults if fault.cause not in _CONGESTION_CAUSES)
+    excluded = {services.node_id, *failed}
     if not timed_out and stalled_s < STALL_TIMEOUT_S:
-        with suppress(GossipcacheError):
+        try:
             holders = await services.announcer.find_holders(
                 patch.task_id, HOLDER_LOOKUP_TIMEOUT_S, patch.blob_id
             )
-            if holders.has_all_pieces and {item.node_id for item in holders.online} - excluded:
-                return StallVerdict("", None)
+        except GossipcacheError:
+            return StallVerdict("", None)  # A congested link delays the lookup too.
+        if holders.has_all_pieces and {item.node_id for item in holders.online} - excluded:
+            return StallVerdict("", None)
     return StallVerdict("", NodeUnreachable("cannot download a patch: no node is sending it"))
