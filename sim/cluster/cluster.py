@@ -437,8 +437,8 @@ class SimCluster(Fleet):
         ]
 
     def sum_metric(self, metric: str) -> int:
-        """Sum a counter over all running nodes."""
-        return sum(self.node(name).metrics.value(metric) for name in self.running_names())
+        """Sum a counter over all of its labels and all running nodes."""
+        return sum(self.node(name).metrics.sum(metric) for name in self.running_names())
 
     def has_full_ring(self) -> bool:
         """Return whether every running node has all running nodes on its ring."""

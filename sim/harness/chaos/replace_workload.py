@@ -11,6 +11,7 @@ from functools import partial
 import trio
 
 from gossipcache.errors import GossipcacheError
+from gossipcache.node.content.patch_creation import MIN_PATCHED_LEAVES
 from gossipcache.protocol.manifest import SignedManifest
 from sim.cluster.cluster import PIECE_BYTES, SimCluster
 from sim.cluster.machine import NodeKilled
@@ -21,8 +22,12 @@ NAMES = (*PERMANENT_NAMES, "draft", "backup")
 COPIES = 2
 SIZES = (300, 20_000, PIECE_BYTES + 1, 2 * PIECE_BYTES, 3 * PIECE_BYTES + 7)
 """Content that is sent inline, and content of several pieces."""
+PATCHED_SIZE = MIN_PATCHED_LEAVES * PIECE_BYTES + 7
+PATCHED_NAMES = ("model", "draft")
+"""These also get versions that are large and similar enough for patches."""
 OPERATION_TIMEOUT_S = 20.0
 _REUSE_PROBABILITY = 0.4
+_CHANGED_BYTES = 2000
 
 _Weights = dict[Callable[[str], Awaitable[None]], int]
 """The relative frequency of each operation, which takes the name of a node."""
@@ -44,7 +49,7 @@ class ReplaceWorkload:
     """One writer and one reader per node.
 
     Attributes:
-        counts: The number of operations, by name and outcome.
+        counts: The number of operations, by name and outcome, and of patches.
     """
 
     def __init__(
@@ -59,6 +64,7 @@ class ReplaceWorkload:
         self._mean_think_time_s = mean_think_time_s
         self._on_failed_read = on_failed_read
         self._contents: list[bytes] = []
+        self._similar_content = b""
         self._stopped = trio.Event()
         self.counts: Counter[str] = Counter()
 
@@ -76,12 +82,20 @@ class ReplaceWorkload:
             self._rollback: 4,
             self._delete: 1,
         }
+        quotas = [machine.config.store.quota_bytes for machine in self._cluster.machines.values()]
+        if all(quota is None or quota > 2 * PATCHED_SIZE for quota in quotas):
+            writes[self._replace_with_similar] = 6
         reads: _Weights = {self._export: 1, self._read_ranges: 1}
         async with trio.open_nursery() as nursery:
             for node, machine in list(self._cluster.machines.items()):
                 if not machine.is_temporary:
                     nursery.start_soon(self._run_client, node, "writes", writes)
                     nursery.start_soon(self._run_client, node, "reads", reads)
+        # A node's counters are lost when it restarts, so these are lower bounds.
+        self.counts["patches created"] = self._cluster.sum_metric("patches_created")
+        self.counts["patch failures"] = self._cluster.sum_metric("patch_failures")
+        rebuilt_bytes = self._cluster.sum_metric("patch_rebuilt_bytes")
+        self.counts["pieces rebuilt from patches"] = rebuilt_bytes // PIECE_BYTES
 
     def stop(self) -> None:
         """Stop starting new operations."""
@@ -105,7 +119,15 @@ class ReplaceWorkload:
             self.counts[f"{kind} {outcome}"] += 1
 
     async def _replace(self, node: str) -> None:
-        cid, content = self._rng.choice(NAMES), self._choose_content()
+        await self._import(node, self._rng.choice(NAMES), self._choose_content())
+
+    async def _replace_with_similar(self, node: str) -> None:
+        """Publish two similar versions, since a patch needs its base on the importing node."""
+        cid = self._rng.choice(PATCHED_NAMES)
+        for _ in range(2):
+            await self._import(node, cid, self._make_similar_content())
+
+    async def _import(self, node: str, cid: str, content: bytes) -> None:
         copies = None if cid in PERMANENT_NAMES else COPIES  # A replacement inherits the number.
         await self._cluster.import_content(
             node, cid, 0, content=content, replace=True, copies=copies
@@ -155,6 +177,13 @@ class ReplaceWorkload:
 
     def _choose_temporary_name(self) -> str:
         return self._rng.choice(NAMES[len(PERMANENT_NAMES) :])
+
+    def _make_similar_content(self) -> bytes:
+        content = bytearray(self._similar_content or self._rng.randbytes(PATCHED_SIZE))
+        for position in self._rng.sample(range(PATCHED_SIZE), _CHANGED_BYTES):
+            content[position] ^= 1
+        self._similar_content = bytes(content)
+        return self._similar_content
 
     def _choose_content(self) -> bytes:
         """Return new content, or recent content, which may still be stored under any name."""
