@@ -98,7 +98,8 @@ determinism: $(VENV)/.installed-dev
 # Run the slow tests, every scenario with each of SEEDS, and the fault checker.
 SEEDS ?= 1..10
 SOAK_DETERMINISM := owner-death delete-storm partition-heal mass-restart weather \
-	two-replicas-killed fault-crash-loop cortex-2130-same-name-new-address minutes-of-use
+	two-replicas-killed fault-crash-loop cortex-2130-same-name-new-address minutes-of-use \
+	patch-lost-holders
 soak: $(VENV)/.installed-dev
 	$(BIN)/python -m pytest -m soak -n $(JOBS) --dist worksteal
 	$(MAKE) determinism DETERMINISM="$(SOAK_DETERMINISM)"

@@ -40,6 +40,8 @@ QUICK_SCENARIOS = {
     "rival-imports", "cluster-faults",
     # Names and versions
     "replace-kill", "replace-storm", "shared-blob", "single-flight", "sweep-storm",
+    # Patches
+    "patch-broadcast-slow", "patch-lost-holders", "patch-skipped-versions",
     # Membership
     "crash-noticed", "false-accuser", "join-storm", "leave", "lossy-network", "partition-heal",
     "peers-with-leases",
