@@ -212,7 +212,10 @@ class SuperSeeder:
         Prefer pieces that were never offered, then those never requested, then those held up by a
         slow child. A sole child may be offered any piece.
         """
-        if not self._unoffered & ~state.known_pieces:
+        # With few pieces per child, most of the blob is on offer at any time and about to be
+        # requested, so offering those pieces again would upload all of them twice.
+        is_crowded = 2 * OFFER_BATCH_PIECES * len(self._children) > self._all_pieces.bit_length()
+        if not (is_crowded or self._unoffered & ~state.known_pieces):
             self._unoffered |= self._unsent & ~state.known_pieces
         candidates = self._unoffered & ~state.known_pieces
         if candidates or self.has_sole_child:
