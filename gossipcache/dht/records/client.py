@@ -687,7 +687,10 @@ class RecordClient:
         """
         condition = "" if version is None else str(version)
         change = self._build_change(
-            tombstone.task_id, tombstone=tombstone.signed, condition=condition
+            tombstone.task_id,
+            tombstone=tombstone.signed,
+            condition=condition,
+            seen=tombstone.manifest.manifest.generation,
         )
         await self._write_with_retries(tombstone.manifest, change, trio.current_time() + timeout_s)
         return self.write_quorum
