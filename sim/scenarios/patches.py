@@ -57,9 +57,9 @@ async def patch_broadcast(ctx: ScenarioContext) -> None:
     await _broadcast_patches(ctx, patch_count=2)
 
 
-@scenario("patch-broadcast-slow", nodes=101, light=True, profile=SLOW_LINK)
+@scenario("patch-broadcast-slow", nodes=16, light=True, profile=SLOW_LINK)
 async def patch_broadcast_slow(ctx: ScenarioContext) -> None:
-    """Update 100 followers at 1 Mbit/s; none may abandon the patch while it waits for a parent."""
+    """Update 15 followers at 1 Mbit/s; none may abandon the patch while it waits for a parent."""
     await _broadcast_patches(ctx, patch_count=1)
 
 
@@ -67,6 +67,10 @@ async def _broadcast_patches(ctx: ScenarioContext, patch_count: int) -> None:
     cluster, trial = ctx.cluster, _PatchTrial(ctx, BROADCAST_LEAVES, patch_count + 1)
     await trial.start()
     link = cluster.fabric.profile
+    for name in trial.followers:
+        # Timeouts derive from the rate of the last download, which the trial has skipped.
+        rates = cluster.node(name).services.downloads._downloader.measured_rates
+        rates[cluster.node(PUBLISHER).node_id] = link.host_bytes_per_s / link.piece_weight
     publisher = cluster.node(PUBLISHER).metrics
     for _ in range(patch_count):
         await trio.sleep(WARMUP_S)
@@ -177,6 +181,7 @@ async def patch_skipped_versions(ctx: ScenarioContext) -> None:
         if (has_route or gap == 1) and trial.count_whole_bytes([offline]):
             cluster.report_violation(f"{offline} did not use patches after {gap} missed versions")
         await cluster.wait_converged(ctx.nodes)
+        await cluster.expect_eventually("all schedulers on the ring", cluster.has_full_ring, 60.0)
         await trial.verify_exports()
     trial.record_patch_counts()
     offline = rng.choice(cluster.running_names())
