@@ -117,9 +117,11 @@ async def _publish_with_fault(ctx: ScenarioContext, trial: _PatchTrial, kind: st
     signed = await trial.publish(PUBLISHER)
     patch = signed.patch_views[0]
     await cluster.wait_for("a second copy", lambda: trial.is_updated(first), UPDATE_TIMEOUT_S)
-    await trio.sleep(rng.uniform(0.0, 1.0))
+    await trio.sleep(rng.uniform(0.0, 0.5))
     # A fault that affects only the patch may hit both holders, since the version is still served.
     holders = rng.sample((PUBLISHER, first), 2 if kind in ("vanished file", "bit rot") else 1)
+    if kind == "lying parent":
+        holders = [PUBLISHER]  # Nobody may be requesting pieces from the other holder.
     for name in holders:
         await _inject_holder_fault(ctx, kind, name, patch)
     set_link_rates(cluster, dict.fromkeys(others, LINK_BYTES_PER_S))
