@@ -671,7 +671,9 @@ class RecordClient:
         Raises:
             Conflict: The task was deleted or replaced, or this would undo part of another renewal.
         """
-        change = self._build_change(renewed.task_id, renewal=renewed.renewal)
+        change = self._build_change(
+            renewed.task_id, renewal=renewed.renewal, seen=renewed.manifest.generation
+        )
         deadline = trio.current_time() + timeout_s
         return (await self._write_with_retries(renewed, change, deadline)).record
 
