@@ -27,8 +27,10 @@ from gossipcache.transfer.store.rows import Reference
 
 STALL_TIMEOUT_S = 10.0
 """How long to wait for nodes that claim to have a patch, but send nothing."""
+STALL_FRACTION = 0.1
+"""On a slow link we wait longer: for this fraction of the time that the version would take."""
 ASSUMED_BYTES_PER_S = 1e6
-"""The download rate on which the timeout for patches is based, until we have measured one."""
+"""The download rate on which the timeouts are based, until we have measured one."""
 HOLDER_LOOKUP_TIMEOUT_S = 2.0
 MAX_FRACTION_FOR_RANGES = 1 / 16
 """The largest patches, relative to the content, that a reader of a range is made to wait for."""
@@ -53,7 +55,8 @@ async def fetch_patches(
     received: dict[BlobId, Counter[NodeId]] = {}
     if (route := _choose_route(services, reference, fetch_all=fetch_all)) is None:
         return Counter()
-    store = services.store
+    store, whole_s = services.store, _estimate_download_time(services, reference.signed)
+    stall_timeout_s = max(STALL_TIMEOUT_S, STALL_FRACTION * whole_s)
     missing = [item for item in route.patches if not store.index.has_complete_blob(item.blob_id)]
 
     def record_progress(blob_id: BlobId, progress: DownloadProgress) -> None:
@@ -67,7 +70,7 @@ async def fetch_patches(
             replace(created, invite=reference.invite),
             on_progress=partial(record_progress, patch.blob_id),
             source=source,
-            diagnose_stall=partial(_diagnose_stall, services),
+            diagnose_stall=partial(_diagnose_stall, services, stall_timeout_s),
         ) as download:
             received[patch.blob_id] = Counter((await download.wait_written()).bytes_by_source)
 
@@ -82,7 +85,7 @@ async def fetch_patches(
             return Counter()  # The new version fits only in place of its base.
         try:
             with (
-                trio.fail_after(_compute_timeout(services, reference.signed)),
+                trio.fail_after(STALL_TIMEOUT_S + whole_s),  # A trickle is not a stall.
                 (tracker or ProgressTracker()).enter_phase("patch", patch_bytes),
             ):
                 await map_concurrent(missing, fetch, limit=len(route.patches))
@@ -111,15 +114,16 @@ def _choose_route(
     return route if is_patch_faster(rate, missing_bytes, patch_bytes, len(route.patches)) else None
 
 
-def _compute_timeout(services: NodeContext, signed: SignedManifest) -> float:
-    """Allow patches as long as the whole version would take, since a trickle is not a stall."""
+def _estimate_download_time(services: NodeContext, signed: SignedManifest) -> float:
+    """Return how many seconds a version would take without patches."""
     rate = services.downloads.get_measured_rate(signed.publisher) or ASSUMED_BYTES_PER_S
     rate = min(rate, services.limits.download.get_lowest_rate(signed.task_id))
-    return STALL_TIMEOUT_S + signed.manifest.size / rate
+    return signed.manifest.size / rate
 
 
 async def _diagnose_stall(
     services: NodeContext,
+    timeout_s: float,
     patch: SignedManifest,
     faults: Sequence[ParentFault],
     stalled_s: float,
@@ -128,7 +132,7 @@ async def _diagnose_stall(
     """Abandon a patch as soon as no working node has it; see `StallDiagnoser`."""
     failed = (fault.parent for fault in faults if fault.cause not in _CONGESTION_CAUSES)
     excluded = {services.node_id, *failed}
-    if not timed_out and stalled_s < STALL_TIMEOUT_S:
+    if not timed_out and stalled_s < timeout_s:
         try:
             holders = await services.announcer.find_holders(
                 patch.task_id, HOLDER_LOOKUP_TIMEOUT_S, patch.blob_id
