@@ -55,6 +55,8 @@ class ContentFiles:
         self._disk = disk
         self._lock = threading.Lock()
         self._last_number = max([0, *map(_parse_number, disk.list_dir(directory))])
+        self.undeleted: dict[int, None] = {}
+        """The discarded files that are still on disk. `Store.collect_garbage` tries again."""
         self._blobs_per_pack: Counter[int] = Counter()
         self._open_packs: dict[int, int] = {}
         """The size of each synced pack that has space left."""
@@ -96,7 +98,11 @@ class ContentFiles:
         names = {name for number in live for name in (f"{number}", f"{number}.meta")}
         names.update(map(str, segments))
         for name in self._disk.list_dir(self.directory):
-            if name not in names:
+            if name in names:
+                continue
+            if name == str(number := _parse_number(name)):
+                self.discard(number)
+            else:
                 with suppress(OSError):
                     self._disk.remove(self.directory / name)
         for number in live:
@@ -318,6 +324,15 @@ class ContentFiles:
                 return
         self.remove(number)
 
+    def discard(self, number: int) -> None:
+        """Delete a file that no row names. If the disk refuses, list it in `undeleted`."""
+        try:
+            self.remove(number)
+        except OSError:
+            self.undeleted[number] = None
+        else:
+            self.undeleted.pop(number, None)
+
     def remove(self, number: int) -> None:
         """Delete a file and its sidecar, if they exist."""
         with self._lock:
@@ -411,7 +426,7 @@ class Staging:
         """Delete the files that were not committed. Safe to call more than once."""
         self.release_space()
         for number in self._uncommitted:
-            self._files.remove(number)
+            self._files.discard(number)
 
 
 def round_up_to_block(size_bytes: int) -> int:

@@ -884,11 +884,14 @@ class Store:
     def has_garbage(self) -> bool:
         """Whether `collect_garbage` has work to do. This does not block."""
         retired = [blob.blob_id for blob in self._retired]
-        return not all(map(self.index.is_leased, retired)) or self.index.has_garbage
+        has_unused_files = bool(self.files.undeleted) or not all(map(self.index.is_leased, retired))
+        return has_unused_files or self.index.has_garbage
 
     def collect_garbage(self) -> None:
         """Free the content that has neither a reference nor a lease."""
         with self._lock:
+            for number in list(self.files.undeleted):
+                self.files.discard(number)
             retired, self._retired = self._retired, []
             unused: list[Blob] = []
             for blob in retired:

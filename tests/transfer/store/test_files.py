@@ -232,3 +232,12 @@ def test_startup_removes_stray_files(sim: SimHarness) -> None:
         sim.write_source(f"store/content/{name}", b"x")
     sim.reopen()
     assert (list_files(sim), sim.content(task_id)) == (["1", "1.meta"], b"x")
+
+
+def test_orphan_is_removed_when_disk_becomes_writable(sim: SimHarness) -> None:
+    sim.write_source("store/content/7", b"x")
+    with patch.object(sim.disk, "remove", side_effect=OSError(errno.EROFS, "read-only")):
+        sim.reopen()
+    assert sim.store.has_garbage
+    sim.store.collect_garbage()
+    assert (list_files(sim), sim.store.has_garbage) == ([], False)
