@@ -24,7 +24,10 @@ from gossipcache.transfer.patch import codecs
 from gossipcache.transfer.patch.codecs import ByteArray, WindowReader
 from gossipcache.transfer.patch.layout import UNIT_HEADER, UnitKind
 
-SAMPLE_COUNT = 8
+SAMPLE_ORDER = (0, 2, 5, 7, 1, 3, 4, 6)
+"""The first half spans the content too, so that we can stop there if it is unrelated."""
+SAMPLE_COUNT = len(SAMPLE_ORDER)
+UNRELATED_FRACTION = 0.9
 SAMPLES_PER_LEAF = 8
 """A sample is this fraction of a leaf."""
 SEARCH_RADIUS_UNITS = 16
@@ -156,7 +159,9 @@ class LeafEncoder:
         """Encode small parts from all over the changed leaves, of which there must be some."""
         target, changed = self._plan.target, self._plan.changed_leaves
         raw_bytes, compressed_bytes, patch_bytes, encode_s = 0, 0, 0, 0.0
-        for number in range(SAMPLE_COUNT):
+        for done, number in enumerate(SAMPLE_ORDER):
+            if done == SAMPLE_COUNT // 2 and patch_bytes > UNRELATED_FRACTION * compressed_bytes:
+                break
             leaf = changed[(2 * number + 1) * len(changed) // (2 * SAMPLE_COUNT)]
             start, count = leaf * target.leaf_size, -(-target.leaf_length(leaf) // SAMPLES_PER_LEAF)
             raw_bytes += count
