@@ -44,6 +44,8 @@ FOLLOWERS = 4
 MISSED_VERSIONS = 3
 BYTES_RATE_MBIT = 200
 """Slow enough that followers always choose a patch."""
+IMPORT_RATE_MBIT = 1000
+"""On a faster link, the publisher may skip the work that we want to time."""
 SPEEDUP_GOALS = {100: 8.0}
 """By link rate in Mbit/s."""
 TIMEOUT_S = 600.0
@@ -370,10 +372,12 @@ def _measure_import(
     ):
         job.log(title)
         contenders = {}
-        for name, cluster in testbed.clusters.items():
-            cluster.time_import(series[0])
-            contenders[name] = partial(import_next, cluster, iter(series[1:]))
-        samples = run_interleaved(contenders, job.runs, job.log, warm_bytes=4 * size_bytes)
+        with ExitStack() as limits:
+            for name, cluster in testbed.clusters.items():
+                limits.enter_context(_limit_links(cluster.network, IMPORT_RATE_MBIT))
+                cluster.time_import(series[0])
+                contenders[name] = partial(import_next, cluster, iter(series[1:]))
+            samples = run_interleaved(contenders, job.runs, job.log, warm_bytes=4 * size_bytes)
         figures.append(_build_duration_figure(title, samples, goal))
         for cluster in testbed.clusters.values():
             cluster.delete()
