@@ -11,6 +11,7 @@ from gossipcache.errors import IntegrityError, NoSpace
 from gossipcache.system.disk import OsFile
 from gossipcache.transfer.store import files
 from sim.storage.disk import SimFile
+from sim.storage.inodes import Defect
 from tests.fakes.manifests import PIECE, TASK, random_content
 from tests.transfer.samples import StoreHarness, export_task
 from tests.transfer.store.support import (
@@ -236,8 +237,9 @@ def test_startup_removes_stray_files(sim: SimHarness) -> None:
 
 def test_orphan_is_removed_when_disk_becomes_writable(sim: SimHarness) -> None:
     sim.write_source("store/content/7", b"x")
-    with patch.object(sim.disk, "remove", side_effect=OSError(errno.EROFS, "read-only")):
-        sim.reopen()
+    sim.disk.medium.defects.append(Defect(read_only=True))
+    sim.reopen()
+    sim.disk.medium.defects.clear()
     assert sim.store.has_garbage
     sim.store.collect_garbage()
     assert (list_files(sim), sim.store.has_garbage) == ([], False)
