@@ -16,6 +16,9 @@ from gossipcache.system.concurrency import map_concurrent
 
 APPLIED_BYTES_PER_S = 7e8
 """How fast one core rebuilds, verifies and writes content. Each further patch adds a third."""
+MEASURED_RATE_FACTOR = 2
+"""We assume that a link is this much faster than measured. One slow download could otherwise make
+us patch forever, since only whole downloads are measured."""
 TOLERATED_LOSS_S = 0.05
 """A smaller loss is within the error of our estimates, and the patch still saves bandwidth."""
 MAX_POLLED_HOLDERS = 8
@@ -40,7 +43,7 @@ def estimate_download_rate(services: NodeContext, task_id: TaskId, publisher: No
     """Return the bytes per second that a download would reach, or 0 if that is unknown."""
     if not services.config.transfer.patches:
         return inf
-    measured = services.downloads.get_measured_rate(publisher)
+    measured = MEASURED_RATE_FACTOR * services.downloads.get_measured_rate(publisher)
     return min(measured, services.limits.download.get_lowest_rate(task_id))
 
 
