@@ -52,8 +52,8 @@ VERSION_MUTANTS = (
         name="orphan-file-kept",
         breaks="a crash leaves files that take up space outside the quota",
         module="gossipcache.transfer.store.files",
-        old="if name not in names:",
-        new="if False:",
+        old="if name in names:",
+        new="if True:",
         scenarios=("replace-storm",),
     ),
     Mutant(
