@@ -1,6 +1,6 @@
 """Mutants of the guarantees about names and their versions.
 
-There is at least one for each invariant in docs/how-to/simulator.md, in the same order.
+They follow the order of the invariants in docs/how-to/simulator.md.
 """
 
 from __future__ import annotations
