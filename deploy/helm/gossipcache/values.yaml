@@ -17,8 +17,8 @@ zone: ""
 # How long a stopping pod may take to hand off its records and last copies.
 drainTimeoutSeconds: 300
 # Host directories for the store and for the socket that other pods connect to.
-dataFolder: /var/lib/gossipcache
-socketFolder: /run/gossipcache
+dataDirectory: /var/lib/gossipcache
+socketDirectory: /run/gossipcache
 
 gateway:
   port: 7811

@@ -164,9 +164,9 @@ spec:
         {{- end }}
       volumes:
         - name: data
-          hostPath: { path: {{ .Values.dataFolder }}, type: DirectoryOrCreate }
+          hostPath: { path: {{ .Values.dataDirectory }}, type: DirectoryOrCreate }
         - name: socket
-          hostPath: { path: {{ .Values.socketFolder }}, type: DirectoryOrCreate }
+          hostPath: { path: {{ .Values.socketDirectory }}, type: DirectoryOrCreate }
         - name: cluster
           secret:
             secretName: {{ .Values.inviteSecret | default (include "gossipcache.clusterSecret" .) }}
