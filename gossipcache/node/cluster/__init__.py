@@ -2,5 +2,6 @@
 
 Start with `policy_sync`, which distributes the signed cluster policy. `admin` implements the
 `gossipcache cluster` commands on top of it, `enrollment` admits joining nodes, and `health_checks`
-serves `gossipcache doctor`. Membership itself lives in `gossipcache.dht.membership`.
+serves `gossipcache doctor`. `standby` replaces missing schedulers, `forget` removes lost machines,
+and `recovery` replaces the signing key. Membership itself lives in `gossipcache.dht.membership`.
 """

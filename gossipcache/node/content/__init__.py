@@ -6,4 +6,6 @@ small files and `availability` to explain failures. `replication` asks other nod
 `replication_queue` makes them. `eviction` frees space once `storage_proofs` shows that it is safe.
 `batcher` combines concurrent small imports and lookups. `single_flight` lets one caller in the
 cluster create a name, and `spool` lets the others read it while it is being imported.
+`patch_creation` and `patch_fetch` send only what has changed, where `patch_policy` expects a gain.
+`conflicts` keeps writes that lost their name in a partition, and `relay` bypasses firewalls.
 """
