@@ -191,7 +191,7 @@ def test_python_example_returns_imported_file(tmp_path: Path, env: dict[str, str
 
 def test_comparison_quotes_recorded_benchmarks() -> None:
     results = (ROOT / "bench/RESULTS.md").read_text()
-    rows = re.findall(r"\| ([\d.]+ s) \| ([\d.]+ s) \|", README)
+    rows = re.findall(r"\| ([\d.]+ [s%]) \| ([\d.]+ [s%]) \|", README)
     assert rows
     assert [(rsync, ours) for rsync, ours in rows if f"| {ours} | {rsync} |" not in results] == []
 

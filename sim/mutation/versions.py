@@ -80,4 +80,12 @@ VERSION_MUTANTS = (
         new="if False:",
         scenarios=("sweep-storm",),
     ),
+    Mutant(
+        name="patch-outlives-task",
+        breaks="a deleted file leaves its patches behind",
+        module="gossipcache.node.content.reconciler",
+        old='return old, None if is_kept else "superseded"',
+        new="return old, None",
+        scenarios=("patch-skipped-versions",),
+    ),
 )
