@@ -87,15 +87,15 @@ async def _create_patch(
     store, run = services.store, services.env.workers.run
 
     def plan_patch() -> tuple[PatchPlan, list[LeafEncoder]] | None:
-        from gossipcache.transfer.patch.encoder import Content, LeafEncoder, PatchPlan
+        from gossipcache.transfer.patch.encoder import LeafEncoder, PatchPlan, VersionContent
 
         assert isinstance(new.content, Staging)
         base_tree, base_file = store.open_with_tree(base.blob_id)
         files.enter_context(closing(base_file))
         new_file = files.enter_context(closing(new.content.open(manifest.size)))
         plan = PatchPlan(
-            Content.load(base.manifest, base_tree, base_file),
-            Content.load(manifest, new.tree, new_file),
+            VersionContent.load(base.manifest, base_tree, base_file),
+            VersionContent.load(manifest, new.tree, new_file),
         )
         if not plan.changed_leaves:
             return None  # Downloads copy equal leaves anyway.

@@ -207,7 +207,7 @@ class DownloadRateRequest(Message, frozen=True, kw_only=True, tag="download_rate
 
 
 class DownloadRateResponse(Message, frozen=True, kw_only=True, tag="download_rate_reply"):
-    """The rate of the last large download of the requester's content, or else 0."""
+    """The rate that the responder expects for the requester's content, or 0 if it is unknown."""
 
     bytes_per_s: Count | None
     """None if the responder does not use patches."""

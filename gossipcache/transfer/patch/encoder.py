@@ -28,6 +28,7 @@ SAMPLE_ORDER = (0, 2, 5, 7, 1, 3, 4, 6)
 """The first half spans the content too, so that we can stop there if it is unrelated."""
 SAMPLE_COUNT = len(SAMPLE_ORDER)
 UNRELATED_FRACTION = 0.9
+"""Content is unrelated if its patch is larger than this fraction of its compressed size."""
 SAMPLES_PER_LEAF = 8
 """A sample is this fraction of a leaf."""
 SEARCH_RADIUS_UNITS = 16
@@ -52,8 +53,8 @@ ENCODED_BYTES_PER_S = {
 
 
 @dataclass(frozen=True, slots=True)
-class Content:
-    """One side of a patch."""
+class VersionContent:
+    """The base or the target of a patch."""
 
     info: BlobInfo
     tree: DigestTree
@@ -61,7 +62,7 @@ class Content:
     """The offset and size of each file of a directory by path, in ascending order."""
 
     @classmethod
-    def load(cls, manifest: Manifest, tree: DigestTree, file: DiskFile) -> Content:
+    def load(cls, manifest: Manifest, tree: DigestTree, file: DiskFile) -> VersionContent:
         """Describe the content of `file`. Raises `IntegrityError` if its listing is invalid."""
         if manifest.kind != "tree":
             return cls(manifest.blob, tree)
@@ -78,7 +79,7 @@ class PatchPlan:
         unchanged_records: The records of all other leaves.
     """
 
-    def __init__(self, base: Content, target: Content) -> None:
+    def __init__(self, base: VersionContent, target: VersionContent) -> None:
         self.base, self.target = base.info, target.info
         self.target_digests = target.tree.digests
         leaf_size, stride = target.info.leaf_size, base.info.leaf_size
@@ -119,7 +120,7 @@ class PatchPlan:
 
 
 @dataclass(frozen=True, slots=True)
-class Sample:
+class SampleEstimate:
     """Estimates for the changed leaves: their size when compressed or patched, and the CPU time."""
 
     compressed_bytes: int
@@ -155,7 +156,7 @@ class LeafEncoder:
             records[leaf] = b"".join(encoded for _, _, encoded in units)
         return records
 
-    def take_sample(self) -> Sample:
+    def take_sample(self) -> SampleEstimate:
         """Encode small parts from all over the changed leaves, of which there must be some."""
         target, changed = self._plan.target, self._plan.changed_leaves
         raw_bytes, compressed_bytes, patch_bytes, encode_s = 0, 0, 0, 0.0
@@ -170,7 +171,9 @@ class LeafEncoder:
                 patch_bytes += len(encoded)
                 encode_s += length / ENCODED_BYTES_PER_S[kind]
         scale = self._plan.changed_bytes / raw_bytes
-        return Sample(int(scale * compressed_bytes), int(scale * patch_bytes), scale * encode_s)
+        return SampleEstimate(
+            int(scale * compressed_bytes), int(scale * patch_bytes), scale * encode_s
+        )
 
     def _encode_range(self, start: int, end: int) -> Iterator[tuple[UnitKind, int, bytes]]:
         """Yield the kind, the length and the encoding of each unit."""

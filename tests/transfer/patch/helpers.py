@@ -10,7 +10,7 @@ from gossipcache.protocol.blob import BlobInfo
 from gossipcache.system.filesystem import BytesFile
 from gossipcache.transfer.merkle import DIGEST_BYTES, hash_leaves
 from gossipcache.transfer.patch.decoder import PatchChain
-from gossipcache.transfer.patch.encoder import Content, LeafEncoder, PatchPlan
+from gossipcache.transfer.patch.encoder import LeafEncoder, PatchPlan, VersionContent
 from gossipcache.transfer.patch.layout import (
     HEADER,
     INDEX_ENTRY,
@@ -26,9 +26,9 @@ LEAF = 2**14
 
 def describe_content(
     data: bytes, leaf_size: int = LEAF, files: Mapping[bytes, tuple[int, int]] = {}
-) -> Content:
+) -> VersionContent:
     tree = hash_leaves(data, leaf_size)
-    return Content(BlobInfo(len(data), leaf_size, tree.root), tree, files)
+    return VersionContent(BlobInfo(len(data), leaf_size, tree.root), tree, files)
 
 
 def encode_records(plan: PatchPlan, base: bytes, target: bytes) -> list[bytes]:

@@ -16,7 +16,7 @@ from gossipcache.protocol.manifest import MAX_PATCHES
 from gossipcache.system.filesystem import BytesFile
 from gossipcache.transfer.merkle import hash_leaves
 from gossipcache.transfer.patch.decoder import PatchChain
-from gossipcache.transfer.patch.encoder import Content, LeafEncoder, PatchPlan
+from gossipcache.transfer.patch.encoder import LeafEncoder, PatchPlan, VersionContent
 from gossipcache.transfer.patch.layout import UnitKind
 from gossipcache.transfer.patch.writer import PatchWriter
 from sim.scenarios.helpers.versions import make_versions
@@ -37,7 +37,7 @@ BASE, STEP = make_versions(8 * LEAF + 123, 2)
 
 
 def check_round_trip(
-    base: bytes, target: bytes, old: Content | None = None, new: Content | None = None
+    base: bytes, target: bytes, old: VersionContent | None = None, new: VersionContent | None = None
 ) -> list[bytes]:
     """Check that a patch rebuilds `target`, and return its records."""
     plan = PatchPlan(old or describe_content(base), new or describe_content(target))
@@ -102,11 +102,11 @@ def test_round_trip_handles_base_with_other_leaf_size() -> None:
 
 def import_directory(
     harness: StoreHarness, cid: str, files: Mapping[str, bytes]
-) -> tuple[bytes, Content]:
+) -> tuple[bytes, VersionContent]:
     signed = harness.import_directory(cid, files)
     tree, file = harness.store.open_with_tree(signed.blob_id)
     with closing(file):
-        return file.read_at(0, file.size()), Content.load(signed.manifest, tree, file)
+        return file.read_at(0, file.size()), VersionContent.load(signed.manifest, tree, file)
 
 
 def check_directory_round_trip(old: Mapping[str, bytes], new: Mapping[str, bytes]) -> float:
