@@ -7,6 +7,7 @@ import os
 import shutil
 import signal
 import statistics
+import string
 import subprocess
 import time
 from collections import Counter
@@ -111,6 +112,7 @@ class Testbed:
         self.hosts = hosts
         self.schedulers = [host for host in hosts if host.role == "scheduler"]
         self._network = network
+        self._peer_invite: str | None = None
         self._patch_metrics: dict[tuple[str, int], dict[str, int]] = {}
         """The latest counters of each process, by host name and process ID."""
 
@@ -140,11 +142,19 @@ class Testbed:
             options = ["--listen", host.listen]
             if invite:
                 assert seed is not None
-                token = seed.run_checked("cluster", "invite", "--role", host.role)["code"]
-                options += ["--invite", token]
+                options += ["--invite", self._obtain_invite(seed, host.role)]
             host.node.spawn(seed.address if seed else None, *options, prefix=host.prefix)
         for host in hosts:
             host.node.await_ready()
+
+    def _obtain_invite(self, seed: Host, role: str) -> str:
+        if role != "peer":
+            return str(seed.run_checked("cluster", "invite", "--role", role)["code"])
+        # Peers replace each other's names too. They share an invite, because grants are limited.
+        if self._peer_invite is None:
+            grants = [f"--write={letter}" for letter in string.ascii_lowercase]
+            self._peer_invite = str(seed.run_checked("cluster", "invite", *grants)["code"])
+        return self._peer_invite
 
     def wait_for_recovery(self) -> None:
         """Wait until all nodes see each other, and all schedulers are on the ring."""
