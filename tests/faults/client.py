@@ -32,6 +32,10 @@ class RecordingClient:
         self._stopwatch = stopwatch
         self._scratch = scratch
 
+    def has_acknowledged(self, digest: str) -> bool:
+        """Return whether any client has successfully written or read this content."""
+        return any(op.is_acknowledged and op.digest == digest for op in self._history.operations)
+
     def run(
         self,
         kind: OperationKind,

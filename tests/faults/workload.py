@@ -124,13 +124,18 @@ class Workload:
 
     def wait_for_repair(self) -> None:
         """Wait until no name depends on a single copy, so that another disk may fail."""
-        cache = self._clients[0].host.cache
-        pending = self.list_names()
+        client, pending = self._clients[0], self.list_names()
 
         def is_repaired() -> bool:
             while pending:
                 with suppress(TaskNotFound):
-                    if sum(holder.complete for holder in cache.stat(pending[-1]).holders) < COPIES:
+                    name, stat = pending[-1], client.host.cache.stat(pending[-1])
+                    copies = sum(holder.complete for holder in stat.holders)
+                    # A new name is published before it is copied, so an import that was never
+                    # acknowledged may have lost its only copy along with the disk.
+                    if not (copies or name in SHARED_NAMES or client.has_acknowledged(stat.digest)):
+                        client.run("delete", name)
+                    if copies < COPIES:
                         return False
                 pending.pop()
             return True
