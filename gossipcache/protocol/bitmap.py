@@ -114,6 +114,11 @@ def full_bitmap(piece_count: int) -> int:
     return (1 << piece_count) - 1
 
 
+def find_first_piece(bitmap: int) -> int:
+    """Return the lowest index in a bitmap that is not empty."""
+    return (bitmap & -bitmap).bit_length() - 1
+
+
 def runs_to_bitmap(runs: Iterable[PieceRun], piece_count: int) -> int:
     """Convert ascending runs to a bitmap, clipping overlaps and pieces beyond `piece_count`.
 

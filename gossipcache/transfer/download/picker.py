@@ -14,7 +14,7 @@ from collections import deque
 from collections.abc import Collection
 
 from gossipcache.model.ids import NodeId
-from gossipcache.protocol.bitmap import stripes_to_bitmap
+from gossipcache.protocol.bitmap import find_first_piece, stripes_to_bitmap
 from gossipcache.protocol.swarm import CrossZonePlan
 
 MAX_RECENT_HAVE_BATCHES = 32
@@ -168,7 +168,7 @@ class PiecePicker:
                 else self._get_pieces_of_other_parents(self._cross_zone_parents)
             )
             candidates &= self._stripe_pieces | ~in_zone
-        return _lowest_set_bit(candidates) if candidates else None
+        return find_first_piece(candidates) if candidates else None
 
     def mark_requested(self, parent: NodeId, index: int) -> int:
         """Record that piece `index` was requested from `parent`, and return `index`."""
@@ -228,7 +228,7 @@ class PiecePicker:
     def _choose_rarest(self, candidates: int) -> int:
         levels = self._get_rarity_levels()
         if not levels:
-            return _lowest_set_bit(candidates)
+            return find_first_piece(candidates)
         for common in levels:
             if rare := candidates & ~common:
                 candidates = rare
@@ -239,7 +239,7 @@ class PiecePicker:
         )
         start = self._rng.randrange(self._piece_count)
         above = candidates >> start
-        return start + _lowest_set_bit(above) if above else _lowest_set_bit(candidates)
+        return start + find_first_piece(above) if above else find_first_piece(candidates)
 
     def _get_rarity_levels(self) -> list[int]:
         """Return a list of bitmaps that rank the pieces by availability.
@@ -259,7 +259,3 @@ class PiecePicker:
             self._rarity[level] = common | pieces
             pieces &= common
         self._rarity.append(pieces)
-
-
-def _lowest_set_bit(bitmap: int) -> int:
-    return (bitmap & -bitmap).bit_length() - 1

@@ -15,7 +15,7 @@ from gossipcache.errors import IntegrityError, NodeUnreachable
 from gossipcache.model.config import TransferConfig
 from gossipcache.model.ids import BlobId, NodeId
 from gossipcache.net.interface import RpcTransport
-from gossipcache.protocol.bitmap import PieceSet, full_bitmap
+from gossipcache.protocol.bitmap import PieceSet, find_first_piece, full_bitmap
 from gossipcache.protocol.blob import BlobInfo
 from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.protocol.swarm import ParentSource, PieceReport
@@ -504,6 +504,11 @@ class _DownloadRunner:
     def _has_piece(self, index: int) -> bool:
         return bool(self._present_pieces >> index & 1)
 
+    def _mark_present(self, index: int) -> None:
+        """Make a written piece available to readers, to children and to the next checkpoint."""
+        self._writer.record_piece(index)
+        self._live_pieces.add(self._signed.blob_id, index)
+
     # Patches
 
     async def _apply_patches(self) -> bool:
@@ -531,15 +536,13 @@ class _DownloadRunner:
                 if not (wanted or self._demand.fetch_all):
                     await self._demand.wait_for_change()
                     continue
-                wanted = wanted or missing
-                index = (wanted & -wanted).bit_length() - 1
+                index = find_first_piece(wanted or missing)
                 if not await self._workers.run(partial(self._rebuild_piece, chain, index)):
                     self._metrics.count("patch_failures", cause="invalid")
                     return False
                 self._metrics.count("patch_rebuilt_bytes", self._blob.piece_length(index))
                 self._stats.record_patched(index)
-                self._writer.record_piece(index)
-                self._live_pieces.add(self._signed.blob_id, index)
+                self._mark_present(index)
                 self._notify_progress()
         return True
 
@@ -582,8 +585,7 @@ class _DownloadRunner:
             is_copied = not self._has_piece(index) and await self._workers.run(copy)
             if is_copied and not self._has_piece(index):
                 self._stats.record_copied(index)
-                self._writer.record_piece(index)
-                self._live_pieces.add(self._signed.blob_id, index)
+                self._mark_present(index)
                 self._parent_source.report_pieces((index,) if self._is_cached else (), ())
                 self._notify_progress()
                 self._dispatch_event(StoreReady(1 << index))
@@ -726,8 +728,7 @@ class _DownloadRunner:
             if self._signed.is_patch_view:
                 self._metrics.count("patch_received_bytes", length)
             self._stats.record_received(received.parent, index, received.elapsed_s / received.count)
-            self._writer.record_piece(index)
-            self._live_pieces.add(self._signed.blob_id, index)
+            self._mark_present(index)
         if is_first:
             self._report_to_scheduler()
         self._notify_progress()
