@@ -376,7 +376,8 @@ class _PublishBatch:
             expires_at=template.expires_at if item.ttl_s is None else int(now_s + item.ttl_s),
             copies=item.copies or max(template.copies, live.manifest.copies if live else 1),
         )
-        if item.patch and not any(live and live.blob_id == p.base for p in manifest.patches[:1]):
+        has_new_patch = item.patch is not None and bool(manifest.patches)
+        if has_new_patch and (live is None or live.blob_id != manifest.patches[0].base):
             # The base may have been deleted, and a patch would reveal most of it.
             manifest = replace(manifest, patches=())
         validate_manifest(manifest)
