@@ -57,7 +57,7 @@ class FileFetcher:
     async def open_copy(
         self, signed: SignedManifest, start: int, stop: int, *, prefetch: bool = True
     ) -> AsyncIterator[AsyncIterator[Buffer]]:
-        """Provide a range of a copy."""
+        """Open the bytes from `start` to `stop` of a cached file as a stream of chunks."""
         objects = self._context.objects
         async with objects.open(select_blob(signed), prefetch=prefetch) as reader:
             # A peer could republish a genuine blob as a directory, which would read as an archive.
