@@ -69,7 +69,7 @@ def mask_variable_text(text: str) -> str:
     return re.sub(r"\b[0-9a-f]{12}\b|(?<=completed ).*|(?<=network )[1-9]\d?\.\d", "*", text)
 
 
-class Program:
+class ExampleProcess:
     """A Python process that uses one node, and is stopped when `stack` is closed."""
 
     def __init__(self, stack: ExitStack, name: str, node: Node, *arguments: str | Path) -> None:
@@ -128,13 +128,13 @@ def test_workers_match_trainer_after_kill_late_join_and_rollback(
     trainer_node, *worker_nodes = cluster.start(3)
     # The trainer runs in this process, so that we can inspect its weights and inject a bad step.
     trainer = trainer_example.Trainer(stack.enter_context(Cache(trainer_node.home.path)))
-    workers: list[Program] = []
+    workers: list[ExampleProcess] = []
 
-    def start_worker(number: int, node: Node) -> Program:
-        workers.append(Program(stack, f"worker-{number}", node, EXAMPLES / "worker.py"))
+    def start_worker(number: int, node: Node) -> ExampleProcess:
+        workers.append(ExampleProcess(stack, f"worker-{number}", node, EXAMPLES / "worker.py"))
         return workers[-1]
 
-    def check_weights(worker: Program, weights: str) -> None:
+    def check_weights(worker: ExampleProcess, weights: str) -> None:
         transcript.add_output(worker.name, line := worker.read_line())
         assert line.startswith(f"loaded step {trainer.step}: weights {weights},")
 
@@ -192,7 +192,7 @@ def test_trainer_script_publishes_each_step(
 ) -> None:
     node = cluster.add()
     (tmp_path / "texts").write_text("\n".join(TEXTS[:2]))
-    trainer = Program(stack, "trainer", node, EXAMPLES / "trainer.py", tmp_path / "texts")
+    trainer = ExampleProcess(stack, "trainer", node, EXAMPLES / "trainer.py", tmp_path / "texts")
     assert [trainer.read_line(), trainer.read_line()] == ["published step 1", "published step 2"]
     trainer.wait_for_success()
     with Cache(node.home.path) as cache:
@@ -207,7 +207,7 @@ def test_checkpoint_restores_exactly_when_node_has_died(cluster: Cluster, stack:
         with socket.create_server(("127.0.0.1", 0)) as listener:
             port = listener.getsockname()[1]
         ranks = [
-            Program(
+            ExampleProcess(
                 stack, f"rank-{rank}", node, "-m", "torch.distributed.run", "--nnodes=2",
                 f"--node-rank={rank}", "--master-addr=127.0.0.1", f"--master-port={port}",
                 EXAMPLES / "checkpoint.py", str(steps),

@@ -69,12 +69,10 @@ def count_failures(world: SimCluster, cause: str) -> int:
 def flip_bit(world: SimCluster, machine: str, reference: Reference, offset: int) -> None:
     store, disk = world.node(machine).services.store, world.machines[machine].disk
     number = store.index.get_blob(reference.blob_id).location.file_number
-    file = disk.open(store.files.get_path(number), "write")
-    file.write_at(offset, bytes([file.read_at(offset, 1)[0] ^ 1]))
-    file.close()
+    disk.flip_bit(store.files.get_path(number), offset)
 
 
-# Downloading
+# Downloads
 
 
 def test_export_downloads_only_patch_when_previous_version_is_cached() -> None:
@@ -190,7 +188,7 @@ def test_patch_starts_from_restored_version_when_rolled_back() -> None:
     run_in_cluster(test)
 
 
-# Falling back
+# Fallback to a whole download
 
 
 def test_export_downloads_whole_version_when_patch_holder_is_gone() -> None:
@@ -267,7 +265,7 @@ def test_import_succeeds_when_patch_exceeds_quota() -> None:
     run_in_cluster(test, store=StoreConfig(min_free="0%"))
 
 
-# Deciding
+# Whether a patch is used
 
 
 def test_import_creates_no_patch_when_no_other_node_has_base() -> None:
@@ -328,7 +326,7 @@ def test_export_skips_patch_when_own_link_is_fast(monkeypatch: pytest.MonkeyPatc
     run_in_cluster(test)
 
 
-# Storing
+# Storage
 
 
 def test_patch_counts_towards_quota_but_is_not_listed() -> None:
