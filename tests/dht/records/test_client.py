@@ -18,6 +18,7 @@ from gossipcache.dht.records.mutations import MAX_CLOCK_SKEW_MS
 from gossipcache.dht.records.server import estimate_clock_offset_s
 from gossipcache.errors import Conflict, NotPermitted, QuorumLost, TimedOut
 from gossipcache.model.ids import derive_task_id
+from gossipcache.protocol.manifest import renew_manifest, sign_tombstone
 from gossipcache.protocol.messages.paxos import (
     Ballot,
     PaxosAcceptRequest,
@@ -27,6 +28,7 @@ from gossipcache.protocol.messages.paxos import (
     StateTransferRequest,
 )
 from gossipcache.protocol.messages.records import (
+    MAX_HISTORY_ENTRIES,
     MAX_TASKS_PER_MESSAGE,
     WatchRecordRequest,
     WriteRecordsRequest,
@@ -88,6 +90,25 @@ async def test_retried_write_is_marked_as_retry(autojump_clock: MockClock) -> No
         ]
         assert len(sent) > 3
         assert [one.changes[0].seen for one in sent] == [None] + [0] * (len(sent) - 1)
+
+
+@pytest.mark.parametrize("action", ["delete", "renew"])
+async def test_retried_write_succeeds_when_history_is_full(
+    autojump_clock: MockClock, action: str
+) -> None:
+    async with open_cluster(3) as cluster:
+        peer = cluster.add(is_scheduler=False)
+        for number in range(MAX_HISTORY_ENTRIES + 1):
+            signed = await peer.publish("model", f"version {number}", condition="any")
+        first, *_ = get_replicas(cluster.nodes[0].service.ring.members, signed.task_id)
+        cluster.board.silence(first)
+        if action == "delete":
+            tombstone = sign_tombstone(signed, peer.identity, deleted_at=0)
+            await peer.service.delete(tombstone, timeout_s=10.0)
+            assert await peer.read("model") is None
+        else:
+            renewed = renew_manifest(signed, None, 2, peer.identity)
+            assert (await peer.service.renew(renewed, timeout_s=10.0)).manifest == renewed
 
 
 async def test_publish_adopts_same_content_and_rejects_different_content(
