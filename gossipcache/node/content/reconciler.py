@@ -269,6 +269,15 @@ class Reconciler:
                 await self._workers.run(write)
                 self.announce(outdated)
         self.schedule(postponed, RETRY_INTERVAL_S)
+        for task_id, record in records.items():
+            if record and (live := record.get_live_manifest(now_s)) and live.manifest.expires_at:
+                self._schedule_expiry(task_id, live.manifest.expires_at)
+
+    def _schedule_expiry(self, task_id: TaskId, expires_at: int) -> None:
+        """Have old versions expire with a current one that garbage collection does not know."""
+        if self._index.get_references(task_id) and not self._index.find_current(task_id):
+            remaining_s = max(0.0, expires_at - self._records.clock.now())
+            self.schedule([task_id], remaining_s + RETRY_INTERVAL_S)
 
     def _update_invite(
         self, old: Reference, new: Reference | RemovalReason

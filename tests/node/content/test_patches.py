@@ -378,6 +378,21 @@ def test_delete_removes_patches(is_offline: bool) -> None:
     run_in_cluster(test)
 
 
+def test_expiry_removes_patches_when_expiring_version_was_never_fetched() -> None:
+    async def test(world: SimCluster) -> None:
+        await seed(world)
+        await publish(world, 1)
+        await export(world)
+        await publish(world, 2, ttl_s=30)
+        await trio.sleep(10)
+        assert list_patches(world, "n1")
+        await world.expect_eventually(
+            "all space is free", lambda: get_used_bytes(world, "n1") == 0, within_s=60
+        )
+
+    run_in_cluster(test)
+
+
 def test_patch_is_served_when_publisher_has_restarted() -> None:
     async def test(world: SimCluster) -> None:
         await seed(world)
