@@ -6,11 +6,8 @@ Run them with `make weights`. Each test prints a transcript, and compares it wit
 from __future__ import annotations
 
 import io
-import os
 import re
 import socket
-import subprocess
-import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, redirect_stdout
 from pathlib import Path
@@ -22,7 +19,8 @@ import transformers
 from docs.examples import trainer as trainer_example
 from docs.examples.worker import hash_weights
 from gossipcache import Cache
-from tests.e2e.cluster import LIMIT_S, Cluster, Node, create_cluster, wait_until
+from tests.e2e.cluster import Cluster, Node, create_cluster
+from tests.e2e.example_process import ExampleProcess
 
 ROOT = Path(__file__).parents[2]
 EXAMPLES = ROOT / "docs/examples"
@@ -67,45 +65,6 @@ class Transcript:
 def mask_variable_text(text: str) -> str:
     """Mask hashes, completions and patch sizes, because rounding differs between CPUs."""
     return re.sub(r"\b[0-9a-f]{12}\b|(?<=completed ).*|(?<=network )[1-9]\d?\.\d", "*", text)
-
-
-class ExampleProcess:
-    """A Python process that uses one node, and is stopped when `stack` is closed."""
-
-    def __init__(self, stack: ExitStack, name: str, node: Node, *arguments: str | Path) -> None:
-        self.name = name
-        self.node = node
-        directory = node.home.path.parent / f"{node.name}-{name}"
-        directory.mkdir(exist_ok=True)
-        self._stdout, self._stderr = directory / "stdout", directory / "stderr"
-        self._lines_read = 0
-        environment = os.environ | {"GOSSIPCACHE_HOME": str(node.home.path), "OMP_NUM_THREADS": "1"}
-        with self._stdout.open("wb") as stdout, self._stderr.open("wb") as stderr:
-            self.process = subprocess.Popen(
-                [sys.executable, *arguments],
-                cwd=directory, env=environment, stdin=subprocess.PIPE, stdout=stdout, stderr=stderr,
-            )  # fmt: skip
-        stack.enter_context(self.process)
-        stack.callback(self.process.terminate)  # After SIGKILL, torchrun would leave its child.
-
-    def write_line(self, line: str) -> None:
-        assert self.process.stdin is not None
-        self.process.stdin.write(f"{line}\n".encode())
-        self.process.stdin.flush()
-
-    def read_line(self) -> str:
-        def has_line() -> bool:
-            has_exited = self.process.poll() is not None
-            found = self._stdout.read_text().count("\n") > self._lines_read
-            assert found or not has_exited, self._stderr.read_text()
-            return found
-
-        wait_until(has_line, f"{self.name} prints a line")
-        self._lines_read += 1
-        return self._stdout.read_text().splitlines()[self._lines_read - 1]
-
-    def wait_for_success(self) -> None:
-        assert self.process.wait(LIMIT_S) == 0, self._stderr.read_text()
 
 
 @pytest.fixture
@@ -163,7 +122,7 @@ def test_workers_match_trainer_after_kill_late_join_and_rollback(
 
     transcript.add_heading("worker-2 and its node are killed.")
     victim = workers.pop()
-    victim.process.kill()
+    victim.kill()
     victim.node.kill()
     history.append(run_step())
 

@@ -2,18 +2,14 @@
 
 from __future__ import annotations
 
-import os
-import subprocess
-import sys
-from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 
-from tests.e2e.cluster import Node, create_cluster, wait_until
+from tests.e2e.cluster import create_cluster, wait_until
+from tests.e2e.example_process import ExampleProcess
 
-ROOT = Path(__file__).parents[2]
 TRAINER = """
 import time
 from itertools import count
@@ -69,42 +65,8 @@ while True:
 """
 
 
-class Program:
-    """A trainer or a worker, running against a node."""
-
-    def __init__(self, text: str, node: Node) -> None:
-        folder = node.home.path / "program"
-        folder.mkdir()
-        environment = os.environ | {
-            "GOSSIPCACHE_HOME": str(node.home.path),
-            "PYTHONPATH": str(ROOT),
-            "OPENBLAS_NUM_THREADS": "1",
-        }
-        self.output = folder / "output"
-        with self.output.open("wb") as output:
-            self.process = subprocess.Popen(
-                [sys.executable, "-c", text],
-                cwd=folder, env=environment, stdout=output, stderr=output,
-            )  # fmt: skip
-
-    @property
-    def steps(self) -> list[int]:
-        """The step numbers that the program has printed so far."""
-        lines = self.output.read_text().split("\n")[:-1]
-        return [int(line) for line in lines if line.isdecimal()]
-
-    def kill(self) -> None:
-        self.process.kill()
-        self.process.wait()
-
-
-@contextmanager
-def run_program(text: str, node: Node) -> Iterator[Program]:
-    program = Program(text, node)
-    try:
-        yield program
-    finally:
-        program.kill()
+def list_steps(program: ExampleProcess) -> list[int]:
+    return [int(line) for line in program.lines if line.isdecimal()]
 
 
 @pytest.mark.parametrize("count", [2, pytest.param(8, marks=pytest.mark.soak)])
@@ -112,21 +74,22 @@ def test_workers_update_weights_while_nodes_die_and_join(tmp_path: Path, count: 
     pytest.importorskip("safetensors.numpy")
     with create_cluster(tmp_path) as cluster, ExitStack() as stack:
 
-        def start(text: str, node: Node) -> Program:
-            return stack.enter_context(run_program(text, node))
+        def wait_for_step(step: int) -> None:
+            wait_until(
+                lambda: all(list_steps(worker)[-1:] >= [step] for worker in workers),
+                f"all workers have step {step}",
+            )
 
         first, *nodes = cluster.start(count)
-        trainer = start(TRAINER, first)
-        workers = [start(WORKER, node) for node in nodes]
-        wait_until(lambda: all(worker.steps for worker in workers), "all have weights")
-        late = start(WORKER, cluster.add())
+        trainer = ExampleProcess(stack, "trainer", first, "-c", TRAINER)
+        workers = [ExampleProcess(stack, "worker", node, "-c", WORKER) for node in nodes]
+        wait_for_step(1)
+        late = ExampleProcess(stack, "worker", cluster.add(), "-c", WORKER)
         workers.pop().kill()
         nodes.pop().kill()
         workers.append(late)
-        seen = trainer.steps[-1]
-        wait_until(lambda: all(one.steps[-1:] > [seen] for one in workers), "all have later ones")
+        wait_for_step(list_steps(trainer)[-1] + 1)
         trainer.kill()
-        last = trainer.steps[-1]
-        wait_until(lambda: all(one.steps[-1] >= last for one in workers), "all have the last ones")
-        for steps in [worker.steps for worker in workers]:
+        wait_for_step(list_steps(trainer)[-1])
+        for steps in map(list_steps, workers):
             assert steps == sorted(steps), "no worker goes back"
