@@ -88,7 +88,7 @@ class NodeUnreachable(GossipcacheError):
 
 
 class TimedOut(GossipcacheError):
-    """The operation timed out."""
+    """The operation timed out, for example because too few schedulers are online."""
 
     code = "timeout"
     exit_code = 5

@@ -121,8 +121,9 @@ def unpin_command(options: GlobalOptions, task: TaskQuery) -> None:
 def gc_command(options: GlobalOptions, dry_run: bool) -> None:
     """Remove unused files to free disk space.
 
-    The last copy of a file in the cluster is never removed. Checkouts returned by Cache.get() are
-    removed once their content has left the cache, even if a program is using them.
+    The last copy of a file in the cluster is removed only if it has expired or been replaced.
+    Checkouts returned by Cache.get() are removed once their content has left the cache, even if a
+    program is using them.
 
     On a system-wide node, users other than root can remove only their own checkouts (exit code 10).
     """
