@@ -17,7 +17,11 @@ from msgspec.structs import replace
 from gossipcache.errors import GossipcacheError, NodeUnreachable
 from gossipcache.model.ids import BlobId, NodeId
 from gossipcache.node.content.eviction import evict_for
-from gossipcache.node.content.patch_policy import estimate_download_rate, is_patch_faster
+from gossipcache.node.content.patch_policy import (
+    estimate_download_rate,
+    estimate_download_time,
+    is_patch_faster,
+)
 from gossipcache.node.context import NodeContext, ProgressTracker
 from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.system.concurrency import map_concurrent
@@ -29,8 +33,6 @@ STALL_TIMEOUT_S = 10.0
 """How long to wait for nodes that claim to have a patch, but send nothing."""
 STALL_FRACTION = 0.1
 """On a slow link we wait longer: for this fraction of the time that the version would take."""
-ASSUMED_BYTES_PER_S = 1e6
-"""The download rate on which the timeouts are based, until we have measured one."""
 HOLDER_LOOKUP_TIMEOUT_S = 2.0
 MAX_FRACTION_FOR_RANGES = 1 / 16
 """The largest patches, relative to the content, that a reader of a range is made to wait for."""
@@ -55,7 +57,7 @@ async def fetch_patches(
     received: dict[BlobId, Counter[NodeId]] = {}
     if (route := _choose_route(services, reference, fetch_all=fetch_all)) is None:
         return Counter()
-    store, whole_s = services.store, _estimate_download_time(services, reference.signed)
+    store, whole_s = services.store, estimate_download_time(services, reference.signed)
     stall_timeout_s = max(STALL_TIMEOUT_S, STALL_FRACTION * whole_s)
     missing = [item for item in route.patches if not store.index.has_complete_blob(item.blob_id)]
 
@@ -80,8 +82,7 @@ async def fetch_patches(
         needed_bytes = patch_bytes = sum(item.manifest.size for item in missing)
         needed_bytes += 0 if store.index.find_blob(reference.blob_id) else reference.size
         await evict_for(services, needed_bytes)
-        free_bytes = await services.env.workers.run(store.quota.measure_free_bytes)
-        if store.quota.get_excess_bytes(needed_bytes) > 0 or needed_bytes > free_bytes:
+        if not await services.env.workers.run(partial(store.quota.can_store, needed_bytes)):
             return Counter()  # The new version fits only in place of its base.
         try:
             with (
@@ -112,13 +113,6 @@ def _choose_route(
         return None
     rate = estimate_download_rate(services, reference.task_id, signed.publisher)
     return route if is_patch_faster(rate, missing_bytes, patch_bytes, len(route.patches)) else None
-
-
-def _estimate_download_time(services: NodeContext, signed: SignedManifest) -> float:
-    """Return how many seconds a version would take without patches."""
-    rate = services.downloads.get_measured_rate(signed.publisher) or ASSUMED_BYTES_PER_S
-    rate = min(rate, services.limits.download.get_lowest_rate(signed.task_id))
-    return signed.manifest.size / rate
 
 
 async def _diagnose_stall(

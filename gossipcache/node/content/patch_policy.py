@@ -19,6 +19,8 @@ APPLIED_BYTES_PER_S = 7e8
 MEASURED_RATE_FACTOR = 2
 """We assume that a link is this much faster than measured. One slow download could otherwise make
 us patch forever, since only whole downloads are measured."""
+ASSUMED_BYTES_PER_S = 1e6
+"""The download rate on which timeouts are based, until we have measured one."""
 TOLERATED_LOSS_S = 0.05
 """A smaller loss is within the error of our estimates, and the patch still saves bandwidth."""
 MAX_POLLED_HOLDERS = 8
@@ -45,6 +47,16 @@ def estimate_download_rate(services: NodeContext, task_id: TaskId, publisher: No
         return inf
     measured = MEASURED_RATE_FACTOR * services.downloads.get_measured_rate(publisher)
     return min(measured, services.limits.download.get_lowest_rate(task_id))
+
+
+def estimate_download_time(services: NodeContext, signed: SignedManifest) -> float:
+    """Return how many seconds a version would take without patches, as a basis for timeouts.
+
+    This errs on the slow side, whereas `estimate_download_rate` errs on the fast one.
+    """
+    rate = services.downloads.get_measured_rate(signed.publisher) or ASSUMED_BYTES_PER_S
+    rate = min(rate, services.limits.download.get_lowest_rate(signed.task_id))
+    return signed.manifest.size / rate
 
 
 async def handle_download_rate_request(

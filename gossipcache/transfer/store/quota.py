@@ -55,6 +55,10 @@ class SpaceQuota:
         size_bytes, fraction = self._min_free
         return size_bytes or int(fraction * self._disk.total_bytes(self._root))
 
+    def can_store(self, size_bytes: int) -> bool:
+        """Return whether `size_bytes` more fit within the quota and on the disk."""
+        return self.get_excess_bytes(size_bytes) <= 0 and size_bytes <= self.measure_free_bytes()
+
     def reserve(self, size_bytes: int) -> None:
         """Reserve space until `release` is called, or raise `NoSpace`."""
         with self._lock:
