@@ -170,16 +170,15 @@ class ConnectionManager:
         Raises `GossipcacheError` if the listening socket fails. This is fatal because other members
         would declare the node dead.
         """
-        try:
-            async with trio.open_nursery() as nursery:
-                self._nursery = nursery
+        async with trio.open_nursery() as self._nursery:
+            try:
                 task_status.started()
                 if port is None:
                     await trio.sleep_forever()
                 else:
-                    await self._accept_loop(port, nursery)
-        finally:
-            self._nursery = None
+                    await self._accept_loop(port, self._nursery)
+            finally:
+                self._nursery = None
 
     async def request(
         self, node: NodeId, message: Message, response_type: type[R], timeout_s: float

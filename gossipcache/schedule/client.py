@@ -56,7 +56,13 @@ from gossipcache.schedule.announcer import (
 from gossipcache.schedule.session import SendSessionRequest, SessionState
 from gossipcache.schedule.signing import sign_announcement
 from gossipcache.schedule.swarm_state import RingView
-from gossipcache.system.concurrency import Wakeup, log_errors, run_and_log_errors, supervise
+from gossipcache.system.concurrency import (
+    BackgroundTasks,
+    Wakeup,
+    log_errors,
+    run_and_log_errors,
+    supervise,
+)
 from gossipcache.system.env import Env
 from gossipcache.system.metrics import Metrics
 
@@ -135,13 +141,13 @@ class SchedulerClient:
         self._sessions: dict[int, SchedulerSession] = {}
         self._last_session_id = 0
         self._ring_digest: bytes | None = None
-        self._nursery: trio.Nursery | None = None
+        self._background = BackgroundTasks(metrics)
         transport.register_handler(AssignParents, self._on_assign_parents)
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Send announcements and heartbeats, and run sessions, until cancelled."""
         async with trio.open_nursery() as nursery:
-            self._nursery = nursery
+            await nursery.start(self._background.run)
             task_status.started()
             await supervise(self._metrics, "announce loop", partial(self._announce_loop, nursery))
 
@@ -399,8 +405,6 @@ class SchedulerClient:
         self, manifest: SignedManifest, have: Collection[int]
     ) -> AsyncIterator[ParentSource]:
         """Open a scheduler session for a download that already has the pieces in `have`."""
-        if self._nursery is None:
-            raise RuntimeError("the scheduler client is not running")
         self._last_session_id = session_id = max(
             self._last_session_id + 1, int(self._env.wall_time() * 1e6)
         )
@@ -414,8 +418,8 @@ class SchedulerClient:
             is_alive=self._is_alive,
         )
         scope = trio.CancelScope()
+        self._background.start_soon("a session", _run_session, self._metrics, session, scope)
         self._sessions[session_id] = session
-        self._nursery.start_soon(_run_session, self._metrics, session, scope)
         try:
             yield session
         finally:

@@ -83,7 +83,7 @@ def log_errors(
 def log_failure(metrics: Metrics, description: str, error: BaseException) -> None:
     """Log and count an exception raised by a background task."""
     causes = leaf_exceptions(error)
-    if all(isinstance(cause, OSError | NoSpace | NotPermitted) for cause in causes):
+    if all(isinstance(cause, OSError | NoSpace | NotPermitted | Interrupted) for cause in causes):
         metrics.count("background_errors")
         _log.warning("%s failed: %s", description, causes[0])
     else:
@@ -187,12 +187,12 @@ class BackgroundTasks:
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Accept work until cancelled."""
-        try:
-            async with trio.open_nursery() as self._nursery:
+        async with trio.open_nursery() as self._nursery:
+            try:
                 task_status.started()
                 await trio.sleep_forever()
-        finally:
-            self._nursery = None
+            finally:  # A nursery closes before its block exits, so any later would be too late.
+                self._nursery = None
 
     def start_soon(
         self, description: str, work: Callable[..., Awaitable[object]], *args: object

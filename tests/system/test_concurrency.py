@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import signal
+from contextlib import suppress
 from itertools import pairwise
 from typing import Any
 
@@ -121,6 +122,18 @@ async def test_background_tasks_refuse_work_when_stopped(autojump_clock: MockClo
         await background.run()
     with pytest.raises(Interrupted):
         background.start_soon("a nap", trio.sleep, 1)
+
+
+@pytest.mark.parametrize("steps", range(6))
+async def test_background_tasks_start_or_refuse_work_when_stopping(steps: int) -> None:
+    background = BackgroundTasks(Metrics())
+    async with trio.open_nursery() as nursery:
+        await nursery.start(background.run)
+        nursery.cancel_scope.cancel()
+        for _ in range(steps):
+            await trio.lowlevel.cancel_shielded_checkpoint()
+        with suppress(Interrupted):
+            background.start_soon("a nap", trio.sleep, 1)
 
 
 def test_run_in_thread_waits_for_work_when_interrupted_at_start(

@@ -281,8 +281,8 @@ class MembershipService:
         self._timer_deadline = _get_next_deadline(core)
         self._on_member_changed(core.me)
         self._push_pull.start(core, seeds, saved_members)
-        try:
-            async with trio.open_nursery() as nursery:
+        async with trio.open_nursery() as nursery:
+            try:
                 self._nursery = nursery
                 timer_loop = partial(self._timer_loop, core)
                 nursery.start_soon(supervise, self._metrics, "membership timer loop", timer_loop)
@@ -291,8 +291,9 @@ class MembershipService:
                     nursery.start_soon(supervise, self._metrics, "UDP receive loop", receive_loop)
                     nursery.start_soon(supervise, self._metrics, "join loop", self._finish_join)
                 task_status.started()
-        finally:
-            self._nursery = self._transport.datagrams = None
+                await trio.sleep_forever()
+            finally:
+                self._nursery = self._transport.datagrams = None
 
     def mark_active(self) -> None:
         """Announce that this node is ready, which puts a scheduler on the ring."""

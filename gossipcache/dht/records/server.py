@@ -272,8 +272,12 @@ class RecordServer:
                     ("ring reconfiguration loop", self._reconfigure_loop),
                 ):
                     self._nursery.start_soon(supervise, self._metrics, name, loop)
+                try:
+                    await trio.sleep_forever()
+                finally:
+                    self._nursery = None
         finally:
-            self._nursery, self.is_loading = None, False
+            self.is_loading = False
             await self._log.close()
 
     def discard(self) -> None:
@@ -293,6 +297,7 @@ class RecordServer:
         measure the round trips that exceed our timeout.
         """
         if self._nursery is None:
+            await trio.lowlevel.checkpoint_if_cancelled()  # Our own loops are stopping with us.
             raise NotReady("scheduler is starting or stopping")
         responses: ResponsesByNode = {}
         outstanding = len(messages)

@@ -24,7 +24,7 @@ from gossipcache.model.ids import BlobId, NodeId, TaskId
 from gossipcache.protocol.bitmap import PieceSet, range_to_bitmap
 from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.protocol.swarm import ParentSource
-from gossipcache.system.concurrency import Wakeup, run_and_log_errors, unwrap_single_error
+from gossipcache.system.concurrency import BackgroundTasks, Wakeup, unwrap_single_error
 from gossipcache.system.filesystem import DiskFile
 from gossipcache.transfer.download.parents import ParentUnion
 from gossipcache.transfer.download.progress import (
@@ -484,14 +484,11 @@ class DownloadManager:
         self._open_session = session
         self._on_end = on_end
         self._running: dict[BlobId, _SharedDownload] = {}
-        self._nursery: trio.Nursery | None = None
+        self._background = BackgroundTasks(downloader.metrics)
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Run downloads in the background until cancelled."""
-        async with trio.open_nursery() as nursery:
-            self._nursery = nursery
-            task_status.started()
-            await trio.sleep_forever()
+        await self._background.run(task_status=task_status)
 
     @property
     def running_count(self) -> int:
@@ -604,13 +601,11 @@ class DownloadManager:
                 handle.notify_finished(outcome)
                 finished.set()
 
-        if self._nursery is None:
-            raise Interrupted("the node is not running")
         scope, finished, demand = trio.CancelScope(), trio.Event(), PieceDemand(report)
         piece_count = signed.manifest.piece_count
         handle = DownloadHandle(piece_count, on_progress, update_demand, fetch_all=False)
         update_demand()
-        self._nursery.start_soon(run)
+        self._background.start_soon("a download", run)
         try:
             yield handle
         finally:
@@ -646,8 +641,6 @@ class DownloadManager:
             if shared.is_joinable:
                 return shared
             await shared.finished.wait()
-        if self._nursery is None:
-            raise Interrupted("the node is not running")
         shared = _SharedDownload(
             self._downloader,
             self._open_session,
@@ -656,11 +649,8 @@ class DownloadManager:
             reclaim_space,
             patch_sources,
         )
+        self._background.start_soon("a download", self._run_download, shared)
         self._running[signed.blob_id] = shared
-        metrics = self._downloader.metrics
-        self._nursery.start_soon(
-            run_and_log_errors, metrics, "a download", self._run_download, shared
-        )
         return shared
 
     async def _run_download(self, shared: _SharedDownload) -> None:

@@ -9,7 +9,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from gossipcache.errors import NodeUnreachable, TaskNotFound
+from gossipcache.errors import Interrupted, NodeUnreachable, TaskNotFound
 from gossipcache.model.ids import BlobId, NodeId
 from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.protocol.swarm import ParentSource
@@ -580,3 +580,15 @@ async def test_failed_commit_fails_only_late_joiner(
             with pytest.raises(OSError, match="journal"):
                 await late.wait_started()
         await first.wait_durable()
+
+
+async def test_join_is_interrupted_when_manager_has_stopped(
+    autojump_clock: MockClock, nursery: trio.Nursery
+) -> None:
+    downloads = ManagerHarness(nursery).downloads
+    with trio.move_on_after(1):
+        await downloads.run()
+    with pytest.raises(Interrupted):
+        async with downloads.join(REFERENCE):
+            pass
+    assert not downloads.is_running(BLOB)
