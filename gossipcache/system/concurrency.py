@@ -191,7 +191,8 @@ class BackgroundTasks:
             try:
                 task_status.started()
                 await trio.sleep_forever()
-            finally:  # A nursery closes before its block exits, so any later would be too late.
+            finally:
+                # Trio closes the nursery before the block exits, and other tasks run in between.
                 self._nursery = None
 
     def start_soon(
