@@ -7,11 +7,11 @@ import threading
 import time
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from functools import partial
 from itertools import count
 
-from gossipcache.errors import GossipcacheError, TaskNotFound
+from gossipcache.errors import GossipcacheError, NodeUnreachable, TaskNotFound
 from gossipcache.node.content.conflicts import CONFLICT_TAG_PREFIX
 from tests.faults.checker import TRANSIENT_ERRORS
 from tests.faults.client import COPIES, DIRECTORY_NAME, RecordingClient
@@ -124,27 +124,24 @@ class Workload:
 
     def wait_for_repair(self) -> None:
         """Wait until no name depends on a single copy, so that another disk may fail."""
-        client, pending = self._clients[0], self.list_names()
+        for name in self.list_names():
+            wait_for(partial(self._check_repair, name), f"{name!r} to have {COPIES} copies")
 
-        def is_repaired() -> bool:
-            while pending:
-                with suppress(TaskNotFound):
-                    name, stat = pending[-1], client.host.cache.stat(pending[-1])
-                    copies = sum(holder.complete for holder in stat.holders)
-                    # A new name is published before it is copied, so an import that was never
-                    # acknowledged may have lost its only copy along with the disk.
-                    if not (copies or name in SHARED_NAMES or client.has_acknowledged(stat.digest)):
-                        client.run("delete", name)
-                    if copies < COPIES:
-                        return False
-                pending.pop()
-            return True
-
+    def _check_repair(self, name: str) -> bool:
+        """Return whether a name has its copies, and delete it if it was never promised any."""
+        client = self._clients[0]
         try:
-            wait_for(is_repaired, "lost copies to be replaced")
-        except TimeoutError as error:
-            error.add_note(f"{pending[-1]!r} has fewer than {COPIES} copies")
-            raise
+            holders = client.host.cache.stat(name).holders
+        except TaskNotFound:
+            return True
+        except NodeUnreachable:
+            # A new name is published before it is copied, so an import that was never
+            # acknowledged may have lost its only copy along with the disk.
+            digest = client.host.cache.history(name).versions[-1].digest
+            if name not in SHARED_NAMES and not client.has_acknowledged(digest):
+                client.run("delete", name)
+            return False
+        return sum(holder.complete for holder in holders) >= COPIES
 
     def read_final_state(self) -> None:
         """Read every name on several nodes until they agree, and mark the last reads as final."""
