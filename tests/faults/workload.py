@@ -124,11 +124,21 @@ class Workload:
 
     def wait_for_repair(self) -> None:
         """Wait until no name depends on a single copy, so that another disk may fail."""
-        for name in self.list_names():
-            wait_for(partial(self._check_repair, name), f"{name!r} to have {COPIES} copies")
+        pending = self.list_names()
+
+        def is_repaired() -> bool:
+            while pending and self._check_repair(pending[-1]):
+                pending.pop()
+            return not pending
+
+        try:
+            wait_for(is_repaired, "lost copies to be replaced")
+        except TimeoutError as error:
+            error.add_note(f"{pending[-1]!r} has fewer than {COPIES} copies")
+            raise
 
     def _check_repair(self, name: str) -> bool:
-        """Return whether a name has its copies, and delete it if it was never promised any."""
+        """Return whether a name has enough copies. Delete it if it is lost and unacknowledged."""
         client = self._clients[0]
         try:
             holders = client.host.cache.stat(name).holders
