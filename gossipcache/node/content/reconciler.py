@@ -274,7 +274,7 @@ class Reconciler:
                 self._schedule_expiry(task_id, live.manifest.expires_at)
 
     def _schedule_expiry(self, task_id: TaskId, expires_at: int) -> None:
-        """Have old versions expire with a current one that garbage collection does not know."""
+        """Reconcile a task when it expires, because garbage collection sees only cached TTLs."""
         if self._index.get_references(task_id) and not self._index.find_current(task_id):
             remaining_s = max(0.0, expires_at - self._records.clock.now())
             self.schedule([task_id], remaining_s + RETRY_INTERVAL_S)
