@@ -53,6 +53,9 @@ higher version than the manifest."""
 TOMBSTONE_RETENTION_S = 30 * 24 * 3600.0
 MAX_COPIES_BY_NON_PUBLISHER = 3
 """The maximum copy count that a node other than the publisher may request."""
+_DECODED_RECORD_CACHE_SIZE = 256
+"""Enough for two full requests. Every write adds an entry of about 8 KB, and nothing invalidates
+the entries of older versions."""
 
 
 class WritePermissions(Protocol):
@@ -179,7 +182,7 @@ def _decode_renewed(signed: Signed | None, renewal: Signed | None) -> SignedMani
     return manifest if renewal is None else apply_renewal(manifest, renewal)
 
 
-@lru_cache(maxsize=2048)
+@lru_cache(_DECODED_RECORD_CACHE_SIZE)
 def decode_record(value: bytes) -> TaskRecord | None:
     """Decode a register value without verifying signatures. Return None if it is empty."""
     found = decode_value(Register(value=value))
