@@ -40,8 +40,14 @@ JOIN_WARNING_DELAY_S = 0.5
 """Log the reason if the node has not joined its cluster after this long."""
 READY_JOIN_TIMEOUT_S = 2.5
 """Maximum time to delay the ready line while joining. The node already serves requests."""
-GC_THRESHOLDS = (20_000, 20, 20)
-"""With Python's lower default thresholds, garbage collection took 5% of CPU in small imports."""
+GC_THRESHOLDS = (20_000, 1, 1)
+"""The thresholds of the three generations of the garbage collector.
+
+With Python's default of 700 for the first, collection took 5% of CPU in small imports. At 20,000, a
+node collects about once a minute. The other two multiply that interval, so they must be low, or the
+reference cycles of closed connections and finished downloads would accumulate for hours. CPython
+still defers a full collection until the oldest generation has grown by a quarter.
+"""
 
 MALLOC_ARENAS = 2
 """The number of malloc arenas shared by all threads.
