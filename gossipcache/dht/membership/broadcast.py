@@ -175,6 +175,9 @@ class BroadcastQueue:
         entry.replaced = True
         del self._entries[entry.item]
         self.count -= 1
+        if not self.count:
+            # Only `take_updates` pops invalidated entries, and a peer hardly ever calls it.
+            self._heap.clear()
 
 
 class DatagramWriter:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import sys
+
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -69,6 +71,14 @@ def test_echoes_reduce_retransmissions_down_to_minimum() -> None:
             queue.record_duplicate(make_record(0))
     assert sent == 9
     assert not queue.record_duplicate(make_record(0))
+
+
+def test_queue_releases_update_when_discarded_without_being_taken() -> None:
+    queue, record = BroadcastQueue(), make_record(0)
+    references = sys.getrefcount(record)
+    queue.add_record(node_id(0), record)
+    queue.discard_all_except(node_id(1))
+    assert sys.getrefcount(record) == references
 
 
 def test_discard_suspicions_keeps_dead_verdicts() -> None:
