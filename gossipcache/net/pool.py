@@ -348,8 +348,9 @@ class ConnectionManager:
     async def _run_pending_dial(
         self, dial: _PendingDial, addresses: tuple[Address, ...], expected_node: NodeId | None
     ) -> None:
-        start = partial(self._require_nursery().start, self._run_outbound_rpc, expected_node)
         try:
+            # The manager may have stopped since this task was scheduled.
+            start = partial(self._require_nursery().start, self._run_outbound_rpc, expected_node)
             if expected_node is None:
                 dial.outcome = await start(addresses[0], trio.Event())
             else:

@@ -500,6 +500,17 @@ async def test_dialling_own_address_raises_self_connection(cluster: FakeCluster 
             await one.pool.request_address(one.address, EchoRequest(text="x"), EchoResponse, 5)
 
 
+async def test_request_raises_unreachable_when_shutdown_races_dial() -> None:
+    # Trio runs the tasks of one batch in random order, so repeat to cover both orders.
+    for _ in range(30):
+        one = make_node(1)
+        async with trio.open_nursery() as nursery:
+            await nursery.start(one.pool.serve, None)
+            nursery.cancel_scope.cancel()
+            with trio.CancelScope(shield=True), pytest.raises(NodeUnreachable):
+                await one.pool.request_address(LOCALHOST, EchoRequest(text="x"), EchoResponse, 5)
+
+
 async def test_pending_requests_fail_when_peer_shuts_down() -> None:
     one, two = make_node(1), make_node(2)
     async with run_nodes(one), trio.open_nursery() as nursery:
