@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -135,11 +135,10 @@ def make_node(
 @asynccontextmanager
 async def run_nodes(*nodes: RpcNode, network: Network | None = None) -> AsyncIterator[None]:
     """Run `nodes` and give each one the addresses of the others."""
-    ports = []
-    async with trio.open_nursery() as nursery:
+    async with AsyncExitStack() as ports, trio.open_nursery() as nursery:
         for node in nodes:
             port = await (network or TrioNetwork()).bind(LOCALHOST)
-            ports.append(port)
+            ports.push_async_callback(port.aclose)
             node.address = port.address
             await nursery.start(node.pool.serve, port)
         for node in nodes:
@@ -150,9 +149,6 @@ async def run_nodes(*nodes: RpcNode, network: Network | None = None) -> AsyncIte
             yield
         finally:
             nursery.cancel_scope.cancel()
-    with trio.CancelScope(shield=True):
-        for port in ports:
-            await port.aclose()
 
 
 async def dial(node: RpcNode) -> ByteStream:
