@@ -1,0 +1,49 @@
+"""Tell which members run on the same machine, and so are lost together.
+
+Nodes share a machine if they have the same name and a common IP address. Neither suffices alone:
+cloned hosts have the same name, and hosts with a container bridge have a common address.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from gossipcache.dht.membership.member import Member
+
+
+def is_same_machine(first: Member, second: Member) -> bool:
+    """Return whether two members run on one machine. A member shares a machine with itself."""
+    if first.name != second.name:
+        return False
+    hosts = {address.host for address in first.addresses}
+    return any(address.host in hosts for address in second.addresses)
+
+
+def group_by_machine(members: Iterable[Member]) -> list[list[Member]]:
+    """Return one list of members for each machine.
+
+    Two nodes that listen on different addresses of a machine are grouped if a third one listens on
+    both.
+    """
+    machines_by_name: dict[str, list[list[Member]]] = {}
+    for member in members:
+        own_machine = []
+        other_machines = []
+        for machine in machines_by_name.get(member.name, ()):
+            if any(is_same_machine(member, other) for other in machine):
+                own_machine += machine
+            else:
+                other_machines.append(machine)
+        own_machine.append(member)
+        machines_by_name[member.name] = [*other_machines, own_machine]
+    return [machine for machines in machines_by_name.values() for machine in machines]
+
+
+def count_machines(members: Iterable[Member]) -> int:
+    """Return the number of distinct machines that `members` run on."""
+    return len(group_by_machine(members))
+
+
+def count_other_machines(me: Member, members: Iterable[Member]) -> int:
+    """Return the number of distinct machines that `members` run on, apart from that of `me`."""
+    return count_machines([me, *members]) - 1
