@@ -36,7 +36,7 @@ class NodeProcess:
 
     def run_command(self, *arguments: str) -> dict[str, object]:
         """Run a command and return its JSON output; raise `RuntimeError` if it fails."""
-        return _run_json_command(self.build_command("--format", "json", *arguments))
+        return _run_json_command(self.build_command("--json", *arguments))
 
     def wait_for_downloads(self) -> None:
         """Wait until the node has finished its downloads, including their background writes."""
@@ -97,7 +97,7 @@ def run_cluster(
 
     def call(index: int, *arguments: str) -> dict[str, object]:
         home, _, enter = endpoints[index]
-        return _run_json_command([*enter, *_build_command(home, "--format", "json", *arguments)])
+        return _run_json_command([*enter, *_build_command(home, "--json", *arguments)])
 
     code = str(call(0, "cluster", "init", "--listen", endpoints[0][1])["code"])
     with ExitStack() as stack, ThreadPoolExecutor() as pool:

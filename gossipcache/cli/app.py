@@ -6,7 +6,6 @@ import os
 import sys
 from collections.abc import Sequence
 from importlib import import_module
-from itertools import pairwise
 from typing import TextIO
 
 import click
@@ -199,10 +198,7 @@ def _filter_similar_options(name: str, candidates: list[str]) -> list[str]:
 def _is_json_requested(args: list[str]) -> bool:
     """Check the raw arguments for JSON output, because click may have failed to parse them."""
     args = args[: args.index("--")] if "--" in args else args
-    if "--json" in args or "--format=json" in args or ("--format", "json") in pairwise(args):
-        return True
-    has_format = any(arg.partition("=")[0] == "--format" for arg in args)
-    return not has_format and os.environ.get("GOSSIPCACHE_FORMAT") == "json"
+    return "--json" in args
 
 
 def _flush_or_discard_output() -> None:

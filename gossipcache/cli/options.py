@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import sys
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager
@@ -29,7 +28,6 @@ from gossipcache.requests import TaskQuery
 F = TypeVar("F", bound=Callable[..., Any])
 T = TypeVar("T", int, float)
 
-OUTPUT_FORMATS = ("human", "json")
 MAX_TOKEN_FILE_BYTES = 64 * 1024
 PATH_MAX = 4096
 
@@ -39,7 +37,7 @@ class GlobalOptions:
     """The options that every command accepts, with helpers for connecting and printing output."""
 
     home_path: str | None = None
-    format: str | None = None
+    is_json: bool = False
     quiet: bool = False
     no_progress: bool = False
     _home: Home | None = None
@@ -69,17 +67,6 @@ class GlobalOptions:
                     home.check_not_used_by_other_host()
                     yield home
                     return
-
-    @property
-    def is_json(self) -> bool:
-        """Whether `--json`, `--format` or `GOSSIPCACHE_FORMAT` selects JSON output."""
-        output_format = self.format or os.environ.get("GOSSIPCACHE_FORMAT", "human")
-        if output_format not in OUTPUT_FORMATS:
-            raise UsageError(
-                f"invalid GOSSIPCACHE_FORMAT: {output_format!r}",
-                f"use {' or '.join(OUTPUT_FORMATS)}",
-            )
-        return output_format == "json"
 
     def connect(self, *, autostart: bool = False) -> ControlClient:
         """Return a client for the local node.
@@ -142,10 +129,7 @@ def global_options(command: F) -> F:
         click.option("--home", type=click.Path(), metavar="DIR",
                      **_global_option_kwargs("home_path"),
                      help="Directory for the node's configuration and cache."),
-        click.option("--format", type=click.Choice(OUTPUT_FORMATS),
-                     **_global_option_kwargs("format"),
-                     hidden=True, help="Output format (default: human)."),
-        click.option("--json", "as_json", flag_value="json", **_global_option_kwargs("format"),
+        click.option("--json", is_flag=True, default=None, **_global_option_kwargs("is_json"),
                      help="Print the result as JSON."),
         click.option("-q", "--quiet", is_flag=True, default=None, **_global_option_kwargs("quiet"),
                      help="Print only results and errors."),

@@ -10,7 +10,7 @@ import click
 from gossipcache.cli.app import COMMANDS, cli, load_command
 from gossipcache.errors import GossipcacheError
 
-_GLOBAL_FLAGS = ("--home", "--format", "--json", "--quiet", "--no-progress", "--help")
+_GLOBAL_FLAGS = ("--home", "--json", "--quiet", "--no-progress", "--help")
 
 
 def render_reference() -> str:

@@ -36,8 +36,8 @@ ENV_PREFIX = "GOSSIPCACHE_"
 
 Origin = Literal["flag", "environment", "file", "default"]
 
-# The CLI reads these variables itself, before it loads any setting.
-_CLI_VARIABLES = {"HOME", "FORMAT"}
+# The CLI reads this variable itself, before it loads any setting.
+_HOME_VARIABLE = f"{ENV_PREFIX}HOME"
 
 # Kubernetes and Docker define variables such as `GOSSIPCACHE_PORT=tcp://10.0.0.9:7101` for a
 # service named `gossipcache`.
@@ -330,7 +330,7 @@ def _read_environment(environ: Mapping[str, str]) -> tuple[dict[str, str], tuple
             continue
         if variable in known and not _is_container_link_variable(variable, value):
             values[variable] = value
-        elif variable.removeprefix(ENV_PREFIX) not in _CLI_VARIABLES:
+        elif variable != _HOME_VARIABLE:
             ignored.append(variable)
     return values, tuple(sorted(ignored))
 

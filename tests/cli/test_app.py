@@ -45,7 +45,7 @@ def test_version_and_help_commands_match_flags(run: RunCli) -> None:
 
 def test_output_is_text_unless_json_is_requested(run: RunCli, daemon: FakeDaemon) -> None:
     assert run("ls").out.startswith("NAME  TAG")
-    for asked in (("--json", "ls"), ("ls", "--json"), ("ls", "--format", "json")):
+    for asked in (("--json", "ls"), ("ls", "--json")):
         assert run(*asked).json == {"tasks": []}
     assert run("--json", "stat", "x").error["code"] == "not_found"
 
@@ -77,7 +77,7 @@ def test_unknown_option_gets_no_suggestion_when_none_is_similar(run: RunCli) -> 
 def test_stat_does_not_import_slow_modules(daemon: FakeDaemon) -> None:
     code = (
         "import sys; from gossipcache.cli.app import main;"
-        f"code = main(['--home', {str(daemon.home.path)!r}, '--format', 'json', 'stat', 'x']);"
+        f"code = main(['--home', {str(daemon.home.path)!r}, '--json', 'stat', 'x']);"
         "print(code, *sys.modules)"
     )
     daemon.node.tasks["x", ""] = b"data"
@@ -118,7 +118,6 @@ def test_reference_is_up_to_date() -> None:
         ["cluster", "settings", "set", "admission", "closed"],
         ["cluster", "settings", "set", "admission="],
         ["no-such-command"],
-        ["--format", "xml", "ls"],
     ],
 )
 def test_usage_error_prints_error_and_hint_and_exits_2(
@@ -135,7 +134,7 @@ def test_json_error_is_last_line_regardless_of_flag_position(
     run: RunCli, daemon: FakeDaemon, at: int
 ) -> None:
     arguments = ["stat", "-i", "x"]
-    arguments[at:at] = ["--format", "json"]
+    arguments[at:at] = ["--json"]
     result = run(*arguments)
     assert result.code == 3
     assert set(result.error) == {"code", "message", "hint"}

@@ -22,7 +22,7 @@ UNREACHABLE_TOKEN = format_invite_token(
 
 
 def test_members_lists_nodes_and_times_out_on_unmet_expect(run: RunCli, daemon: FakeDaemon) -> None:
-    result = run("--format", "json", "members", "--expect", "1", "--timeout", "10s")
+    result = run("--json", "members", "--expect", "1", "--timeout", "10s")
     (member,) = result.json["members"]
     assert {"id", "name", "address", "state", "roles", "incarnation", "zone"} <= set(member)
     assert run("members", "--expect", "3", "--timeout", "1s").code == 5
@@ -39,10 +39,10 @@ def test_members_exits_4_when_node_never_starts(run: RunCli) -> None:
 
 
 def test_ring_shows_record_owner(run: RunCli, daemon: FakeDaemon) -> None:
-    result = run("--format", "json", "ring")
+    result = run("--json", "ring")
     assert set(result.json) == {"digest", "schedulers", "owner", "replicas"}
-    assert run("--format", "json", "ring", "-i", "x", "-t", "t").json["owner"] == NODE_ID
-    assert "owner fake" in run("--format", "human", "ring", "x").out
+    assert run("--json", "ring", "-i", "x", "-t", "t").json["owner"] == NODE_ID
+    assert "owner fake" in run("ring", "x").out
 
 
 def test_join_rejects_mistyped_token_before_connecting(run: RunCli, home: Home) -> None:

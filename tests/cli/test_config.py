@@ -157,7 +157,7 @@ def test_show_reports_origin_of_each_value(
     home.prepare()
     home.config_path.write_text('name = "n"\n[store]\nquota_bytes = "1GiB"')
     monkeypatch.setenv("GOSSIPCACHE_LOG_LEVEL", "debug")
-    settings = run("--format", "json", "config", "show").json["settings"]
+    settings = run("--json", "config", "show").json["settings"]
     values = {row["key"]: (row["value"], row["origin"]) for row in settings}
     assert values["name"] == ("n", "file")
     assert values["store.quota_bytes"] == (2**30, "file")

@@ -15,7 +15,7 @@ from tests.fakes.served import FakeDaemon
 
 
 def test_doctor_suggests_node_start_when_node_is_stopped(run: RunCli, home: Home) -> None:
-    result = run("--format", "json", "doctor")
+    result = run("--json", "doctor")
     assert result.code == 1
     checks = {check["check"]: check for check in result.json["checks"]}
     assert checks["disk"]["ok"]
@@ -24,7 +24,7 @@ def test_doctor_suggests_node_start_when_node_is_stopped(run: RunCli, home: Home
 
 
 def test_doctor_passes_when_node_is_healthy(run: RunCli, daemon: FakeDaemon) -> None:
-    result = run("--format", "json", "doctor")
+    result = run("--json", "doctor")
     assert [check["check"] for check in result.json["checks"] if not check["ok"]] == []
     assert not daemon.node.tasks, "the test file was not deleted"
 
@@ -52,7 +52,7 @@ def test_doctor_checks_holders_and_last_export_of_task(run: RunCli, daemon: Fake
 
 def test_doctor_detects_clock_skew(run: RunCli, daemon: FakeDaemon) -> None:
     daemon.node.skews_s = (0.5, -90.0)
-    result = run("--format", "json", "doctor")
+    result = run("--json", "doctor")
     assert result.code == 1
     near, far = [check for check in result.json["checks"] if check["check"] == "clock far"]
     assert (near["ok"], far["ok"]) == (True, False)
@@ -75,7 +75,7 @@ def test_members_and_doctor_report_join_failures(run: RunCli, daemon: FakeDaemon
     members = run("members")
     assert members.code == 0
     assert members.err == "warning: two nodes have one key\nhint: remove one\n"
-    checks = {item["check"]: item for item in run("--format", "json", "doctor").json["checks"]}
+    checks = {item["check"]: item for item in run("--json", "doctor").json["checks"]}
     assert checks["cluster"]["detail"] == "two nodes have one key"
 
 
@@ -94,6 +94,6 @@ def test_doctor_connects_to_each_seed(run: RunCli, home: Home) -> None:
         closed.bind(("127.0.0.1", 0))
         reachable, gone = (f"127.0.0.1:{item.getsockname()[1]}" for item in (open_port, closed))
         home.config_path.write_text(f'join = ["{reachable}", "{gone}"]')
-        checks = {item["check"]: item for item in run("--format", "json", "doctor").json["checks"]}
+        checks = {item["check"]: item for item in run("--json", "doctor").json["checks"]}
     assert checks[f"seed {reachable}"]["ok"]
     assert not checks[f"seed {gone}"]["ok"]

@@ -14,7 +14,7 @@ from tests.fakes.served import FakeDaemon
 
 
 def test_limits_shows_and_changes_rates(run: RunCli, daemon: FakeDaemon) -> None:
-    lines = run("--format", "human", "limits").out.splitlines()
+    lines = run("limits").out.splitlines()
     assert lines[0] == "upload:       10.0 MiB/s (per file: unlimited)"
     assert lines[2] == "upload slots: 2 of 64 in use, 1 queued"
     assert lines[3] == "big: upload 1.0 MiB/s, download unlimited"

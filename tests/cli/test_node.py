@@ -12,13 +12,13 @@ from tests.fakes.served import FakeDaemon
 
 
 def test_status_exits_4_when_node_is_stopped(run: RunCli, home: Home) -> None:
-    result = run("--format", "json", "node", "status")
+    result = run("--json", "node", "status")
     assert result.code == 4
     assert result.error["code"] == "unreachable"
 
 
 def test_status_reports_node_id(run: RunCli, daemon: FakeDaemon) -> None:
-    result = run("--format", "json", "node", "status")
+    result = run("--json", "node", "status")
     assert (result.code, result.json["id"]) == (0, NODE_ID)
 
 
@@ -36,9 +36,9 @@ def test_status_shows_quota_usage_and_free_space(
 
 
 def test_stop_is_idempotent(run: RunCli, daemon: FakeDaemon) -> None:
-    assert run("--format", "json", "node", "stop").json == {"stopped": True, "only_here": []}
+    assert run("--json", "node", "stop").json == {"stopped": True, "only_here": []}
     assert daemon.stopped.is_set()
-    assert run("--format", "json", "node", "stop").json == {"stopped": False, "only_here": []}
+    assert run("--json", "node", "stop").json == {"stopped": False, "only_here": []}
 
 
 def test_restart_is_refused_when_node_runs_in_foreground(run: RunCli, daemon: FakeDaemon) -> None:
@@ -51,7 +51,7 @@ def test_restart_is_refused_when_node_runs_in_foreground(run: RunCli, daemon: Fa
 def test_stop_warns_about_sole_copies(run: RunCli, daemon: FakeDaemon) -> None:
     daemon.node.unreplicated_cids = [f"task-{number}" for number in range(22)]
     daemon.node.tasks["new", ""] = b"data"
-    result = run("--format", "json", "node", "stop")
+    result = run("--json", "node", "stop")
     assert len(result.json["only_here"]) == 22
     assert result.json["only_here"][0] == {"cid": "task-0", "tag": "v1", "size": 1}
     warning, hint, timeout_warning = result.err.splitlines()
@@ -68,7 +68,7 @@ def test_drain_stops_node_only_after_copying_all_files(run: RunCli, daemon: Fake
     assert (result.code, daemon.stopped.is_set()) == (9, False)
     assert result.err.startswith("error: other nodes cannot take 'x'")
     daemon.node.unreplicated_cids = []
-    result = run("--format", "human", "node", "drain")
+    result = run("node", "drain")
     assert result.out == "drained and stopped: copied 1 of 0 files (2.0 KiB)\n"
     assert daemon.stopped.is_set()
     assert run("node", "drain").code == 4

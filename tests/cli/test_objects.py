@@ -71,9 +71,7 @@ def files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 def test_import_accepts_path_as_flag_or_argument(
     run: RunCli, daemon: FakeDaemon, file: Path, spelling: list[str]
 ) -> None:
-    result = run(
-        "--format", "json", "import", "-i", "testid", "-t", "testtag", *spelling, str(file)
-    )
+    result = run("--json", "import", "-i", "testid", "-t", "testtag", *spelling, str(file))
     assert (result.code, result.err) == (0, "")
     assert result.json["record_copies"] == 3
     assert daemon.node.tasks == {("testid", "testtag"): b"content"}
@@ -126,7 +124,7 @@ def test_import_forwards_all_options(
 
 def test_import_names_stdin_by_digest(run: RunCli, daemon: FakeDaemon) -> None:
     with pipe_to_stdin(b"piped"):
-        result = run("--format", "json", "import", "-")
+        result = run("--json", "import", "-")
     cid = f"sha256:{hashlib.sha256(b'piped').hexdigest()}"
     assert result.json["cid"] == cid
     assert daemon.node.tasks[cid, ""] == b"piped"
@@ -160,21 +158,21 @@ def test_import_reads_file_redirected_to_stdin(run: RunCli, daemon: FakeDaemon, 
 
 
 def test_import_creates_one_task_per_path(run: RunCli, daemon: FakeDaemon, files: Path) -> None:
-    result = run("--format", "json", "import", "-t", "v1", "a", "b", "large")
+    result = run("--json", "import", "-t", "v1", "a", "b", "large")
     assert (result.code, result.err) == (0, "")
     lines = [json.loads(line) for line in result.out.splitlines()]
     assert [(line["path"], line["size"]) for line in lines] == [
         ("a", 1), ("b", 2), ("large", 2_000_000),
     ]  # fmt: skip
     assert {(line["cid"], "v1") for line in lines} == set(daemon.node.tasks)
-    text = run("--format", "human", "import", "-I", "a", "b").out.splitlines()
+    text = run("import", "-I", "a", "b").out.splitlines()
     assert text == [
         f"imported {line['path']} as {line['cid']}: {line['size']} B" for line in lines[:2]
     ]
 
 
 def test_import_continues_after_failed_path(run: RunCli, daemon: FakeDaemon, files: Path) -> None:
-    result = run("--format", "json", "import", "a", "missing", "b")
+    result = run("--json", "import", "a", "missing", "b")
     assert result.code == 7
     assert [json.loads(line)["path"] for line in result.out.splitlines()] == ["a", "b"]
     first = result.err.splitlines()[0]
@@ -208,7 +206,7 @@ def test_import_conflicts_when_name_has_different_content(
     run: RunCli, daemon: FakeDaemon, file: Path
 ) -> None:
     daemon.node.tasks["x", ""] = b"other"
-    result = run("--format", "json", "import", "-i", "x", str(file))
+    result = run("--json", "import", "-i", "x", str(file))
     assert (result.code, result.out) == (8, "")
     assert result.err.startswith("error: ")
     assert result.error["code"] == "conflict"
@@ -219,7 +217,7 @@ def test_stat_json_has_documented_keys(
     run: RunCli, daemon: FakeDaemon, spelling: list[str]
 ) -> None:
     daemon.node.tasks["ünï", "t"] = b"12345"
-    result = run("--format", "json", "stat", *spelling, "ünï", "-t", "t")
+    result = run("--json", "stat", *spelling, "ünï", "-t", "t")
     assert result.code == 0
     fields = (
         "cid tag task_id size digest generation piece_size pieces publisher owner replicas holders"
@@ -240,7 +238,7 @@ def test_stat_text_lists_copies_but_not_schedulers(run: RunCli, daemon: FakeDaem
 def test_stat_marks_unreachable_holder(run: RunCli, daemon: FakeDaemon) -> None:
     daemon.node.tasks["x", ""] = b"12345"
     daemon.node.is_holder_responsive = False
-    result = run("--format", "human", "stat", "x")
+    result = run("stat", "x")
     assert result.out.splitlines()[-1].endswith(" fake (127.0.0.1:1), complete, unreachable")
 
 
@@ -274,7 +272,7 @@ def test_export_forwards_options_and_umask(
     previous = os.umask(0o027)
     try:
         result = run(
-            "--format", "json", "export", "-i", "x", "-O", "out", "--overwrite", "--link", "-l",
+            "--json", "export", "-i", "x", "-O", "out", "--overwrite", "--link", "-l",
             "--timeout", "0",
         )  # fmt: skip
     finally:
@@ -360,7 +358,7 @@ def test_paths_resolve_symlinks_before_dot_dot(
 
 def test_export_to_stdout_prints_json_summary_on_stderr(run: RunCli, daemon: FakeDaemon) -> None:
     daemon.node.tasks["x", ""] = b"0123456789" * 500
-    result = run("--format", "json", "export", "-i", "x", "-O", "-")
+    result = run("--json", "export", "-i", "x", "-O", "-")
     assert result.out == "0123456789" * 500
     summary = json.loads(result.err)
     assert (summary["path"], summary["size"]) == ("-", 5000)
@@ -397,7 +395,7 @@ def test_export_cancels_download_and_exits_130_when_interrupted(
 
 def test_delete_forwards_local_and_force(run: RunCli, daemon: FakeDaemon) -> None:
     daemon.node.tasks["x", "t"] = b"data"
-    result = run("--format", "json", "delete", "-i", "x", "-t", "t", "--local", "--force")
+    result = run("--json", "delete", "-i", "x", "-t", "t", "--local", "--force")
     assert (result.code, result.json["pending"]) == (0, [])
     assert len(result.json["confirmed"]) == 1
     assert daemon.node.requests == [DeleteRequest(TaskQuery("x", "t"), local=True, force=True)]
@@ -407,7 +405,7 @@ def test_delete_forwards_local_and_force(run: RunCli, daemon: FakeDaemon) -> Non
 def test_delete_exits_7_when_holder_does_not_confirm(run: RunCli, daemon: FakeDaemon) -> None:
     daemon.node.tasks["x", ""] = b"data"
     daemon.node.pending = ("cd" * 16,)
-    result = run("--format", "json", "delete", "-i", "x")
+    result = run("--json", "delete", "-i", "x")
     assert result.code == 7
     assert result.json["pending"] == ["cd" * 16]
     assert result.error["code"] == "partial"
@@ -433,7 +431,7 @@ def test_delete_prompts_when_other_node_is_publisher(
 def test_delete_lists_removed_and_pending_copies(run: RunCli, daemon: FakeDaemon) -> None:
     daemon.node.tasks["x", "v1"] = b"data"
     daemon.node.pending = ("cd" * 16,)
-    result = run("--format", "human", "delete", "-i", "x", "-t", "v1")
+    result = run("delete", "-i", "x", "-t", "v1")
     assert result.out.splitlines() == [
         "deleted x (tag v1)",
         "  removed from fake (127.0.0.1:1)",

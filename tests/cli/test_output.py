@@ -9,7 +9,7 @@ from tests.fakes.served import FakeDaemon
 
 def test_control_characters_in_names_are_escaped(run: RunCli, daemon: FakeDaemon) -> None:
     daemon.node.tasks["\x1b[2Jevil", ""] = b"data"
-    result = run("--format", "human", "ls")
+    result = run("ls")
     assert "\x1b" not in result.out
     assert "\\x1b[2Jevil" in result.out
 

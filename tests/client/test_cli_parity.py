@@ -20,7 +20,7 @@ METHOD_BY_COMMAND = {
 """Other commands have a method of the same name."""
 FILE_COMMANDS = [*COMMAND_SECTIONS["Files"], "push", "follow", "unfollow", "pin", "unpin"]
 
-PRESENTATION_OPTIONS = {"--format", "--json", "--quiet", "--no-progress", "--yes", "--exec"}
+PRESENTATION_OPTIONS = {"--json", "--quiet", "--no-progress", "--yes", "--exec"}
 """Options that only control output, prompts or shell hooks."""
 CONSTRUCTOR_OPTIONS = {"--home": "home", "--no-start": "start", "--consistent": "consistent"}
 METHOD_OPTIONS = {

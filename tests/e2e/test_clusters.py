@@ -28,13 +28,13 @@ pytestmark = pytest.mark.usefixtures("forked_commands")
 
 def run(machine: Machine, *arguments: str | Path, exit_code: int = 0) -> Any:
     """Run a command and return its JSON output, or its stderr if it is expected to fail."""
-    done = machine.gossipcache("--format", "json", *arguments, exit_code=exit_code)
+    done = machine.gossipcache("--json", *arguments, exit_code=exit_code)
     return json.loads(done.stdout) if exit_code == 0 else done.stderr
 
 
 def run_on_loopback(node: Node, *arguments: str, exit_code: int = 0) -> Any:
     """Run a command for a loopback node and return its JSON output or its stderr."""
-    command = [*GOSSIPCACHE_COMMAND, "--home", str(node.home.path), "--format", "json", *arguments]
+    command = [*GOSSIPCACHE_COMMAND, "--home", str(node.home.path), "--json", *arguments]
     # Avoid the default port, because tests running in parallel may be using it.
     environment = os.environ | {"GOSSIPCACHE_LISTEN": "127.0.0.1:0"}
     done = run_forked(command, env=environment)
@@ -54,8 +54,8 @@ def test_init_and_join_create_cluster(tmp_path: Path) -> None:
         for machine, name in ((one, "first"), (two, "second")):
             file = random_file(machine.directory / name, 300_000)
             machine.gossipcache("import", "-i", name, file)  # Starts a standalone node.
-        said = one.gossipcache("--format", "human", "cluster", "init").stdout
-        joined = two.gossipcache("--format", "human", "join", extract_invite_token(said)).stdout
+        said = one.gossipcache("cluster", "init").stdout
+        joined = two.gossipcache("join", extract_invite_token(said)).stdout
         assert joined.startswith("joined a cluster of 2 nodes")
         # Files imported while standalone are now available in the cluster.
         for machine, name, owner in ((two, "first", one), (one, "second", two)):

@@ -108,7 +108,7 @@ def test_node_runs_and_stops_when_stdout_is_blocked(home: Home, run: Run) -> Non
 def test_second_node_in_same_home_is_refused(foreground: subprocess.Popen[str], run: Run) -> None:
     read_ready_line(foreground)
     for verb in ("run", "start"):
-        refused = run("--format", "json", "node", verb, "--name", "other")
+        refused = run("--json", "node", verb, "--name", "other")
         assert refused.returncode == 1
         assert json.loads(refused.stderr.splitlines()[-1])["error"]["code"] == "home_in_use"
     assert run("node", "status").returncode == 0
@@ -132,10 +132,10 @@ def test_logs_explains_when_node_runs_in_foreground(
 
 
 def test_start_status_stop(run: Run, home: Home) -> None:
-    started = run("--format", "json", "node", "start", "--name", "bg", "--log-format", "json")
+    started = run("--json", "node", "start", "--name", "bg", "--log-format", "json")
     assert started.returncode == 0, started.stderr
     assert json.loads(started.stdout)["name"] == "bg"
-    status = json.loads(run("--format", "json", "node", "status").stdout)
+    status = json.loads(run("--json", "node", "status").stdout)
     assert status["listen"] == json.loads(started.stdout)["listen"]
     assert os.getsid(status["pid"]) == status["pid"], "a session of its own"
     assert run("node", "stop").returncode == 0
@@ -166,7 +166,7 @@ def test_standalone_node_autostarts_and_is_replaced_by_node_start(
     run: Run, home: Home, tmp_path: Path
 ) -> None:
     (tmp_path / "file").write_bytes(b"content")
-    imported = run("--format", "json", "import", "-i", "x", "file")
+    imported = run("--json", "import", "-i", "x", "file")
     assert imported.returncode == 0, imported.stderr
     assert imported.stderr.startswith("starting a node")
     running = home.read_running_node()

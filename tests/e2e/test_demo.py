@@ -10,7 +10,7 @@ from pathlib import Path
 
 def test_demo_succeeds_and_cleans_up(tmp_path: Path) -> None:
     done = subprocess.run(
-        [sys.executable, "-m", "gossipcache", "--format", "json", "demo", "--size", "9MiB"],
+        [sys.executable, "-m", "gossipcache", "--json", "demo", "--size", "9MiB"],
         capture_output=True, text=True, timeout=60, check=False, cwd=tmp_path,
         env={"PATH": "/usr/bin:/bin", "TMPDIR": str(tmp_path)},
     )  # fmt: skip

@@ -35,7 +35,7 @@ except OSError as error:
 def test_export_works_across_machines_until_firewall_drops_traffic(tmp_path: Path) -> None:
     with create_network(tmp_path, 2) as network:
         one, two = network.machines
-        made = json.loads(one.gossipcache("--format", "json", "cluster", "init").stdout)
+        made = json.loads(one.gossipcache("--json", "cluster", "init").stdout)
         seed = f"{one.address}:7101"
         assert made["listen"] == seed
         two.gossipcache("join", made["code"])
@@ -58,7 +58,7 @@ def test_cluster_works_on_ipv6_only_network(tmp_path: Path) -> None:
     with create_network(tmp_path, 2) as network:
         network.use_ipv6()
         one, two = network.machines
-        made = json.loads(one.gossipcache("--format", "json", "cluster", "init").stdout)
+        made = json.loads(one.gossipcache("--json", "cluster", "init").stdout)
         assert made["listen"] == f"[{one.address}]:7101"
         two.gossipcache("join", made["code"])
         file = random_file(one.directory / "file", 1000)
@@ -105,7 +105,7 @@ def test_peer_serves_files_behind_inbound_firewall(tmp_path: Path) -> None:
     with create_network(tmp_path, 3) as network:
         one, two, hidden = network.machines
         one.gossipcache("cluster", "init")
-        invite = one.gossipcache("--format", "json", "cluster", "invite", "--role", "peer")
+        invite = one.gossipcache("--json", "cluster", "invite", "--role", "peer")
         code = json.loads(invite.stdout)["code"]
         two.gossipcache("join", code)
         network.block_traffic(None, hidden, port=7101)
@@ -125,7 +125,7 @@ def test_node_is_rediscovered_after_address_change(tmp_path: Path, moving: int) 
     with create_network(tmp_path, 3) as network:
         one, two, three = network.machines
         one.gossipcache("cluster", "init")
-        invite = one.gossipcache("--format", "json", "cluster", "invite", "--role", "peer")
+        invite = one.gossipcache("--json", "cluster", "invite", "--role", "peer")
         for machine in (two, three):
             machine.gossipcache("join", json.loads(invite.stdout)["code"])
         mover = network.machines[moving]

@@ -33,7 +33,7 @@ def make_training_step() -> tuple[bytes, bytes]:
 
 
 def run_text(node: Node, *words: str) -> str:
-    result = node.run("--format", "human", *words)
+    result = node.run(*words)
     assert result.returncode == 0, result.stderr
     return result.stdout
 

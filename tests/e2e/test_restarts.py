@@ -29,7 +29,7 @@ class Machine:
 
     def run(self, *arguments: str) -> subprocess.CompletedProcess[str]:
         command = [sys.executable, "-P", "-m", "gossipcache", "--home", str(self.home.path)]
-        return run_forked([*command, "--format", "json", *arguments])
+        return run_forked([*command, "--json", *arguments])
 
     def start(self, *flags: str) -> dict[str, Any]:
         started = self.run("node", "start", *flags)
@@ -151,7 +151,7 @@ def test_standalone_files_are_published_to_first_cluster(
     for cid in ("kept", "deleted"):
         assert first.run("import", "-i", cid, str(tmp_path / "file")).returncode == 0
     assert first.run("delete", "deleted").returncode == 0
-    made = first.run("--format", "json", "cluster", "init", "--listen", "127.0.0.1:0")
+    made = first.run("--json", "cluster", "init", "--listen", "127.0.0.1:0")
     assert made.returncode == 0, made.stderr
     assert second.run("join", json.loads(made.stdout)["code"]).returncode == 0
     assert second.run("export", "kept", str(tmp_path / "out")).returncode == 0

@@ -236,7 +236,7 @@ def test_logs_and_command_output_contain_no_keys(recorded: RecordedCluster) -> N
     for command in (["node", "status"], ["config", "show"], ["doctor"], ["members"], ["ring"]):
         done = run_forked(
             [sys.executable, "-P", "-m", "gossipcache", "--home", str(recorded.one.home.path),
-             "--format", "json", *command],
+             "--json", *command],
         )  # fmt: skip
         shown += [done.stdout, done.stderr]
     for text in shown:
