@@ -6,6 +6,7 @@ would be between real hosts.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
 from functools import partial
@@ -27,7 +28,7 @@ from bench.measure import (
 )
 from bench.netns import Machine, create_network
 from bench.report import BenchmarkParams, Figure, Report, build_memory_figure
-from gossipcache.cli.forecast import Broadcast
+from gossipcache.protocol.blob import LEAF_BYTES, choose_piece_size
 
 EXPORT_LABEL = "export"
 LINKED_EXPORT_LABEL = "export --link"
@@ -134,7 +135,7 @@ def measure_one_to_twenty(job: BenchmarkParams) -> Report:
 
         samples = run_interleaved({LINKED_EXPORT_LABEL: run}, job.runs, job.log)
     rate = round(BROADCAST_LINK_BYTES_PER_S * TCP_PAYLOAD_FRACTION)
-    bound_s = Broadcast(1 + BROADCAST_RECEIVERS, job.size_bytes, rate, zones=1).min_duration_s
+    bound_s = _compute_min_broadcast_s(1 + BROADCAST_RECEIVERS, job.size_bytes, rate)
     last_s = median(sample.seconds for sample in samples[LINKED_EXPORT_LABEL])
     figures = [
         Figure("completion time", last_s, "s"),
@@ -160,3 +161,13 @@ def _read_sent_bytes(machine: Machine) -> int:
         line for line in machine.run("cat", "/proc/net/dev").stdout.splitlines() if "eth0" in line
     )
     return int(line.partition(":")[2].split()[8])
+
+
+def _compute_min_broadcast_s(nodes: int, size_bytes: int, rate_bytes_s: float) -> float:
+    """Return the lower bound on a broadcast's duration, from Mundinger, Weber and Weiss (2008).
+
+    It assumes that each node uploads one piece while it downloads another.
+    """
+    pieces = math.ceil(size_bytes / choose_piece_size(size_bytes, LEAF_BYTES))
+    overhead = 1 + (math.ceil(math.log2(nodes)) - 1) / pieces
+    return overhead * size_bytes / rate_bytes_s

@@ -43,7 +43,6 @@ COMMAND_SECTIONS = {
         "join": "enrollment:join_command",
         "members": "cluster:members_command",
         "ring": "cluster:ring_command",
-        "plan": "plan:plan_command",
     },
     "Node": {
         "node": "node:node_group",

@@ -152,7 +152,7 @@ def test_help_groups_commands_into_sections(run: RunCli) -> None:
 
 @pytest.mark.parametrize(
     ("command", "hidden"),
-    [("", "ring"), ("", "plan"), ("export", "--digest"), ("ls", "--no-start")],
+    [("", "ring"), ("export", "--digest"), ("ls", "--no-start")],
 )
 def test_hidden_item_is_in_reference_but_not_in_help(
     run: RunCli, command: str, hidden: str
