@@ -107,7 +107,6 @@ copies_option = click.option(
 @click.option(
     "--if-digest",
     metavar="DIGEST|none",
-    hidden=True,
     help="Replace only if the current content has this digest; 'none' requires an unused name.",
 )
 @timeout_option(default_s=0.0)

@@ -256,12 +256,12 @@ def task_argument(
             )  # fmt: skip
         if readable:
             decorators.append(
-                click.option("--consistent", is_flag=True, hidden=True,
+                click.option("--consistent", is_flag=True,
                              help="Fail rather than warn if no quorum of schedulers is reachable.")
             )  # fmt: skip
         if verifiable:
             decorators += [
-                click.option("--digest", metavar="DIGEST", hidden=True,
+                click.option("--digest", metavar="DIGEST",
                              help="Fail unless the content has this digest (ALGORITHM:HEX)."),
                 click.option("--publisher", metavar="NODE", hidden=True,
                              help="Fail unless the node with this ID published the content."),

@@ -152,13 +152,22 @@ def test_help_groups_commands_into_sections(run: RunCli) -> None:
 
 @pytest.mark.parametrize(
     ("command", "hidden"),
-    [("", "ring"), ("export", "--digest"), ("ls", "--no-start")],
+    [("", "ring"), ("export", "--publisher"), ("ls", "--no-start")],
 )
 def test_hidden_item_is_in_reference_but_not_in_help(
     run: RunCli, command: str, hidden: str
 ) -> None:
     assert hidden not in run(*command.split(), "--help").out.split()
     assert re.search(f"^(## gossipcache |- `){hidden}", render_reference(), re.MULTILINE)
+
+
+@pytest.mark.parametrize("flag", ["--digest", "--if-digest", "--consistent", "--gateway-cert"])
+def test_safety_flag_is_in_help_of_every_command_that_takes_it(run: RunCli, flag: str) -> None:
+    sections = render_reference().split("\n## gossipcache ")[1:]
+    commands = [text.partition("\n")[0] for text in sections if f"\n- `{flag}" in text]
+    assert commands
+    for command in commands:
+        assert f"\n  {flag} " in run(*command.split(), "--help").out, command
 
 
 @pytest.mark.parametrize(
