@@ -102,12 +102,10 @@ class CopyRequest(NamedTuple):
     user: int | None = None
     """See `ImportRequest.user`."""
     metadata: Metadata | None = None
-    """The metadata of the new name, by default that of the source without its ACL."""
+    """The metadata of the new name, by default that of the source."""
     if_digest: str | None = None
     if_version: int | None = None
     """For both, see `ImportRequest`."""
-    keep_ttl: bool = False
-    """Whether to inherit the source's TTL even without `move`."""
 
 
 class FetchRequest(NamedTuple):

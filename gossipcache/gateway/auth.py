@@ -1,9 +1,9 @@
 """Authenticate and authorize gateway requests.
 
 Without a token file, the gateway listens only on loopback and every local user may read and write.
-With one, every request needs a token, even on loopback, unless an S3 ACL allows it (see `s3.acls`).
-A missing or empty file is an error and never grants access. Cross-site browser requests are
-rejected in both modes, except for presigned S3 URLs that a token has signed.
+With one, every request needs a token, even on loopback. A missing or empty file is an error and
+never grants access. Cross-site browser requests are rejected in both modes, except for presigned S3
+URLs that a token has signed.
 """
 
 from __future__ import annotations
@@ -37,8 +37,6 @@ class Token:
     prefix: str = ""
     """Confines the token to the names that start with it. `ObjectStore` enforces this."""
     expires_at: float = inf
-    is_public_only: bool = False
-    """Whether the client has no credentials, and may read only what an S3 ACL makes public."""
 
 
 ANONYMOUS = Token("write")
@@ -62,7 +60,6 @@ class AccessPolicy:
     def reject_cross_site_request(self, request: HttpRequest, *, allow_links: bool = False) -> None:
         """Raise `NotPermitted` if the request may be a cross-site request from a browser."""
         # DNS rebinding cannot obtain a token, so with tokens we accept any Host, such as a proxy's.
-        # It can still read what is public.
         if self.tokens is None:
             check_host(request, self._address)
         check_same_origin(request, allow_links=allow_links)
@@ -102,12 +99,8 @@ def has_credentials(request: HttpRequest) -> bool:
 def require_authenticated(token: Token | None) -> Token:
     """Return `token`, or raise `Unauthenticated` if it is None."""
     if token is None:
-        raise make_unauthenticated_error()
+        raise Unauthenticated("missing, invalid or expired token", "pass a token as the password")
     return token
-
-
-def make_unauthenticated_error() -> Unauthenticated:
-    return Unauthenticated("missing, invalid or expired token", "pass a token as the password")
 
 
 def check_permission(granted: Permission, needed: Permission) -> None:

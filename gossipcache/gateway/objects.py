@@ -18,7 +18,6 @@ from typing import TypeVar
 import trio
 from msgspec.structs import replace
 
-from gossipcache.dht.records.proposer import make_quorum_lost_error
 from gossipcache.errors import (
     Busy,
     Conflict,
@@ -39,18 +38,16 @@ from gossipcache.model.ids import (
     derive_task_id,
 )
 from gossipcache.model.results import ClusterTask, ClusterTasks, ImportResult
-from gossipcache.model.timeouts import LOOKUP_TIMEOUT_S
 from gossipcache.node.commands.read import TaskReader
 from gossipcache.node.commands.sweep import sweep as sweep_members
 from gossipcache.node.content.indexes import renew_member
 from gossipcache.node.node import Node
-from gossipcache.protocol.manifest import PUBLIC_READ_KEY, SignedManifest, is_digest_cid
+from gossipcache.protocol.manifest import SignedManifest, is_digest_cid
 from gossipcache.requests import (
     MAX_BATCHED_FILE_BYTES,
     CopyRequest,
     DeleteRequest,
     ImportRequest,
-    Metadata,
     TaskQuery,
 )
 from gossipcache.system.concurrency import result_or_error, run_with_background, unwrap_single_error
@@ -80,8 +77,7 @@ T = TypeVar("T")
 class ObjectStore:
     """The node's commands, with the gateway's defaults and its user.
 
-    Every method but `has_public_acl` raises `NotPermitted` for a name outside the prefix of
-    `current_token`.
+    Every method raises `NotPermitted` for a name outside the prefix of `current_token`.
 
     Args:
         node: The node that runs the gateway.
@@ -190,28 +186,6 @@ class ObjectStore:
             raise Busy("cannot look up the path: too few schedulers responded", "try again")
         found = [record.manifest for task_id in task_ids if (record := records[task_id])]
         return [signed for signed in found if signed]
-
-    def build_acl_metadata(self, is_public: bool) -> Metadata:
-        """Return the metadata that makes a task public or private when this node publishes it."""
-        # With a constant value, repeating a peer's write would be redundant and keep its signature.
-        return ((PUBLIC_READ_KEY, self._node.services.node_id.hex()),) if is_public else ()
-
-    def is_public(self, signed: SignedManifest | None) -> bool:
-        """Return whether this node or a trusted member has given a manifest a public ACL."""
-        return (
-            signed is not None
-            and (PUBLIC_READ_KEY, signed.publisher.hex()) in signed.manifest.metadata
-            and self._node.services.is_trusted(signed.publisher)
-        )
-
-    async def has_public_acl(self, cid: str) -> bool:
-        """Return whether a name is public. Raise `QuorumLost` if it may have been revoked."""
-        # `find` sends more requests to explain a miss, so its timing reveals which names exist.
-        services = self._node.services
-        record = await services.records.read(derive_task_id(cid, ""), timeout_s=LOOKUP_TIMEOUT_S)
-        if record is not None and record.is_degraded:
-            raise make_quorum_lost_error()
-        return self.is_public(services.get_live_manifest(record))
 
     async def find_verified(self, digest: str) -> SignedManifest | None:
         """Return the manifest of a `sha256:` task if a client need not upload its content.

@@ -40,13 +40,11 @@ from gossipcache.protocol.blob import (
 )
 from gossipcache.protocol.codec import CompactRecord, MapRecord, decode, encode
 from gossipcache.protocol.signing import Identity, Signed, verify, verify_batched
-from gossipcache.requests import Metadata, Retention
+from gossipcache.requests import Retention
 
 MANIFEST_DOMAIN = b"gossipcache/manifest/1"
 TOMBSTONE_DOMAIN = b"gossipcache/tombstone/1"
 RENEWAL_DOMAIN = b"gossipcache/renewal/1"
-PUBLIC_READ_KEY = "s3-public-read"
-"""The metadata key of the S3 ACL `public-read`. Its value is the publisher's ID in hex."""
 MAX_METADATA_BYTES = 4 * 1024
 MAX_PATCHES = 8
 MAX_PATCH_FRACTION = 0.5
@@ -133,11 +131,6 @@ class Manifest(CompactRecord, frozen=True, kw_only=True):
     def reported_size(self) -> int:
         """The size that users see. For an index, that is the size of what it lists."""
         return self.indexed_size if self.kind == "index" else self.size
-
-    @property
-    def metadata_without_acl(self) -> Metadata:
-        """The metadata to sign again, because only an explicit request may make a name public."""
-        return tuple(entry for entry in self.metadata if entry[0] != PUBLIC_READ_KEY)
 
     @property
     def piece_size(self) -> int:

@@ -8,16 +8,14 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
 
 import trio
 
-from gossipcache.errors import GossipcacheError, NotFound
-from gossipcache.gateway.auth import Token, current_token
+from gossipcache.errors import GossipcacheError
+from gossipcache.gateway.auth import Token
 from gossipcache.gateway.frontend import Frontend, FrontendContext
 from gossipcache.gateway.mirror.origin import run_clients
-from gossipcache.gateway.s3.acls import AclHandlers, has_any_credentials, is_public_operation
-from gossipcache.gateway.s3.buckets import BucketHandlers, BucketStore
+from gossipcache.gateway.s3.buckets import BucketHandlers
 from gossipcache.gateway.s3.mirror import BucketMirror
 from gossipcache.gateway.s3.operations import (
     Resource,
@@ -55,13 +53,11 @@ class S3Frontend(Frontend):
 
     def __init__(self, context: FrontendContext) -> None:
         super().__init__(context)
-        self._buckets = BucketStore(context)
         origins = context.node.services.config.gateway.s3_origins
         mirrors = (BucketMirror(context, origin) for origin in origins)
         self._mirrors = {mirror.bucket: mirror for mirror in mirrors}
-        acls, buckets, reads = AclHandlers(context), BucketHandlers(context), ReadHandlers(context)
+        buckets, reads = BucketHandlers(context), ReadHandlers(context)
         uploads, writes = UploadHandlers(context), WriteHandlers(context)
-        self._acls = acls
         self._handlers: dict[str, Callable[[S3Request], Awaitable[None]]] = {
             "AbortMultipartUpload": uploads.abort_upload,
             "CompleteMultipartUpload": uploads.complete_upload,
@@ -71,12 +67,10 @@ class S3Frontend(Frontend):
             "DeleteBucket": buckets.delete_bucket,
             "DeleteObject": writes.delete_object,
             "DeleteObjects": writes.delete_objects,
-            "GetBucketAcl": acls.get_acl,
             "GetBucketLocation": buckets.get_location,
             "GetBucketTagging": buckets.get_tagging,
             "GetBucketVersioning": buckets.get_versioning,
             "GetObject": reads.get_object,
-            "GetObjectAcl": acls.get_acl,
             "GetObjectAttributes": reads.get_attributes,
             "GetObjectTagging": reads.get_tagging,
             "HeadBucket": buckets.head_bucket,
@@ -85,9 +79,7 @@ class S3Frontend(Frontend):
             "ListMultipartUploads": uploads.list_uploads,
             "ListObjects": buckets.list_objects,
             "ListParts": uploads.list_parts,
-            "PutBucketAcl": acls.put_acl,
             "PutObject": writes.put_object,
-            "PutObjectAcl": acls.put_acl,
             "UploadPart": uploads.upload_part,
             "UploadPartCopy": uploads.copy_part,
         }
@@ -101,20 +93,12 @@ class S3Frontend(Frontend):
 
     async def _dispatch(self, request: S3Request) -> None:
         """Run the handler of the request's operation. Every valid request passes through here."""
-        if current_token.get().is_public_only:
-            await self._acls.serve_public(request, self._handlers[request.operation])
-            return
         if (mirror := self._mirrors.get(request.bucket)) is not None:
             await mirror.handle_request(request)
             return
         if parse_object_url(request.headers.get("x-amz-copy-source", ""))[0] in self._mirrors:
             raise make_not_implemented_error("a copy from a mirrored bucket")
-        try:
-            await self._handlers[request.operation](request)
-        except NotFound:
-            # Only a miss pays for the lookup that tells NoSuchBucket from NoSuchKey.
-            await self._buckets.check_not_deleted(request.bucket)
-            raise
+        await self._handlers[request.operation](request)
 
     def _parse_request(self, exchange: Exchange) -> S3Request:
         """Identify the operation, bucket and key. Raise `S3Error` if any is not supported."""
@@ -161,16 +145,6 @@ class S3Frontend(Frontend):
         ]
         await exchange.respond(200, b"", headers)
         return False
-
-    async def authenticate(self, exchange: Exchange) -> Token:
-        """Admit an anonymous request that an ACL might allow, and authenticate any other."""
-        if self.access.tokens is not None and not has_any_credentials(exchange.request):
-            with suppress(S3Error):
-                request = self._parse_request(exchange)
-                if is_public_operation(request) and request.bucket not in self._mirrors:
-                    # We skip `Exchange.authenticate`, so the connection acquires no slot.
-                    return Token("read", prefix=f"{request.bucket}/", is_public_only=True)
-        return await super().authenticate(exchange)
 
     # Signatures
 

@@ -2,7 +2,6 @@
 
 A bucket exists while it has a marker or an object, because other interfaces store names without
 creating buckets. For the same reason, a client may write to a bucket that was never created.
-DeleteBucket leaves a tombstone, which makes such writes fail until the bucket exists again.
 """
 
 from __future__ import annotations
@@ -10,10 +9,10 @@ from __future__ import annotations
 import re
 from contextlib import suppress
 
-from gossipcache.errors import NoSpace, NotPermitted, PreconditionFailed
+from gossipcache.errors import NoSpace, PreconditionFailed
 from gossipcache.gateway.auth import current_token
 from gossipcache.gateway.frontend import FrontendContext
-from gossipcache.gateway.objects import BUCKET_MARKER_PREFIX, expect_manifest, is_permitted
+from gossipcache.gateway.objects import BUCKET_MARKER_PREFIX
 from gossipcache.gateway.paths import PathInfo, PathResolver
 from gossipcache.gateway.s3.bodies import BodyReader
 from gossipcache.gateway.s3.documents import (
@@ -30,24 +29,19 @@ from gossipcache.gateway.s3.listings import (
     parse_page_size,
     read_page,
 )
-from gossipcache.gateway.s3.multipart import UPLOAD_TTL_S, delete_uploads
+from gossipcache.gateway.s3.multipart import delete_uploads
 from gossipcache.gateway.s3.operations import S3Error
 from gossipcache.gateway.s3.request import S3Request, is_bucket_name
 from gossipcache.gateway.s3.responses import send_document
-from gossipcache.model.ids import AUXILIARY_PREFIX
 from gossipcache.requests import DeleteRequest, ImportRequest, TaskQuery
 
-TOMBSTONE_PREFIX = f"{AUXILIARY_PREFIX}s3-deleted-buckets/"
-"""Followed by `BUCKET/`, so that only a member that may write there can publish the tombstone."""
-TOMBSTONE_TTL_S = UPLOAD_TTL_S
-"""No multipart upload that started before the deletion outlives the tombstone."""
 MAX_BUCKETS_PER_PAGE = 10_000
 _NOT_A_HOST_NAME_PATTERN = re.compile(r"\.[.-]|-\.|^([0-9]+\.){3}[0-9]+$")
 """Only CreateBucket refuses these names, so that what other interfaces store stays visible."""
 
 
 class BucketStore:
-    """The markers and tombstones of buckets."""
+    """The markers of buckets."""
 
     def __init__(self, context: FrontendContext) -> None:
         self._objects = context.objects
@@ -58,30 +52,6 @@ class BucketStore:
         if not await self._has_marker(bucket):
             await self._put_marker(bucket)
 
-    async def create_with_acl(self, bucket: str, is_public: bool) -> None:
-        """Create a bucket, or raise `S3Error` if it exists with another ACL.
-
-        rclone sends CreateBucket with an object's ACL, which must not expose existing names.
-        """
-        query = TaskQuery(BUCKET_MARKER_PREFIX + bucket)
-        marker = await self._objects.find(query)
-        if marker is None and not (is_public and await self._paths.has_entries(f"{bucket}/")):
-            await self._put_marker(bucket, is_public)
-            marker = await self._objects.find(query)
-        if self._objects.is_public(marker) != is_public:
-            message = f"cannot create bucket {bucket!r}: it exists with another ACL"
-            raise S3Error(409, "BucketAlreadyOwnedByYou", message, "use PutBucketAcl")
-
-    async def set_acl(self, bucket: str, is_public: bool) -> None:
-        """Replace the marker, which only a token for the whole bucket can access."""
-        cid, acl = BUCKET_MARKER_PREFIX + bucket, self._objects.build_acl_metadata(is_public)
-        if not (is_public or is_permitted(cid) or await self._objects.has_public_acl(cid)):
-            return  # A token for part of the bucket may confirm that it is private.
-        marker = await self._objects.find(TaskQuery(cid, consistent=True))
-        if acl != (() if marker is None else marker.manifest.metadata):
-            request = ImportRequest(None, cid, metadata=acl)
-            await self._objects.put(expect_manifest(request, marker), b"")
-
     async def delete(self, bucket: str) -> None:
         """Delete an empty bucket and its multipart uploads."""
         if await self._paths.has_entries(f"{bucket}/"):
@@ -89,22 +59,12 @@ class BucketStore:
         marker = TaskQuery(BUCKET_MARKER_PREFIX + bucket)
         if not await self._objects.delete(DeleteRequest(marker)) and not _is_confined_to(bucket):
             raise _make_no_such_bucket_error(bucket)
-        tombstone = ImportRequest(None, _get_tombstone_cid(bucket), ttl_s=TOMBSTONE_TTL_S)
-        # A peer cannot renew the tombstone that another member left when it deleted the bucket.
-        with suppress(NotPermitted):
-            await self._objects.put(tombstone, b"")
         await delete_uploads(self._objects, f"{bucket}/")
 
     async def check_exists(self, bucket: str) -> None:
         """Raise `S3Error` unless the bucket has a marker or an object."""
         if not await self._has_marker(bucket) and not await self._paths.has_entries(f"{bucket}/"):
             raise _make_no_such_bucket_error(bucket)
-
-    async def check_not_deleted(self, bucket: str) -> None:
-        """Raise `S3Error` if the bucket was deleted recently, and does not exist again."""
-        # There is rarely a tombstone, and `find` would send more requests to explain the miss.
-        if await self._objects.find_many([_get_tombstone_cid(bucket)]):
-            await self.check_exists(bucket)
 
     async def retain(self, bucket: str) -> None:
         """Make a bucket outlive its last object. Call this before deleting objects.
@@ -117,16 +77,13 @@ class BucketStore:
             # A node whose store is full must still be able to delete objects.
             with suppress(NoSpace):
                 await self._put_marker(bucket)
-        else:
-            await self.check_not_deleted(bucket)
 
     async def _has_marker(self, bucket: str) -> bool:
         marker = TaskQuery(BUCKET_MARKER_PREFIX + bucket)
         return _is_confined_to(bucket) or await self._objects.find(marker) is not None
 
-    async def _put_marker(self, bucket: str, is_public: bool = False) -> None:
-        acl = self._objects.build_acl_metadata(is_public)
-        marker = ImportRequest(None, BUCKET_MARKER_PREFIX + bucket, if_digest="none", metadata=acl)
+    async def _put_marker(self, bucket: str) -> None:
+        marker = ImportRequest(None, BUCKET_MARKER_PREFIX + bucket, if_digest="none")
         with suppress(PreconditionFailed):  # A concurrent request has created it.
             await self._objects.put(marker, b"")
 
@@ -149,11 +106,7 @@ class BucketHandlers:
                 400, "InvalidBucketName", f"invalid bucket name: {request.bucket!r}", hint
             )
         await self._bodies.read_body(request)
-        has_acl = bool(request.headers.get("x-amz-acl"))
-        if request.grants_public_read or (has_acl and is_permitted(request.bucket)):
-            await self._buckets.create_with_acl(request.bucket, request.grants_public_read)
-        else:
-            await self._buckets.create(request.bucket)
+        await self._buckets.create(request.bucket)
         await request.exchange.respond(200, b"", [("location", f"/{request.bucket}")])
 
     async def delete_bucket(self, request: S3Request) -> None:
@@ -169,11 +122,9 @@ class BucketHandlers:
         await send_document(request.exchange, "LocationConstraint")
 
     async def get_versioning(self, request: S3Request) -> None:
-        await self._buckets.check_not_deleted(request.bucket)
         await send_document(request.exchange, "VersioningConfiguration")
 
     async def get_tagging(self, request: S3Request) -> None:
-        await self._buckets.check_not_deleted(request.bucket)
         await send_document(request.exchange, "Tagging", format_element("TagSet"))
 
     async def list_buckets(self, request: S3Request) -> None:
@@ -250,10 +201,6 @@ class BucketHandlers:
         owner = OWNER_XML if is_v1 or query.get("fetch-owner") == "true" else ""
         rows = [format_entry(encode(one.path.removeprefix(base)), one, owner) for one in entries]
         await send_document(request.exchange, "ListBucketResult", fields, *rows)
-
-
-def _get_tombstone_cid(bucket: str) -> str:
-    return f"{TOMBSTONE_PREFIX}{bucket}/"
 
 
 def _is_confined_to(bucket: str) -> bool:

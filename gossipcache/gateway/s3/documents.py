@@ -10,8 +10,7 @@ from gossipcache.model.units import format_utc
 
 XML_DECLARATION = b'<?xml version="1.0" encoding="UTF-8"?>\n'
 XMLNS_ATTRIBUTE = ' xmlns="http://s3.amazonaws.com/doc/2006-03-01/"'
-OWNER_ID = "gossipcache"
-OWNER_XML = f"<Owner><ID>{OWNER_ID}</ID><DisplayName>{OWNER_ID}</DisplayName></Owner>"
+OWNER_XML = "<Owner><ID>gossipcache</ID><DisplayName>gossipcache</DisplayName></Owner>"
 MAX_XML_ELEMENTS = 100_000
 """Enough for 10,000 parts, each with all its checksums."""
 MAX_XML_TEXT_CHARS = 4096

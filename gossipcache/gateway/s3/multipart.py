@@ -84,9 +84,8 @@ class MultipartUpload:
             raise NoSuchUpload
         stored = dict(signed.manifest.metadata)
         algorithm = stored.get("x-amz-checksum-algorithm")
-        acl = self._objects.build_acl_metadata(self._objects.is_public(signed))
         return UploadOptions(
-            (*select_stored_headers(stored).items(), *acl),
+            tuple(select_stored_headers(stored).items()),
             algorithm if algorithm in CHECKSUM_ALGORITHMS else None,
             stored.get("x-amz-checksum-type"),
         )

@@ -74,8 +74,9 @@ _BODY_HEADERS = {
     "x-amz-decoded-content-length": "[0-9]{1,20}",
     "x-amz-trailer": "|".join(CHECKSUM_HEADERS),
 }
-# The bucket-owner ACLs are the same as private, because everything has the same owner.
-_ACL_HEADERS = {"x-amz-acl": "|private|public-read|bucket-owner-read|bucket-owner-full-control"}
+# There are no ACLs, but many clients send one by default. These ask for what we do anyway, because
+# everything has the same owner.
+_ACL_HEADERS = {"x-amz-acl": "|private|bucket-owner-read|bucket-owner-full-control"}
 _NEW_OBJECT_HEADERS = {
     **_ACL_HEADERS,
     **_allow_any_value("x-amz-meta-*", "x-amz-storage-class"),
@@ -106,7 +107,6 @@ OPERATIONS = (
         "service",
         query=_allow_any_value("continuation-token", "max-buckets", "prefix"),
     ),
-    Operation("GetBucketAcl", "GET", "bucket", ("acl",)),
     Operation("GetBucketLocation", "GET", "bucket", ("location",)),
     Operation("GetBucketTagging", "GET", "bucket", ("tagging",)),
     Operation("GetBucketVersioning", "GET", "bucket", ("versioning",)),
@@ -131,7 +131,6 @@ OPERATIONS = (
         headers=_allow_any_value("x-amz-optional-object-attributes"),
     ),
     Operation("HeadBucket", "HEAD", "bucket"),
-    Operation("PutBucketAcl", "PUT", "bucket", ("acl",), headers=_ACL_HEADERS | _BODY_HEADERS),
     Operation(
         "CreateBucket",
         "PUT",
@@ -145,7 +144,6 @@ OPERATIONS = (
     ),
     Operation("DeleteBucket", "DELETE", "bucket"),
     Operation("DeleteObjects", "POST", "bucket", ("delete",), headers=_BODY_HEADERS),
-    Operation("GetObjectAcl", "GET", "object", ("acl",), query=_VERSION_QUERY),
     Operation(
         "GetObjectAttributes",
         "GET",
@@ -169,14 +167,6 @@ OPERATIONS = (
     ),
     Operation("GetObject", "GET", "object", query=_READ_QUERY, headers=_READ_HEADERS),
     Operation("HeadObject", "HEAD", "object", query=_READ_QUERY, headers=_READ_HEADERS),
-    Operation(
-        "PutObjectAcl",
-        "PUT",
-        "object",
-        ("acl",),
-        query=_VERSION_QUERY,
-        headers=_ACL_HEADERS | _BODY_HEADERS,
-    ),
     Operation(
         "UploadPartCopy",
         "PUT",

@@ -6,7 +6,6 @@ from collections.abc import Mapping
 from functools import partial
 
 from gossipcache.errors import PreconditionFailed, UsageError
-from gossipcache.gateway.auth import current_token, make_unauthenticated_error
 from gossipcache.gateway.frontend import FrontendContext
 from gossipcache.gateway.objects import SANDBOX_HEADER
 from gossipcache.gateway.paths import PathInfo, PathResolver, is_modified_since, matches_etag
@@ -42,9 +41,6 @@ class ReadHandlers:
         """Handle GetObject and HeadObject."""
         exchange = request.exchange
         async with self._paths.open_for_request(exchange.request, request.path) as (info, reader):
-            # The object may have been replaced since `AclHandlers.serve_public` checked its ACL.
-            if current_token.get().is_public_only and not self._objects.is_public(info.signed):
-                raise make_unauthenticated_error()
             if not evaluate_read_conditions(request.headers, info):
                 await send_not_modified(request, info)
                 return

@@ -37,10 +37,6 @@ class S3Request:
         return f"{self.bucket}/{self.key}"
 
     @property
-    def grants_public_read(self) -> bool:
-        return self.headers.get("x-amz-acl") == "public-read"
-
-    @property
     def checksum_algorithm(self) -> str | None:
         """The algorithm of the checksum that the client wants stored with a new object."""
         return self.headers.get("x-amz-checksum-algorithm", "").upper() or None

@@ -11,7 +11,6 @@ from gossipcache.errors import GossipcacheError, IntegrityError, UsageError
 from gossipcache.gateway.frontend import FrontendContext
 from gossipcache.gateway.paths import PathResolver
 from gossipcache.gateway.s3.bodies import BodyReader
-from gossipcache.gateway.s3.buckets import BucketStore
 from gossipcache.gateway.s3.checksums import (
     CHECKSUM_HEADERS,
     Checksum,
@@ -73,16 +72,13 @@ class UploadHandlers:
         self._node = context.node
         self._objects = context.objects
         self._paths = PathResolver(context)
-        self._buckets = BucketStore(context)
         self._bodies = BodyReader(context)
 
     def _get_upload(self, request: S3Request) -> MultipartUpload:
         return MultipartUpload(self._objects, request.path, request.query["uploadId"])
 
     async def create_upload(self, request: S3Request) -> None:
-        await self._buckets.check_not_deleted(request.bucket)
         metadata, algorithm = extract_metadata(request.headers), request.checksum_algorithm
-        metadata += self._objects.build_acl_metadata(request.grants_public_read)
         check_space_for_checksums(metadata, ChecksumVerifier({}, algorithm).get_checksums())
         checksum_type = request.headers.get("x-amz-checksum-type")
         if algorithm is not None and checksum_type is None:
@@ -125,7 +121,6 @@ class UploadHandlers:
 
     async def complete_upload(self, request: S3Request) -> None:
         upload = self._get_upload(request)
-        await self._buckets.check_not_deleted(request.bucket)
         # Here the x-amz-checksum-* headers describe the object, not the request's body.
         headers = {
             name: text for name, text in request.headers.items() if name not in CHECKSUM_HEADERS
@@ -230,7 +225,6 @@ class UploadHandlers:
         await send_document(request.exchange, "ListPartsResult", fields, OWNER_XML, *rows)
 
     async def list_uploads(self, request: S3Request) -> None:
-        await self._buckets.check_not_deleted(request.bucket)
         query, base = request.query, f"{request.bucket}/"
         prefix, delimiter = query.get("prefix", ""), query.get("delimiter", "")
         key_marker, id_marker = query.get("key-marker", ""), query.get("upload-id-marker", "")

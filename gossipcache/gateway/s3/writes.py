@@ -42,14 +42,11 @@ class WriteHandlers:
         self._bodies = BodyReader(context)
 
     async def put_object(self, request: S3Request) -> None:
-        await self._buckets.check_not_deleted(request.bucket)
-        acl = self._objects.build_acl_metadata(request.grants_public_read)
-        metadata = extract_metadata(request.headers) + acl
+        metadata = extract_metadata(request.headers)
         target = await build_put_request(self._paths, request, metadata)
         await self._bodies.store_body(request, target, request.checksum_algorithm)
 
     async def copy_object(self, request: S3Request) -> None:
-        await self._buckets.check_not_deleted(request.bucket)
         await send_slow_document(request.exchange, "CopyObjectResult", partial(self._copy, request))
 
     async def _copy(self, request: S3Request) -> str:
@@ -64,8 +61,7 @@ class WriteHandlers:
                 "cannot copy an object to itself: nothing would change",
                 "set x-amz-metadata-directive to REPLACE",
             )
-        acl = self._objects.build_acl_metadata(request.grants_public_read)
-        metadata = extract_metadata(headers if is_replacing else source.metadata) + acl
+        metadata = extract_metadata(headers if is_replacing else source.metadata)
         target = await build_put_request(self._paths, request, metadata)
         checksum = find_object_checksum(source)
         if source.signed is not None and algorithm in (None, checksum and checksum.algorithm):
@@ -88,7 +84,7 @@ class WriteHandlers:
         async with self._paths.open(source_path) as (source, reader):
             check_copy_conditions(headers, source)
             if not is_replacing:
-                target = target._replace(metadata=extract_metadata(source.metadata) + acl)
+                target = target._replace(metadata=extract_metadata(source.metadata))
             if algorithm is None and (checksum := find_object_checksum(source)):
                 algorithm = checksum.algorithm
             checksums = ChecksumVerifier({}, algorithm)

@@ -68,16 +68,16 @@ async def copy(services: NodeContext, request: CopyRequest) -> ImportResult:
                     " current version and a different name"
                 )
             check_write_permission(services, source, "move", request.user)
-        metadata, keep_ttl = request.metadata, request.move or request.keep_ttl
+        metadata = request.metadata
         manifest = replace(
             old,
             task_id=task_id,
             cid=request.cid,
             tag=request.tag,
             patches=(),  # They are stored and announced under the source's name.
-            metadata=old.metadata_without_acl if metadata is None else tuple(sorted(metadata)),
-            expires_at=old.expires_at if keep_ttl else None,
-            retention=old.retention if keep_ttl and old.retention == "cache" else "keep",
+            metadata=old.metadata if metadata is None else tuple(sorted(metadata)),
+            expires_at=old.expires_at if request.move else None,
+            retention=old.retention if request.move and old.retention == "cache" else "keep",
         )
         local = services.store.index.find_reference(source.task_id, source.blob_id)
         item = Publication(
@@ -127,7 +127,7 @@ async def rollback(
             record.generation if query.version is None else record.get_generation(query.version)
         )
         item = Publication(
-            manifest=replace(previous.manifest, metadata=previous.manifest.metadata_without_acl),
+            manifest=previous.manifest,
             content=previous,
             condition=str(expected),
             user=user,

@@ -49,11 +49,7 @@ async def migrate_local_tasks(services: NodeContext) -> list[TaskId]:
         is_unclustered = old.manifest.cluster_id == LOOPBACK_CLUSTER.cluster_id
         if blob.is_complete and (is_unclustered or old.publisher == services.node_id):
             manifest = replace(
-                old.manifest,
-                cluster_id=cluster_id,
-                generation=generation,
-                base=None,
-                metadata=old.manifest.metadata_without_acl,
+                old.manifest, cluster_id=cluster_id, generation=generation, base=None
             )
             signed = sign_manifest(manifest, services.identity)
             return replace(reference.with_manifest(signed, "current"), version=0, epoch=0)

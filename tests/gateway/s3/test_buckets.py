@@ -17,36 +17,35 @@ def test_delete_bucket_fails_when_bucket_never_existed(gateways: Gateways) -> No
     assert one("PUT", "/s3/unknown/key", b"").status == 200
 
 
-def test_deleted_bucket_refuses_requests_until_created_again(gateways: Gateways) -> None:
+def test_delete_bucket_removes_bucket_and_its_uploads(gateways: Gateways) -> None:
     one, two = gateways
-    one("PUT", "/s3/sources/key", b"")
-    for _ in range(2):
-        assert one("PUT", "/s3/deleted").status == 200
-        assert xml_texts(two("GET", "/s3/deleted?uploads"), "Key") == []
-        upload = create_upload(two, "/s3/deleted/key")
-        assert one("DELETE", "/s3/deleted").status == 204
-        for response in (
-            two("DELETE", "/s3/deleted"),
-            two("GET", "/s3/deleted"),
-            two("GET", "/s3/deleted/key"),
-            two("PUT", "/s3/deleted/key", b"late"),
-            two("PUT", "/s3/deleted/key", headers={"x-amz-copy-source": "sources/key"}),
-            two("DELETE", "/s3/deleted/key"),
-            two("POST", "/s3/deleted/key?uploads"),
-            two("POST", upload, b"<CompleteMultipartUpload/>"),
-        ):
-            assert error_of(response) == NO_SUCH_BUCKET
-        assert "deleted" not in xml_texts(two("GET", "/s3/"), "Name")
+    assert one("PUT", "/s3/deleted").status == 200
+    upload = create_upload(two, "/s3/deleted/key")
+    assert one("DELETE", "/s3/deleted").status == 204
+    assert error_of(two("GET", "/s3/deleted")) == NO_SUCH_BUCKET
+    assert error_of(two("DELETE", "/s3/deleted")) == NO_SUCH_BUCKET
+    assert error_of(two("GET", upload)) == (404, ["NoSuchUpload"])
+    assert "deleted" not in xml_texts(two("GET", "/s3/"), "Name")
 
 
-def test_deleted_bucket_exists_again_when_file_is_imported(gateways: Gateways) -> None:
+def test_deleted_bucket_exists_again_when_object_is_stored(gateways: Gateways) -> None:
     one, two = gateways
     one("PUT", "/s3/revived")
     assert one("DELETE", "/s3/revived").status == 204
-    one.node.import_bytes(b"imported", "revived/key")
-    assert two("GET", "/s3/revived/key").body == b"imported"
+    assert one("PUT", "/s3/revived/key", b"").status == 200
     assert xml_texts(two("GET", "/s3/revived"), "Key") == ["key"]
-    assert two("PUT", "/s3/revived/other", b"").status == 200
+
+
+def test_bucket_request_is_refused_when_it_concerns_acl(gateways: Gateways) -> None:
+    one, _ = gateways
+    for response in (
+        one("PUT", "/s3/opened", headers={"x-amz-acl": "public-read"}),
+        one("PUT", "/s3/opened?acl", headers={"x-amz-acl": "private"}),
+        one("GET", "/s3/opened?acl"),
+    ):
+        assert error_of(response) == (501, ["NotImplemented"])
+    assert one("HEAD", "/s3/opened").status == 404
+    assert one("PUT", "/s3/opened", headers={"x-amz-acl": "private"}).status == 200
 
 
 def test_bucket_of_imported_file_outlives_delete_objects(gateways: Gateways) -> None:

@@ -14,8 +14,9 @@ import pytest
 
 from gossipcache.gateway.s3.multipart import MIN_PART_BYTES
 from gossipcache.gateway.s3.sigv4 import parse_sigv2
-from tests.gateway.conftest import LIMIT_S, GatewayClient, GatewayResponse
+from tests.gateway.conftest import LIMIT_S, WRITE_TOKEN, GatewayClient, GatewayResponse
 from tests.gateway.s3.test_api import aws_example_request, xml_texts
+from tests.gateway.test_auth import bearer
 
 PAST, FUTURE = "Sat, 01 Jan 2000 00:00:00 GMT", "Thu, 01 Jan 2099 00:00:00 GMT"
 KEY = "/s3/strict/key"
@@ -69,7 +70,10 @@ UNSUPPORTED: list[tuple[str, str, dict[str, str]]] = [
     ("PUT", "", {"x-amz-server-side-encryption-customer-algorithm": "AES256"}),
     ("PUT", "x-amz-object-lock-mode=COMPLIANCE", {}),
     ("PUT", "x-amz-meta-a%20b=c", {}),
-    ("PUT", "", {"x-amz-acl": "public-read-write"}),
+    ("PUT", "", {"x-amz-acl": "public-read"}),
+    ("PUT", "x-amz-acl=public-read", {}),
+    ("PUT", "", COPY | {"x-amz-acl": "public-read"}),
+    ("POST", "uploads", {"x-amz-acl": "public-read"}),
     ("PUT", "", {"x-amz-acl": "authenticated-read"}),
     ("PUT", "", {"x-amz-tagging": "a=b"}),
     ("PUT", "", {"x-amz-checksum-xxhash64": "AAAAAAAAAAA="}),
@@ -82,8 +86,9 @@ UNSUPPORTED: list[tuple[str, str, dict[str, str]]] = [
     ("POST", "restore", {}),
     ("GET", "versionId=older", {}),
     ("GET", "attributes", {"x-amz-object-attributes": "ETag,Owner"}),
-    ("PUT", "acl", {"x-amz-acl": "public-read-write"}),
-    ("PUT", "acl", {"x-amz-grant-read": "id=other"}),
+    ("GET", "acl", {}),
+    ("PUT", "acl", {"x-amz-acl": "private"}),
+    ("PUT", "", {"x-amz-grant-read": "id=other"}),
     ("POST", "uploads", {"x-amz-checksum-algorithm": "XXHASH64"}),
 ]
 
@@ -101,6 +106,14 @@ def test_request_succeeds_when_parameter_is_harmless(gateway: GatewayClient) -> 
     assert gateway("PUT", f"{KEY}?x-id=PutObject", b"data", headers).status == 200
     assert gateway("GET", f"{KEY}?versionId=null&partNumber=1").body == b"data"
     assert gateway("DELETE", f"{KEY}?versionId=null").status == 204
+
+
+@pytest.mark.parametrize("path", ["/s3/", "/s3/strict", KEY, "/s3/strict/missing"])
+def test_anonymous_read_is_refused_when_gateway_has_tokens(
+    token_gateway: GatewayClient, path: str
+) -> None:
+    assert token_gateway("PUT", KEY, b"data", bearer(WRITE_TOKEN)).status == 200
+    assert error_of(token_gateway("GET", path)) == (403, ["AccessDenied"])
 
 
 def test_put_honours_headers_in_query(gateway: GatewayClient) -> None:
@@ -231,19 +244,6 @@ def test_complete_multipart_upload_verifies_whole_object(gateway: GatewayClient,
     assert gateway("GET", KEY).body == one + two
     stored = gateway("HEAD", KEY, headers={"x-amz-checksum-mode": "ENABLED"}).headers
     assert stored["x-amz-checksum-crc32"] == right["x-amz-checksum-crc32"]
-
-
-@pytest.mark.usefixtures("etag")
-def test_put_acl_accepts_private_acl_and_refuses_other_grantee(gateway: GatewayClient) -> None:
-    for url in (f"{KEY}?acl", "/s3/strict?acl"):
-        acl = gateway("GET", url)
-        assert xml_texts(acl, "Permission") == ["FULL_CONTROL"]
-        assert gateway("PUT", url, acl.body).status == 200
-        assert gateway("PUT", url, headers={"x-amz-acl": "private"}).status == 200
-        assert gateway("PUT", url, acl.body.replace(b"gossipcache", b"other")).status == 501
-        assert gateway("PUT", url).status == 400
-    assert gateway("GET", KEY).body == b"first"
-    assert error_of(gateway("GET", f"{KEY}-2?acl")) == (404, ["NoSuchKey"])
 
 
 def test_condition_holds_when_header_is_repeated(gateway: GatewayClient, etag: str) -> None:
