@@ -100,10 +100,8 @@ def _read_log_tail(path: Path) -> str:
 
 
 def _read_secrets(home: Home) -> list[str]:
-    """Return the node's access tokens, so that they can be redacted if they were ever logged."""
+    """Return the gateway's access tokens, so that they can be redacted if they were ever logged."""
     secrets = list[str]()
-    with suppress(OSError, UnicodeDecodeError):
-        secrets.append(home.token_path.read_text())
     with suppress(GossipcacheError, OSError):
         if (tokens := read_settings(home, {})["gateway.tokens"]) is not None:
             for line in Path(tokens).read_text(errors="replace").splitlines():

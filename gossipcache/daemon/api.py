@@ -276,7 +276,7 @@ ROUTES = (
 class ControlApi:
     """The request handler for the control API.
 
-    Root, the node's own user and TCP clients with the token are administrators. Other users may
+    Root, the node's own user and clients of the console are administrators. Other users may
     call only routes with the role "user", and may change only what they have published themselves.
     The `stop` callback starts a graceful shutdown of the process.
     """

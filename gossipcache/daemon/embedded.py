@@ -223,9 +223,7 @@ async def open_node(
                 running_node(node_home, resolved, networked=networked) as node,
                 trio.open_nursery() as nursery,
             ):
-                await nursery.start(
-                    ControlServer(node_home, node, _ignore_stop_request).serve, None
-                )
+                await nursery.start(ControlServer(node_home, node, _ignore_stop_request).serve)
                 yield AsyncCache(node_home.path, start=False)
                 nursery.cancel_scope.cancel()
     except BaseExceptionGroup as group:

@@ -55,7 +55,6 @@ from gossipcache.daemon.params import (
 from gossipcache.errors import (
     Conflict,
     GossipcacheError,
-    NotPermitted,
     TimedOut,
     UsageError,
 )
@@ -466,10 +465,6 @@ async def fetch_task(call: ApiCall, request: FetchRequest) -> None:
     the result is not verified yet, it is followed by a second result or an error.
     """
     exchange = call.exchange
-    if not exchange.request.is_unix_socket:
-        raise NotPermitted(
-            "cannot pass a file descriptor over TCP", "use GET /v1/tasks/{cid}/content instead"
-        )
     if exchange.request.user != os.geteuid():  # Other users must not end up with our files.
         request = request._replace(output_device=None)
     with ExitStack() as stack:

@@ -1,15 +1,13 @@
-"""The daemon's HTTP listeners: the control API (Unix sockets and TCP), the gateway and metrics."""
+"""The daemon's HTTP listeners: the control API (on Unix sockets), the gateway and metrics."""
 
 from __future__ import annotations
 
-import hmac
 import os
 import resource
 import socket
 import ssl
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from types import MappingProxyType
@@ -17,16 +15,14 @@ from types import MappingProxyType
 import trio
 
 from gossipcache.daemon.api import ControlApi
-from gossipcache.daemon.token_file import TokenFile, check_token_length
-from gossipcache.errors import NotFound, NotPermitted, UsageError
-from gossipcache.gateway.auth import has_credentials
+from gossipcache.daemon.token_file import TokenFile
+from gossipcache.errors import NotFound, UsageError
 from gossipcache.home.directory import Home, short_socket_path
 from gossipcache.httpd.cross_site import check_host, check_same_origin
-from gossipcache.httpd.exchange import Exchange, HttpRequest
+from gossipcache.httpd.exchange import Exchange
 from gossipcache.httpd.server import HttpServer
 from gossipcache.model.config import GatewayConfig
 from gossipcache.model.ids import Address
-from gossipcache.node.audit import Caller, current_caller
 from gossipcache.node.node import Node
 
 LISTEN_BACKLOG = 1024
@@ -44,14 +40,6 @@ LATE_REQUEST_GRACE_S = 0.5
 """How long a client may take between connecting and sending its request."""
 
 
-@dataclass(frozen=True, slots=True)
-class TcpEndpoint:
-    """The control API's TCP address and bearer token."""
-
-    address: Address
-    token: str
-
-
 class ControlServer:
     """The server for a node's control API.
 
@@ -67,11 +55,9 @@ class ControlServer:
     ) -> None:
         self._home = home
         self.api = ControlApi(node, stop, low_limits)
-        self.http_address: Address | None = None
 
     async def serve(
         self,
-        http: TcpEndpoint | None,
         shared: Path | None = None,
         *,
         task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
@@ -79,12 +65,10 @@ class ControlServer:
         """Serve the control API until cancelled. The caller must hold the home directory's lock.
 
         `shared` is the path of a second socket, open to the group that owns its directory. Raises
-        `UsageError` if `http` or `shared` cannot be bound.
+        `UsageError` if `shared` cannot be bound.
         """
         try:
             async with trio.open_nursery() as nursery:
-                if http is not None:
-                    await self._start_tcp_server(nursery, http)
                 max_connections = _compute_local_connection_limit()
                 if shared is not None:
                     max_per_user = max(1, max_connections // SHARED_SOCKET_LIMIT_DIVISOR)
@@ -162,26 +146,6 @@ class ControlServer:
             server = HttpServer(handle, self.api.send_error)
             await nursery.start(partial(server.serve, listener, is_unix_socket=False))
             task_status.started(address)
-
-    async def _start_tcp_server(self, nursery: trio.Nursery, http: TcpEndpoint) -> None:
-        check_token_length(http.token, str(self._home.token_path))
-        listener, address = await _listen_tcp(http.address, "--http")
-        self.http_address = address
-        guard = TcpRequestGuard(http.token, address)
-
-        async def handle(exchange: Exchange) -> None:
-            request = exchange.request
-            if request.path == ("health",):  # Unauthenticated, so it must not occupy a slot.
-                guard.check(request)
-            else:
-                await exchange.authenticate(
-                    partial(guard.check, request), has_credentials=has_credentials(request)
-                )
-            current_caller.set(Caller("http", client=exchange.client_host))
-            await self.api.handle(exchange)
-
-        server = HttpServer(handle, self.api.send_error)
-        await nursery.start(partial(server.serve, listener, is_unix_socket=False))
 
 
 def _compute_local_connection_limit() -> int:
@@ -298,23 +262,3 @@ async def _listen_tcp(address: Address, flag: str) -> tuple[trio.SocketListener,
     for other in others:
         await other.aclose()
     return listener, Address(address.host, int(listener.socket.getsockname()[1]))
-
-
-class TcpRequestGuard:
-    """Access checks for the control API over TCP: the bearer token, Host and Origin."""
-
-    def __init__(self, token: str, address: Address) -> None:
-        self._token = token.encode()
-        self._address = address
-
-    def check(self, request: HttpRequest) -> None:
-        """Raise `NotPermitted` unless the request passes all checks."""
-        check_host(request, self._address)
-        check_same_origin(request)
-        scheme, _, token = request.headers.get("authorization", "").partition(" ")
-        token_matches = hmac.compare_digest(token.strip().encode(), self._token)
-        if request.path != ("health",) and not (scheme.lower() == "bearer" and token_matches):
-            raise NotPermitted(
-                "missing or invalid token",
-                "send 'Authorization: Bearer TOKEN' with the token in the node's http.token file",
-            )

@@ -24,7 +24,7 @@ import trio
 from gossipcache.client.api import ControlClient
 from gossipcache.client.autostart import StartupPipe, read_settings
 from gossipcache.daemon.embedded import prepare_home, running_node
-from gossipcache.daemon.listeners import ControlServer, TcpEndpoint, serve_gateway
+from gossipcache.daemon.listeners import ControlServer, serve_gateway
 from gossipcache.daemon.log import STDOUT, LineWriter, configure_logging, flush_log, quote_logfmt
 from gossipcache.errors import GossipcacheError, HomeInUse
 from gossipcache.home.directory import Home, RunMode, RunningNode
@@ -176,9 +176,7 @@ async def _serve_until_stopped(
         ):
             control = ControlServer(home, node, stopping.set, limits)
             shared = settings["shared_socket"]
-            await nursery.start(
-                control.serve, _build_tcp_endpoint(home, settings), shared and Path(shared)
-            )
+            await nursery.start(control.serve, shared and Path(shared))
             gateway = node.services.config.gateway
             gateway_address = None
             if gateway.listen is not None:
@@ -193,7 +191,6 @@ async def _serve_until_stopped(
                 name=node.status().name,
                 listen=node.address or "none",
                 control=home.control_path,
-                http=control.http_address,
                 gateway=gateway_address,
                 metrics=metrics_address,
             )
@@ -275,12 +272,6 @@ def _exit_now(code: int) -> None:
     _log.warning("forcing exit")
     flush_log()
     os._exit(code)
-
-
-def _build_tcp_endpoint(home: Home, settings: Settings) -> TcpEndpoint | None:
-    if settings["http"] is None:
-        return None
-    return TcpEndpoint(settings["http"], home.ensure_http_token())
 
 
 def _format_ready_line(**fields: object) -> str:

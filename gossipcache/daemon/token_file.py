@@ -60,15 +60,6 @@ class TokenFile:
             self._reload_at = trio.current_time() + RELOAD_INTERVAL_S
 
 
-def check_token_length(token: str, source: str) -> None:
-    """Raise `UsageError` if `token` is too short to be secure. `source` names its origin."""
-    if len(token) < MIN_TOKEN_LENGTH:
-        raise UsageError(
-            f"the token in {source} is too short (minimum {MIN_TOKEN_LENGTH} characters)",
-            "replace it with the output of `openssl rand -hex 24`",
-        )
-
-
 def parse_token_file(text: str, name: str) -> tuple[Token, ...]:
     """Parse lines of the form `write TOKEN [label=LABEL] [prefix=PREFIX] [expires=TIME]`.
 
@@ -87,7 +78,11 @@ def parse_token_file(text: str, name: str) -> tuple[Token, ...]:
                 "use `read TOKEN`, `write TOKEN` or `admin TOKEN`",
             )
         secret, options = words[1], _parse_options(words[2:], source)
-        check_token_length(secret, source)
+        if len(secret) < MIN_TOKEN_LENGTH:
+            raise UsageError(
+                f"the token in {source} is too short (minimum {MIN_TOKEN_LENGTH} characters)",
+                "replace it with the output of `openssl rand -hex 24`",
+            )
         if secret in tokens or secret.partition("=")[0] in _OPTIONS:
             raise UsageError(
                 f"invalid {source}: the token is missing, or an earlier line has it too",

@@ -101,7 +101,6 @@ class Home:
         self.key_path = self.path / "node.key"
         self.credentials_path = self.path / CREDENTIALS_FILE_NAME
         self.log_path = self.path / "node.log"
-        self.token_path = self.path / "http.token"
         self.checkouts_path = self.path / "files"
         self.checkouts_link_path = self.path / "files.link"
         """A symlink that lets the node find and prune checkouts stored outside the home."""
@@ -292,12 +291,6 @@ class Home:
         """Delete the saved member addresses, so that the next start does not try to rejoin."""
         self.members_path.unlink(missing_ok=True)
         self._seeds_path.unlink(missing_ok=True)
-
-    def ensure_http_token(self) -> str:
-        """Return the bearer token for the control API over TCP, generating it on first use."""
-        if not self.token_path.exists():
-            write_private_file(self.token_path, os.urandom(32).hex().encode())
-        return read_secret_file(self.token_path).decode().strip()
 
     def read_port(self) -> int:
         """Return the port that the OS last assigned to the node, or 0 if there is none."""

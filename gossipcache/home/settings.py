@@ -82,7 +82,6 @@ _TOP_LEVEL_SPECS = (
     _SettingSpec("advertise", UnicastAddress, None),
     _SettingSpec("roles", frozenset[Role], ALL_ROLES),
     _SettingSpec("zone", ZoneName, ""),
-    _SettingSpec("http", Address, None),
     _SettingSpec("metrics", Address, None),
     _SettingSpec("shared_socket", AbsolutePath, None),
     _SettingSpec("insecure_plaintext", bool, False),
@@ -150,7 +149,7 @@ class Settings:
     @property
     def has_listeners(self) -> bool:
         """Whether the node is configured to listen on anything other than its control socket."""
-        keys = ("http", "metrics", "shared_socket", "gateway.listen")
+        keys = ("metrics", "shared_socket", "gateway.listen")
         return self.has_cluster_address or any(self[key] is not None for key in keys)
 
     def to_json(self) -> dict[str, Any]:
@@ -201,12 +200,6 @@ def check_network_settings(settings: Settings, *, in_cluster: bool) -> None:
         raise UsageError(
             f"cannot join {remote[0]}: this node's address {own.host} is a loopback address",
             f"add --listen with this machine's address, such as --listen 0.0.0.0:{remote[0].port}",
-        )
-    http: Address | None = settings["http"]
-    if http is not None and not http.is_loopback and not settings["insecure_plaintext"]:
-        raise NotPermitted(
-            f"cannot serve --http on {http}: its token would be sent unencrypted",
-            "use a loopback address behind a TLS proxy, or pass --insecure-plaintext",
         )
     gateway: Address | None = settings["gateway.listen"]
     if gateway is None or gateway.is_loopback:

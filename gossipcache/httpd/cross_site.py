@@ -4,21 +4,18 @@ from __future__ import annotations
 
 from gossipcache.errors import NotPermitted
 from gossipcache.httpd.exchange import HttpRequest, add_default_port
-from gossipcache.model.ids import Address, is_ip_address, is_unicast
+from gossipcache.model.ids import Address
 
 
 def check_host(request: HttpRequest, address: Address) -> None:
-    """Check that the Host header matches `address`, and raise `NotPermitted` if it does not.
+    """Raise `NotPermitted` unless the Host header matches the loopback address `address`.
 
     This defeats DNS rebinding, in which a page makes its own host name resolve to this machine.
     """
     host = add_default_port(request.headers.get("host", "").lower(), request.scheme)
-    names = [address.host, *(("localhost", "127.0.0.1", "::1") if address.is_loopback else ())]
+    names = (address.host, "localhost", "127.0.0.1", "::1")
     if host in {str(Address(name, address.port)) for name in names}:
         return
-    is_wildcard = is_ip_address(address.host) and not is_unicast(address.host)
-    if is_wildcard and is_ip_address(host.rpartition(":")[0].strip("[]")):
-        return  # DNS rebinding requires a host name.
     raise NotPermitted(
         f"invalid Host header: {host!r}", "use the address shown by 'gossipcache node status'"
     )

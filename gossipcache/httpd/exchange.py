@@ -79,11 +79,6 @@ class HttpRequest:
     def has_trailing_slash(self) -> bool:
         return self.target.partition("?")[0].endswith("/")
 
-    @property
-    def is_unix_socket(self) -> bool:
-        """Whether the request arrived on a Unix socket, which can carry file descriptors."""
-        return self.user is not None
-
 
 class Exchange:
     """A single HTTP request, with methods for reading its body and sending the response."""

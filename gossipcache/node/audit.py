@@ -16,7 +16,7 @@ class Caller(NamedTuple):
     """Who made a request."""
 
     user: str
-    """A local uid, "http" (TCP API), "gateway", or "node" itself."""
+    """A local uid, "gateway", or "node" itself."""
     label: str = ""
     """The label of the gateway token."""
     client: str = ""

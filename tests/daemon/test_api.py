@@ -8,7 +8,6 @@ import json
 import os
 import stat
 from collections.abc import Callable, Iterator
-from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
 
@@ -16,7 +15,7 @@ import pytest
 import trio
 
 from gossipcache.client.api import ControlClient, request_fields, task_url_path
-from gossipcache.daemon.listeners import FIRST_REQUEST_GRACE_S, ControlServer, TcpRequestGuard
+from gossipcache.daemon.listeners import FIRST_REQUEST_GRACE_S, ControlServer
 from gossipcache.daemon.params import MAX_TIMEOUT_S
 from gossipcache.errors import (
     GossipcacheError,
@@ -30,8 +29,6 @@ from gossipcache.errors import (
 )
 from gossipcache.home.directory import Home
 from gossipcache.httpd.body import BODY_BUFFER_BYTES
-from gossipcache.httpd.exchange import HttpRequest
-from gossipcache.model.ids import Address
 from gossipcache.model.results import Progress, ProgressCallback
 from gossipcache.requests import (
     DeleteRequest,
@@ -506,35 +503,19 @@ def test_stop_if_idle_is_refused_while_node_is_busy(
     assert client.call("POST", "/v1/stop", body={"if_idle": True}) == {"stopping": True}
 
 
-@pytest.mark.parametrize(
-    ("port", "host", "is_served"),
-    [
-        (7180, "10.0.0.1:7180", True),
-        (7180, "[fd00::1]:7180", True),
-        (80, "10.0.0.1", True),
-        (7180, "evil.example", False),
-    ],
-)
-def test_wildcard_listener_validates_host_header(port: int, host: str, is_served: bool) -> None:
-    gate = TcpRequestGuard("token", Address("0.0.0.0", port))
-    headers = {"host": host, "origin": f"http://{host}", "authorization": "Bearer token"}
-    with nullcontext() if is_served else pytest.raises(NotPermitted, match="Host"):
-        gate.check(HttpRequest("GET", ("v1", "status"), (), headers, None))
-
-
 async def test_shared_socket_cannot_be_taken_from_running_node(tmp_path: Path) -> None:
     shared, homes = tmp_path / "shared", [Home(tmp_path / name) for name in ("one", "two")]
     for home in homes:
         home.prepare()
     one, two = (ControlServer(home, FakeNode(), lambda: None) for home in homes)
     async with trio.open_nursery() as nursery:
-        await nursery.start(one.serve, None, shared)
+        await nursery.start(one.serve, shared)
         with pytest.raises(ExceptionGroup) as caught:
-            await nursery.start(two.serve, None, shared)
+            await nursery.start(two.serve, shared)
         assert "another node" in str(unwrap_single_error(caught.value))
         nursery.cancel_scope.cancel()
     async with trio.open_nursery() as nursery:
-        await nursery.start(two.serve, None, shared)
+        await nursery.start(two.serve, shared)
         nursery.cancel_scope.cancel()
 
 
@@ -552,7 +533,7 @@ async def test_socket_is_retired_only_without_pending_clients(tmp_path: Path) ->
     home.prepare()
     server, client = ControlServer(home, FakeNode(), lambda: None), ControlClient(home)
     async with trio.open_nursery() as nursery:
-        await nursery.start(server.serve, None)
+        await nursery.start(server.serve)
         assert client.is_node_listening()
         call = partial(client.call, "GET", "/health")
         nursery.start_soon(partial(trio.to_thread.run_sync, call))
@@ -568,7 +549,7 @@ async def test_shutdown_during_retirement_removes_socket(tmp_path: Path) -> None
     home.prepare()
     server = ControlServer(home, FakeNode(), lambda: None)
     async with trio.open_nursery() as nursery:
-        await nursery.start(server.serve, None)
+        await nursery.start(server.serve)
         with trio.move_on_after(0.1):
             await server.remove_socket_if_idle()
         nursery.cancel_scope.cancel()

@@ -90,7 +90,7 @@ async def test_directory_is_readable_as_tar_archive(tmp_path: Path) -> None:
         running_node(home, read_settings(home, {}), networked=False) as node,
         trio.open_nursery() as nursery,
     ):
-        await nursery.start(ControlServer(home, node, lambda: None).serve, None)
+        await nursery.start(ControlServer(home, node, lambda: None).serve)
         await trio.to_thread.run_sync(use)
         nursery.cancel_scope.cancel()
 

@@ -46,7 +46,7 @@ def iter_secrets(home: Home) -> Iterator[bytes]:
     for seed in (home.ensure_node_key_seed(), credentials.signing_seed):
         yield from (seed, seed.hex().encode(), b64encode(seed)[:-1])
     yield from (word.encode() for word in recovery if len(word) > 30)
-    yield from (home.ensure_http_token().encode(), TOKEN.encode(), CONTENT)
+    yield from (TOKEN.encode(), CONTENT)
 
 
 def test_bundle_contains_no_keys_tokens_or_content(machine: Machine, tmp_path: Path) -> None:
@@ -57,15 +57,13 @@ def test_bundle_contains_no_keys_tokens_or_content(machine: Machine, tmp_path: P
     tokens.chmod(0o600)
     machine.home.config_path.write_text(f'[gateway]\ntokens = "{tokens}"\n')
     file.write_bytes(CONTENT)
-    flags = ("--http", "127.0.0.1:0", "--gateway", "127.0.0.1:0")
+    flags = ("--gateway", "127.0.0.1:0")
     assert machine.run("node", "restart", *flags).returncode == 0
     assert machine.run("import", "-i", "task", str(file)).returncode == 0
     with tokens.open("a") as file_of_tokens:
         file_of_tokens.write("a wrong line\n")
     with machine.home.log_path.open("a") as log:  # Simulate a bug that logs secrets.
-        log.write(
-            f"join {code}\nhttp://user:password@host/ {machine.home.ensure_http_token()} {TOKEN}\n"
-        )
+        log.write(f"join {code}\nhttp://user:password@host/ {TOKEN}\n")
 
     done = machine.run("doctor", "-i", "task", "--bundle", str(bundle))
     assert done.returncode == 0, done.stdout + done.stderr

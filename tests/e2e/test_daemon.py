@@ -15,7 +15,6 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -338,31 +337,6 @@ def test_node_name_can_contain_spaces_and_quotes(run: Run, home: Home) -> None:
     started = run("--json", "node", "start", "--name", 'the "big" one')
     assert json.loads(started.stdout)["name"] == 'the "big" one'
     assert len(json.loads(started.stdout)["node"]) == 32
-
-
-def test_tcp_control_api_requires_token_and_valid_host(run: Run, home: Home) -> None:
-    import http.client
-
-    assert run("node", "start", "--http", "127.0.0.1:0").returncode == 0
-    running = home.read_running_node()
-    assert running is not None
-    address = parse_ready_line(running.ready)["http"]
-    token = {"Authorization": f"Bearer {home.ensure_http_token()}"}
-
-    def get(path: str, headers: dict[str, str], method: str = "GET", body: Any = None) -> int:
-        connection = http.client.HTTPConnection(address, timeout=LIMIT_S)
-        connection.request(method, path, body, headers)
-        status = connection.getresponse().status
-        connection.close()
-        return status
-
-    assert get("/v1/status", token) == 200
-    assert get("/v1/status", {}) == 403
-    assert get("/v1/status", {"Authorization": "Bearer wrong"}) == 403
-    assert get("/v1/status", token | {"Host": "evil.example"}) == 403
-    assert get("/v1/status", token | {"Origin": "http://evil.example"}) == 403
-    assert get("/health", {}) == 200
-    assert get("/v1/tasks/x/fetch", token, "POST", b"{}") == 403, "no open file goes over TCP"
 
 
 def test_stop_does_not_wait_for_running_import(run: Run, home: Home, tmp_path: Path) -> None:

@@ -29,7 +29,6 @@ FLAGS: dict[str, tuple[str, list[str]]] = {
     "--advertise": ("advertise", ["127.0.0.2:1"]),
     "--role": ("roles", ["scheduler"]),
     "--zone": ("zone", ["attic"]),
-    "--http": ("http", ["127.0.0.1:0"]),
     "--gateway": ("gateway.listen", ["127.0.0.1:0"]),
     "--gateway-tokens": ("gateway.tokens", ["tokens"]),
     "--gateway-cert": ("gateway.cert", ["cert.pem"]),

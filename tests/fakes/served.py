@@ -10,7 +10,7 @@ from contextlib import contextmanager
 import trio
 import trio.testing
 
-from gossipcache.daemon.listeners import ControlServer, TcpEndpoint
+from gossipcache.daemon.listeners import ControlServer
 from gossipcache.home.directory import Home, RunningNode
 from tests.fakes.node import FakeNode
 
@@ -26,15 +26,15 @@ class FakeDaemon:
         self._token: trio.lowlevel.TrioToken | None = None
         self._scope = trio.CancelScope()
 
-    def run(self, http: TcpEndpoint | None) -> None:
-        trio.run(self._main, http)
+    def run(self) -> None:
+        trio.run(self._main)
 
-    async def _main(self, http: TcpEndpoint | None) -> None:
+    async def _main(self) -> None:
         self._token = trio.lowlevel.current_trio_token()
         with self.home.lock_node(), self._scope:
             async with trio.open_nursery() as nursery:
                 server = ControlServer(self.home, self.node, self._scope.cancel)
-                await nursery.start(server.serve, http)
+                await nursery.start(server.serve)
                 self.home.write_running_node(RunningNode(os.getpid(), "foreground"))
                 self._ready.set()
         self.stopped.set()
@@ -58,8 +58,8 @@ class FakeDaemon:
         assert self._token is not None
         trio.from_thread.run(trio.testing.wait_all_tasks_blocked, 0.01, trio_token=self._token)
 
-    def start(self, http: TcpEndpoint | None) -> threading.Thread:
-        thread = threading.Thread(target=self.run, args=(http,))
+    def start(self) -> threading.Thread:
+        thread = threading.Thread(target=self.run)
         thread.start()
         assert self._ready.wait(10)
         return thread
@@ -70,11 +70,11 @@ class FakeDaemon:
 
 
 @contextmanager
-def run_fake_daemon(home: Home, http: TcpEndpoint | None = None) -> Iterator[FakeDaemon]:
+def run_fake_daemon(home: Home) -> Iterator[FakeDaemon]:
     """Serve a fake node from `home` for the duration of the block."""
     home.prepare()
     fake = FakeDaemon(home)
-    thread = fake.start(http)
+    thread = fake.start()
     try:
         yield fake
     finally:

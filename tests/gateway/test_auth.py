@@ -65,7 +65,7 @@ def test_tokenless_gateway_refuses_foreign_host_and_origin(
 
 
 def test_every_listener_refuses_cross_site_requests() -> None:
-    settings = dict.fromkeys(("gateway.listen", "metrics", "http"), "127.0.0.1:0")
+    settings = dict.fromkeys(("gateway.listen", "metrics"), "127.0.0.1:0")
     frame = {"Sec-Fetch-Mode": "navigate", "Sec-Fetch-Dest": "iframe"}
     attacks = [
         {"Host": "rebound.example"},
@@ -76,7 +76,6 @@ def test_every_listener_refuses_cross_site_requests() -> None:
     paths = {
         "gateway": ["/cache/", "/s3/", "/v2/", "/ui/", "/api/whoami-v2"],
         "metrics": ["/metrics"],
-        "http": ["/health"],
     }
     with cluster(nodes=1, settings=settings) as (node,):
         for listener, listener_paths in paths.items():

@@ -128,11 +128,10 @@ async def test_server_reports_busy_when_authenticated_requests_take_all_slots(
 
 def test_listeners_stay_available_when_unauthenticated_connections_stall(tmp_path: Path) -> None:
     write_token_file(tmp_path / "tokens")
-    settings = dict.fromkeys(("gateway.listen", "metrics", "http"), "127.0.0.1:0")
+    settings = dict.fromkeys(("gateway.listen", "metrics"), "127.0.0.1:0")
     with cluster(1, settings | {"gateway.tokens": str(tmp_path / "tokens")}) as (node,):
         for listener, stalled, path, token in (
             ("gateway", "POST /ui/save", "/cache/", READ_TOKEN),
-            ("http", "GET /health", "/v1/status", Home(node.home).ensure_http_token()),
             ("metrics", "GET /health", "/metrics", ""),
         ):
             gateway = GatewayClient(node, listener)

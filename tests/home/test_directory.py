@@ -48,13 +48,10 @@ def test_created_files_are_private(home: Home) -> None:
     try:
         home.ensure_node_key_seed()
         home.write_credentials(CREDENTIALS)
-        home.ensure_http_token()
     finally:
         os.umask(previous)
     assert mode(home.path) == 0o700
-    assert [mode(path) for path in (home.key_path, home.credentials_path, home.token_path)] == [
-        0o600
-    ] * 3
+    assert [mode(path) for path in (home.key_path, home.credentials_path)] == [0o600] * 2
 
 
 def test_prepare_tightens_permissions(home: Home) -> None:

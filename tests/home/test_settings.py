@@ -173,11 +173,11 @@ def test_service_link_variables_are_ignored_with_warning() -> None:
         "GOSSIPCACHE_SERVICE_PORT": "7101",
         "GOSSIPCACHE_PORT": "tcp://10.0.0.9:7101",
         "GOSSIPCACHE_PORT_7101_TCP_ADDR": "10.0.0.9",
-        "GOSSIPCACHE_HTTP": "tcp://10.0.0.9:80",
+        "GOSSIPCACHE_METRICS": "tcp://10.0.0.9:80",
         "GOSSIPCACHE_NAME": "/web/gossipcache",
     }
     settings = load("", environ)
-    assert settings["http"] is None
+    assert settings["metrics"] is None
     assert settings["name"] is None
     assert "and 3 more" in settings.warning
     assert "did you mean" not in settings.warning
@@ -232,12 +232,6 @@ def test_remote_seed_is_rejected_when_listening_on_loopback(seed: str) -> None:
     tunnel = load(join=["10.0.0.1:7101"], advertise="10.0.0.2:7101")
     check_network_settings(tunnel, in_cluster=True)
     check_network_settings(load(join=["127.0.0.1:7101"]), in_cluster=True)
-
-
-def test_http_is_rejected_on_non_loopback_address() -> None:
-    with pytest.raises(NotPermitted, match="token"):
-        check_network_settings(load('http = "10.0.0.1:80"'), in_cluster=True)
-    check_network_settings(load('http = "127.0.0.1:80"'), in_cluster=True)
 
 
 def test_public_gateway_requires_tokens_and_tls() -> None:

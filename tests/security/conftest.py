@@ -26,11 +26,11 @@ class Target:
     exports: int = 0
 
     @property
-    def http(self) -> str:
-        """The TCP address of the victim's control API."""
+    def metrics_address(self) -> str:
+        """The address of an HTTP server that anyone can reach."""
         running = self.victim.home.read_running_node()
         assert running is not None
-        return parse_ready_line(running.ready)["http"]
+        return parse_ready_line(running.ready)["metrics"]
 
     def assert_serving(self) -> None:
         """Assert that the friend can still download the task from the victim."""
@@ -49,7 +49,7 @@ def pair(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Target]:
     with create_cluster(folder) as cluster:
         victim = cluster.create_node()
         victim.use_fork_server = False
-        victim.spawn(None, "--http", "127.0.0.1:0")
+        victim.spawn(None, "--metrics", "127.0.0.1:0")
         victim.await_ready()
         friend = cluster.add()
         victim.expect_members(2)

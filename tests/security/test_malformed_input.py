@@ -51,13 +51,12 @@ def test_node_port_survives_hostile_input(target: Target, what: str) -> None:
 
 @pytest.mark.parametrize("what", HTTP)
 def test_control_api_survives_malformed_http(target: Target, what: str) -> None:
-    http = target.http
     for _ in range(3):
         with ExitStack() as stack:
             local = stack.enter_context(socket.socket(socket.AF_UNIX))
             local.settimeout(LIMIT_S)
             local.connect(stack.enter_context(short_socket_path(target.victim.home.control_path)))
-            remote = stack.enter_context(connect_tcp(http))
+            remote = stack.enter_context(connect_tcp(target.metrics_address))
             for connection in (local, remote):
                 send_ignoring_errors(connection, HTTP[what])
                 with suppress(OSError):  # The node may already have closed the connection.
@@ -66,7 +65,6 @@ def test_control_api_survives_malformed_http(target: Target, what: str) -> None:
 
 
 def test_slow_and_idle_connections_do_not_block_service(target: Target) -> None:
-    http = target.http
     before = count_open_files(target.victim)
     beginnings = (b"", TLS_HELLO[:1], TLS_HELLO[:-1])
     with ExitStack() as stack:
@@ -74,8 +72,8 @@ def test_slow_and_idle_connections_do_not_block_service(target: Target) -> None:
             connection = stack.enter_context(connect_tcp(target.victim.address))
             send_ignoring_errors(connection, beginnings[number % len(beginnings)])
         for _ in range(50):
-            connection = stack.enter_context(connect_tcp(http))
-            send_ignoring_errors(connection, b"GET /v1/status HTTP/1.1\r\n")
+            connection = stack.enter_context(connect_tcp(target.metrics_address))
+            send_ignoring_errors(connection, b"GET /metrics HTTP/1.1\r\n")
         target.assert_serving()
         wait_until(lambda: count_open_files(target.victim) < before + 150, "they make way")
     wait_until(lambda: count_open_files(target.victim) < before + 20, "they are forgotten")
