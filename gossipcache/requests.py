@@ -74,8 +74,6 @@ class ImportRequest(NamedTuple):
     """Raise `Conflict` unless the current content has this digest ("none": the name is unused)."""
     no_wait: bool = False
     """Whether to return without waiting for `copies` copies."""
-    user: int | None = None
-    """The uid of an unprivileged caller, who may modify only their own tasks, or None."""
     executable: bool = False
     times: bytes = b""
     """The files' modification times, packed by `transfer.files.mtimes`."""
@@ -99,8 +97,6 @@ class CopyRequest(NamedTuple):
     move: bool = False
     """Whether to delete the source afterwards. The new name then inherits its TTL."""
     timeout_s: float | None = None
-    user: int | None = None
-    """See `ImportRequest.user`."""
     metadata: Metadata | None = None
     """The metadata of the new name, by default that of the source."""
     if_digest: str | None = None
@@ -202,7 +198,5 @@ class DeleteRequest(NamedTuple):
     local: bool = False
     force: bool = False
     timeout_s: float = 10.0
-    user: int | None = None
-    """See `ImportRequest.user`."""
     record_version: int | None = None
     """Raise `Conflict` unless the record is still at this version, which any renewal changes."""

@@ -148,7 +148,6 @@ _IMPORT_PARSERS: FieldParsers = {
     "ttl_s": parse_optional_seconds,
     "copies": IntRangeParser(1, MAX_COPIES),
     "times": Base64Parser(MAX_PACKED_BYTES),
-    "user": ReservedField.CALLER_UID,
     "cid": parse_writable_cid,
     "if_version": IntRangeParser(0),
     # Only the gateways set these, because other clients rely on what they claim.
@@ -172,7 +171,6 @@ _DELETE_PARSERS: FieldParsers = {
     **_CURRENT_QUERY_PARSERS,
     **_TIMEOUT_PARSERS,
     "cid": parse_writable_cid,
-    "user": ReservedField.CALLER_UID,
     "record_version": IntRangeParser(1),
 }
 
@@ -277,8 +275,8 @@ class ControlApi:
     """The request handler for the control API.
 
     Root, the node's own user and clients of the console are administrators. Other users may
-    call only routes with the role "user", and may change only what they have published themselves.
-    The `stop` callback starts a graceful shutdown of the process.
+    call only routes with the role "user". The `stop` callback starts a graceful shutdown of the
+    process.
     """
 
     def __init__(self, node: Node, stop: Callable[[], None], low_limits: Mapping[str, int]) -> None:
@@ -324,9 +322,14 @@ class ControlApi:
         uid = _get_non_admin_uid(request)
         _check_role(route, uid)
         call = ApiCall(
-            exchange, self._node, uid, self._stop, self._low_limits, lambda: self.active_requests
+            exchange,
+            self._node,
+            uid is None,
+            self._stop,
+            self._low_limits,
+            lambda: self.active_requests,
         )
-        parse = partial(parse_params, route.request_type, route.parsers, uid)
+        parse = partial(parse_params, route.request_type, route.parsers)
         if route.raw_body:
             result = await route.handler(call, parse)
         else:

@@ -52,25 +52,16 @@ class Console(Frontend):
 
     allows_links = True
 
-    def __init__(self, api: ControlApi, is_multi_user: bool, shared: FrontendContext) -> None:
+    def __init__(self, api: ControlApi, shared: FrontendContext) -> None:
         super().__init__(shared)
         self._api = api
-        self._is_multi_user = is_multi_user
         self._assets = {
             file.name: (_CONTENT_TYPES[file.name.rpartition(".")[2]], file.read_bytes())
             for file in files("gossipcache.daemon").joinpath("page").iterdir()
         }
 
     async def authenticate(self, exchange: Exchange) -> Token:
-        """Authenticate API requests. Static files are public; downloads check their own token.
-
-        Raises `NotPermitted` on a multi-user node without tokens, which cannot identify the caller.
-        """
-        if self._is_multi_user and self.access.tokens is None:
-            raise NotPermitted(
-                "the console requires gateway tokens on a multi-user node",
-                "restart the node with --gateway-tokens FILE",
-            )
+        """Authenticate API requests. Static files are public; downloads check their own token."""
         if self.access.tokens is None or exchange.request.path[1:2] == ("api",):
             return _require_unconfined(await super().authenticate(exchange))
         return Token("read")

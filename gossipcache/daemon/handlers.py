@@ -113,8 +113,7 @@ class ApiCall:
 
     exchange: Exchange
     node: Node
-    uid: int | None
-    """The caller's uid, or None for an administrator."""
+    is_admin: bool
     stop: Callable[[], None]
     """Starts a graceful shutdown of the process."""
     low_limits: Mapping[str, int]
@@ -318,13 +317,12 @@ async def copy_task(call: ApiCall, params: CopyParams) -> object:
         replace=params.replace,
         move=params.move,
         timeout_s=params.timeout_s,
-        user=call.uid,
     )
     return await call.node.copy(request)
 
 
 async def roll_back_task(call: ApiCall, params: RollbackParams) -> object:
-    return await call.node.rollback(params.task, user=call.uid, timeout_s=params.timeout_s)
+    return await call.node.rollback(params.task, timeout_s=params.timeout_s)
 
 
 async def get_history(call: ApiCall, params: HistoryParams) -> object:
@@ -355,9 +353,7 @@ async def claim_task(call: ApiCall, params: ClaimParams) -> None:
         )
         await trio.sleep_forever()
 
-    wait = partial(
-        call.node.create_once, params.task, hold_claim, user=call.uid, timeout_s=params.timeout_s
-    )
+    wait = partial(call.node.create_once, params.task, hold_claim, timeout_s=params.timeout_s)
     await _run_with_progress_stream(call.exchange, lambda progress: wait(progress=progress))
     await _finish_with_result(call.exchange, {"exists": True})
 
@@ -391,12 +387,12 @@ async def reset_task_limits(call: ApiCall, task: TaskQuery) -> object:
 
 
 async def pin_task(call: ApiCall, task: TaskQuery) -> object:
-    await call.node.pin(task, True, call.uid)
+    await call.node.pin(task, True)
     return {"cid": task.cid, "tag": task.tag, "pinned": True}
 
 
 async def unpin_task(call: ApiCall, task: TaskQuery) -> object:
-    await call.node.pin(task, False, call.uid)
+    await call.node.pin(task, False)
     return {"cid": task.cid, "tag": task.tag, "pinned": False}
 
 
@@ -425,6 +421,9 @@ async def import_task(call: ApiCall, parse: ParamsParser[ImportRequest]) -> obje
         await _finish_with_result(exchange, await _run_with_progress_stream(exchange, import_body))
         return None
     request = parse(query | decode_json_object(await exchange.read_body()))
+    if not call.is_admin:
+        # A user could write to a linked file after other users have come to rely on it.
+        request = request._replace(link=False)
     async with _open_received_file(exchange, request.path) as file:
         if file is None:
             raise UsageError(

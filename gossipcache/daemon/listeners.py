@@ -197,7 +197,6 @@ async def serve_gateway(
     node: Node,
     api: ControlApi,
     config: GatewayConfig,
-    is_multi_user: bool,
     *,
     task_status: trio.TaskStatus[Address],
 ) -> None:
@@ -208,16 +207,14 @@ async def serve_gateway(
     """
     # Most nodes have no gateway, and start faster without these modules.
     from gossipcache.daemon.console import Console
-    from gossipcache.gateway.objects import GATEWAY_USER
     from gossipcache.gateway.server import Gateway
 
     assert config.listen is not None
     load_tokens = None if config.tokens is None else TokenFile(config.tokens).load
     tls = load_tls_context(config.cert, config.key)
     listener, address = await _listen_tcp(config.listen, "--gateway")
-    console = {"ui": partial(Console, api, is_multi_user)}
-    user = GATEWAY_USER if is_multi_user else None
-    gateway = Gateway(node, address, load_tokens, config.copies, console, user)
+    console = {"ui": partial(Console, api)}
+    gateway = Gateway(node, address, load_tokens, config.copies, console)
     async with trio.open_nursery() as nursery:
         await nursery.start(gateway.run)
         server = HttpServer(gateway.handle_request, gateway.send_error, tls=tls)

@@ -231,8 +231,6 @@ class ReservedField(Enum):
 
     DEFAULT = auto()
     """The field keeps its default value."""
-    CALLER_UID = auto()
-    """The field gets the caller's uid, or None if the caller is an administrator."""
 
 
 FieldParsers = Mapping[str, Callable[[object], object] | ReservedField]
@@ -329,16 +327,14 @@ def parse_param(name: str, value: object, parser: Callable[[object], T]) -> T:
         raise UsageError(f"invalid parameter {name!r}: {error}") from error
 
 
-def parse_params(
-    request_type: type[T], parsers: FieldParsers, uid: int | None, values: Mapping[str, object]
-) -> T:
+def parse_params(request_type: type[T], parsers: FieldParsers, values: Mapping[str, object]) -> T:
     """Build a `request_type` from query parameters or JSON values, treating null as missing.
 
     Raises `UsageError` for a missing or invalid parameter, and for an unknown one, so that typos do
     not go unnoticed.
     """
     remaining = dict(values)
-    request: T = _build_request(request_type, parsers, uid, remaining)
+    request: T = _build_request(request_type, parsers, remaining)
     if remaining:
         raise UsageError(f"unknown parameter {next(iter(remaining))!r}")
     return request
@@ -393,20 +389,17 @@ def _iter_leaf_fields(request_type: type) -> Iterator[_Field]:
         yield from _iter_leaf_fields(field.type) if field.is_nested else (field,)
 
 
-def _build_request(
-    request_type: Any, parsers: FieldParsers, uid: int | None, remaining: dict[str, object]
-) -> Any:
+def _build_request(request_type: Any, parsers: FieldParsers, remaining: dict[str, object]) -> Any:
     """Instantiate `request_type`, consuming its parameters from `remaining`."""
     arguments: dict[str, object] = {}
     for field in _list_fields(request_type):
         parser = parsers.get(field.name, field.convert)
         if isinstance(parser, ReservedField):
-            if parser is ReservedField.CALLER_UID:
-                arguments[field.name] = uid
-        elif field.is_nested:
+            continue
+        if field.is_nested:
             is_omitted = field.is_nullable and remaining.keys().isdisjoint(field.type._fields)
             arguments[field.name] = (
-                None if is_omitted else _build_request(field.type, parsers, uid, remaining)
+                None if is_omitted else _build_request(field.type, parsers, remaining)
             )
         elif (value := remaining.pop(field.name, None)) is not None:
             arguments[field.name] = parse_param(field.name, value, parser)

@@ -180,7 +180,7 @@ async def _serve_until_stopped(
             gateway = node.services.config.gateway
             gateway_address = None
             if gateway.listen is not None:
-                serve = partial(serve_gateway, node, control.api, gateway, shared is not None)
+                serve = partial(serve_gateway, node, control.api, gateway)
                 gateway_address = await nursery.start(serve)
             metrics_address = None
             if settings["metrics"] is not None:

@@ -53,8 +53,6 @@ from gossipcache.requests import (
 from gossipcache.system.concurrency import result_or_error, run_with_background, unwrap_single_error
 from gossipcache.system.filesystem import Buffer
 
-GATEWAY_USER = 2**32 - 1
-"""The user who owns gateway writes on a shared node. No account can have this uid, `(uid_t)-1`."""
 DEFAULT_CONTENT_TYPE = "application/octet-stream"
 SANDBOX_HEADER = ("content-security-policy", "sandbox")
 """Keeps a stored web page from acting with the privileges of the gateway's origin."""
@@ -75,20 +73,18 @@ T = TypeVar("T")
 
 
 class ObjectStore:
-    """The node's commands, with the gateway's defaults and its user.
+    """The node's commands, with the gateway's defaults.
 
     Every method raises `NotPermitted` for a name outside the prefix of `current_token`.
 
     Args:
         node: The node that runs the gateway.
         copies: The minimum number of copies for a write that does not specify one.
-        user: The owner of all writes; see `ImportRequest.user`.
     """
 
-    def __init__(self, node: Node, copies: int, user: int | None = None) -> None:
+    def __init__(self, node: Node, copies: int) -> None:
         self._node = node
         self._copies = copies
-        self._user = user
 
     async def put(
         self,
@@ -104,7 +100,7 @@ class ObjectStore:
         `Node.import_file`.
         """
         _check_name_or_digest(request.cid)
-        request = request._replace(min_copies=self._copies, user=self._get_user(request.cid))
+        request = request._replace(min_copies=self._copies)
         head = bytearray()
         if not isinstance(content, bytes) and spool_key is None:
             # The node batches concurrent imports only if it has their entire content.
@@ -145,12 +141,11 @@ class ObjectStore:
         check_name(request.cid)
         (check_name if request.move else _check_name_or_digest)(request.source.cid)
         with _translate_conflict(request):
-            return await self._node.copy(request._replace(user=self._get_user(request.cid)))
+            return await self._node.copy(request)
 
     async def delete(self, request: DeleteRequest, *, sweep: bool = True) -> bool:
         """Delete a task, and return whether it existed."""
         check_name(request.task.cid)
-        request = request._replace(user=self._get_user(request.task.cid))
         try:
             await self._node.delete(request, sweep=sweep)
         except TaskNotFound:
@@ -161,10 +156,6 @@ class ObjectStore:
         """Delete a member unless an index lists it, and return whether it was deleted."""
         check_name(digest)
         return bool(await sweep_members(self._node.services, only=digest))
-
-    def _get_user(self, cid: str | None) -> int | None:
-        # Internal tasks belong to all gateways, so that an upload can continue on another node.
-        return None if cid is not None and cid.startswith(INTERNAL_PREFIX) else self._user
 
     async def find(self, query: TaskQuery) -> SignedManifest | None:
         """Return a task's manifest, or None if there is none. No content is fetched."""

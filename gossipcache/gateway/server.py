@@ -37,8 +37,8 @@ FrontendFactory = Callable[[FrontendContext], Frontend]
 class Gateway:
     """The request handler for a node's gateway port.
 
-    `extra_frontends` adds to `FRONTENDS`; the daemon uses it for the web console. `user` owns
-    everything that is written through the gateway. `load_tokens` is called for each request.
+    `extra_frontends` adds to `FRONTENDS`; the daemon uses it for the web console. `load_tokens` is
+    called for each request.
     """
 
     def __init__(
@@ -48,12 +48,11 @@ class Gateway:
         load_tokens: Callable[[], Awaitable[Sequence[Token]]] | None,
         copies: int,
         extra_frontends: Mapping[str, FrontendFactory],
-        user: int | None = None,
     ) -> None:
         self._load_tokens = load_tokens
         self._access = AccessPolicy(None if load_tokens is None else (), address)
         self._background = BackgroundTasks(node.metrics)
-        objects = ObjectStore(node, copies, user)
+        objects = ObjectStore(node, copies)
         context = FrontendContext(node, self._access, objects, self._background)
         factories: dict[str, FrontendFactory] = {**FRONTENDS, **extra_frontends}
         self._frontends = {prefix: factory(context) for prefix, factory in factories.items()}

@@ -355,15 +355,6 @@ def not_found_error(query: TaskQuery, cause: str, hint: str | None = None) -> Ta
     return TaskNotFound(f"cannot find {format_task_name(query.cid, query.tag)}: {cause}", hint)
 
 
-def check_write_permission(
-    services: NodeContext, current: SignedManifest, action: str, user: int | None
-) -> None:
-    """Raise `NotPermitted` unless this node and its local `user` may delete or replace a task."""
-    check_node_permission(services, current.manifest, current.publisher, action)
-    if current.publisher == services.node_id:
-        check_local_owner(services, current, action, user)
-
-
 def check_node_permission(
     services: NodeContext, task: Manifest | TaskQuery, publisher: NodeId | None, action: str
 ) -> None:
@@ -390,29 +381,6 @@ def check_node_permission(
         f"cannot {action} {format_task_name(task.cid, task.tag)}: {cause}",
         "run the command on a trusted member, or join again with a token from"
         f" 'gossipcache cluster invite --write {shlex.quote(task.cid)}'",
-    )
-
-
-def check_local_owner(
-    services: NodeContext, current: SignedManifest, action: str, user: int | None
-) -> None:
-    """Raise `NotPermitted` unless `user` published the task on this node.
-
-    Administrators, for whom `user` is None, are always allowed.
-    """
-    is_ours = current.publisher == services.node_id
-    publisher = services.store.index.get_owner(current.task_id) if is_ours else None
-    if user is None or user == publisher:
-        return
-    task = format_task_name(current.manifest.cid, current.manifest.tag)
-    if publisher is None:
-        raise NotPermitted(
-            f"cannot {action} {task}: it belongs to the administrator of this machine",
-            "run the command as root",
-        )
-    raise NotPermitted(
-        f"cannot {action} {task}: it was published by user {publisher}, and you are user {user}",
-        f"run the command as root or as that user (see 'id {publisher}')",
     )
 
 

@@ -11,11 +11,9 @@ from typing import Any
 
 import pytest
 
-from gossipcache import open_node
 from gossipcache.client.api import ControlClient
-from gossipcache.daemon import api
 from gossipcache.direct.sender import SendSource
-from gossipcache.errors import NotPermitted, PartialFailure, TaskNotFound, TimedOut, UsageError
+from gossipcache.errors import NotPermitted, TaskNotFound, TimedOut, UsageError
 from gossipcache.home.directory import Home
 from gossipcache.model.ids import INTERNAL_PREFIX
 from gossipcache.model.path_filter import PathFilter
@@ -173,28 +171,6 @@ def test_reserved_names_and_fields_are_rejected(publisher: LocalNode) -> None:
     for query in ({"retention": "cache"}, {"indexed_size": 1}):
         with pytest.raises(UsageError):
             publisher.client.upload("/v1/tasks", query=query, parts=[b"data"])
-
-
-async def test_user_may_copy_but_not_modify_names_of_other_user(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    async with open_node(tmp_path / "shared") as cache:
-        monkeypatch.setattr(api, "_get_non_admin_uid", lambda _request: 1000)
-        for content in (b"old", b"new"):
-            await cache.import_bytes(content, "run/theirs", replace=True)
-        monkeypatch.setattr(api, "_get_non_admin_uid", lambda _request: 1001)
-        await cache.copy("run/theirs", "run/mine")
-        await cache.import_bytes(b"mine", "run/mine", replace=True)
-        with pytest.raises(NotPermitted):
-            await cache.move("run/theirs", "run/other")
-        with pytest.raises(NotPermitted):
-            await cache.copy("run/mine", "run/theirs", replace=True)
-        with pytest.raises(NotPermitted):
-            await cache.rollback("run/theirs")
-        with pytest.raises(PartialFailure):
-            await cache.delete_prefix("run/")
-        assert [task.cid for task in (await cache.list_all()).tasks] == ["run/theirs"]
-        assert await cache.read("run/theirs") == b"new"
 
 
 @pytest.fixture

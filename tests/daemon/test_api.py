@@ -73,7 +73,7 @@ def test_unprivileged_user_cannot_call_admin_routes(
     for path in ("status", "members", "tasks", "cluster", "limits"):
         client.call("GET", f"/v1/{path}")
     client.upload("/v1/tasks", query={"cid": "x"}, parts=[b"data"])
-    assert fake.node.requests[-1] == ImportRequest(None, "x", user=1000)
+    assert fake.node.requests[-1] == ImportRequest(None, "x")
     for method, path in (
         ("POST", "stop"), ("POST", "drain"), ("POST", "gc"), ("POST", "verify"), ("PUT", "limits"),
         ("PUT", "cluster"), ("POST", "invites"), ("POST", "revocations"), ("POST", "recovery"),
@@ -302,7 +302,7 @@ def test_request_fields_round_trip(fake: FakeDaemon, client: ControlClient) -> N
     [
         {"copies": 0}, {"copies": 1001}, {"copies": "many"}, {"pin": "maybe"}, {"ttl_s": -1},
         {"times": "&"}, {"times": "A" * 4096},
-        {"tag": 1}, {"timeout_s": "inf"}, {"user": 1000}, {"needed_by": ["00"]},
+        {"tag": 1}, {"timeout_s": "inf"}, {"min_copies": 2}, {"needed_by": ["00"]},
     ],
     ids=lambda fields: str(fields)[:20],
 )  # fmt: skip

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator
-from pathlib import Path
 from typing import Any
 from urllib.parse import urlencode
 
@@ -108,18 +107,3 @@ def test_cross_origin_requests_are_rejected(gateway: GatewayClient) -> None:
     headers = bearer(WRITE_TOKEN) | {"Origin": "https://elsewhere.example"}
     assert gateway("POST", "/ui/save", b"cid=x&token=reading", headers).status == 403
     assert gateway("GET", "/ui/api/members", headers=headers).status == 403
-
-
-def test_api_is_forbidden_on_system_wide_node_without_tokens(tmp_path: Path) -> None:
-    """The node cannot identify the local user behind a TCP connection."""
-    settings = {
-        "gateway.listen": "127.0.0.1:0",
-        "shared_socket": str(tmp_path / "control.sock"),
-    }
-    with cluster(nodes=1, settings=settings) as (node,):
-        node.import_bytes(b"content", "of-alice")
-        door = GatewayClient(node)
-        assert door("GET", "/ui/api/tasks/of-alice").status == 403
-        assert door("POST", "/ui/save", b"cid=of-alice", FORM).status == 403
-        assert door("DELETE", "/ui/api/tasks/of-alice").status == 403
-        assert door("PUT", "/cache/file", b"data").status == 201

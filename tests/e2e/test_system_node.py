@@ -233,29 +233,14 @@ def test_user_outside_group_is_told_how_to_get_access(
         assert "log in again to activate your membership of the group cache" in warning
 
 
-def test_users_can_modify_only_their_own_files(shared: SharedMachine) -> None:
-    shared.run(ALICE, "sh", "-c", "echo 1 >a; echo 2 >b")
-    shared.run(BOB, "sh", "-c", "echo 3 >c")
+def test_users_can_modify_files_of_other_users(shared: SharedMachine) -> None:
+    shared.run(ALICE, "sh", "-c", "echo 1 >a")
+    shared.run(BOB, "sh", "-c", "echo 2 >b")
     shared.gossipcache(ALICE, "import", "-i", "one", "--pin", "a")
-    shared.gossipcache(ALICE, "import", "-i", "two", "b")
-    shared.stop()
-    shared.start()
-    for command in (
-        ("delete", "one"), ("delete", "--local", "--force", "one"), ("unpin", "one"),
-        ("import", "-i", "one", "--replace", "c"),
-    ):  # fmt: skip
-        refusal = shared.expect_denied(BOB, *command)
-        assert f"'one': it was published by user {ALICE}" in refusal
-        assert f"id {ALICE}" in refusal
-    shared.gossipcache(ALICE, "unpin", "one")
-    shared.gossipcache(ALICE, "import", "-i", "one", "--replace", "b")
+    shared.gossipcache(BOB, "unpin", "one")
+    shared.gossipcache(BOB, "import", "-i", "one", "--replace", "b")
+    assert shared.gossipcache(ALICE, "export", "one", "-").stdout == "2\n"
     shared.gossipcache(ALICE, "delete", "one")
-    shared.gossipcache(BOB, "import", "-i", "one", "c")
-    shared.gossipcache(0, "delete", "one")
-    # Alice can still delete it from the cluster after the local copy is gone.
-    shared.gossipcache(ALICE, "delete", "--local", "--force", "two")
-    assert f"'two': it was published by user {ALICE}" in shared.expect_denied(BOB, "delete", "two")
-    shared.gossipcache(ALICE, "delete", "two")
 
 
 def test_only_admin_can_stop_or_configure_node(shared: SharedMachine) -> None:
@@ -272,7 +257,7 @@ def test_only_admin_can_stop_or_configure_node(shared: SharedMachine) -> None:
     assert shared.node.wait(COMMAND_TIMEOUT_S) == 0
 
 
-def test_files_and_ownership_survive_cluster_init(shared: SharedMachine) -> None:
+def test_files_survive_cluster_init(shared: SharedMachine) -> None:
     shared.run(ALICE, "sh", "-c", "echo 1 >a")
     shared.gossipcache(ALICE, "import", "-i", "one", "a")
     shared.stop()
@@ -282,7 +267,6 @@ def test_files_and_ownership_survive_cluster_init(shared: SharedMachine) -> None
     shared.start()
     assert "10.77.0.1:7101" in shared.gossipcache(BOB, "members").stdout
     assert shared.gossipcache(BOB, "export", "one", "-").stdout == "1\n"
-    shared.expect_denied(BOB, "delete", "one")
     shared.gossipcache(ALICE, "delete", "one")
 
 

@@ -13,7 +13,6 @@ from urllib.parse import quote
 import pytest
 
 from gossipcache.model.ids import INTERNAL_PREFIX
-from gossipcache.testing import cluster
 from tests.gateway.conftest import GatewayClient
 from tests.gateway.s3.test_api import xml_texts
 
@@ -157,19 +156,3 @@ def test_get_returns_one_version_when_path_is_replaced_concurrently(gateways: Ga
             latest = got.body[0]
     for future in puts:
         future.result()
-
-
-def test_gateway_changes_only_its_own_files_when_node_is_shared(tmp_path: Path) -> None:
-    settings = {"gateway.listen": "127.0.0.1:0", "shared_socket": str(tmp_path / "shared.sock")}
-    with cluster(nodes=1, settings=settings) as (node,):
-        gateway = GatewayClient(node)
-        node.import_bytes(b"imported", "bucket/imported")
-        for method in ("PUT", "DELETE"):
-            assert gateway(method, "/s3/bucket/imported", b"").status == 403
-        destination = {"Destination": "/cache/bucket/moved"}
-        assert gateway("MOVE", "/cache/bucket/imported", headers=destination).status == 403
-        assert node.read("bucket/imported") == b"imported"
-        for data in (b"first", b"second"):
-            assert gateway("PUT", "/s3/bucket/uploaded", data).status == 200
-        assert gateway("DELETE", "/cache/bucket/uploaded").status == 204
-        assert gateway("POST", "/s3/bucket/large?uploads").status == 200

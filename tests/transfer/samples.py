@@ -84,7 +84,6 @@ class StoreHarness:
         expires_at: int | None = None,
         copies: int = 1,
         executable: bool = False,
-        user: int | None = None,
     ) -> TaskId:
         """Import `content` as a published task."""
         staging = self.store.stage()
@@ -102,7 +101,6 @@ class StoreHarness:
                 expires_at=expires_at,
             )
             self.commit_staged(replace(make_reference(signed), is_pinned=pinned), ingested, staging)
-            self.store.set_owners({signed.task_id: user})
         finally:
             staging.discard()
         return signed.task_id

@@ -30,7 +30,7 @@ from gossipcache.node.content.replication import CopyGoal, request_copies
 from gossipcache.node.context import (
     NodeContext,
     ProgressTracker,
-    check_write_permission,
+    check_node_permission,
     format_task_name,
     not_found_error,
 )
@@ -67,7 +67,7 @@ async def copy(services: NodeContext, request: CopyRequest) -> ImportResult:
                     f"cannot move {format_task_name(query.cid, query.tag)}: a move needs its"
                     " current version and a different name"
                 )
-            check_write_permission(services, source, "move", request.user)
+            check_node_permission(services, source.manifest, source.publisher, "move")
         metadata = request.metadata
         manifest = replace(
             old,
@@ -85,7 +85,6 @@ async def copy(services: NodeContext, request: CopyRequest) -> ImportResult:
             content=source,
             condition=build_condition(request.replace, request.if_digest, request.if_version),
             pin=request.move and local is not None and local.is_pinned,
-            user=request.user,
             action=action,
         )
         result = await _publish_existing(services, item)
@@ -95,7 +94,7 @@ async def copy(services: NodeContext, request: CopyRequest) -> ImportResult:
                 services.index_members[task_id] = members  # The pin has moved too.
             # A concurrent move to the source changes its version, even if the content is equal.
             version = None if record is None else record.version
-            deletion = DeleteRequest(query, user=request.user, record_version=version)
+            deletion = DeleteRequest(query, record_version=version)
             try:
                 await delete_manifest(services, source, deletion)
             except Conflict as error:
@@ -107,7 +106,7 @@ async def copy(services: NodeContext, request: CopyRequest) -> ImportResult:
 
 
 async def rollback(
-    services: NodeContext, query: TaskQuery, user: int | None = None, timeout_s: float | None = None
+    services: NodeContext, query: TaskQuery, timeout_s: float | None = None
 ) -> ImportResult:
     """Make a task's previous content current again. A second rollback undoes the first.
 
@@ -130,7 +129,6 @@ async def rollback(
             manifest=previous.manifest,
             content=previous,
             condition=str(expected),
-            user=user,
             action="rollback",
         )
         return await _publish_existing(services, item)

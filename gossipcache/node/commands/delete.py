@@ -19,7 +19,7 @@ from gossipcache.node.content.fetch import get_local, read_manifest
 from gossipcache.node.content.indexes import list_dependencies
 from gossipcache.node.content.replication import request_reconcile
 from gossipcache.node.content.storage_proofs import release_copies
-from gossipcache.node.context import NodeContext, check_local_owner, check_write_permission
+from gossipcache.node.context import NodeContext, check_node_permission
 from gossipcache.protocol.manifest import SignedManifest, SignedTombstone, sign_tombstone
 from gossipcache.requests import DeleteRequest
 
@@ -37,7 +37,7 @@ async def delete(
 
     Raises:
         TaskNotFound: The task does not exist.
-        NotPermitted: This node or user may not delete it.
+        NotPermitted: This node may not delete it.
         Conflict: It was replaced in the meantime, or the record is not at `record_version`.
         QuorumLost: Its record is degraded.
         TimedOut: The tombstone could not be made durable in time.
@@ -81,14 +81,14 @@ async def delete_manifest(
 ) -> DeleteResult:
     """Delete a task like `delete`, provided that `signed` is still its current manifest."""
     deadline = trio.current_time() + request.timeout_s
-    check_write_permission(services, signed, "delete", request.user)
+    check_node_permission(services, signed.manifest, signed.publisher, "delete")
     holders, offline = await _find_holders_and_offline_copies(services, signed)
     tombstone = _create_tombstone(services, signed)
     record_copies = await services.records.delete(
         tombstone, max(0.0, deadline - trio.current_time()), request.record_version
     )
     log_task_event(services, "delete", signed.manifest)
-    await services.env.workers.run(partial(_remember_deletion, services, tombstone))
+    await services.env.workers.run(partial(services.store.add_deletions, [tombstone]))
     version = services.store.index.get_known_version(signed.task_id)
     version = max(version, signed.manifest.generation)
     record = TaskRecord(None, tombstone, version, (), epoch=services.records.epoch)
@@ -97,11 +97,6 @@ async def delete_manifest(
     failures = await _notify_holders(services, signed.task_id, others, deadline)
     online = [_describe_deleted_copy(services, node, failures.get(node, "")) for node in holders]
     return _build_delete_result((*online, *offline), record_copies)
-
-
-def _remember_deletion(services: NodeContext, tombstone: SignedTombstone) -> None:
-    services.store.add_deletions([tombstone])
-    services.store.set_owners({tombstone.task_id: None})
 
 
 def _create_tombstone(services: NodeContext, signed: SignedManifest) -> SignedTombstone:
@@ -235,7 +230,6 @@ async def _restore_lost_tombstones(services: NodeContext) -> None:
 async def _delete_local_copy(services: NodeContext, request: DeleteRequest) -> DeleteResult:
     current = get_local(services, request.task)
     task_id, index = current.task_id, services.store.index
-    check_local_owner(services, current.signed, "drop", request.user)
     needs_release = index.has_complete_blob(current.blob_id) and not request.force
     if needs_release and not await release_copies(services, {task_id: 1}, wait=True):
         raise NotPermitted(

@@ -66,7 +66,7 @@ async def import_file(
     Raises:
         IntegrityError: The cid is a digest that the content does not have.
         Conflict: The name has other content, which the request does not allow replacing.
-        NotPermitted: Another node or user published that content.
+        NotPermitted: This node may not write the name.
         SourceChanged, NoSpace, UsageError, TimedOut
     """
     if request.cid is not None:
@@ -194,7 +194,6 @@ def _prepare(
         copies=request.copies,
         ttl_s=request.ttl_s,
         pin=request.pin,
-        user=request.user,
         no_wait=request.no_wait,
     )
 
@@ -208,9 +207,7 @@ async def _check_early(services: NodeContext, request: ImportRequest, size: int)
         live = await services.records.read_manifest(task_id, timeout_s=PUBLISH_TIMEOUT_S)
         if live is not None and live.manifest.size != size:
             condition = build_condition(request.replace, request.if_digest, request.if_version)
-            check_publishable(
-                services, replace(live.manifest, size=size), live, condition, request.user
-            )
+            check_publishable(services, replace(live.manifest, size=size), live, condition)
 
 
 @asynccontextmanager
@@ -263,8 +260,7 @@ async def _ingest_file(
             source,
             request.path or PurePath("the file"),
             leaf_size=services.config.transfer.leaf_size_bytes,
-            # On a shared node, a user could write to the file after others have trusted it.
-            link=request.link and request.user is None,
+            link=request.link,
             want_sha256=_needs_sha256(request),
             new_worker=services.env.workers.serial_worker,
             progress=progress,

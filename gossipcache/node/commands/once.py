@@ -18,7 +18,6 @@ from gossipcache.node.context import (
     PROGRESS_REPORT_INTERVAL_S,
     NodeContext,
     check_node_permission,
-    check_write_permission,
     format_task_name,
 )
 from gossipcache.protocol.manifest import SignedManifest
@@ -31,7 +30,6 @@ async def create_once(
     name: TaskQuery,
     create: Callable[[str | None], Awaitable[object]],
     *,
-    user: int | None = None,
     timeout_s: float | None = None,
     progress: ProgressCallback | None = None,
 ) -> None:
@@ -41,7 +39,7 @@ async def create_once(
     `digest` identifies the version to replace.
 
     Raises:
-        NotPermitted: Nobody has or is creating the name, and this node or `user` may not write it.
+        NotPermitted: Nobody has or is creating the name, and this node may not write it.
         TimedOut: Another caller was still creating it after `timeout_s`.
     """
     unavailable: SignedManifest | None = None
@@ -67,7 +65,7 @@ async def create_once(
         if unavailable is None:
             check_node_permission(services, name, None, "create")
         else:
-            check_write_permission(services, unavailable, "replace", user)
+            check_node_permission(services, unavailable.manifest, unavailable.publisher, "replace")
         await create(None if unavailable is None else unavailable.manifest.digest)
         return True
 

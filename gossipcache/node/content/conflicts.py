@@ -65,8 +65,7 @@ async def _keep_conflict(services: NodeContext, reference: Reference) -> None:
     if old.retention == "cache" or old.cid.startswith(INTERNAL_PREFIX):
         return  # Its last copy may be evicted anyway, or no user could find it.
     if services.policy.trust.may_write(services.node_id, old.cid, None):
-        user = services.store.index.get_owner(reference.task_id)
-        await _publish_copy(services, signed, pin=reference.is_pinned, user=user)
+        await _publish_copy(services, signed, pin=reference.is_pinned)
     elif replicas := services.get_record_replicas(signed.task_id):
         request = ConflictCopyRequest(manifest=signed.signed, renewal=signed.renewal)
         await services.transport.request(
@@ -112,14 +111,13 @@ def _build_copy_manifest(signed: SignedManifest) -> Manifest:
 
 
 async def _publish_copy(
-    services: NodeContext, signed: SignedManifest, *, pin: bool = False, user: int | None = None
+    services: NodeContext, signed: SignedManifest, *, pin: bool = False
 ) -> None:
     item = Publication(
         manifest=_build_copy_manifest(signed),
         content=signed,
         condition="",
         pin=pin,
-        user=user,
         action="conflict copy",
     )
     await publish(services, [item], ProgressTracker())

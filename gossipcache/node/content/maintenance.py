@@ -26,7 +26,7 @@ from gossipcache.model.timeouts import RECORD_TIMEOUT_S
 from gossipcache.node.content.eviction import collect_garbage
 from gossipcache.node.content.fetch import drop_corrupt_pieces, fetch_blob, get_local
 from gossipcache.node.content.indexes import retain_members
-from gossipcache.node.context import NodeContext, check_local_owner
+from gossipcache.node.context import NodeContext
 from gossipcache.requests import TaskQuery
 from gossipcache.system.concurrency import for_each_concurrent, log_errors, result_or_error
 from gossipcache.transfer.store.rows import Blob, Reference
@@ -91,12 +91,9 @@ async def look_up(services: NodeContext, hex_ids: Sequence[str]) -> StoreLookup:
     return StoreLookup(digests, services.store.quota.limit_bytes, tuple(deleted), superseded)
 
 
-async def pin(
-    services: NodeContext, query: TaskQuery, pinned: bool, user: int | None = None
-) -> None:
-    """Pin or unpin the local copy of a task. Raises `TaskNotFound` or `NotPermitted`."""
+async def pin(services: NodeContext, query: TaskQuery, pinned: bool) -> None:
+    """Pin or unpin the local copy of a task. Raises `TaskNotFound`."""
     current = get_local(services, query)
-    check_local_owner(services, current.signed, "pin" if pinned else "unpin", user)
     await services.reconciler.update(
         [current.task_id], lambda item: replace(item, is_pinned=pinned and item.is_current)
     )

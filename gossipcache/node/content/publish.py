@@ -56,7 +56,6 @@ from gossipcache.node.context import (
     NodeContext,
     ProgressTracker,
     check_node_permission,
-    check_write_permission,
     format_task_name,
 )
 from gossipcache.protocol.manifest import (
@@ -91,7 +90,6 @@ class Publication:
     """By default, the larger number of the template and of the content being replaced."""
     ttl_s: float | None = None
     pin: bool = False
-    user: int | None = None
     no_wait: bool = False
     action: str = "import"
     """The command, for the audit log."""
@@ -149,11 +147,7 @@ def build_condition(replace: bool, if_digest: str | None, if_version: int | None
 
 
 def check_publishable(
-    services: NodeContext,
-    new: Manifest,
-    live: SignedManifest | None,
-    condition: str,
-    user: int | None,
+    services: NodeContext, new: Manifest, live: SignedManifest | None, condition: str
 ) -> bool:
     """Return whether `new` differs from `live`. Raises `Conflict` or `NotPermitted`."""
     name = format_task_name(new.cid, new.tag)
@@ -172,7 +166,7 @@ def check_publishable(
     if live is None:
         check_node_permission(services, new, None, "create")
     elif is_change:
-        check_write_permission(services, live, "replace", user)
+        check_node_permission(services, live.manifest, live.publisher, "replace")
     return is_change
 
 
@@ -344,7 +338,7 @@ class _PublishBatch:
                     if live and not item.condition and _is_disputed(live.manifest, item.manifest):
                         raise _make_forgery_error(services, live)
                     item.is_redundant = not check_publishable(
-                        services, item.manifest, live, item.condition, item.user
+                        services, item.manifest, live, item.condition
                     )
                 if live is not None and item.is_redundant:
                     item.goal = CopyGoal(live, item.manifest.copies)
@@ -404,9 +398,6 @@ class _PublishBatch:
                 item.error = None
                 await self._commit([item])
                 refused_bytes = item.manifest.size if item.error else refused_bytes
-        owners = {item.task_id: item.user for item in self._active if not item.is_redundant}
-        if any(user != index.get_owner(task_id) for task_id, user in owners.items()):
-            await services.env.workers.run(partial(services.store.set_owners, owners))
 
     async def _commit(self, items: Sequence[Publication]) -> None:
         if not items:

@@ -248,9 +248,6 @@ class Reconciler:
 
         def write() -> list[TaskId]:
             self._store.add_deletions(deleted)
-            self._store.set_owners(
-                {item.task_id: None for item in deleted if item.task_id not in self._holds}
-            )
             return self._store.update_references(outdated, update, durability)
 
         outdated = [

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import threading
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from itertools import islice
 from pathlib import PurePath
@@ -34,7 +34,7 @@ from gossipcache.transfer.store.quota import PeerQuotas
 from gossipcache.transfer.store.rows import Blob, Deletion, Reference, Segment
 
 # The first byte of a journal key.
-_BLOB, _TASK, _DELETION, _OWNER, _INITIALIZED = b"b", b"t", b"d", b"u", b"i"
+_BLOB, _TASK, _DELETION, _INITIALIZED = b"b", b"t", b"d", b"i"
 
 Durability = Literal["required", "best_effort", "lazy"]
 """How a change is written.
@@ -200,11 +200,6 @@ class StoreIndex:
         own = {item.file_number: item.disk_bytes for item in blob.segments if not is_kept(item)}
         return blob.disk_bytes + sum(own.values())
 
-    def get_owner(self, task_id: TaskId) -> int | None:
-        """Return the uid of the local user who last published a task. None is the administrator."""
-        value = self._get_value(_OWNER + task_id)
-        return None if value is None else int(value)
-
     def get_deleted_generation(self, task_id: TaskId) -> int:
         """Return the latest generation of a task that is known to be deleted, or 0."""
         deletion = self._find_deletion(task_id)
@@ -318,15 +313,6 @@ class StoreIndex:
 
     def mark_initialized(self) -> None:
         self._write_journal({_INITIALIZED: b""}, "best_effort")
-
-    def set_owners(self, owners: Mapping[TaskId, int | None]) -> None:
-        """Record which local user publishes each task."""
-        changes = {
-            _OWNER + task_id: None if user is None else b"%d" % user
-            for task_id, user in owners.items()
-            if user != self.get_owner(task_id)
-        }
-        self._write_if_any(changes, "best_effort")
 
     def add_deletions(self, tombstones: Iterable[SignedTombstone]) -> None:
         """Remember deletions, so that the deleted generations can never come back."""

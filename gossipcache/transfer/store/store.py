@@ -870,14 +870,6 @@ class Store:
         for item, reason in removed:
             if reason != "spare" and item.state != "patch":
                 _log_removal(item, reason)
-        # An owner outlives the local copy, because it may still delete the task cluster-wide.
-        self.index.set_owners(
-            {
-                item.task_id: None
-                for item, _ in removed
-                if item.expires_at is not None and not self.index.get_references(item.task_id)
-            }
-        )
         self.collect_garbage()
 
     @property
@@ -915,10 +907,6 @@ class Store:
     def flush(self) -> None:
         with self._lock:
             self.index.flush()
-
-    def set_owners(self, owners: Mapping[TaskId, int | None]) -> None:
-        with self._lock:
-            self.index.set_owners(owners)
 
     def add_deletions(self, tombstones: Iterable[SignedTombstone]) -> None:
         with self._lock:

@@ -8,7 +8,6 @@ import pytest
 import trio
 
 from gossipcache.errors import NodeUnreachable, NotPermitted, TaskNotFound
-from gossipcache.model.ids import derive_task_id
 from gossipcache.protocol.messages.replication import ReconcileRequest, ReconcileResponse
 from sim.cluster.machine import DATA_DIR
 from sim.faults.injection.injector import FaultInjector
@@ -19,7 +18,6 @@ from tests.node.harness import (
     list_references,
     make_delete_request,
     make_export_request,
-    make_import_request,
     node_id,
     query,
     run_in_cluster,
@@ -298,33 +296,3 @@ def test_deletion_survives_rollback_of_all_record_replicas() -> None:
             assert world.node(name).list_tasks() == ()
 
     run_in_cluster(test, nodes=4)
-
-
-def test_user_can_delete_only_own_tasks() -> None:
-    user = 1000
-
-    async def put(world: SimCluster, data: bytes, by: int | None) -> None:
-        path = world.machines["n0"].write_user_file("in", data)
-        request = make_import_request(path, "k", replace=True)._replace(user=by)
-        await world.run_on_node("n0", lambda node: node.import_file(request))
-
-    async def evict(world: SimCluster) -> None:
-        reconciler = world.node("n0").services.reconciler
-        await reconciler.update([derive_task_id("k", "")], lambda _reference: "spare")
-
-    async def test(world: SimCluster) -> None:
-        await put(world, b"of the user", user)
-        await evict(world)
-        await put(world, b"of the administrator", None)
-        await evict(world)
-        await put(world, b"of the administrator", user)
-        with pytest.raises(NotPermitted, match="administrator"):
-            await world.run_on_node(
-                "n0", lambda node: node.delete(make_delete_request("k", user=user))
-            )
-        await world.run_on_node("n0", lambda node: node.delete(make_delete_request("k")))
-        await put(world, b"of the user", user)
-        await evict(world)
-        await world.run_on_node("n0", lambda node: node.delete(make_delete_request("k", user=user)))
-
-    run_in_cluster(test, nodes=1)

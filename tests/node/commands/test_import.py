@@ -459,16 +459,6 @@ def test_reimport_switches_between_link_and_copy() -> None:
     run_in_cluster(test)
 
 
-def test_import_does_not_link_file_of_unprivileged_user() -> None:
-    async def test(world: SimCluster) -> None:
-        linked = world.machines["n0"].write_user_file("linked", OURS)
-        request = make_import_request(linked, "k", link=True)._replace(user=1000)
-        result = await world.run_on_node("n0", lambda node: node.import_file(request))
-        assert result.method != "link"
-
-    run_in_cluster(test)
-
-
 def test_reimport_can_pin_but_never_unpins() -> None:
     async def test(world: SimCluster) -> None:
         for pin, is_pinned in ((False, False), (True, True), (False, True)):

@@ -10,7 +10,7 @@ from gossipcache.auth.trust import LOOPBACK_CLUSTER
 from gossipcache.model.ids import TaskId
 from gossipcache.protocol.manifest import SignedTombstone
 from tests.fakes.manifests import TASK, make_signed_tombstone, manifest_for
-from tests.transfer.store.support import NEW, OLD, OTHER, SimHarness, pin
+from tests.transfer.store.support import OLD, OTHER, SimHarness, pin
 
 CLUSTER_ID = LOOPBACK_CLUSTER.cluster_id
 
@@ -114,18 +114,6 @@ def test_deferred_change_is_written_before_later_one(sim: SimHarness, operation:
     assert [(item.invite, item.is_pinned) for item in sim.store.index.iter_current()] == [
         (b"i", True)
     ]
-
-
-def test_owner_outlives_local_copy_unless_task_expires(sim: SimHarness) -> None:
-    sim.import_bytes(OLD, user=1000)
-    sim.import_bytes(NEW, cid="other", user=1000, expires_at=2000)
-    sim.delete()
-    sim.delete(OTHER)
-    sim.crash()
-    assert [sim.store.index.get_owner(task_id) for task_id in (TASK, OTHER)] == [1000, None]
-    sim.store.set_owners({TASK: None})
-    sim.crash()
-    assert sim.store.index.get_owner(TASK) is None
 
 
 def get_deleted_generations(sim: SimHarness) -> dict[TaskId, int]:
