@@ -167,17 +167,7 @@ class LimitsChange(NamedTuple):
 
     upload_rate: int | None = None
     download_rate: int | None = None
-    task_upload_rate: int | None = None
-    task_download_rate: int | None = None
     max_uploads: int | None = None
-
-
-class TaskLimitsChange(NamedTuple):
-    """A change to one task's limits. `reset` first restores the per-task defaults."""
-
-    upload_rate: int | None = None
-    download_rate: int | None = None
-    reset: bool = False
 
 
 class PushRequest(NamedTuple):

@@ -47,7 +47,6 @@ COMMAND_SECTIONS = {
     "Node": {
         "node": "node:node_group",
         "config": "config:config_group",
-        "limits": "limits:limits_command",
         "pin": "store:pin_command",
         "unpin": "store:unpin_command",
         "gc": "store:gc_command",

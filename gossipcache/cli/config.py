@@ -141,6 +141,8 @@ def _change_setting(options: GlobalOptions, key: str, value: str | None) -> None
             f"changed {home.config_path}, but your commands use the system-wide node, which has"
             " its own configuration"
         )
+    elif home.is_locked():
+        options.notify("the running node uses this value; no restart is needed")
 
 
 def _check_node_can_start(home: Home, old_text: str, new_text: str) -> None:

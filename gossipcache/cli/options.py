@@ -22,7 +22,7 @@ from gossipcache.cli.output import (
 from gossipcache.client.api import ControlClient
 from gossipcache.errors import UsageError
 from gossipcache.home.directory import Home, resolve_home
-from gossipcache.model.units import parse_duration, parse_duration_with_unit, parse_rate, parse_size
+from gossipcache.model.units import parse_duration, parse_duration_with_unit, parse_size
 from gossipcache.requests import TaskQuery
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -173,7 +173,6 @@ class QuantityType(click.ParamType[T]):
 SIZE = QuantityType("size", parse_size)
 DURATION = QuantityType("duration", parse_duration)
 LIFETIME = QuantityType("duration", parse_duration_with_unit)
-RATE = QuantityType("rate", parse_rate)
 
 tag_option = click.option("-t", "--tag", default="", metavar="TAG", help="Version tag, such as v1.")
 no_start_option = click.option(

@@ -45,7 +45,6 @@ from gossipcache.daemon.params import (
     RollbackParams,
     StatParams,
     StopParams,
-    TaskLimitsParams,
     decode_json_object,
     parse_bandwidth,
     parse_blob_id,
@@ -128,14 +127,9 @@ _NAME_ONLY_QUERY_PARSERS: FieldParsers = {
     "digest": ReservedField.DEFAULT,
     "publisher": ReservedField.DEFAULT,
 }
-_BANDWIDTH_PARSERS: FieldParsers = {
+_LIMIT_PARSERS: FieldParsers = {
     "upload_rate": parse_bandwidth,
     "download_rate": parse_bandwidth,
-}
-_NODE_LIMIT_PARSERS: FieldParsers = {
-    **_BANDWIDTH_PARSERS,
-    "task_upload_rate": parse_bandwidth,
-    "task_download_rate": parse_bandwidth,
     "max_uploads": IntRangeParser(1),
 }
 _FETCH_PARSERS: FieldParsers = {
@@ -180,7 +174,7 @@ ROUTES = (
     ApiRoute("GET", "/metrics", handlers.get_metrics, role="user"),
     ApiRoute("GET", "/v1/status", handlers.get_status, role="user"),
     ApiRoute("GET", "/v1/limits", handlers.get_limits, role="user"),
-    ApiRoute("PUT", "/v1/limits", handlers.change_limits, LimitsChange, _NODE_LIMIT_PARSERS,
+    ApiRoute("PUT", "/v1/limits", handlers.change_limits, LimitsChange, _LIMIT_PARSERS,
              action="change the limits"),
     ApiRoute("POST", "/v1/gc", handlers.collect_garbage, GcParams, action="remove unused files"),
     ApiRoute("POST", "/v1/verify", handlers.verify_store, OptionalTaskParams,
@@ -263,11 +257,6 @@ ROUTES = (
              _NAME_ONLY_QUERY_PARSERS, action="follow a file"),
     ApiRoute("DELETE", "/v1/tasks/{cid}/follow", handlers.unfollow_task, TaskQuery,
              _NAME_ONLY_QUERY_PARSERS, action="unfollow a file"),
-    ApiRoute("PUT", "/v1/tasks/{cid}/limits", handlers.change_task_limits, TaskLimitsParams,
-             {**_NAME_ONLY_QUERY_PARSERS, **_BANDWIDTH_PARSERS},
-             action="change the limits of a file"),
-    ApiRoute("DELETE", "/v1/tasks/{cid}/limits", handlers.reset_task_limits, TaskQuery,
-             _NAME_ONLY_QUERY_PARSERS, action="reset the limits of a file"),
 )  # fmt: skip
 
 

@@ -47,7 +47,6 @@ from gossipcache.daemon.params import (
     RollbackParams,
     StatParams,
     StopParams,
-    TaskLimitsParams,
     decode_json_object,
     parse_param,
     parse_writable_cid,
@@ -89,7 +88,6 @@ from gossipcache.requests import (
     ImportRequest,
     LimitsChange,
     PushRequest,
-    TaskLimitsChange,
     TaskQuery,
 )
 from gossipcache.system.concurrency import run_with_background
@@ -376,14 +374,6 @@ async def follow_task(call: ApiCall, task: TaskQuery) -> object:
 async def unfollow_task(call: ApiCall, task: TaskQuery) -> object:
     await call.node.subscriptions.unsubscribe(task)
     return {"cid": task.cid, "tag": task.tag}
-
-
-async def change_task_limits(call: ApiCall, params: TaskLimitsParams) -> object:
-    return call.node.change_task_limits(params.task, params.change)
-
-
-async def reset_task_limits(call: ApiCall, task: TaskQuery) -> object:
-    return call.node.change_task_limits(task, TaskLimitsChange(reset=True))
 
 
 async def pin_task(call: ApiCall, task: TaskQuery) -> object:

@@ -24,7 +24,7 @@ from gossipcache.model.ids import INTERNAL_PREFIX, is_hex_digest
 from gossipcache.model.timeouts import LONG_POLL_TIMEOUT_S
 from gossipcache.model.units import parse_rate, validate_rate
 from gossipcache.node.commands.stat import STAT_TIMEOUT_S
-from gossipcache.requests import TaskLimitsChange, TaskQuery
+from gossipcache.requests import TaskQuery
 
 MAX_TIMEOUT_S = 366 * 86400.0
 MAX_INT64 = 2**63 - 1
@@ -217,13 +217,6 @@ class ContentParams(NamedTuple):
     """Whether the node may close the connection if the client stops reading."""
     local: bool = False
     timeout_s: float | None = None
-
-
-class TaskLimitsParams(NamedTuple):
-    """Parameters for changing the bandwidth limits of one task."""
-
-    task: TaskQuery
-    change: TaskLimitsChange
 
 
 class ReservedField(Enum):

@@ -70,10 +70,6 @@ class TransferConfig:
     """The node's total upload limit, in bytes per second. Unlimited by default."""
     download_rate: Rate = None
     """The node's total download limit, in bytes per second. Unlimited by default."""
-    task_upload_rate: Rate = None
-    """The upload limit for each file, in bytes per second. Unlimited by default."""
-    task_download_rate: Rate = None
-    """The download limit for each file, in bytes per second. Unlimited by default."""
     patches: bool = True
     """Whether to send and receive only the differences between versions, where that is faster."""
     no_progress_timeout_s: Duration = 45.0

@@ -475,27 +475,11 @@ class UncheckedTask(Struct, frozen=True):
 
 
 class LimitsInfo(Struct, frozen=True):
-    """The result of `limits`. Rates are in bytes per second, and None means unlimited."""
+    """A running node's transfer limits. Rates are in bytes per second, and None means unlimited."""
 
     upload_rate: int | None
     download_rate: int | None
-    task_upload_rate: int | None
-    """The default for entries that are not listed in `tasks`."""
-    task_download_rate: int | None
     max_uploads: int
-    uploads_running: int
-    uploads_waiting: int
-    tasks: tuple[TaskLimits, ...] = ()
-
-
-class TaskLimits(Struct, frozen=True):
-    """Rate limits for one entry. `cid` and `tag` are empty if it is not stored locally."""
-
-    task_id: str
-    cid: str
-    tag: str
-    upload_rate: int | None
-    download_rate: int | None
 
 
 class MemberInfo(Struct, frozen=True):

@@ -37,7 +37,6 @@ from gossipcache.model.results import (
     PushResult,
     RingResult,
     RingShare,
-    TaskLimits,
 )
 from gossipcache.model.units import format_count, format_truncated_list
 from gossipcache.model.version import __version__
@@ -70,7 +69,6 @@ from gossipcache.requests import (
     ImportRequest,
     LimitsChange,
     PushRequest,
-    TaskLimitsChange,
     TaskQuery,
 )
 from gossipcache.system.concurrency import log_errors
@@ -335,38 +333,13 @@ class Node:
         )
 
     def limits(self) -> LimitsInfo:
-        """Return the transfer limits and the number of active uploads."""
+        """Return the current transfer limits."""
         limits = self.services.limits
-        task_ids = sorted({**limits.upload.task_rates, **limits.download.task_rates})
-        return LimitsInfo(
-            upload_rate=limits.upload.rate,
-            download_rate=limits.download.rate,
-            task_upload_rate=limits.upload.task_rate,
-            task_download_rate=limits.download.task_rate,
-            max_uploads=limits.slots.capacity,
-            uploads_running=limits.slots.running_count,
-            uploads_waiting=limits.slots.waiting_count,
-            tasks=tuple(self._get_task_limits(task_id) for task_id in task_ids),
-        )
-
-    def _get_task_limits(self, task_id: TaskId) -> TaskLimits:
-        limits, stored = self.services.limits, self.services.store.index.find_current(task_id)
-        return TaskLimits(
-            task_id=task_id.hex(),
-            cid="" if stored is None else stored.signed.manifest.cid,
-            tag="" if stored is None else stored.signed.manifest.tag,
-            upload_rate=limits.upload.get_task_rate(task_id),
-            download_rate=limits.download.get_task_rate(task_id),
-        )
+        return LimitsInfo(limits.upload.rate, limits.download.rate, limits.slots.capacity)
 
     def change_limits(self, change: LimitsChange) -> LimitsInfo:
         """Change the transfer limits until the next restart, and return the new limits."""
         self.services.limits.update(change)
-        return self.limits()
-
-    def change_task_limits(self, task: TaskQuery, wanted: TaskLimitsChange) -> LimitsInfo:
-        """Change the bandwidth limits of a task, even if it is not stored on this node yet."""
-        self.services.limits.update_task_limits(derive_task_id(task.cid, task.tag), wanted)
         return self.limits()
 
     # Cluster policy

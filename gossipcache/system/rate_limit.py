@@ -1,8 +1,8 @@
 """Token-bucket rate limiters for bandwidth and for work triggered by remote nodes.
 
 `TokenBucket` (compare RFC 2697) lets a consumer overdraw and then wait for the debt to be repaid.
-Debts are repaid in FIFO order, so no consumer starves. `BandwidthLimiter` combines such buckets
-into per-node and per-task transfer limits.
+Debts are repaid in FIFO order, so no consumer starves. `BandwidthLimiter` shares one such bucket
+among all of a node's transfers in one direction.
 
 `PerSourceRateLimiter` bounds the CPU time that one remote source can consume, mainly through
 signature checks, which take about 100 µs each. Invalid signatures cost extra, and nothing from a
@@ -13,11 +13,7 @@ This module does no I/O. Callers pass in the monotonic time, in seconds.
 
 from __future__ import annotations
 
-import math
 from collections.abc import Hashable
-from weakref import WeakValueDictionary
-
-from gossipcache.model.ids import TaskId
 
 MAX_BURST_S = 0.25
 """After an idle period, a transfer may send this many seconds' worth of data in one burst."""
@@ -69,90 +65,46 @@ class TokenBucket:
 
 
 class RateLimiter:
-    """A rate limiter for one transfer, which enforces the lowest rate among its buckets."""
+    """One transfer's place in the queue of a shared bucket."""
 
-    def __init__(self, *buckets: TokenBucket) -> None:
-        self._buckets = buckets
-        self._watermarks = [0.0] * len(buckets)
+    def __init__(self, bucket: TokenBucket) -> None:
+        self._bucket = bucket
+        self._watermark = 0.0
 
     @property
     def is_limited(self) -> bool:
-        """Whether any bucket has a rate limit."""
-        return any(bucket.rate is not None for bucket in self._buckets)
+        """Whether the bucket has a rate limit."""
+        return self._bucket.rate is not None
 
     def consume(self, size_bytes: int, now: float) -> None:
-        """Consume `size_bytes` tokens from every bucket."""
-        for position, bucket in enumerate(self._buckets):
-            bucket.consume(size_bytes, now)
-            self._watermarks[position] = bucket.consumed
+        """Consume `size_bytes` tokens."""
+        self._bucket.consume(size_bytes, now)
+        self._watermark = self._bucket.consumed
 
     def ready_at(self) -> float:
-        """Return the time at which the transfer may continue, given the current rates."""
-        marked = zip(self._buckets, self._watermarks, strict=True)
-        return max((bucket.ready_at(mark) for bucket, mark in marked), default=float("-inf"))
+        """Return the time at which the transfer may continue, given the current rate."""
+        return self._bucket.ready_at(self._watermark)
 
 
 class BandwidthLimiter:
-    """Node-wide and per-task bandwidth limits for one direction (upload or download).
+    """The node's bandwidth limit for one direction (upload or download).
 
     Rates are in bytes per second, and None means unlimited.
     """
 
-    def __init__(self, rate: int | None = None, task_rate: int | None = None) -> None:
-        self.task_rates: dict[TaskId, int | None] = {}
-        """Per-task overrides of `task_rate`."""
+    def __init__(self, rate: int | None = None) -> None:
         self.rate = rate
-        """The limit for all tasks combined. Use `set_rate` to change it."""
-        self.task_rate = task_rate
-        """The default per-task limit."""
-        self._node_bucket = TokenBucket(rate, _compute_burst_bytes(rate))
-        self._task_buckets: WeakValueDictionary[TaskId, TokenBucket] = WeakValueDictionary()
+        """The limit for all transfers combined. Use `set_rate` to change it."""
+        self._bucket = TokenBucket(rate, _compute_burst_bytes(rate))
 
-    def create_limiter(self, *task_ids: TaskId) -> RateLimiter:
-        """Create the limiter for a new transfer, which counts against each of `task_ids`."""
-        return RateLimiter(self._node_bucket, *map(self._get_task_bucket, task_ids))
-
-    def _get_task_bucket(self, task_id: TaskId) -> TokenBucket:
-        bucket = self._task_buckets.get(task_id)
-        if bucket is None:
-            rate = self.get_task_rate(task_id)
-            bucket = self._task_buckets[task_id] = TokenBucket(rate, _compute_burst_bytes(rate))
-        return bucket
+    def create_limiter(self) -> RateLimiter:
+        """Create the limiter for a new transfer."""
+        return RateLimiter(self._bucket)
 
     def set_rate(self, rate: int | None, now: float) -> None:
-        """Set the node-wide limit, including for transfers in progress."""
+        """Set the limit, including for transfers in progress."""
         self.rate = rate
-        self._node_bucket.set_rate(rate, _compute_burst_bytes(rate), now)
-
-    def set_default_task_rate(self, task_rate: int | None, now: float) -> None:
-        """Set the limit for tasks that have no override."""
-        self.task_rate = task_rate
-        for task_id in list(self._task_buckets):
-            self._update_task_bucket(task_id, now)
-
-    def set_task_rate(self, task_id: TaskId, rate: int | None, now: float) -> None:
-        """Override the limit for one task. None means unlimited."""
-        self.task_rates[task_id] = rate
-        self._update_task_bucket(task_id, now)
-
-    def clear_task_rate(self, task_id: TaskId, now: float) -> None:
-        """Remove a task's override so that the default applies again."""
-        self.task_rates.pop(task_id, None)
-        self._update_task_bucket(task_id, now)
-
-    def get_task_rate(self, task_id: TaskId) -> int | None:
-        """Return the effective limit for a task."""
-        return self.task_rates.get(task_id, self.task_rate)
-
-    def get_lowest_rate(self, task_id: TaskId) -> float:
-        """Return the rate that a task cannot exceed, which is infinite without a limit."""
-        return min(self.rate or math.inf, self.get_task_rate(task_id) or math.inf)
-
-    def _update_task_bucket(self, task_id: TaskId, now: float) -> None:
-        bucket = self._task_buckets.get(task_id)
-        if bucket is not None:
-            rate = self.get_task_rate(task_id)
-            bucket.set_rate(rate, _compute_burst_bytes(rate), now)
+        self._bucket.set_rate(rate, _compute_burst_bytes(rate), now)
 
 
 def _compute_burst_bytes(rate: int | None) -> float:

@@ -12,8 +12,8 @@ from contextlib import asynccontextmanager
 import trio
 
 from gossipcache.model.config import TransferConfig
-from gossipcache.model.ids import NodeId, TaskId
-from gossipcache.requests import LimitsChange, TaskLimitsChange
+from gossipcache.model.ids import NodeId
+from gossipcache.requests import LimitsChange
 from gossipcache.system.rate_limit import BandwidthLimiter, RateLimiter
 from gossipcache.transfer.upload.slots import UploadSlots
 
@@ -35,8 +35,8 @@ class TransferLimits:
     def __init__(self, config: TransferConfig, cpu_count: int = 2) -> None:
         self.thread_count = min(max(2, cpu_count // 2), MAX_TRANSFER_THREADS)
         """How many threads it takes to use the CPUs, in each direction."""
-        self.upload = BandwidthLimiter(config.upload_rate, config.task_upload_rate)
-        self.download = BandwidthLimiter(config.download_rate, config.task_download_rate)
+        self.upload = BandwidthLimiter(config.upload_rate)
+        self.download = BandwidthLimiter(config.download_rate)
         self.slots: UploadSlots[trio.Event] = UploadSlots(config.max_uploads, self.thread_count)
         self._changed = trio.Event()
 
@@ -45,34 +45,14 @@ class TransferLimits:
         await self._changed.wait()
 
     def update(self, change: LimitsChange) -> None:
-        """Update the node-wide limits, skipping fields that are None."""
+        """Update the limits, skipping fields that are None."""
         now = trio.current_time()
-        for rate, setter in (
-            (change.upload_rate, self.upload.set_rate),
-            (change.download_rate, self.download.set_rate),
-            (change.task_upload_rate, self.upload.set_default_task_rate),
-            (change.task_download_rate, self.download.set_default_task_rate),
-        ):
-            if rate is not None:
-                setter(rate or None, now)
+        if change.upload_rate is not None:
+            self.upload.set_rate(change.upload_rate or None, now)
+        if change.download_rate is not None:
+            self.download.set_rate(change.download_rate or None, now)
         if change.max_uploads is not None:
             self.slots.capacity = change.max_uploads
-        self._notify_changed()
-
-    def update_task_limits(self, task_id: TaskId, change: TaskLimitsChange) -> None:
-        """Override or reset the rate limits of one task."""
-        now = trio.current_time()
-        for limiter, rate in (
-            (self.upload, change.upload_rate),
-            (self.download, change.download_rate),
-        ):
-            if change.reset:
-                limiter.clear_task_rate(task_id, now)
-            if rate is not None:
-                limiter.set_task_rate(task_id, rate or None, now)
-        self._notify_changed()
-
-    def _notify_changed(self) -> None:
         self._grant_slots()
         self._changed.set()
         self._changed = trio.Event()

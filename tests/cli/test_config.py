@@ -123,7 +123,7 @@ def test_limit_applies_to_running_node(run: RunCli, daemon: FakeDaemon) -> None:
     changed = run("--json", "config", "set", "transfer.upload_rate", "1MiB/s")
     assert not changed.json["restart_needed"]
     assert daemon.node.requests[-1] == LimitsChange(upload_rate=2**20)
-    run("config", "unset", "transfer.upload_rate")
+    assert "no restart" in run("config", "unset", "transfer.upload_rate").err
     assert daemon.node.requests[-1] == LimitsChange(upload_rate=0)
     assert run("--json", "config", "set", "zone", "attic").json["restart_needed"]
 

@@ -344,7 +344,7 @@ def test_transfers_and_changes_include_other_nodes(page: Page, nodes: dict[str, 
     holders = {one["name"] for one in nodes["gpu-03"].stat("checkpoints/run-42/last")["holders"]}
     fetching = next(name for name in nodes if name not in holders)
     for name in holders:
-        nodes[name].limit(task_upload_rate="2MiB/s")
+        nodes[name].limit(upload_rate="2MiB/s")
     wanted = {"to": [fetching], "no_wait": True}
     nodes["gpu-03"].client.run_operation("/v1/tasks/checkpoints%2Frun-42%2Flast/push", body=wanted)
     page.click("Transfers")

@@ -35,7 +35,6 @@ from gossipcache.requests import (
     FetchRequest,
     ImportRequest,
     LimitsChange,
-    TaskLimitsChange,
     TaskQuery,
 )
 from gossipcache.system.concurrency import unwrap_single_error
@@ -77,7 +76,6 @@ def test_unprivileged_user_cannot_call_admin_routes(
     for method, path in (
         ("POST", "stop"), ("POST", "drain"), ("POST", "gc"), ("POST", "verify"), ("PUT", "limits"),
         ("PUT", "cluster"), ("POST", "invites"), ("POST", "revocations"), ("POST", "recovery"),
-        ("PUT", "tasks/x/limits"), ("DELETE", "tasks/x/limits"),
     ):  # fmt: skip
         with pytest.raises(NotPermitted, match="user 1000"):
             client.call(method, f"/v1/{path}")
@@ -347,17 +345,12 @@ def test_batch_import_pairs_content_with_requests_and_enforces_limits(
             list(client.run_batch("/v1/imports", generate_batch(sizes, {})))
 
 
-def test_limits_can_be_read_changed_and_reset(fake: FakeDaemon, client: ControlClient) -> None:
+def test_limits_can_be_read_and_changed(fake: FakeDaemon, client: ControlClient) -> None:
     assert client.call("GET", "/v1/limits")["upload_rate"] == 10 * 2**20
     body = {"upload_rate": "100MiB/s", "download_rate": "none", "max_uploads": 8}
     client.call("PUT", "/v1/limits", body=body)
-    of_task = task_url_path("big", "limits")
-    client.call("PUT", of_task, query={"tag": "t"}, body={"download_rate": 65536})
-    client.call("DELETE", of_task)
     assert fake.node.requests == [
-        LimitsChange(upload_rate=100 * 2**20, download_rate=0, max_uploads=8),
-        (TaskQuery("big", "t"), TaskLimitsChange(download_rate=65536)),
-        (TaskQuery("big"), TaskLimitsChange(reset=True)),
+        LimitsChange(upload_rate=100 * 2**20, download_rate=0, max_uploads=8)
     ]
 
 

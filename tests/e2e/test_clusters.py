@@ -373,7 +373,7 @@ def test_recover_does_not_interrupt_export(tmp_path: Path) -> None:
             run(machine, "join", created["code"])
         content = random_file(one.directory / "content", 24 * 2**20)
         one.gossipcache("import", "-i", "big", content)
-        one.gossipcache("limits", "--upload-rate", "2MiB/s")
+        one.gossipcache("config", "set", "transfer.upload_rate", "2MiB/s")
         refused = run(one, "cluster", "revoke", "machine-4", exit_code=10)
         assert "cluster recover" in refused
 
@@ -385,7 +385,7 @@ def test_recover_does_not_interrupt_export(tmp_path: Path) -> None:
         )
         assert [node["name"] for node in done["peers"]] == ["machine-2"]
         assert received_bytes(two) < 20 * 2**20, "the export was still under way"
-        one.gossipcache("limits", "--upload-rate", "1GiB/s")
+        one.gossipcache("config", "set", "transfer.upload_rate", "1GiB/s")
         assert export.wait(60) == 0
         assert (two.directory / "copy").read_bytes() == content.read_bytes()
         for machine in (one, two, three):

@@ -246,12 +246,13 @@ def test_users_can_modify_files_of_other_users(shared: SharedMachine) -> None:
 def test_only_admin_can_stop_or_configure_node(shared: SharedMachine) -> None:
     for command in (
         ("node", "stop"), ("node", "drain"), ("gc",), ("verify",), ("cluster", "init"),
-        ("limits", "--upload-rate", "1MB/s"),
     ):  # fmt: skip
         refusal = shared.expect_denied(ALICE, *command)
         assert "hint: " in refusal
     shared.gossipcache(0, "verify")
-    shared.gossipcache(NODE, "--home", "/var/lib/gossipcache", "limits", "--upload-rate", "1MB/s")
+    limit = ("config", "set", "transfer.upload_rate", "1MB/s")
+    changed = shared.gossipcache(NODE, "--home", "/var/lib/gossipcache", "--json", *limit)
+    assert not json.loads(changed.stdout)["restart_needed"]
     assert "stopped" in shared.gossipcache(0, "node", "stop").stdout
     assert shared.node is not None
     assert shared.node.wait(COMMAND_TIMEOUT_S) == 0

@@ -55,7 +55,6 @@ from gossipcache.model.results import (
     StatResult,
     StoreLookup,
     TaskDiagnosis,
-    TaskLimits,
     TaskVersion,
     UncheckedTask,
     UnreplicatedTask,
@@ -75,7 +74,6 @@ from gossipcache.requests import (
     FetchRequest,
     ImportRequest,
     LimitsChange,
-    TaskLimitsChange,
     TaskQuery,
 )
 from gossipcache.system.filesystem import BytesFile, DiskFile
@@ -159,8 +157,7 @@ class FakeNode(Node):
         self.publisher = NODE_ID
         self.importing = trio.Event()
         self.cluster_view = ClusterInfo("63" * 8, 1, "on", is_trusted=True)
-        slow = TaskLimits("00" * 32, "big", "", 2**20, None)
-        self.limits_view = LimitsInfo(10 * 2**20, None, None, None, 64, 2, 1, (slow,))
+        self.limits_view = LimitsInfo(10 * 2**20, None, 64)
         self.admin_calls: list[object] = []
         self.hanging = trio.Event()
         self.cancelled = trio.Event()
@@ -436,10 +433,6 @@ class FakeNode(Node):
 
     def change_limits(self, change: LimitsChange) -> LimitsInfo:
         self.requests.append(change)
-        return self.limits_view
-
-    def change_task_limits(self, task: TaskQuery, wanted: TaskLimitsChange) -> LimitsInfo:
-        self.requests.append((task, wanted))
         return self.limits_view
 
     def cluster_policy(self) -> ClusterInfo:

@@ -90,7 +90,7 @@ def test_section_values_are_parsed_with_units() -> None:
     [transfer]
     upload_rate = "100MiB/s"
     download_rate = "none"
-    task_upload_rate = 65536
+    max_uploads = 16
     [swim]
     probe_interval_s = 0.5
     suspicion_factor = 5
@@ -100,7 +100,7 @@ def test_section_values_are_parsed_with_units() -> None:
     assert config.store.idle_ttl_s == 7 * 86400
     assert config.swim.probe_interval_s == 0.5
     assert config.transfer.upload_rate == 100 * 2**20
-    assert (config.transfer.download_rate, config.transfer.task_upload_rate) == (None, 65536)
+    assert (config.transfer.download_rate, config.transfer.max_uploads) == (None, 16)
     assert config.swim.suspicion_factor == 5
     assert config.join == (Address("127.0.0.1", 1), Address("::1", 2))
     assert config.name == "box"

@@ -8,9 +8,9 @@ import pytest
 import trio
 
 from gossipcache.model.config import TransferConfig
-from gossipcache.requests import LimitsChange, TaskLimitsChange
+from gossipcache.requests import LimitsChange
 from gossipcache.system.rate_limit import MAX_BURST_S
-from tests.node.harness import PIECE_BYTES, SimCluster, query, run_in_cluster
+from tests.node.harness import PIECE_BYTES, SimCluster, run_in_cluster
 
 KIB, MIB = 1024, 2**20
 SIZE = 128 * PIECE_BYTES  # 8 MiB
@@ -94,24 +94,6 @@ def test_limit_change_applies_to_running_transfer() -> None:
     run_in_cluster(test, transfer=make_transfer_config(upload_rate=MIB))
 
 
-def test_task_limit_does_not_affect_other_tasks() -> None:
-    async def test(world: SimCluster) -> None:
-        await world.import_content("n0", "big", SIZE)
-        await world.import_content("n0", "urgent", SIZE)
-        node = world.node("n1")
-        view = node.change_task_limits(query("big"), TaskLimitsChange(download_rate=MIB))
-        assert [(task.upload_rate, task.download_rate) for task in view.tasks] == [(None, MIB)]
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(world.export, "n1", "big")
-            assert await time_export(world, "n1", "urgent") < 2.0
-            assert not node.list_tasks()[0].complete
-            assert not node.change_task_limits(query("big"), TaskLimitsChange(reset=True)).tasks
-            before = trio.current_time()
-        assert trio.current_time() - before < 2.0
-
-    run_in_cluster(test)
-
-
 def test_uploads_queue_when_max_uploads_is_reached() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
@@ -121,9 +103,9 @@ def test_uploads_queue_when_max_uploads_is_reached() -> None:
             for name in ("n1", "n2"):
                 nursery.start_soon(world.export, name, "report")
             await trio.sleep(1.0)
-            view = node.limits()
-            assert (view.max_uploads, view.uploads_running) == (1, 1)
-            assert view.uploads_waiting >= 1
+            slots = node.services.limits.slots
+            assert (node.limits().max_uploads, slots.running_count) == (1, 1)
+            assert slots.waiting_count >= 1
             node.change_limits(LimitsChange(max_uploads=8, upload_rate=0))
 
     run_in_cluster(test)

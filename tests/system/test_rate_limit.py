@@ -6,7 +6,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gossipcache.model.ids import TaskId
 from gossipcache.system.rate_limit import (
     INVALID_SIGNATURE_COST,
     MAX_BURST_S,
@@ -18,7 +17,6 @@ from gossipcache.system.rate_limit import (
 )
 
 MIB = 2**20
-TASK, OTHER_TASK = TaskId(b"1" * 16), TaskId(b"2" * 16)
 
 
 @given(st.lists(st.tuples(st.floats(0, 5), st.floats(0, 50)), max_size=30))
@@ -42,19 +40,19 @@ def send(limiter: RateLimiter, size_bytes: int, now: float) -> float:
 
 
 def test_limiter_enforces_node_rate() -> None:
-    limiter = BandwidthLimiter(rate=MIB).create_limiter(TASK)
+    limiter = BandwidthLimiter(rate=MIB).create_limiter()
     assert send(limiter, 100 * MIB, now=0.0) == pytest.approx(100 - MAX_BURST_S)
 
 
 def test_limiter_does_not_delay_when_unlimited() -> None:
-    limiter = BandwidthLimiter().create_limiter(TASK)
+    limiter = BandwidthLimiter().create_limiter()
     assert not limiter.is_limited
     assert send(limiter, 100 * MIB, now=5.0) == 5.0
 
 
 def test_limiters_are_served_in_fifo_order() -> None:
     limits = BandwidthLimiter(rate=MIB)
-    first, second = limits.create_limiter(TASK), limits.create_limiter(OTHER_TASK)
+    first, second = limits.create_limiter(), limits.create_limiter()
     first.consume(MIB, 0.0)
     second.consume(2 * MIB, 0.0)
     first_at = first.ready_at()
@@ -63,28 +61,9 @@ def test_limiters_are_served_in_fifo_order() -> None:
     assert first.ready_at() == pytest.approx(4 - MAX_BURST_S), "should queue behind the second"
 
 
-def test_task_rate_applies_within_node_rate() -> None:
-    limits = BandwidthLimiter(rate=10 * MIB, task_rate=2 * MIB)
-    assert send(limits.create_limiter(TASK), 20 * MIB, now=0.0) == pytest.approx(10 - MAX_BURST_S)
-    limits.set_task_rate(OTHER_TASK, None, now=10.0)
-    assert send(limits.create_limiter(OTHER_TASK), 20 * MIB, now=10.0) == pytest.approx(
-        12 - MAX_BURST_S
-    )
-
-
-def test_transfers_of_same_task_share_its_rate() -> None:
-    limits = BandwidthLimiter(task_rate=MIB)
-    limiters = limits.create_limiter(TASK), limits.create_limiter(TASK)
-    for limiter in limiters:
-        limiter.consume(MIB, 0.0)
-    assert [limiter.ready_at() for limiter in limiters] == pytest.approx(
-        [1 - MAX_BURST_S, 2 - MAX_BURST_S]
-    )
-
-
 def test_rate_change_reschedules_pending_delay() -> None:
     limits = BandwidthLimiter(rate=MIB)
-    limiter = limits.create_limiter(TASK)
+    limiter = limits.create_limiter()
     limiter.consume(10 * MIB, 0.0)
     assert limiter.ready_at() == pytest.approx(10 - MAX_BURST_S)
     limits.set_rate(9 * MIB, now=1 - MAX_BURST_S)
@@ -93,17 +72,6 @@ def test_rate_change_reschedules_pending_delay() -> None:
     assert limiter.ready_at() < 1.0
     limits.set_rate(MIB, now=50.0)
     assert send(limiter, 10 * MIB, now=50.0) == pytest.approx(60), "no tokens should have accrued"
-
-
-def test_clear_task_rate_restores_default() -> None:
-    limits = BandwidthLimiter(task_rate=2 * MIB)
-    limiter = limits.create_limiter(TASK)
-    limits.set_task_rate(TASK, MIB, now=0.0)
-    assert (limits.get_task_rate(TASK), limits.get_task_rate(OTHER_TASK)) == (MIB, 2 * MIB)
-    limits.clear_task_rate(TASK, now=0.0)
-    limits.set_default_task_rate(4 * MIB, now=0.0)
-    assert limits.get_task_rate(TASK) == 4 * MIB
-    assert send(limiter, 40 * MIB, now=0.0) == pytest.approx(10, rel=0.05)
 
 
 def test_per_source_budget_drains_and_refills() -> None:

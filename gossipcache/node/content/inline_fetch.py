@@ -62,7 +62,7 @@ async def fetch_from_node(
             reference = by_blob[BlobId(key)]
             if content := _verify_entry(services, reference.signed, node, entry):
                 found[reference.blob_id] = content
-                await _throttle_download(services, reference.task_id, reference.size)
+                await _throttle_download(services, reference.size)
     return found
 
 
@@ -142,7 +142,7 @@ class InlineFetch:
                 async for key, entry in entries:
                     task_id = TaskId(key)
                     if entry.data is not None and node != services.node_id:
-                        await _throttle_download(services, task_id, len(entry.data))
+                        await _throttle_download(services, len(entry.data))
                         self._entries[task_id] = node, entry
                         self._missing.pop(task_id, None)
                     elif entry.holders:
@@ -185,10 +185,8 @@ async def _request_entries(
             yield remaining.popleft(), entry
 
 
-async def _throttle_download(services: NodeContext, task_id: TaskId, size_bytes: int) -> None:
-    limiter = services.limits.download.create_limiter(task_id)
-    if limiter.is_limited:
-        await services.limits.throttle(limiter, size_bytes)
+async def _throttle_download(services: NodeContext, size_bytes: int) -> None:
+    await services.limits.throttle(services.limits.download.create_limiter(), size_bytes)
 
 
 def _verify_entry(
@@ -225,10 +223,8 @@ async def handle_inline_request(
     found: dict[BlobId, bytes] = {}
     if stored:
         async with limits.upload_slot(peer.node_id):
-            for reference in stored:
-                limiter = limits.upload.create_limiter(reference.task_id)
-                if limiter.is_limited:
-                    await limits.throttle(limiter, reference.size)
+            page_bytes = sum(reference.size for reference in stored)
+            await limits.throttle(limits.upload.create_limiter(), page_bytes)
             found = await services.env.workers.run(lambda: read_small_blobs(services, stored))
         metrics.count("inline_files_sent", len(found))
         size = sum(map(len, found.values()))

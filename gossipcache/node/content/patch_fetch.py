@@ -111,7 +111,7 @@ def _choose_route(
     patch_bytes = sum(item.manifest.size for item in route.patches)
     if patch_bytes >= missing_bytes * (1 if fetch_all else MAX_FRACTION_FOR_RANGES):
         return None
-    rate = estimate_download_rate(services, reference.task_id, signed.publisher)
+    rate = estimate_download_rate(services, signed.publisher)
     return route if is_patch_faster(rate, missing_bytes, patch_bytes, len(route.patches)) else None
 
 

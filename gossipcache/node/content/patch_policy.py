@@ -6,7 +6,7 @@ from functools import partial
 from math import inf
 
 from gossipcache.errors import NodeUnreachable
-from gossipcache.model.ids import BlobId, NodeId, TaskId
+from gossipcache.model.ids import BlobId, NodeId
 from gossipcache.net.interface import Peer
 from gossipcache.node.content.availability import query_availability
 from gossipcache.node.context import NodeContext
@@ -41,12 +41,12 @@ def is_patch_faster(
     return encode_s + patch_bytes / rate + apply_s <= size_bytes / rate + TOLERATED_LOSS_S
 
 
-def estimate_download_rate(services: NodeContext, task_id: TaskId, publisher: NodeId) -> float:
+def estimate_download_rate(services: NodeContext, publisher: NodeId) -> float:
     """Return the bytes per second that a download would reach, or 0 if that is unknown."""
     if not services.config.transfer.patches:
         return inf
     measured = MEASURED_RATE_FACTOR * services.downloads.get_measured_rate(publisher)
-    return min(measured, services.limits.download.get_lowest_rate(task_id))
+    return min(measured, services.limits.download.rate or inf)
 
 
 def estimate_download_time(services: NodeContext, signed: SignedManifest) -> float:
@@ -55,14 +55,14 @@ def estimate_download_time(services: NodeContext, signed: SignedManifest) -> flo
     This errs on the slow side, whereas `estimate_download_rate` errs on the fast one.
     """
     rate = services.downloads.get_measured_rate(signed.publisher) or ASSUMED_BYTES_PER_S
-    rate = min(rate, services.limits.download.get_lowest_rate(signed.task_id))
+    rate = min(rate, services.limits.download.rate or inf)
     return signed.manifest.size / rate
 
 
 async def handle_download_rate_request(
-    services: NodeContext, peer: Peer, request: DownloadRateRequest
+    services: NodeContext, peer: Peer, _request: DownloadRateRequest
 ) -> DownloadRateResponse:
-    rate = estimate_download_rate(services, TaskId(request.task_id), peer.node_id)
+    rate = estimate_download_rate(services, peer.node_id)
     return DownloadRateResponse(bytes_per_s=None if rate == inf else int(rate))
 
 
@@ -79,12 +79,12 @@ async def poll_slowest_rate(services: NodeContext, base: SignedManifest) -> floa
         return 0.0 if await _may_have_offline_users(services, base) else None
     zone_of = services.membership.zone_of
     holders.sort(key=lambda node: zone_of(node) == zone_of(services.node_id))
-    polled, request = holders[:MAX_POLLED_HOLDERS], DownloadRateRequest(task_id=base.task_id)
+    polled, request = holders[:MAX_POLLED_HOLDERS], DownloadRateRequest()
     responses = await services.request_all(polled, request, DownloadRateResponse, POLL_TIMEOUT_S)
     if len(responses) < len(polled):
         return 0.0
     rates = [item.bytes_per_s for item in responses.values() if item.bytes_per_s is not None]
-    return min(services.limits.upload.get_lowest_rate(base.task_id), *rates) if rates else None
+    return min(services.limits.upload.rate or inf, *rates) if rates else None
 
 
 async def _find_potential_users(services: NodeContext, base: SignedManifest) -> list[NodeId]:

@@ -55,7 +55,7 @@ async def read_spool(
     with suppress(GossipcacheError):
         data = (await services.request_while_alive(node, request, SpoolReadResponse)).data[:count]
         services.metrics.received.add(len(data))
-        await services.limits.throttle(services.limits.download.create_limiter(key), len(data))
+        await services.limits.throttle(services.limits.download.create_limiter(), len(data))
         return data
     await trio.sleep(RPC_RETRY_INTERVAL_S)
     return b""
@@ -67,7 +67,7 @@ async def handle_spool_read(
     """Respond with part of a spool, within the upload limits."""
     key = TaskId(request.key)
     data = await _read_local(services, key, request.offset, request.count)
-    await services.limits.throttle(services.limits.upload.create_limiter(key), len(data))
+    await services.limits.throttle(services.limits.upload.create_limiter(), len(data))
     services.metrics.sent.add(len(data))
     return SpoolReadResponse(data=data)
 

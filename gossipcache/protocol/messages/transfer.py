@@ -38,7 +38,6 @@ from gossipcache.protocol.manifest import (
     Count,
     Digest,
     NodeIdBytes,
-    TaskIdBytes,
 )
 from gossipcache.protocol.messages.records import MAX_TASKS_PER_MESSAGE, TaskIdBatch
 
@@ -202,8 +201,6 @@ class DownloadRateRequest(Message, frozen=True, kw_only=True, tag="download_rate
 
     The publisher skips the patch if creating it would take longer than it saves.
     """
-
-    task_id: TaskIdBytes
 
 
 class DownloadRateResponse(Message, frozen=True, kw_only=True, tag="download_rate_reply"):

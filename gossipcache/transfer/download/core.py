@@ -29,7 +29,7 @@ from gossipcache.model.timeouts import PIECE_TIMEOUT_S
 from gossipcache.protocol.bitmap import range_to_bitmap
 from gossipcache.protocol.blob import BlobInfo
 from gossipcache.protocol.messages.transfer import MAX_PIECES_PER_REQUEST
-from gossipcache.system.rate_limit import RateLimiter
+from gossipcache.system.rate_limit import BandwidthLimiter, RateLimiter
 from gossipcache.transfer.download.events import (
     BufferBudgetChanged,
     BytesReceived,
@@ -304,7 +304,7 @@ class DownloadCore:
         self._budget = budget
         self._receiver_threads = receiver_threads
         self._rng = rng
-        self._limiter = limiter or RateLimiter()
+        self._limiter = limiter or BandwidthLimiter().create_limiter()
         self._throttled_until: float | None = None
         """When the rate limiter will allow the next request, if it is blocking one."""
         self._picker = PiecePicker(blob.piece_count, rng)

@@ -354,7 +354,7 @@ class _DownloadRunner:
         self._blob = signed.manifest.blob
         self._parent_source = swarm
         self._budget = downloader.compute_request_budget(self._blob)
-        limiter = downloader.limits.download.create_limiter(signed.task_id)
+        limiter = downloader.limits.download.create_limiter()
         rng = downloader.env.rng
         self._core = DownloadCore(
             self._config,

@@ -138,8 +138,7 @@ class UploadSession:
         self._child = channel.peer.node_id
         self._workers = workers
         self._limits = limits
-        referrers = blob.store.index.list_referrers(blob.blob_id)
-        self._limiter = limits.upload.create_limiter(*(item.task_id for item in referrers))
+        self._limiter = limits.upload.create_limiter()
         self._metrics = metrics
         self._requested_pages: deque[tuple[int, int]] = deque()
         self._requests: dict[int, range] = {}

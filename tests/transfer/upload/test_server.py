@@ -32,7 +32,7 @@ from gossipcache.protocol.messages.transfer import (
     PieceRequest,
 )
 from gossipcache.protocol.signing import Identity
-from gossipcache.requests import LimitsChange, TaskLimitsChange
+from gossipcache.requests import LimitsChange
 from gossipcache.system.filesystem import DiskFile
 from gossipcache.transfer.files.ingest import IngestResult
 from gossipcache.transfer.merkle import MAX_PAGE_BYTES, DigestTree
@@ -344,20 +344,6 @@ async def test_blob_is_served_while_any_name_refers_to_it(parent: SwarmNode) -> 
         channel.expect_piece(1, BufferSink(bytearray(PIECE)))
         await channel.send(request(1, 4))
         assert await channel.receive() == PieceArrived(1, PIECE)
-
-
-async def test_upload_obeys_rate_limit_of_any_referrer(
-    parent: SwarmNode, autojump_clock: MockClock
-) -> None:
-    parent.harness.import_bytes(CONTENT)
-    limited = parent.harness.import_bytes(CONTENT, cid="limited")
-    async with open_channel(parent) as channel:
-        await send_open_blob(channel)
-        parent.limits.update_task_limits(limited, TaskLimitsChange(upload_rate=PIECE // 10))
-        channel.expect_piece(1, BufferSink(bytearray(PIECE)))
-        await channel.send(request(1, 0))
-        assert await channel.receive() == PieceArrived(1, PIECE)
-    assert trio.current_time() == pytest.approx(10, rel=0.02)
 
 
 async def test_deletion_sends_refusal_and_closes_channel(parent: SwarmNode) -> None:
