@@ -39,7 +39,7 @@ from gossipcache.model.ids import (
 )
 from gossipcache.model.results import ClusterTask, ClusterTasks, ImportResult
 from gossipcache.node.commands.read import TaskReader
-from gossipcache.node.commands.sweep import sweep as sweep_members
+from gossipcache.node.commands.sweep import delete_member
 from gossipcache.node.content.indexes import renew_member
 from gossipcache.node.node import Node
 from gossipcache.protocol.manifest import SignedManifest, is_digest_cid
@@ -143,11 +143,11 @@ class ObjectStore:
         with _translate_conflict(request):
             return await self._node.copy(request)
 
-    async def delete(self, request: DeleteRequest, *, sweep: bool = True) -> bool:
+    async def delete(self, request: DeleteRequest) -> bool:
         """Delete a task, and return whether it existed."""
         check_name(request.task.cid)
         try:
-            await self._node.delete(request, sweep=sweep)
+            await self._node.delete(request)
         except TaskNotFound:
             return False
         return True
@@ -155,7 +155,7 @@ class ObjectStore:
     async def delete_member(self, digest: str) -> bool:
         """Delete a member unless an index lists it, and return whether it was deleted."""
         check_name(digest)
-        return bool(await sweep_members(self._node.services, only=digest))
+        return await delete_member(self._node.services, digest)
 
     async def find(self, query: TaskQuery) -> SignedManifest | None:
         """Return a task's manifest, or None if there is none. No content is fetched."""

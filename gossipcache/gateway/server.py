@@ -18,7 +18,6 @@ from gossipcache.gateway.webdav import WebDavFrontend
 from gossipcache.httpd.exchange import Exchange, HttpRequest
 from gossipcache.model.ids import Address
 from gossipcache.node.audit import Caller, current_caller
-from gossipcache.node.content.sweep_queue import may_release
 from gossipcache.node.node import Node
 from gossipcache.node.warnings import collect_warnings
 from gossipcache.system.concurrency import BackgroundTasks
@@ -79,7 +78,6 @@ class Gateway:
         token = await frontend.authenticate(exchange)
         check_permission(token.permission, frontend.get_required_permission(request))
         current_token.set(token)
-        may_release.set(not token.prefix)
         current_caller.set(Caller("gateway", token.label, exchange.client_host))
         with collect_warnings() as exchange.warnings:
             await frontend.handle_request(exchange)

@@ -42,7 +42,6 @@ from gossipcache.node.cluster.policy_sync import PolicyService
 from gossipcache.node.content.batcher import Batcher
 from gossipcache.node.content.read_cache import ReadCache
 from gossipcache.node.content.reconciler import Reconciler
-from gossipcache.node.content.sweep_queue import SweepQueue
 from gossipcache.protocol.codec import Message
 from gossipcache.protocol.manifest import Manifest, SignedManifest
 from gossipcache.protocol.messages.records import TaskName
@@ -117,8 +116,11 @@ class NodeContext:
     reconciler: Reconciler
     background: BackgroundTasks
     batcher: Batcher
+    sweep_for_space: Callable[[], Awaitable[None]]
+    """Calls `commands.sweep`, which eviction cannot import, because a sweep downloads indexes."""
     eviction_lock: trio.Lock = field(default_factory=trio.Lock)
-    sweep_queue: SweepQueue = field(default_factory=SweepQueue)
+    unreadable_indexes_since: dict[NodeId, float] = field(default_factory=dict)
+    """The Trio time since which sweeps have failed to read an index of each of these publishers."""
     index_members: dict[TaskId, frozenset[TaskId]] = field(default_factory=dict)
     """The members of each index that has been pinned or followed."""
     batch_lock: trio.Lock = field(default_factory=trio.Lock)

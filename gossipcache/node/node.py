@@ -51,7 +51,8 @@ from gossipcache.node.commands.copy import rollback as roll_back_task
 from gossipcache.node.commands.delete import delete as delete_task
 from gossipcache.node.commands.export_selection import export_selection
 from gossipcache.node.commands.follow import SubscriptionManager
-from gossipcache.node.content import eviction, fetch, maintenance
+from gossipcache.node.commands.sweep import sweep_and_collect_garbage
+from gossipcache.node.content import fetch, maintenance
 from gossipcache.node.context import (
     MAX_NAMES_IN_MESSAGE,
     NodeContext,
@@ -231,7 +232,7 @@ class Node:
     look_up_stored_tasks = _bind(maintenance.look_up)
     pin = _bind(maintenance.pin)
     verify = _bind(maintenance.verify)
-    gc = _bind(eviction.collect_garbage)
+    gc = _bind(sweep_and_collect_garbage)
 
     async def import_file(
         self,

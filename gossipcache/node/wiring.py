@@ -40,7 +40,7 @@ from gossipcache.node.cluster.recovery import handle_readmit_request
 from gossipcache.node.cluster.standby import choose_roles, toggle_standby
 from gossipcache.node.commands.delete import tombstone_repair_loop
 from gossipcache.node.commands.follow import SubscriptionManager
-from gossipcache.node.commands.sweep import sweep_loop
+from gossipcache.node.commands.sweep import sweep_for_space, sweep_loop
 from gossipcache.node.content.availability import diagnose_stall, handle_availability_request
 from gossipcache.node.content.batcher import Batcher
 from gossipcache.node.content.conflicts import (
@@ -284,6 +284,7 @@ class NodeServices:
             reconciler=reconciler,
             background=background,
             batcher=Batcher(background),
+            sweep_for_space=lambda: sweep_for_space(self.services),
             limits=limits,
         )
         self._enrollment = EnrollmentServer(self.services)

@@ -10,18 +10,21 @@ import trio
 
 from gossipcache.errors import GossipcacheError
 from gossipcache.model.results import ImportResult
-from gossipcache.node.commands.sweep import protect_members, sweep
+from gossipcache.node.commands.sweep import GRACE_PERIOD_S, sweep
+from gossipcache.node.content.indexes import renew_members
 from gossipcache.protocol.index import compute_sha256_cid, decode_index
-from gossipcache.requests import DeleteRequest, ImportRequest, TaskQuery
+from gossipcache.requests import ImportRequest
 from gossipcache.system.filesystem import BytesFile
 from sim.cluster.client import SimNode
 from sim.cluster.cluster import SimCluster
-from sim.faults import Delay, Kill, Partition, Restart
+from sim.faults import ClockStepForward, Delay, Kill, Partition, Restart
 from sim.harness.chaos.nemesis import heal_cluster
 from sim.harness.scenario import ScenarioContext, scenario
 
 MEMBER_COUNT = 5
-RACE_DURATION_S = 3.0
+ROUND_COUNT = 4
+RACE_DURATION_S = 0.3
+CLOCK_SYNC_DURATION_S = 5.0
 
 
 @scenario("sweep-storm", nodes=4, light=True)
@@ -31,23 +34,23 @@ async def sweep_storm(ctx: ScenarioContext) -> None:
     await cluster.start_cluster(ctx.nodes)
     members = [rng.randbytes(100) for _ in range(MEMBER_COUNT)]
     names = cluster.running_names()
-    async with trio.open_nursery() as nursery:
-        for name in names:
-            nursery.start_soon(_publish_loop, cluster, name, rng, members)
-            nursery.start_soon(_sweep_loop, cluster, name, rng)
+    await _publish_index(cluster, names[0], "retired", members)
+    await cluster.delete(names[0], "retired")
+    for _ in range(ROUND_COUNT):
+        await _skip_grace_period(ctx)
         slow, isolated = rng.sample(names, 2)
-        await ctx.faults.inject(Delay(node=slow, seconds=0.03, for_s=RACE_DURATION_S))
-        await trio.sleep(rng.uniform(0.0, RACE_DURATION_S))
-        await ctx.faults.inject(Partition(island=(isolated,), for_s=1.0))
+        await ctx.faults.inject(Delay(node=slow, seconds=0.03, for_s=2.0))
+        async with trio.open_nursery() as nursery:
+            for name in names:
+                nursery.start_soon(_publish_and_delete, cluster, name, rng, members)
+                nursery.start_soon(_sweep_once, cluster, name, rng)
+            if rng.random() < 0.5:
+                await trio.sleep(rng.uniform(0.0, RACE_DURATION_S))
+                await ctx.faults.inject(Partition(island=(isolated,), for_s=1.0))
     # No other node has read this index, so it is unavailable while its publisher is down.
     holder, sweeper = rng.sample(names, 2)
-    member = rng.randbytes(100)
-    await _publish_index(cluster, holder, "unavailable", [member])
-    # The sweeper publishes last, or it would spare the member as one that has been reused.
-    await _publish_index(cluster, sweeper, "retired", [member])
-    await cluster.run_on_node(
-        holder, lambda node: node.delete(DeleteRequest(TaskQuery("retired")), sweep=False)
-    )
+    await _publish_index(cluster, holder, "unavailable", [rng.randbytes(100)])
+    await _skip_grace_period(ctx)
     await ctx.faults.inject(Kill(node=holder))
     with suppress(GossipcacheError):
         await cluster.run_on_node(sweeper, lambda node: sweep(node.services))
@@ -60,28 +63,32 @@ async def sweep_storm(ctx: ScenarioContext) -> None:
     cluster.metrics["members swept"] = cluster.sum_metric("members_swept")
 
 
-async def _publish_loop(
+async def _skip_grace_period(ctx: ScenarioContext) -> None:
+    """Advance every clock until all members are old. Simulating that hour would take too long."""
+    for name in ctx.cluster.running_names():
+        step = ClockStepForward(node=name, by_s=GRACE_PERIOD_S + 60, for_s=GRACE_PERIOD_S)
+        await ctx.faults.inject(step)
+    await trio.sleep(CLOCK_SYNC_DURATION_S)
+
+
+async def _publish_and_delete(
     cluster: SimCluster, name: str, rng: random.Random, members: list[bytes]
 ) -> None:
-    """Replace and delete one index repeatedly, so that members lose and regain their index."""
-    cid, deadline = f"image-{name}", cluster.clock.now + RACE_DURATION_S
-    while cluster.clock.now < deadline:
-        await trio.sleep(rng.uniform(0.0, 0.5))
-        with suppress(GossipcacheError):
-            await _publish_index(cluster, name, cid, rng.sample(members, 2))
-            await trio.sleep(rng.uniform(0.0, 0.5))
-            _check_members_exist(cluster, cid)
-            if rng.random() < 0.7:
-                await cluster.delete(name, cid)
+    """Publish an index and usually delete it, so that members regain and lose their index."""
+    cid = f"image-{name}"
+    await trio.sleep(rng.uniform(0.0, RACE_DURATION_S))
+    with suppress(GossipcacheError):
+        await _publish_index(cluster, name, cid, rng.sample(members, 2))
+        await trio.sleep(1.0)
+        _check_members_exist(cluster, cid)
+        if rng.random() < 0.7:
+            await cluster.delete(name, cid)
 
 
-async def _sweep_loop(cluster: SimCluster, name: str, rng: random.Random) -> None:
-    deadline = cluster.clock.now + RACE_DURATION_S
-    while cluster.clock.now < deadline:
-        await trio.sleep(rng.uniform(0.0, 1.0))
-        with suppress(GossipcacheError):
-            # A sweep for a full store deletes the most, because it includes reused members.
-            await cluster.run_on_node(name, lambda node: sweep(node.services, missing_bytes=2**20))
+async def _sweep_once(cluster: SimCluster, name: str, rng: random.Random) -> None:
+    await trio.sleep(rng.uniform(0.0, RACE_DURATION_S))
+    with suppress(GossipcacheError):
+        await cluster.run_on_node(name, lambda node: sweep(node.services))
 
 
 async def _publish_index(cluster: SimCluster, name: str, cid: str, members: list[bytes]) -> None:
@@ -100,9 +107,9 @@ async def _publish_index(cluster: SimCluster, name: str, cid: str, members: list
             record = cluster.find_newest_record(digest)
             if record is None or record.manifest is None:
                 await import_bytes(node, ImportRequest(None, digest, retention="indexed"), member)
-        async with protect_members(node.services, document) as size:
-            request = ImportRequest(None, cid, replace=True, indexed_size=size)
-            await import_bytes(node, request, document)
+        size = await renew_members(node.services, document)
+        request = ImportRequest(None, cid, replace=True, indexed_size=size)
+        await import_bytes(node, request, document)
 
     await cluster.run_on_node(name, publish)
 

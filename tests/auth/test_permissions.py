@@ -21,7 +21,7 @@ GRANTS = (WriteGrant(b"train", "models/"), WriteGrant(b"other", "data/"), WriteG
         (f"sha256:{'0' * 64}", {"peer", "trainer"}, set()),
         (f"{AUXILIARY_PREFIX}s3-parts/models/a/1", {"trainer"}, {"trainer"}),
         (f"{AUXILIARY_PREFIX}s3-parts/notes/1", {"peer"}, set()),
-        (f"{INTERNAL_PREFIX}staged-indexes/1", {"peer", "trainer"}, set()),
+        (f"{INTERNAL_PREFIX}claims/1", {"peer", "trainer"}, set()),
         (f"{INVITE_USE_PREFIX}0123456789", set(), set()),
     ],
 )

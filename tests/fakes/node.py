@@ -338,7 +338,7 @@ class FakeNode(Node):
         self.hanging.set()
         await trio.sleep_forever()
 
-    async def delete(self, request: DeleteRequest, *, sweep: bool = False) -> DeleteResult:
+    async def delete(self, request: DeleteRequest) -> DeleteResult:
         self.requests.append(request)
         self._data(request.task)
         del self.tasks[request.task.cid, request.task.tag]
@@ -390,7 +390,7 @@ class FakeNode(Node):
     async def look_up_stored_tasks(self, task_ids: Sequence[str]) -> StoreLookup:
         return StoreLookup({}, 2**30)
 
-    async def gc(self, dry_run: bool = False, *, is_exhaustive: bool = True) -> GcResult:
+    async def gc(self, dry_run: bool = False) -> GcResult:
         return GcResult(("00",), 10, 1, dry_run)
 
     async def verify(self, task: TaskQuery | None) -> VerifyResult:

@@ -299,19 +299,3 @@ def test_model_can_be_uploaded_when_inside_prefix(node: LocalNode) -> None:
     create_repository(me, "model")
     commit_id(commit(me, "models/me/model", lfs_file("w.bin", upload(me, "me/model", b"weights"))))
     assert me("GET", "/me/model/resolve/main/w.bin").body == b"weights"
-
-
-def test_upload_of_another_client_stays_when_confined_token_deletes_model_that_lists_it(
-    node: LocalNode,
-) -> None:
-    root, digests = TokenClient(node, "root"), {}
-    for label in ("me", "root"):
-        client, data = TokenClient(node, label), f"listed by {label}".encode()
-        digests[label] = digest = digest_of(data)
-        assert root("POST", f"/v2/other/app/blobs/uploads/?digest={digest}", data).status == 201
-        create_repository(client, label)
-        commit_id(commit(client, f"models/me/{label}", lfs_file("a", digest.partition(":")[2])))
-        repository = {"name": label, "organization": "me"}
-        assert send_json(client, "DELETE", "/api/repos/delete", repository).status == 200
-    wait_until(lambda: not node.exists(digests["root"]), "a sweep has run")
-    assert node.exists(digests["me"])

@@ -70,8 +70,7 @@ from gossipcache.httpd.exchange import (
     status_for_error,
 )
 from gossipcache.model.ids import is_hex_digest
-from gossipcache.node.commands.sweep import protect_members
-from gossipcache.node.content.indexes import read_document, select_blob
+from gossipcache.node.content.indexes import read_document, renew_members, select_blob
 from gossipcache.protocol.index import (
     COMMIT_MEDIA_TYPE,
     MAX_INDEX_BYTES,
@@ -723,9 +722,9 @@ class HubFrontend(Frontend):
             raise _make_commit_too_large_error()
         metadata = (("content-type", COMMIT_MEDIA_TYPE), *metadata)
         services = self.node.services
-        async with protect_members(services, document, replaces_parent=current is not None) as size:
-            request = ImportRequest(None, name.cid, name.tag, metadata=metadata, indexed_size=size)
-            await self.objects.put(expect_manifest(request, current), document)
+        size = await renew_members(services, document, replaces_parent=current is not None)
+        request = ImportRequest(None, name.cid, name.tag, metadata=metadata, indexed_size=size)
+        await self.objects.put(expect_manifest(request, current), document)
 
 
 def _check_writable(repository: Repository, revision: _Revision) -> None:

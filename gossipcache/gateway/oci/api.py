@@ -53,8 +53,7 @@ from gossipcache.httpd.exchange import (
     status_for_error,
 )
 from gossipcache.model.ids import AUXILIARY_PREFIX
-from gossipcache.node.commands.sweep import protect_members
-from gossipcache.node.content.indexes import MissingMember, renew_member
+from gossipcache.node.content.indexes import MissingMember, renew_member, renew_members
 from gossipcache.protocol.index import Descriptor, Index, compute_sha256_cid
 from gossipcache.requests import DeleteRequest, ImportRequest, TaskQuery
 
@@ -254,20 +253,14 @@ class RegistryFrontend(Frontend):
             subject = _parse_digest(manifest.subject.digest)
             names.append((_build_referrers_cid(repository, subject), digest))
             headers.append(("oci-subject", subject))
-        async with protect_members(self.node.services, data) as size:
-            metadata = (("content-type", manifest.type),)
-            request = ImportRequest(None, digest, metadata=metadata, indexed_size=size)
-            await self.objects.put(request._replace(retention="indexed"), data)
-            link = _build_link_name(repository, digest)
-            await self.objects.put(ImportRequest(None, link.cid, ttl_s=CACHE_TTL_S), b"")
-            for cid, tag in names:
-                await self.objects.put(request._replace(cid=cid, tag=tag, replace=True), data)
-        if names:
-            self.node.services.sweep_queue.release(
-                {digest: self.node.services.records.next_version()}
-            )
-        else:  # An image index that lists this manifest may follow.
-            self.node.services.sweep_queue.forget(digest)
+        size = await renew_members(self.node.services, data)
+        metadata = (("content-type", manifest.type),)
+        request = ImportRequest(None, digest, metadata=metadata, indexed_size=size)
+        await self.objects.put(request._replace(retention="indexed"), data)
+        link = _build_link_name(repository, digest)
+        await self.objects.put(ImportRequest(None, link.cid, ttl_s=CACHE_TTL_S), b"")
+        for cid, tag in names:
+            await self.objects.put(request._replace(cid=cid, tag=tag, replace=True), data)
         await exchange.respond(201, b"", headers)
 
     async def _delete_manifest(self, exchange: Exchange, repository: str, reference: str) -> None:
@@ -296,7 +289,7 @@ class RegistryFrontend(Frontend):
 
     async def _delete_name(self, query: TaskQuery) -> bool:
         # As in other registries, an untagged image can still be pulled by digest for a while.
-        return await self.objects.delete(DeleteRequest(query), sweep=False)
+        return await self.objects.delete(DeleteRequest(query))
 
     async def _delete_blob_if_unused(self, text: str, *, had_tags: bool = False) -> None:
         """Delete a blob unless other images use it.

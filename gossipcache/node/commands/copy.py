@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator
-from contextlib import AsyncExitStack, contextmanager
+from contextlib import contextmanager
 from functools import partial
 
 import trio
@@ -15,10 +15,9 @@ from gossipcache.model.ids import derive_task_id
 from gossipcache.model.results import ImportResult
 from gossipcache.model.timeouts import LOOKUP_TIMEOUT_S, RPC_TIMEOUT_S
 from gossipcache.node.commands.delete import delete_manifest
-from gossipcache.node.commands.sweep import protect_members
 from gossipcache.node.content.availability import explain_not_found, format_history_hint
 from gossipcache.node.content.fetch import fetch_blob, read_manifest, read_record, resolve
-from gossipcache.node.content.indexes import read_document, select_blob
+from gossipcache.node.content.indexes import read_document, renew_members, select_blob
 from gossipcache.node.content.publish import (
     Publication,
     build_condition,
@@ -136,13 +135,12 @@ async def rollback(
 
 async def _publish_existing(services: NodeContext, item: Publication) -> ImportResult:
     started_at, tracker = trio.current_time(), ProgressTracker()
-    async with AsyncExitStack() as stack:
-        if isinstance(item.content, SignedManifest) and item.manifest.kind == "index":
-            document = await read_document(services, select_blob(item.content))
-            await stack.enter_async_context(protect_members(services, document))
-        await publish(services, [item], tracker)
-        if item.error is not None:
-            raise item.error
+    if isinstance(item.content, SignedManifest) and item.manifest.kind == "index":
+        document = await read_document(services, select_blob(item.content))
+        await renew_members(services, document)
+    await publish(services, [item], tracker)
+    if item.error is not None:
+        raise item.error
     await complete_copies(services, [item], tracker)
     return build_result(services, item, started_at)
 

@@ -10,13 +10,12 @@ import trio
 from gossipcache.dht.membership.member import INCARNATION_COUNTER_BITS
 from gossipcache.dht.records.mutations import TaskRecord
 from gossipcache.errors import GossipcacheError, NodeUnreachable, NotPermitted, TimedOut
-from gossipcache.model.ids import INTERNAL_PREFIX, NodeId, TaskId
+from gossipcache.model.ids import NodeId, TaskId
 from gossipcache.model.results import DeletedCopy, DeleteResult
 from gossipcache.model.timeouts import RECORD_TIMEOUT_S, RPC_RETRY_INTERVAL_S, RPC_TIMEOUT_S
 from gossipcache.node.audit import log_task_event
 from gossipcache.node.content.availability import query_availability
 from gossipcache.node.content.fetch import get_local, read_manifest
-from gossipcache.node.content.indexes import list_dependencies
 from gossipcache.node.content.replication import request_reconcile
 from gossipcache.node.content.storage_proofs import release_copies
 from gossipcache.node.context import NodeContext, check_node_permission
@@ -28,12 +27,8 @@ MAX_TOMBSTONES_CHECKED = 10_000
 """Only this many of the most recent deletions are checked against the records."""
 
 
-async def delete(
-    services: NodeContext, request: DeleteRequest, *, sweep: bool = True
-) -> DeleteResult:
+async def delete(services: NodeContext, request: DeleteRequest) -> DeleteResult:
     """Delete a name with all its versions, and wait for its holders or for the timeout.
-
-    With `sweep`, the members of an index follow within seconds unless another one lists them.
 
     Raises:
         TaskNotFound: The task does not exist.
@@ -48,32 +43,8 @@ async def delete(
     signed = await read_manifest(
         services, request.task._replace(consistent=True), request.timeout_s
     )
-    members = await _list_released_members(services, signed, request.timeout_s / 2)
     remaining_s = max(0.0, deadline - trio.current_time())
-    result = await delete_manifest(services, signed, request._replace(timeout_s=remaining_s))
-    services.sweep_queue.release(members)
-    if members and sweep:
-        services.sweep_queue.wakeup.notify()
-    return result
-
-
-async def _list_released_members(
-    services: NodeContext, signed: SignedManifest, timeout_s: float
-) -> dict[str, int]:
-    """Return what both versions of a user's index list, with the generation that lists it.
-
-    A later sweep finds what we miss.
-    """
-    manifest, members = signed.manifest, dict[str, int]()
-    is_internal = manifest.retention == "indexed" or manifest.cid.startswith(INTERNAL_PREFIX)
-    if manifest.kind != "index" or is_internal:
-        return members
-    record = services.records.get_cached(signed.task_id)
-    with trio.move_on_after(timeout_s), suppress(GossipcacheError):
-        for version in filter(None, (signed, record.previous if record else None)):
-            for digest in await list_dependencies(services, version):
-                members.setdefault(digest, version.manifest.generation)
-    return members
+    return await delete_manifest(services, signed, request._replace(timeout_s=remaining_s))
 
 
 async def delete_manifest(

@@ -74,12 +74,10 @@ async def evict_for(services: NodeContext, size_bytes: int, *, is_wanted: bool =
         return
     if not eviction.required_bytes and trio.current_time() < services.eviction_retry_at:
         return
-    if is_wanted and eviction.required_bytes and store.index.indexed_tasks:
-        await services.sweep_queue.wait_for_sweep()
     async with services.eviction_lock:  # Concurrent runs would pick the same blobs.
         await eviction.run(_Class.LAST_COPY if is_wanted else _Class.CACHE)
     if is_wanted and eviction.required_bytes:
-        await services.sweep_queue.wait_for_reused_members(eviction.required_bytes)
+        await services.sweep_for_space()
     if not eviction.removed:
         # A disk can stay below `min_free` indefinitely, and each attempt costs requests.
         services.eviction_retry_at = trio.current_time() + services.config.store.gc_interval_s

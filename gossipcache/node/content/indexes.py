@@ -158,12 +158,46 @@ async def renew_member(services: NodeContext, digest: str) -> TaskRecord | None:
         try:
             return await records.renew(renewed, LOOKUP_TIMEOUT_S)
         except QuorumLost:
-            return await records.read(task_id, timeout_s=LOOKUP_TIMEOUT_S)  # Sweeps abort too.
+            # We cannot renew without a quorum, but no sweep can delete without one either.
+            return await records.read(task_id, timeout_s=LOOKUP_TIMEOUT_S)
         except Conflict:
             failed, current = current, await read()
             if current == failed:
                 raise
     return None
+
+
+async def renew_members(
+    services: NodeContext, document: bytes, *, replaces_parent: bool = False
+) -> int:
+    """Keep sweeps from deleting the members of an index that is about to be published.
+
+    Returns the total size of the content that the index lists. Raises `MissingMember`.
+
+    Args:
+        services: The node.
+        document: The index.
+        replaces_parent: Whether the index is a commit that is published only if its name still
+            refers to its parent. The parent's members then need no renewal.
+    """
+    index, own_digest = await parse_index(services, document), compute_sha256_cid(document)
+    required = set(await list_members(services, index))
+    if replaces_parent:
+        members = required.difference((await read_index(services, TaskQuery(index.parent))).leaves)
+    else:
+        members = set(await list_members(services, index, with_history=True))
+
+    async def renew(digest: str) -> int:
+        record = await renew_member(services, digest)
+        if digest not in required:
+            return 0
+        if record is None or record.manifest is None:
+            raise MissingMember(digest)
+        return record.manifest.manifest.size
+
+    digests = [*sorted(members), own_digest]
+    sizes = await map_concurrent(digests, renew, limit=MAX_CONCURRENT_MEMBERS)
+    return sum(sizes if index.files is None else (file.size for file in index.files.values()))
 
 
 async def retain_members(services: NodeContext, reference: Reference) -> int:

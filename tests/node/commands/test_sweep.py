@@ -10,12 +10,13 @@ from typing import Any
 import pytest
 import trio
 
-from gossipcache.errors import Busy, NotFound
+from gossipcache.errors import Busy, NoSpace, NotFound
 from gossipcache.gateway import objects
 from gossipcache.model.config import Role
 from gossipcache.node.commands import sweep
-from gossipcache.node.content.indexes import MissingMember, renew_member
+from gossipcache.node.content.indexes import MissingMember, renew_member, renew_members
 from gossipcache.node.node import Node
+from gossipcache.node.warnings import collect_warnings
 from gossipcache.protocol.index import COMMIT_MEDIA_TYPE, compute_sha256_cid
 from gossipcache.protocol.messages.transfer import MAX_INLINE_CONTENT_BYTES
 from gossipcache.requests import CopyRequest, DeleteRequest, ImportRequest, PushRequest, TaskQuery
@@ -54,11 +55,11 @@ def encode_commit(*contents: bytes) -> bytes:
 
 
 async def publish(node: Node, cid: str, document: bytes, delay_s: float = 0.0) -> None:
-    async with sweep.protect_members(node.services, document) as size:
-        await trio.sleep(delay_s)
-        metadata = (("content-type", COMMIT_MEDIA_TYPE),)
-        request = ImportRequest(None, cid, replace=True, metadata=metadata, indexed_size=size)
-        await node.import_file(request, BytesFile(document))
+    size = await renew_members(node.services, document)
+    await trio.sleep(delay_s)
+    metadata = (("content-type", COMMIT_MEDIA_TYPE),)
+    request = ImportRequest(None, cid, replace=True, metadata=metadata, indexed_size=size)
+    await node.import_file(request, BytesFile(document))
 
 
 async def put_model(world: SimCluster, on: str, cid: str, *contents: bytes) -> list[str]:
@@ -68,7 +69,7 @@ async def put_model(world: SimCluster, on: str, cid: str, *contents: bytes) -> l
 
 
 async def run_sweep(world: SimCluster, on: str = "n0") -> int:
-    return await world.run_on_node(on, lambda node: sweep.sweep(node.services))
+    return len(await world.run_on_node(on, lambda node: sweep.sweep(node.services)))
 
 
 async def list_members(world: SimCluster) -> set[str]:
@@ -97,65 +98,66 @@ def test_sweep_deletes_only_old_members_that_no_index_lists() -> None:
     run_in_cluster(test)
 
 
-def test_delete_frees_unshared_members_promptly() -> None:
+def test_gc_frees_unshared_members_of_deleted_index_after_grace_period() -> None:
     async def test(world: SimCluster) -> None:
-        await put_model(world, "n1", "one", b"shared", b"first")
+        shared, unshared = await put_model(world, "n1", "one", b"shared", b"first")
         kept = await put_model(world, "n1", "two", b"shared", b"second")
-        for cid, remaining in (("one", set(kept)), ("two", set())):
-            request = DeleteRequest(TaskQuery(cid))
-            await world.run_on_node("n2", partial(Node.delete, request=request))
-            await trio.sleep(2)
+        await world.run_on_node("n0", lambda node: node.delete(DeleteRequest(TaskQuery("one"))))
+        assert not (await world.run_on_node("n1", lambda node: node.gc())).removed
+        await trio.sleep(2 * GRACE_S)
+        for dry_run, remaining in ((True, {*kept, unshared}), (False, {*kept})):
+            result = await world.run_on_node("n1", partial(Node.gc, dry_run=dry_run))
+            assert (len(result.removed), result.freed_bytes) == (1, len(b"first"))
             assert await list_members(world) == remaining
-        assert world.node("n1").services.store.index.used_bytes == 0
+        assert {task.cid for task in world.node("n1").list_tasks()} == {"two", shared, kept[1]}
+
+    run_in_cluster(test, nodes=2)
+
+
+def test_gc_warns_when_sweep_fails() -> None:
+    async def collect_garbage(node: Node) -> list[str]:
+        with collect_warnings() as warnings:
+            await node.gc()
+        return list(warnings)
+
+    async def test(world: SimCluster) -> None:
+        listed = await put_model(world, "n2", "model", b"listed")
+        await world.kill("n2")
+        await trio.sleep(2 * GRACE_S)
+        assert await world.run_on_node("n1", collect_garbage)
+        assert await list_members(world) == set(listed)
 
     run_in_cluster(test)
 
 
-async def reuse(world: SimCluster, on: str, digest: str) -> None:
-    await trio.sleep(0.1)
-    assert await world.run_on_node(on, lambda node: renew_member(node.services, digest))
-
-
-@pytest.mark.parametrize("change", ["replace", "delete"])
-@pytest.mark.parametrize("pusher", ["n1", "n2"])
-def test_sweep_keeps_released_member_when_push_has_reused_it(change: str, pusher: str) -> None:
-    async def test(world: SimCluster) -> None:
-        reused, unused = await put_model(world, "n1", "model", b"reused", b"unused")
-        await reuse(world, pusher, reused)
-        if change == "delete":
-            request = DeleteRequest(TaskQuery("model"))
-            await world.run_on_node("n1", partial(Node.delete, request=request))
+@pytest.mark.parametrize("way", ["renewal", "upload"])
+def test_import_sweeps_only_old_members_when_store_is_full(way: str) -> None:
+    async def reuse(node: Node) -> None:
+        if way == "renewal":
+            await renew_member(node.services, compute_sha256_cid(b"a" * size))
         else:
-            for data in (b"1", b"2"):
-                await put_model(world, "n1", "model", data)
-        await run_sweep(world, "n1")
-        assert await list_members(world) & {reused, unused} == {reused}
-        await world.run_on_node(
-            pusher, partial(publish, cid="new", document=encode_commit(b"reused"))
-        )
+            await objects.ObjectStore(node, 1).put_member(b"a" * size)
 
-    run_in_cluster(test)
-
-
-def test_import_deletes_least_recently_reused_member_when_nothing_else_frees_space() -> None:
     async def test(world: SimCluster) -> None:
-        size = 2**20
-        newer, older = await put_model(world, "n1", "model", b"a" * size, b"b" * size)
-        for digest in (older, newer):
-            await reuse(world, "n2", digest)
+        reused, _ = await put_model(world, "n1", "model", b"a" * size, b"b" * size)
         await world.run_on_node("n1", lambda node: node.delete(DeleteRequest(TaskQuery("model"))))
+        await trio.sleep(2 * GRACE_S)
+        await world.run_on_node("n1", reuse)
         world.node("n1").services.store.set_quota(5 * size // 2)
-        await put(world, "n1", b"c" * size, "file")
-        assert await list_members(world) == {newer}
+        await put(world, "n1", b"c" * size, "fits")
+        error = await result_or_error(partial(put, world, "n1", b"d" * size, "does-not-fit"))
+        assert isinstance(error, NoSpace)
+        assert await list_members(world) == {reused}
 
-    run_in_cluster(test)
+    size = 2**20
+    run_in_cluster(test, nodes=2)
 
 
 def test_upload_fails_when_sweep_deletes_member_before_its_renewal(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def sweep_then_renew(services: Any, digest: str) -> object:
-        assert await sweep.sweep(services, only=digest)
+        assert await sweep.delete_member(services, digest)
         return await renew_member(services, digest)
 
     async def test(world: SimCluster) -> None:
@@ -182,11 +184,13 @@ def test_sweep_keeps_members_of_previous_version() -> None:
 def test_sweep_keeps_members_while_their_index_is_being_published() -> None:
     async def test(world: SimCluster) -> None:
         kept = await put_model(world, "n1", "one", b"shared")
+        await trio.sleep(2 * GRACE_S)
         slow = partial(publish, cid="two", document=encode_commit(b"shared"), delay_s=10)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(world.run_on_node, "n2", slow)
             await trio.sleep(2)
             await world.run_on_node("n1", lambda node: node.delete(DeleteRequest(TaskQuery("one"))))
+            assert await run_sweep(world) == 0
         assert await list_members(world) == set(kept)
 
     run_in_cluster(test)
