@@ -27,7 +27,7 @@ from gossipcache.errors import (
     normalize_error,
 )
 from gossipcache.model.config import NodeConfig
-from gossipcache.model.ids import NodeId, TaskId, derive_task_id
+from gossipcache.model.ids import BlobId, NodeId, TaskId, derive_task_id
 from gossipcache.model.results import (
     DownloadSource,
     FailedExport,
@@ -133,8 +133,8 @@ class NodeContext:
     """The latest `cluster recover` on this node."""
     eviction_retry_at: float = -inf
     """The Trio time until which commands do not evict merely to maintain `min_free`."""
-    running_copies: dict[trio.CancelScope, Reference] = field(default_factory=dict)
-    """The downloads that other nodes have requested, which eviction may cancel."""
+    requested_downloads: list[BlobId] = field(default_factory=list)
+    """The blobs that this node is downloading at the request of other nodes."""
     unreachable_until: dict[NodeId, float] = field(default_factory=dict)
     """The holders whose blobs are relayed without waiting for another dial to time out."""
     archive_cache: dict[bytes, VirtualTar] = field(default_factory=dict)

@@ -264,7 +264,6 @@ class NodeServices:
             self._records,
             announcer,
             metrics,
-            trust.quota_group,
             downloads.on_references_changed,
         )
         background = BackgroundTasks(metrics)

@@ -8,7 +8,7 @@ import pytest
 import trio
 from msgspec.structs import replace
 
-from gossipcache.errors import IntegrityError
+from gossipcache.errors import IntegrityError, NoSpace
 from gossipcache.model.ids import derive_task_id
 from gossipcache.node.content.reconciler import PENDING_TTL_S
 from gossipcache.protocol.manifest import SignedManifest, sign_manifest
@@ -22,7 +22,7 @@ from gossipcache.protocol.messages.replication import (
 from tests.node.content.helpers import export_content, get_current, list_complete, list_states
 from tests.node.content.test_forged_manifests import write_record
 from tests.security.scenario import AttackScenario, run_scenario
-from tests.security.test_peer_quotas import SIZE, replicate_tasks, start_with_peers
+from tests.security.test_store_space import SIZE, start_with_peers
 
 
 def sign_as(
@@ -109,43 +109,11 @@ def test_many_names_for_last_copy_do_not_get_it_evicted() -> None:
             alias = sign_as(cluster, peer, genuine, f"alias {number}")
             await write_record(cluster, cluster.world.machines[peer], alias)
             assert await request_copy(cluster, peer, victim, alias, "copy") == ""
-        await replicate_tasks(cluster, peer, victim, 15)
         for number in range(15):
             await cluster.world.import_content(victim, f"mine {number}", SIZE)
+        with pytest.raises(NoSpace):
+            await cluster.world.import_content(victim, "one too many", SIZE)
         assert "model" in list_complete(cluster.world, victim)
-
-    run_scenario(test)
-
-
-@pytest.mark.parametrize("mode", ["link", "copy"])
-def test_names_for_spare_copies_occupy_only_quota_of_peer(mode: ReplicationMode) -> None:
-    async def test(cluster: AttackScenario) -> None:
-        victim, (peer,) = await start_with_peers(cluster, 1)
-        aliases = []
-        for number in range(16):
-            genuine = await import_on(cluster, "n0", f"part {number}")
-            await cluster.world.export(victim, f"part {number}", sync=True)
-            aliases.append(sign_as(cluster, peer, genuine, f"alias {number}"))
-        for alias in aliases if mode == "copy" else ():
-            await write_record(cluster, cluster.world.machines[peer], alias)
-        codes = [await request_copy(cluster, peer, victim, alias, mode) for alias in aliases]
-        assert codes == 4 * [""] + 12 * ["no_space"]
-        await cluster.world.import_content("n0", "large", 12 * SIZE)
-        assert (await cluster.world.export(victim, "large")).warnings == ()
-
-    run_scenario(test)
-
-
-def test_copy_is_not_charged_to_peer_that_claimed_its_name_first() -> None:
-    async def test(cluster: AttackScenario) -> None:
-        victim, (peer,) = await start_with_peers(cluster, 1)
-        content = b"x" * SIZE
-        await cluster.world.import_content(victim, "staging", 0, content=content)
-        genuine = get_current(cluster.world, victim, "staging").signed
-        claim = sign_as(cluster, peer, genuine, "model")
-        assert await request_copy(cluster, peer, victim, claim, "link") == ""
-        await cluster.world.import_content("n0", "model", 0, content=content, copies=5)
-        assert get_current(cluster.world, victim, "model").invite is None
 
     run_scenario(test)
 

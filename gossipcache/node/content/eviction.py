@@ -6,13 +6,11 @@ recently used blobs first within each:
     expired     The schedulers confirm that the TTL has passed.
     superseded  No name has the blob as its current content.
     incomplete  No download is fetching the missing pieces.
-    over quota  The publisher exceeds its quota, and one other copy exists.
     spare       The wanted number of copies exists elsewhere (see `storage_proofs`).
     cache       The retention is "cache", and one other copy exists.
     last cache  The retention is "cache".
-    last copy   The publisher exceeds its quota.
 
-The last three are evicted only for content that would not fit otherwise, and the last two only for
+The last two are evicted only for content that would not fit otherwise, and the last one only for
 an import or a wanted copy, so a read never destroys data. Like Redis, we approximate LRU within
 a large class by sampling, so the cost does not grow with the number of stored tasks.
 """
@@ -40,8 +38,6 @@ from gossipcache.transfer.store.rows import Blob, Reference, RemovalReason
 
 SAMPLE_SIZE = 256
 BATCH_SIZE = 128
-LEASE_RELEASE_TIMEOUT_S = 2.0
-LEASE_POLL_INTERVAL_S = 0.02
 
 R = TypeVar("R")
 K = TypeVar("K")
@@ -52,11 +48,9 @@ class _Class(IntEnum):
 
     SUPERSEDED = auto()
     INCOMPLETE = auto()
-    OVER_QUOTA = auto()
     SPARE = auto()
     CACHE = auto()
     LAST_CACHE = auto()
-    LAST_COPY = auto()
 
 
 async def evict_for(services: NodeContext, size_bytes: int, *, is_wanted: bool = False) -> None:
@@ -75,7 +69,7 @@ async def evict_for(services: NodeContext, size_bytes: int, *, is_wanted: bool =
     if not eviction.required_bytes and trio.current_time() < services.eviction_retry_at:
         return
     async with services.eviction_lock:  # Concurrent runs would pick the same blobs.
-        await eviction.run(_Class.LAST_COPY if is_wanted else _Class.CACHE)
+        await eviction.run(_Class.LAST_CACHE if is_wanted else _Class.CACHE)
     if is_wanted and eviction.required_bytes:
         await services.sweep_for_space()
     if not eviction.removed:
@@ -166,7 +160,6 @@ class _Eviction:
         self._dry_run = dry_run
         self._is_exhaustive = is_exhaustive
         self._min_free_bytes = self.free_bytes = self.freed_bytes = 0
-        self._may_revoke_leases = False
         self._evicted: set[BlobId] = set()
         self._retained = _list_retained_members(services)
         self.removed: dict[TaskId, None] = {}
@@ -207,8 +200,6 @@ class _Eviction:
         idle_before_s = -math.inf if idle_ttl_s is None else now_s - idle_ttl_s
         for eviction_class in (item for item in _Class if item <= last_class):
             await self._evict_class(eviction_class, idle_before_s)
-        if last_class == _Class.LAST_COPY and self.required_bytes:
-            await self._evict_transferring()
 
     async def _evict_class(self, eviction_class: _Class, idle_before_s: float) -> None:
         tried: set[BlobId] = set()
@@ -219,22 +210,8 @@ class _Eviction:
             if not await self._evict_oldest(candidates, eviction_class, idle_before_s):
                 return
 
-    async def _evict_transferring(self) -> None:
-        """Evict blobs despite their transfers, which a slow peer could keep open forever."""
-        index, cancelled = self._index, list[BlobId]()
-        for scope, item in self._services.running_copies.items():
-            is_stored = index.is_referenced(item.blob_id, item.task_id)
-            if is_stored and index.peer_quotas.is_exceeded(item.key, item.invite):
-                scope.cancel()
-                cancelled.append(item.blob_id)
-        await _wait_for_release(cancelled, index.is_leased_irrevocably)
-        self._may_revoke_leases = True
-        candidates = list(dict.fromkeys((*cancelled, *index.revocable_leases)))
-        for eviction_class in (_Class.SPARE, _Class.LAST_COPY):
-            await self._evict_oldest(candidates, eviction_class, -math.inf)
-
     def _count_missing_bytes(self, eviction_class: _Class) -> int:
-        is_last_resort = eviction_class >= _Class.CACHE or self._may_revoke_leases
+        is_last_resort = eviction_class >= _Class.CACHE
         return self.required_bytes if is_last_resort else self.wanted_bytes
 
     async def _remove_expired(self) -> None:
@@ -296,8 +273,6 @@ class _Eviction:
         match eviction_class:
             case _Class.INCOMPLETE:
                 return self._draw(index.incomplete_blobs)
-            case _Class.OVER_QUOTA | _Class.LAST_COPY:
-                return self._draw(index.peer_quotas.list_blobs_over_quota())
             case _Class.SUPERSEDED:
                 task_ids = self._draw(index.superseded_tasks)
             case _Class.CACHE | _Class.LAST_CACHE:
@@ -327,11 +302,8 @@ class _Eviction:
         blobs.sort(key=lambda blob: (index.get_last_use(blob), blob.blob_id), reverse=True)
         while blobs:
             batch: list[Blob] = []
-            missing_bytes, refunded_bytes = self._count_missing_bytes(eviction_class), 0
+            missing_bytes = self._count_missing_bytes(eviction_class)
             while blobs and len(batch) < BATCH_SIZE:
-                references = index.list_referrers(blobs[-1].blob_id)
-                if any(self._may_fall_within_quota(item, refunded_bytes) for item in references):
-                    break  # Its fate depends on this batch, so it has to wait for the next one.
                 is_idle = index.get_last_use(blobs[-1]) <= idle_before_s
                 if missing_bytes <= 0 and not is_idle:
                     break
@@ -339,17 +311,10 @@ class _Eviction:
                 if is_idle or blob.disk_bytes:
                     batch.append(blob)
                     missing_bytes -= index.count_own_bytes(blob)
-                    refunded_bytes += sum(
-                        item.size for item in references if item.invite is not None
-                    )
             if not batch:
                 break
             await self._evict_batch(batch, eviction_class)
         return len(self._evicted) > count_before
-
-    def _may_fall_within_quota(self, reference: Reference, refunded_bytes: int) -> bool:
-        is_exceeded = partial(self._index.peer_quotas.is_exceeded, reference.key, reference.invite)
-        return is_exceeded() and not is_exceeded(-refunded_bytes)
 
     async def _evict_batch(self, blobs: Sequence[Blob], eviction_class: _Class) -> None:
         services, index = self._services, self._index
@@ -381,10 +346,6 @@ class _Eviction:
                 services.reconciler.announce(
                     [item.task_id for k in evicted for item, _ in approved[k]]
                 )
-            for blob_id in evicted:
-                for revoke in index.revocable_leases.get(blob_id, ()):
-                    revoke()
-            await _wait_for_release(evicted, index.is_leased)
         for blob in blobs:
             if blob.blob_id in evicted or index.find_blob(blob.blob_id) is None:
                 self._count_evicted(blob)
@@ -405,30 +366,22 @@ class _Eviction:
 
         Returns None if the blob must stay. A suspect blob may be an intact last copy.
         """
-        if self._index.is_leased_irrevocably(blob.blob_id) or blob.state == "written":
+        if self._index.is_leased(blob.blob_id) or blob.state == "written":
             return None
         plan = []
         for item in self._index.list_referrers(blob.blob_id):
             if (removal := self._plan_removal(blob, item, eviction_class)) is None:
                 return None
             plan.append((item, *removal))
-        if self._index.is_leased(blob.blob_id):
-            # A child can continue a spare copy elsewhere, but perhaps not an old version.
-            reasons = {reason for _, reason, _ in plan}
-            if not (self._may_revoke_leases and reasons <= {"spare", "publisher_quota"}):
-                return None
         return plan
 
     def _plan_removal(
         self, blob: Blob, reference: Reference, eviction_class: _Class
     ) -> tuple[RemovalReason, int] | None:
-        is_over_quota = self._index.peer_quotas.is_exceeded(reference.key, reference.invite)
         if reference.is_pinned or self._services.reconciler.is_followed(reference):
             return None
         if any(reference.task_id in members for members in self._retained):
             return None
-        if is_over_quota and eviction_class >= _Class.LAST_COPY:
-            return "publisher_quota", 0
         if reference.is_pending:
             return None
         if not reference.is_current:
@@ -446,14 +399,4 @@ class _Eviction:
             return "incomplete", 0
         if reference.retention == "cache" and eviction_class >= _Class.CACHE:
             return "cache", 0 if eviction_class >= _Class.LAST_CACHE else 1
-        if is_over_quota and eviction_class >= _Class.OVER_QUOTA:
-            return "spare", 1
         return ("spare", reference.copies) if eviction_class >= _Class.SPARE else None
-
-
-async def _wait_for_release(
-    blob_ids: Sequence[BlobId], is_leased: Callable[[BlobId], bool]
-) -> None:
-    with trio.move_on_after(LEASE_RELEASE_TIMEOUT_S):
-        while any(map(is_leased, blob_ids)):  # noqa: ASYNC110 (threads release leases too)
-            await trio.sleep(LEASE_POLL_INTERVAL_S)

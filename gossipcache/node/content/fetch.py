@@ -400,6 +400,7 @@ async def open_blob(
     tracker: ProgressTracker | None = None,
     needs_digest: bool = False,
     needs_sync: bool = False,
+    may_evict: bool = True,
     is_wanted: bool = False,
     fetch_all: bool = True,
     linger_s: float = 0.0,
@@ -409,8 +410,8 @@ async def open_blob(
     """Lease a blob, store `reference`, and yield the blob's download, or None if it is complete.
 
     `needs_digest` hashes the content as it arrives, for `verify_digest`. With `needs_sync`, a blob
-    counts as complete only if it is durable. For the other options, see `evict_for` and
-    `DownloadManager.join`.
+    counts as complete only if it is durable. Without `may_evict`, only free space is used. For the
+    other options, see `evict_for` and `DownloadManager.join`.
     """
     index, blob_id = services.store.index, reference.blob_id
     with services.store.lease(blob_id), ExitStack() as patch_leases:
@@ -436,13 +437,15 @@ async def open_blob(
             patch_leases,
             on_progress,
             fetch_all=fetch_all,
+            may_evict=may_evict,
             source=source,
             tracker=tracker,
         )
-        blob, manifest, reclaim_space = index.find_blob(blob_id), reference.signed.manifest, None
-        if blob is None and manifest.segments:  # Only the digest tree tells which ones we have.
+        manifest, reclaim_space = reference.signed.manifest, None
+        needs_eviction = may_evict and index.find_blob(blob_id) is None
+        if needs_eviction and manifest.segments:  # Only the digest tree tells which ones we have.
             reclaim_space = partial(evict_for_directory, services, manifest, is_wanted=is_wanted)
-        elif blob is None:
+        elif needs_eviction:
             await evict_for(services, reference.size, is_wanted=is_wanted)
         scheme = manifest.digest.partition(":")[0]
         hashes = (needs_digest or manifest.is_content_addressed) and scheme != "tree"
@@ -467,6 +470,7 @@ async def fetch_blob(
     tracker: ProgressTracker | None = None,
     needs_digest: bool = False,
     needs_sync: bool = True,
+    may_evict: bool = True,
     is_wanted: bool = False,
     source: NodeId | None = None,
     output_device: int | None = None,
@@ -479,6 +483,7 @@ async def fetch_blob(
         tracker=tracker,
         needs_digest=needs_digest,
         needs_sync=needs_sync,
+        may_evict=may_evict,
         is_wanted=is_wanted,
         source=source,
         output_device=output_device,

@@ -12,7 +12,6 @@ from contextlib import ExitStack
 from functools import partial
 
 import trio
-from msgspec.structs import replace
 
 from gossipcache.errors import GossipcacheError, NodeUnreachable
 from gossipcache.model.ids import BlobId, NodeId
@@ -47,6 +46,7 @@ async def fetch_patches(
     on_progress: Callable[[DownloadProgress], None],
     *,
     fetch_all: bool,
+    may_evict: bool,
     source: NodeId | None,
     tracker: ProgressTracker | None,
 ) -> Counter[NodeId]:
@@ -67,9 +67,8 @@ async def fetch_patches(
         on_progress(DownloadProgress(total.total(), 0, total))
 
     async def fetch(patch: SignedManifest) -> None:
-        created = Reference.create(patch, "patch", reference.version)
         async with services.downloads.join(
-            replace(created, invite=reference.invite),
+            Reference.create(patch, "patch", reference.version),
             on_progress=partial(record_progress, patch.blob_id),
             source=source,
             diagnose_stall=partial(_diagnose_stall, services, stall_timeout_s),
@@ -81,7 +80,8 @@ async def fetch_patches(
             held.enter_context(store.lease(blob_id))
         needed_bytes = patch_bytes = sum(item.manifest.size for item in missing)
         needed_bytes += 0 if store.index.find_blob(reference.blob_id) else reference.size
-        await evict_for(services, needed_bytes)
+        if may_evict:
+            await evict_for(services, needed_bytes)
         if not await services.env.workers.run(partial(store.quota.can_store, needed_bytes)):
             return Counter()  # The new version fits only in place of its base.
         try:

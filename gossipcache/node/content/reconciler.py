@@ -80,7 +80,6 @@ class Reconciler:
     """The service that applies records to local references.
 
     Args:
-        get_quota_invite: Returns the invite that a publisher's copies are charged to, if any.
         on_changed: Called with the tasks whose references have changed.
     """
 
@@ -92,7 +91,6 @@ class Reconciler:
         records: RecordClient,
         announcer: SchedulerClient,
         metrics: Metrics,
-        get_quota_invite: Callable[[NodeId], bytes | None],
         on_changed: Callable[[Sequence[TaskId]], None],
     ) -> None:
         self._workers = env.workers
@@ -102,7 +100,6 @@ class Reconciler:
         self._records = records
         self._announcer = announcer
         self._metrics = metrics
-        self._get_quota_invite = get_quota_invite
         self._on_changed = on_changed
         self.followed_tasks: set[TaskId] = set()
         """The tasks whose newest complete blob stays until a newer one is complete."""
@@ -244,7 +241,7 @@ class Reconciler:
                 # The idle time starts now, because a reader may have just resolved this version.
                 if isinstance(new, Reference) and old.state != new.state == "superseded":
                     index.touch(new.blob_id, now_s)
-            return list(map(self._update_invite, references, planned))
+            return planned
 
         def write() -> list[TaskId]:
             self._store.add_deletions(deleted)
@@ -275,14 +272,6 @@ class Reconciler:
         if self._index.get_references(task_id) and not self._index.find_current(task_id):
             remaining_s = max(0.0, expires_at - self._records.clock.now())
             self.schedule([task_id], remaining_s + RETRY_INTERVAL_S)
-
-    def _update_invite(
-        self, old: Reference, new: Reference | RemovalReason
-    ) -> Reference | RemovalReason:
-        """Charge a copy to its new publisher, so that the old one's quota cannot get it evicted."""
-        if isinstance(new, Reference) and new.key != old.key and new.invite is not None:
-            return replace(new, invite=self._get_quota_invite(new.signed.publisher))
-        return new
 
     def is_idle(self, reference: Reference) -> bool:
         """Return whether a superseded reference has been unused for long enough to remove it."""

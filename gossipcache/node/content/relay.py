@@ -39,7 +39,7 @@ async def request_relay_copy(
         return ""
     if not any(m and m.state == "alive" for m in map(services.membership.get_member, complete)):
         return ""
-    if any(reference.blob_id == signed.blob_id for reference in services.running_copies.values()):
+    if signed.blob_id in services.requested_downloads:
         return ""  # We may be the relay, and relays must not keep asking each other.
     # Every node has to reach the schedulers, and those that we are connected to are proven.
     get_host = services.transport.get_remote_host

@@ -1,7 +1,6 @@
 """Keep the copies that other nodes ask for (see `replication`).
 
-Copies of a peer's content are charged to that peer (`PeerQuotas`). Schedulers are trusted, so
-their content is not.
+A copy for an untrusted member uses free space only, so that the member cannot displace anything.
 """
 
 from __future__ import annotations
@@ -27,10 +26,10 @@ from gossipcache.errors import (
     TaskNotFound,
     normalize_error,
 )
-from gossipcache.model.ids import NodeId, TaskId
+from gossipcache.model.ids import BlobId, NodeId, TaskId
 from gossipcache.model.timeouts import BULK_RPC_TIMEOUT_S, RECORD_TIMEOUT_S, RPC_TIMEOUT_S
 from gossipcache.net.interface import Peer
-from gossipcache.node.content.eviction import evict_for
+from gossipcache.node.content.eviction import evict_for, has_space_for
 from gossipcache.node.content.fetch import fetch_blob, store_references
 from gossipcache.node.content.inline_fetch import fetch_from_node, is_inline_size
 from gossipcache.node.content.reconciler import create_reference
@@ -160,9 +159,6 @@ class ReplicationQueue:
             raise Conflict("the entry has been replaced or deleted")
         else:
             job.reference = create_reference(live, record)
-        if (publisher := job.reference.signed.publisher) != services.node_id:
-            invite = services.policy.trust.quota_group(publisher)
-            job.reference = replace(job.reference, invite=invite)
         blob = index.find_blob(requested.blob_id)
         is_stored = blob is not None and blob.state == "complete"
         is_new = not index.is_referenced(requested.blob_id, requested.task_id)
@@ -170,12 +166,9 @@ class ReplicationQueue:
         if services.is_stopping or (services.drain_lock.locked() and not is_unchanged):
             raise NotPermitted("the node is being drained")
         if is_stored:
-            if is_new:  # A new name takes no space, but it keeps a spare copy from being evicted.
-                self._check_peer_quota(job, job.reference.size)
             return job.disproves is not None
         if job.mode == "link":
             raise TaskNotFound("it no longer has the content")
-        self._check_peer_quota(job, job.reference.size)
         if len(self._queues.get(job.requester, ())) >= MAX_JOBS_PER_NODE:
             raise Busy("too many copies are queued on this node")
         return True
@@ -212,17 +205,17 @@ class ReplicationQueue:
             return None
         raise NotPermitted("this node may not replace this entry")
 
-    def _check_peer_quota(self, job: _Job, size_bytes: int) -> None:
-        """Raise `NoSpace` if other content would be evicted for more than a peer's quota."""
-        store, reference = self._services.store, job.reference
-        is_exceeded = store.index.peer_quotas.is_exceeded
-        is_full = store.quota.get_excess_bytes(size_bytes) > 0
-        if is_full and is_exceeded(reference.key, reference.invite, size_bytes):
-            raise self._make_quota_error(reference)
+    def _may_evict_for(self, job: _Job) -> bool:
+        """Return whether a trusted member wants the copy."""
+        is_trusted = self._services.is_trusted
+        if job.mode == "push":
+            return is_trusted(job.requester)
+        # The requester may only be passing on the number of copies that the publisher chose.
+        return is_trusted(job.requester) and is_trusted(job.reference.signed.publisher)
 
-    def _make_quota_error(self, reference: Reference) -> NoSpace:
-        name = self._services.get_member_name(reference.signed.publisher)
-        return NoSpace(f"the cache is full, and {name} has used up its quota")
+    async def _check_free_space(self, size_bytes: int) -> None:
+        if not await has_space_for(self._services, size_bytes):
+            raise NoSpace("the cache is full, and nothing is evicted for an untrusted member")
 
     async def _add_references(self, jobs: Sequence[_Job]) -> None:
         """Finish the jobs whose blobs are already stored."""
@@ -279,13 +272,15 @@ class ReplicationQueue:
     async def _fetch_inline(self, jobs: Sequence[_Job]) -> None:
         services = self._services
         total_bytes = sum(job.reference.size for job in jobs)
-        for job in jobs:
-            self._check_peer_quota(job, total_bytes)
+        may_evict = all(map(self._may_evict_for, jobs))
+        if not may_evict:
+            await self._check_free_space(total_bytes)
         references = [job.reference for job in jobs]
         contents = await fetch_from_node(services, jobs[0].requester, references)
         if fetched := [job for job in jobs if job.reference.blob_id in contents]:
-            is_wanted = all(job.mode != "push" for job in jobs)
-            await evict_for(services, total_bytes, is_wanted=is_wanted)
+            if may_evict:
+                is_wanted = all(job.mode != "push" for job in jobs)
+                await evict_for(services, total_bytes, is_wanted=is_wanted)
             blobs = [content.blob for content in contents.values()]
             errors = await store_references(services, [job.reference for job in fetched], blobs)
             for position, job in enumerate(fetched):
@@ -296,14 +291,16 @@ class ReplicationQueue:
         services, reference = self._services, job.reference
         try:
             with trio.move_on_after(job.time_slice_s) as time_slice:
-                if services.store.index.find_blob(reference.blob_id) is None:
-                    self._check_peer_quota(job, reference.size)
+                may_evict = self._may_evict_for(job)
+                if not may_evict and services.store.index.find_blob(reference.blob_id) is None:
+                    await self._check_free_space(reference.size)
                 source = job.requester if reference.is_pending else None
-                with self._allow_preemption(reference):
+                with self._register_download(reference.blob_id):
                     await fetch_blob(
                         services,
                         reference,
                         tracker=job.tracker,
+                        may_evict=may_evict,
                         is_wanted=job.mode != "push",
                         source=source,
                     )
@@ -324,16 +321,12 @@ class ReplicationQueue:
             self._finish_job(job, None)
 
     @contextmanager
-    def _allow_preemption(self, reference: Reference) -> Iterator[None]:
-        """Let eviction cancel the block, which then raises `NoSpace`."""
-        with trio.CancelScope() as scope:
-            self._services.running_copies[scope] = reference
-            try:
-                yield
-            finally:
-                del self._services.running_copies[scope]
-        if scope.cancelled_caught:
-            raise self._make_quota_error(reference)
+    def _register_download(self, blob_id: BlobId) -> Iterator[None]:
+        self._services.requested_downloads.append(blob_id)
+        try:
+            yield
+        finally:
+            self._services.requested_downloads.remove(blob_id)
 
     def _finish_job(self, job: _Job, error: GossipcacheError | None) -> None:
         self._jobs.pop(job.key, None)

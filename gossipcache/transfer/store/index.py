@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import threading
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from itertools import islice
 from pathlib import PurePath
@@ -30,7 +30,6 @@ from gossipcache.protocol.codec import decode
 from gossipcache.protocol.manifest import SignedTombstone, Tombstone, verify_tombstone
 from gossipcache.system.filesystem import Disk
 from gossipcache.system.journal import Journal
-from gossipcache.transfer.store.quota import PeerQuotas
 from gossipcache.transfer.store.rows import Blob, Deletion, Reference, Segment
 
 # The first byte of a journal key.
@@ -72,7 +71,6 @@ class StoreIndex:
         """Load or create the journal at `path`. Raises the errors of `Journal.open`."""
         self.used_bytes = 0
         self.task_count = 0
-        self.peer_quotas = PeerQuotas()
         self.incomplete_blobs: dict[BlobId, None] = {}
         self.large_blobs: dict[BlobId, None] = {}
         self.superseded_tasks: dict[TaskId, None] = {}
@@ -87,8 +85,6 @@ class StoreIndex:
         self._blobs_per_segment_file: Counter[int] = Counter()
         self._leases: Counter[BlobId] = Counter()
         self._lease_lock = threading.Lock()
-        self.revocable_leases: dict[BlobId, list[Callable[[], None]]] = {}
-        """The functions that end each blob's revocable leases. For the event loop only."""
         self._unsaved_uses: dict[BlobId, float] = {}
         self._deferred: dict[bytes, bytes | None] = {}
         """Changes that the journal could not take."""
@@ -227,24 +223,8 @@ class StoreIndex:
                 if not self._leases[blob_id]:
                     del self._leases[blob_id]
 
-    @contextmanager
-    def lease_revocably(self, blob_id: BlobId, revoke: Callable[[], None]) -> Iterator[None]:
-        """Lease a blob for another node. As a last resort, eviction calls `revoke` to end this."""
-        with self.lease(blob_id):
-            revokers = self.revocable_leases.setdefault(blob_id, [])
-            revokers.append(revoke)
-            try:
-                yield
-            finally:
-                revokers.remove(revoke)
-                if not revokers:
-                    del self.revocable_leases[blob_id]
-
     def is_leased(self, blob_id: BlobId) -> bool:
         return blob_id in self._leases
-
-    def is_leased_irrevocably(self, blob_id: BlobId) -> bool:
-        return self._leases[blob_id] > len(self.revocable_leases.get(blob_id, ()))
 
     def touch(self, blob_id: BlobId, now_s: float) -> None:
         """Record a use of a blob. It is saved by the next `flush`."""
@@ -444,9 +424,6 @@ class StoreIndex:
     ) -> None:
         task_id = TaskId(key[1:])
         self.task_count += bool(references) - bool(old)
-        for sign, items in ((-1, old), (1, references)):
-            for item in items:
-                self.peer_quotas.charge(item, sign)
         had, has = ([item.blob_id for item in items] for items in (old, references))
         for blob_id in (*had, *has):
             if (blob_id in had) != (blob_id in has):

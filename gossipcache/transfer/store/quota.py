@@ -1,17 +1,14 @@
-"""Space accounting for the store as a whole, and for each publisher."""
+"""Space accounting for the store."""
 
 from __future__ import annotations
 
 import threading
-from collections import Counter
 from collections.abc import Callable
 from pathlib import PurePath
 
 from gossipcache.errors import NoSpace
-from gossipcache.model.ids import BlobId
 from gossipcache.model.units import format_size, parse_size_or_percentage
 from gossipcache.system.filesystem import Disk
-from gossipcache.transfer.store.rows import Reference
 
 
 class SpaceQuota:
@@ -88,61 +85,3 @@ class SpaceQuota:
             return
         error.required_bytes = size_bytes
         raise error
-
-
-_Publisher = tuple[bytes, bytes]
-"""A peer's public key and invite."""
-
-
-class PeerQuotas:
-    """The space taken by copies of peers' content that other nodes asked this node to keep.
-
-    One peer may use a quarter of the store, and all peers of one invite half of it. Copies beyond
-    that stay only while there is free space, so they do not count against the invite. Every
-    reference is charged in full, even if it shares its blob.
-    """
-
-    def __init__(self) -> None:
-        self._peer_limit_bytes = self._invite_limit_bytes = 0
-        self._bytes_by_peer: Counter[_Publisher] = Counter()
-        self._bytes_by_invite: Counter[bytes] = Counter()
-        self._blobs_by_peer: dict[_Publisher, Counter[BlobId]] = {}
-
-    def resize(self, store_quota_bytes: int) -> None:
-        """Derive the limits from the quota of the whole store."""
-        self._peer_limit_bytes = store_quota_bytes // 4
-        self._invite_limit_bytes = store_quota_bytes // 2
-        self._bytes_by_invite.clear()
-        for (_, invite), size_bytes in self._bytes_by_peer.items():
-            self._bytes_by_invite[invite] += min(size_bytes, self._peer_limit_bytes)
-
-    def charge(self, reference: Reference, sign: int) -> None:
-        """Charge a reference to its publisher if `sign` is 1, or refund it if `sign` is -1."""
-        if reference.invite is None:
-            return
-        peer, limit = (reference.key, reference.invite), self._peer_limit_bytes
-        before = self._bytes_by_peer[peer]
-        self._bytes_by_peer[peer] = after = before + sign * reference.size
-        self._bytes_by_invite[reference.invite] += min(after, limit) - min(before, limit)
-        blobs = self._blobs_by_peer.setdefault(peer, Counter())
-        blobs[reference.blob_id] += sign
-        if not blobs[reference.blob_id]:
-            del blobs[reference.blob_id]
-
-    def is_exceeded(self, key: bytes, invite: bytes | None, extra_bytes: int = 0) -> bool:
-        """Return whether a peer or its invite would be over quota with `extra_bytes` more.
-
-        A publisher without an invite has no quota.
-        """
-        return invite is not None and (
-            self._bytes_by_peer[key, invite] + extra_bytes > self._peer_limit_bytes
-            or self._bytes_by_invite[invite] + extra_bytes > self._invite_limit_bytes
-        )
-
-    def list_blobs_over_quota(self) -> list[BlobId]:
-        """Return the blobs that are charged to publishers who exceed their quota."""
-        found: list[BlobId] = []
-        for peer, blobs in list(self._blobs_by_peer.items()):
-            if self.is_exceeded(*peer):
-                found += blobs
-        return found

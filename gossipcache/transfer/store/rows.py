@@ -50,20 +50,18 @@ RemovalReason = Literal[
     "incomplete",
     "forged",
     "cache",
-    "publisher_quota",
     "spare",
 ]
 """Why a reference is removed. Every reason but `spare` is written to the audit log.
 
-deleted          A user deleted the task, or this copy of it.
-expired          The schedulers confirmed that its TTL has passed.
-superseded       The name refers to other content now.
-unpublished      No record names it, because its import failed.
-incomplete       It lacks pieces, and the space is needed.
-forged           Its manifest claims a digest that the content does not have.
-cache            It was published with `retention="cache"`, and the space is needed.
-publisher_quota  Its publisher exceeds its quota (`PeerQuotas`), and the space is needed.
-spare            Enough other nodes have a copy.
+deleted      A user deleted the task, or this copy of it.
+expired      The schedulers confirmed that its TTL has passed.
+superseded   The name refers to other content now.
+unpublished  No record names it, because its import failed.
+incomplete   It lacks pieces, and the space is needed.
+forged       Its manifest claims a digest that the content does not have.
+cache        It was published with `retention="cache"`, and the space is needed.
+spare        Enough other nodes have a copy.
 """
 
 
@@ -188,8 +186,6 @@ class Reference(Struct, frozen=True, kw_only=True, array_like=True, gc=False):
     is_pending: bool = False
     """Whether a publish is in progress. If so, the reference stays whatever the record says."""
     is_pinned: bool = False
-    invite: bytes | None = None
-    """The publisher's invite, if this copy is charged to the publisher (see `PeerQuotas`)."""
 
     @classmethod
     def create(
@@ -255,7 +251,6 @@ class Reference(Struct, frozen=True, kw_only=True, array_like=True, gc=False):
             Reference.create(signed, state, self.version, self.epoch),
             is_pending=self.is_pending,
             is_pinned=self.with_state(state).is_pinned,
-            invite=self.invite,
         )
 
     def with_state(self, state: ReferenceState) -> Reference:
@@ -282,15 +277,12 @@ def merge_reference(existing: Sequence[Reference], new: Reference) -> list[Refer
     old = next((item for item in existing if item.blob_id == new.blob_id), None)
     if old is not None and old.state != "patch":
         is_update = new.is_current and (new.version > 0 or not old.is_current)
-        is_own_publish = new.is_pending and new.invite is None
-        is_recharged = new.is_current and (new.invite is not None or new.key != old.key)
         new = replace(
             old.with_manifest(new.signed, "current") if is_update else old,
             version=new.version if is_update else old.version,
             epoch=new.epoch if is_update else old.epoch,
             is_pending=old.is_pending or new.is_pending,
             is_pinned=old.is_pinned or new.is_pinned,
-            invite=new.invite if is_own_publish or is_recharged else old.invite,
         )
     return [new, *supersede_references(others, new)]
 

@@ -109,7 +109,6 @@ class Store:
 
     def set_quota(self, limit_bytes: int) -> None:
         self.quota.limit_bytes = limit_bytes
-        self.index.peer_quotas.resize(limit_bytes)
 
     def _measure_unallocated(self) -> int:
         blobs = filter(None, map(self.index.find_blob, list(self.index.incomplete_blobs)))
@@ -845,13 +844,13 @@ class Store:
     ) -> list[BlobId]:
         """Remove blobs along with all their references, and return those that were removed.
 
-        A blob is skipped if it is leased irrevocably, or if its references have changed.
+        A blob is skipped if it is leased, or if its references have changed.
         """
         with self._lock:
             evicted = [
                 blob_id
                 for blob_id, removals in blobs.items()
-                if not self.index.is_leased_irrevocably(blob_id)
+                if not self.index.is_leased(blob_id)
                 and self.index.list_referrers(blob_id) == [item for item, _ in removals]
             ]
             removed = [removal for blob_id in evicted for removal in blobs[blob_id]]

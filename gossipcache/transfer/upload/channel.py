@@ -78,7 +78,7 @@ class SuperSeedingCoordinator:
 
 @dataclass(slots=True)
 class ServedBlob:
-    """A leased blob that is open for upload on one channel."""
+    """A blob that is open for upload on one channel."""
 
     store: Store
     live_pieces: LivePieces

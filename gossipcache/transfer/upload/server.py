@@ -4,13 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager
+from functools import partial
 
 import trio
 
-from gossipcache.errors import IntegrityError, NodeUnreachable, ProtocolError
+from gossipcache.errors import IntegrityError, NodeUnreachable, ProtocolError, TaskNotFound
 from gossipcache.model.ids import BlobId, NodeId
 from gossipcache.net.interface import PieceChannel
 from gossipcache.protocol.messages.transfer import BlobRefusalCode, BlobRefused, OpenBlobRequest
+from gossipcache.system.concurrency import run_with_background
 from gossipcache.system.env import Env
 from gossipcache.system.metrics import Metrics
 from gossipcache.transfer.download.runner import LivePieces
@@ -26,6 +28,9 @@ GUARANTEED_CHANNELS_PER_CHILD = 2
 """Eviction never leaves a child with fewer channels than this."""
 DISK_ERROR_COOLDOWN_S = 10.0
 """How long a blob is refused after a read error, so that reconnecting children learn why."""
+UPLOAD_LEASE_S = 120.0
+"""How long a channel protects its blob from eviction."""
+REMOVAL_POLL_INTERVAL_S = 5.0
 
 
 class PieceServer:
@@ -69,7 +74,7 @@ class PieceServer:
             await self._serve_or_refuse(channel)
         except* ProtocolError:
             self._metrics.count("piece_protocol_errors")
-        except* (trio.EndOfChannel, NodeUnreachable):
+        except* (trio.EndOfChannel, NodeUnreachable, TaskNotFound):
             pass
         except* (OSError, IntegrityError):
             self._metrics.count("piece_read_errors")
@@ -121,7 +126,8 @@ class PieceServer:
     async def _serve_blob(self, channel: PieceChannel, scope: trio.CancelScope) -> None:
         request = await _receive_open_request(channel)
         blob_id = BlobId(request.blob_id)
-        with self._store.index.lease_revocably(blob_id, scope.cancel), ExitStack() as stack:
+        with ExitStack() as lease, ExitStack() as stack:
+            lease.enter_context(self._store.lease(blob_id))
             opened = await self._open_blob(blob_id, stack)
             if not isinstance(opened, ServedBlob):
                 self._metrics.count("piece_tasks_refused")
@@ -137,10 +143,29 @@ class PieceServer:
                 channel, opened, offers, self._env.workers, self._limits, self._metrics
             )
             try:
-                await upload.run(follow=request.follow)
+                await run_with_background(
+                    partial(self._expire_lease, blob_id, lease, scope),
+                    partial(upload.run, follow=request.follow),
+                )
             except* OSError:
                 self._unreadable_until[blob_id] = trio.current_time() + DISK_ERROR_COOLDOWN_S
                 raise
+
+    async def _expire_lease(
+        self, blob_id: BlobId, lease: ExitStack, channel_scope: trio.CancelScope
+    ) -> None:
+        """End a channel's lease after a while, and close the channel if its blob is then removed.
+
+        Otherwise a slow or idle child could keep the blob from being evicted forever.
+        """
+        index = self._store.index
+        await trio.sleep(UPLOAD_LEASE_S)
+        lease.close()
+        while index.is_referenced(blob_id):
+            # A replaced version that is in use stays until its space is needed.
+            index.touch(blob_id, self._scheduler_time())
+            await trio.sleep(REMOVAL_POLL_INTERVAL_S)
+        channel_scope.cancel()  # The disk space is not free while we have the file open.
 
     @contextmanager
     def _register_for_super_seeding(

@@ -225,8 +225,6 @@ def _count_wanted_copies(cluster: SimCluster, reference: Reference) -> int:
     )
     if not is_current or manifest.expires_at is not None or manifest.retention == "cache":
         return 0
-    if reference.invite is not None:  # Its publisher may be over quota.
-        return 1
     return (record.manifest.manifest if record and record.manifest else manifest).copies
 
 

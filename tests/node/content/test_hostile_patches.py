@@ -264,7 +264,6 @@ def test_patch_is_charged_and_removed_when_peer_never_publishes_its_version() ->
 
         await world.run_on_node("n3", attack)
         (stored,) = (item for item in list_references(world, VICTIM) if item.state == "patch")
-        assert stored.invite is not None
         assert stored.size == len(garbage)
         await trio.sleep(PENDING_TTL_S + 10)
         assert list_states(world, VICTIM, "other") == []

@@ -107,13 +107,11 @@ def test_deferred_change_is_written_before_later_one(sim: SimHarness, operation:
     sim.import_bytes(OLD)
     sim.disk.fail_next(operation)
     sim.store.update_references(
-        [TASK], lambda _, items: [replace(item, invite=b"i") for item in items], "best_effort"
+        [TASK], lambda _, items: [replace(item, epoch=7) for item in items], "best_effort"
     )
     pin(sim)
     sim.crash()
-    assert [(item.invite, item.is_pinned) for item in sim.store.index.iter_current()] == [
-        (b"i", True)
-    ]
+    assert [(item.epoch, item.is_pinned) for item in sim.store.index.iter_current()] == [(7, True)]
 
 
 def get_deleted_generations(sim: SimHarness) -> dict[TaskId, int]:

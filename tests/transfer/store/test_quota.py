@@ -1,13 +1,11 @@
 from __future__ import annotations
 
 import pytest
-from msgspec.structs import replace
 
 from gossipcache.errors import NoSpace
-from gossipcache.transfer.store.quota import PeerQuotas
 from tests.fakes.manifests import PIECE, manifest_for, random_content
 from tests.transfer.samples import StoreHarness
-from tests.transfer.store.support import OLD, SimHarness, refer_to
+from tests.transfer.store.support import SimHarness
 
 
 def check_available(harness: StoreHarness, size_bytes: int) -> None:
@@ -54,29 +52,3 @@ def test_free_space_excludes_what_downloads_will_write(
     assert os_harness.store.quota.measure_free_bytes() >= 10_000
     os_harness.delete()
     check_available(os_harness, 20_000)
-
-
-def test_peer_quotas_allow_quarter_per_peer_and_half_per_invite() -> None:
-    def charge(key: bytes, size: int, sign: int = 1) -> None:
-        quotas.charge(replace(refer_to(OLD), key=key, invite=b"i", size=size), sign)
-
-    def check_remaining(key: bytes, size_bytes: int) -> None:
-        assert not quotas.is_exceeded(key, b"i", size_bytes)
-        assert quotas.is_exceeded(key, b"i", size_bytes + 1)
-
-    quotas = PeerQuotas()
-    quotas.resize(1000)
-    charge(b"one", 150)
-    assert quotas.list_blobs_over_quota() == []
-    charge(b"two", 200)
-    check_remaining(b"three", 150)
-    charge(b"two", 700)  # Only 250 of its 900 bytes count against the invite.
-    check_remaining(b"one", 100)
-    check_remaining(b"three", 100)
-    assert quotas.list_blobs_over_quota() == [refer_to(OLD).blob_id]
-    assert not quotas.is_exceeded(b"two", b"another", 250)
-    assert not quotas.is_exceeded(b"two", None, 10_000)
-    quotas.resize(2000)
-    check_remaining(b"three", 350)
-    charge(b"two", 700, -1)
-    check_remaining(b"two", 300)

@@ -38,7 +38,11 @@ from gossipcache.transfer.files.ingest import IngestResult
 from gossipcache.transfer.merkle import MAX_PAGE_BYTES, DigestTree
 from gossipcache.transfer.upload import server
 from gossipcache.transfer.upload.channel import CHANNEL_IDLE_TIMEOUT_S, MIN_UPLOAD_BYTES_PER_S
-from gossipcache.transfer.upload.server import DISK_ERROR_COOLDOWN_S, OPEN_BLOB_TIMEOUT_S
+from gossipcache.transfer.upload.server import (
+    DISK_ERROR_COOLDOWN_S,
+    OPEN_BLOB_TIMEOUT_S,
+    UPLOAD_LEASE_S,
+)
 from gossipcache.transfer.upload.slots import TARGET_CONCURRENT_UPLOADS
 from gossipcache.transfer.upload.super_seeding import OFFER_BATCH_PIECES
 from sim.storage.disk import SimDisk
@@ -950,6 +954,20 @@ async def test_child_gets_new_offer_immediately_after_exhausting_previous(
         assert trio.current_time() == before
 
 
+async def test_upload_continues_after_its_lease_has_ended(
+    parent: SwarmNode, autojump_clock: MockClock
+) -> None:
+    parent.harness.import_bytes(CONTENT)
+    (blob,) = parent.harness.store.index.iter_blobs()
+    async with open_channel(parent) as channel:
+        await send_open_blob(channel)
+        assert parent.harness.store.index.is_leased(blob.blob_id)
+        await trio.sleep(UPLOAD_LEASE_S + 1)
+        assert not parent.harness.store.index.is_leased(blob.blob_id)
+        await channel.send(DigestPageRequest(level=0, first=0, count=1))
+        assert isinstance(await channel.receive(), DigestPageResponse)
+
+
 async def test_offers_stop_when_task_is_deleted(
     parent: SwarmNode, autojump_clock: MockClock
 ) -> None:
@@ -958,8 +976,8 @@ async def test_offers_stop_when_task_is_deleted(
         await send_open_blob(channel, follow=True)
         assert _decode_have(await channel.receive())
         parent.harness.delete()
-        with trio.move_on_after(CHANNEL_IDLE_TIMEOUT_S / 2):
-            raise AssertionError(await channel.receive())
+        with trio.fail_after(UPLOAD_LEASE_S + 1), pytest.raises(trio.EndOfChannel):
+            await channel.receive()
 
 
 @pytest.mark.parametrize("ending", ["is answered", "is taken back", "is lost"])

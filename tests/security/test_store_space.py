@@ -1,0 +1,152 @@
+"""Tests that an untrusted member can neither displace content nor hold it forever."""
+
+from __future__ import annotations
+
+import pytest
+import trio
+
+from gossipcache.errors import NoSpace
+from gossipcache.model.config import StoreConfig
+from gossipcache.node.content.replication import request_copies
+from gossipcache.protocol.manifest import SignedManifest
+from gossipcache.protocol.messages.replication import ReplicationMode
+from gossipcache.protocol.messages.transfer import OpenBlobRequest
+from gossipcache.transfer.upload.server import UPLOAD_LEASE_S
+from sim.cluster.client import SimNode
+from tests.node.content.helpers import (
+    get_current,
+    list_complete,
+)
+from tests.node.harness import PIECE_BYTES, query
+from tests.security.scenario import AttackScenario, run_scenario
+
+SIZE = 2 * PIECE_BYTES
+QUOTA = StoreConfig(quota_bytes=16 * SIZE)
+
+
+async def start_with_peers(cluster: AttackScenario, count: int) -> tuple[str, list[str]]:
+    """Start a scheduler with capacity for 16 tasks, and `count` peers from one invite."""
+    await cluster.start(3)
+    small = cluster.world.add_machine(store=QUOTA).name
+    peers = [cluster.add_member(("peer",)).name for _ in range(count)]
+    await cluster.world.start_all([small, *peers])
+    await cluster.world.wait_converged(4 + count)
+    return small, peers
+
+
+async def fill_with_spare_copies(cluster: AttackScenario, machine: str, count: int) -> list[str]:
+    cids = [f"spare {number:02}" for number in range(count)]
+    for cid in cids:
+        await cluster.world.import_content("n0", cid, SIZE)
+        await cluster.world.export(machine, cid, sync=True)
+    return cids
+
+
+async def request_copy(
+    cluster: AttackScenario,
+    requester: str,
+    target: str,
+    signed: SignedManifest,
+    mode: ReplicationMode = "copy",
+) -> str:
+    """Ask `target` for a copy, and return the error code, or an empty string."""
+    failures = await cluster.world.run_on_node(
+        requester,
+        lambda node: request_copies(node.services, cluster.node_id(target), [signed], mode),
+    )
+    return failures[0].code if failures else ""
+
+
+def test_copy_for_untrusted_member_uses_free_space() -> None:
+    async def test(cluster: AttackScenario) -> None:
+        small, (peer,) = await start_with_peers(cluster, 1)
+        await cluster.world.import_content(peer, "team/model", 16 * SIZE)
+        signed = get_current(cluster.world, peer, "team/model").signed
+        assert await request_copy(cluster, peer, small, signed) == ""
+        assert list_complete(cluster.world, small) == ["team/model"]
+
+    run_scenario(test)
+
+
+@pytest.mark.parametrize("size", [100, 8 * SIZE])
+@pytest.mark.parametrize(
+    ("publisher_is_trusted", "requester_is_trusted", "mode", "code"),
+    [
+        (False, False, "copy", "no_space"),
+        (False, True, "copy", "no_space"),
+        (True, False, "copy", "no_space"),
+        (True, False, "push", "no_space"),
+        (False, True, "push", ""),
+        (True, True, "copy", ""),
+    ],
+)
+def test_copy_evicts_only_when_trusted_member_wants_it(
+    publisher_is_trusted: bool,
+    requester_is_trusted: bool,
+    mode: ReplicationMode,
+    code: str,
+    size: int,
+) -> None:
+    async def test(cluster: AttackScenario) -> None:
+        world = cluster.world
+        small, (peer,) = await start_with_peers(cluster, 1)
+        spare = await fill_with_spare_copies(cluster, small, 16)
+        publisher = "n1" if publisher_is_trusted else peer
+        requester = "n1" if requester_is_trusted else peer
+        await world.import_content(publisher, "team/model", size)
+        await world.export(requester, "team/model", sync=True)
+        signed = get_current(world, publisher, "team/model").signed
+        assert await request_copy(cluster, requester, small, signed, mode) == code
+        is_untouched = list_complete(world, small) == spare
+        assert is_untouched == bool(code)
+
+    run_scenario(test)
+
+
+def test_upload_protects_blob_from_eviction_for_limited_time() -> None:
+    async def test(cluster: AttackScenario) -> None:
+        world = cluster.world
+        small, (peer,) = await start_with_peers(cluster, 1)
+        await world.import_content("n0", "model", 16 * SIZE)
+        await world.export(small, "model", sync=True)
+        blob_id = get_current(world, small, "model").blob_id
+
+        async def hold_channel(node: SimNode) -> None:
+            channel = await node.services.transport.open_channel(cluster.node_id(small))
+            await channel.send(OpenBlobRequest(blob_id=blob_id, follow=False))
+            await channel.receive()
+            with trio.fail_after(UPLOAD_LEASE_S + 30.0), pytest.raises(trio.EndOfChannel):
+                await channel.receive()
+            await channel.aclose()
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(world.run_on_node, peer, hold_channel)
+            await trio.sleep(5.0)
+            with pytest.raises(NoSpace):
+                await world.import_content(small, "mine", SIZE)
+            await trio.sleep(UPLOAD_LEASE_S)
+            await world.import_content(small, "mine", SIZE)
+
+    run_scenario(test)
+
+
+def test_import_keeps_copy_when_local_reader_has_it_open() -> None:
+    async def test(cluster: AttackScenario) -> None:
+        world = cluster.world
+        small, _ = await start_with_peers(cluster, 0)
+        await world.import_content("n0", "model", 16 * SIZE)
+        await world.export(small, "model", sync=True)
+
+        async def read_slowly(node: SimNode) -> None:
+            async with node.open_reader(query("model")) as reader:
+                await trio.sleep(2 * UPLOAD_LEASE_S)
+                assert len(await reader.read(0, reader.size)) == 16 * SIZE
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(world.run_on_node, small, read_slowly)
+            await trio.sleep(UPLOAD_LEASE_S + 5.0)
+            with pytest.raises(NoSpace):
+                await world.import_content(small, "mine", SIZE)
+        await world.import_content(small, "mine", SIZE)
+
+    run_scenario(test)
