@@ -176,7 +176,7 @@ def render_settings() -> str:
         if is_dataclass(item.default_factory):
             group = item.default_factory
             docs |= {f"{item.name}.{name}": doc for name, doc in _parse_field_docs(group).items()}
-    for setting in load_settings({}, {}, "", ""):
+    for setting in load_settings({}, {}, "", "").list_public():
         default = "" if setting.value in (None, (), "") else f"`{_format_value(setting.value)}`"
         lines.append(f"| `{setting.key}` | {default} | {docs.get(setting.key, '')} |")
     return "\n".join(lines) + "\n"

@@ -61,7 +61,7 @@ def test_example_commands_and_options_exist() -> None:
 def test_documented_limits_are_valid_settings() -> None:
     text = (ROOT / "docs/how-to/limit-resources.md").read_text()
     documented = set(re.findall(r"^\| `(.+?)` \|", text, re.MULTILINE))
-    known = {setting.key for setting in load_settings({}, {}, "", "")}
+    known = {setting.key for setting in load_settings({}, {}, "", "").list_public()}
     assert documented
     assert documented <= known
     (example,) = re.findall(r"```toml\n(.+?)```", text, re.DOTALL)

@@ -26,6 +26,7 @@ from gossipcache.home.settings import (
     Setting,
     check_network_settings,
     is_path_setting,
+    is_public_setting,
     load_settings,
     parse_config,
 )
@@ -47,7 +48,7 @@ def show_command(options: GlobalOptions) -> None:
     settings = read_settings(home, {})
     if settings.warning:
         options.notify(settings.warning)
-    rows = [_setting_to_dict(setting) for setting in settings]
+    rows = [_setting_to_dict(setting) for setting in settings.list_public()]
     columns = ("key", "value", "origin", "source")
     options.print_result(
         {"home": str(home.path), "config_file": str(home.config_path), "settings": rows},
@@ -105,7 +106,7 @@ def unset_command(options: GlobalOptions, key: str) -> None:
     """Reset a setting to its default."""
     home = options.home
     saved = parse_config(read_config_text(home), str(home.config_path))
-    if key in saved and key not in load_settings({}, {}, "", "").to_json():
+    if key in saved and not is_public_setting(key):
         home.prepare()
         update_config(home, {key: None})  # An unknown key prevents the node from starting.
         options.print_result({"key": key}, lambda: [f"removed {key}"])

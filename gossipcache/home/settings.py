@@ -16,7 +16,7 @@ from pathlib import PurePath
 from typing import Any, Literal
 
 from gossipcache.errors import NotPermitted, UnsupportedVersion, UsageError
-from gossipcache.model.config import ALL_ROLES, NodeConfig, Role
+from gossipcache.model.config import ALL_ROLES, INTERNAL, NodeConfig, Role
 from gossipcache.model.ids import Address, is_ip_address
 from gossipcache.model.setting_types import (
     MAX_NAME_BYTES,
@@ -68,6 +68,8 @@ class _SettingSpec:
     key: str
     type: Any
     default: Any
+    is_internal: bool = False
+    """Whether only a flag or the environment can set it. See `model.config.INTERNAL`."""
 
     @property
     def env_var(self) -> str:
@@ -78,7 +80,7 @@ _TOP_LEVEL_SPECS = (
     _SettingSpec("name", NodeName, None),
     _SettingSpec("listen", Address, Address("127.0.0.1", 0)),
     _SettingSpec("join", AddressList, ()),
-    _SettingSpec("forget_members", bool, False),
+    _SettingSpec("forget_members", bool, False, is_internal=True),
     _SettingSpec("advertise", UnicastAddress, None),
     _SettingSpec("roles", frozenset[Role], ALL_ROLES),
     _SettingSpec("zone", ZoneName, ""),
@@ -98,8 +100,11 @@ _SECTIONS: dict[str, Any] = {
 
 def _build_section_specs(name: str, section: Any) -> dict[str, _SettingSpec]:
     """Return a specification for each field of the dataclass `section`, keyed by dotted name."""
-    specs = (_SettingSpec(f"{name}.{f.name}", f.type, f.default) for f in fields(section))
-    return {spec.key: spec for spec in specs}
+    specs = {}
+    for field in fields(section):
+        key = f"{name}.{field.name}"
+        specs[key] = _SettingSpec(key, field.type, field.default, field.metadata == INTERNAL)
+    return specs
 
 
 _SPECS = {spec.key: spec for spec in _TOP_LEVEL_SPECS}
@@ -120,6 +125,10 @@ class Settings:
 
     def __iter__(self) -> Iterator[Setting]:
         return iter(self._resolved.values())
+
+    def list_public(self) -> list[Setting]:
+        """Return the settings that users can save in `config.toml`."""
+        return [setting for setting in self if is_public_setting(setting.key)]
 
     def lookup(self, key: str) -> Setting:
         """Return the setting `key`, or raise `UsageError` if there is no such setting."""
@@ -258,6 +267,11 @@ def to_toml_value(key: str, value: object) -> object:
     return value
 
 
+def is_public_setting(key: str) -> bool:
+    """Return whether users can save `key` in `config.toml`."""
+    return key in _SPECS and not _SPECS[key].is_internal
+
+
 def is_path_setting(key: str) -> bool:
     """Return whether `key` names a file. Raise `UsageError` if there is no such setting."""
     return get_parser(_find_spec(key).type) is get_parser(AbsolutePath)
@@ -337,11 +351,11 @@ def _is_container_link_variable(variable: str, value: str) -> bool:
 
 def _find_spec(key: str, file_name: str = "") -> _SettingSpec:
     """Return the declaration of `key`, or raise `UsageError` with a suggestion."""
-    if key in _SPECS:
+    if is_public_setting(key):
         return _SPECS[key]
     import difflib
 
-    matches = difflib.get_close_matches(key, _SPECS, n=1)
+    matches = difflib.get_close_matches(key, filter(is_public_setting, _SPECS), n=1)
     suggestion = f"did you mean '{matches[0]}'?" if matches else None
     if file_name:
         hint = suggestion or f"run 'gossipcache config unset {key}'"

@@ -3,7 +3,7 @@
 Each field of a section class, such as `StoreConfig`, is a setting. To add one, add a field with a
 default: its type selects the parser (see `setting_types`) and its docstring goes into the generated
 reference. `gossipcache.home.settings` loads the values. Protocol parameters that operators should
-not tune are constants in the modules that use them.
+not tune are constants in the modules that use them, or `INTERNAL` fields if tests must vary them.
 """
 
 from dataclasses import dataclass, field
@@ -28,31 +28,35 @@ from gossipcache.model.setting_types import (
 Role = Literal["peer", "scheduler"]
 ALL_ROLES: frozenset[Role] = frozenset(("peer", "scheduler"))
 
+INTERNAL = {"is_internal": True}
+"""The metadata of a field that is not a setting: `config.toml` and `config set` refuse it.
+
+Tests of real processes set it in the environment.
+"""
+
 
 @dataclass(frozen=True, slots=True)
 class SwimConfig:
-    """Settings for failure detection with SWIM and Lifeguard (Dadgar et al., 2018).
+    """Parameters of failure detection with SWIM and Lifeguard (Dadgar et al., 2018).
 
     The defaults suit a single data centre.
     """
 
-    probe_interval_s: Interval = 1.0
+    probe_interval_s: Interval = field(default=1.0, metadata=INTERNAL)
     """How often a node probes another member. Gossip and anti-entropy scale with it, so a shorter
     interval detects failures sooner but costs more traffic."""
-    probe_timeout_s: Duration = 0.5
-    """How long to wait for the response to a direct probe before probing through other members."""
-    suspicion_factor: Multiplier = 3.0
+    suspicion_factor: Multiplier = field(default=3.0, metadata=INTERNAL)
     """The minimum time, in probe intervals, before a suspect member is declared dead in a cluster
     with ten schedulers. It grows by half for each tenfold increase in their number."""
-    dead_member_ttl_s: Duration = 24 * 3600.0
+    dead_member_ttl_s: Duration = field(default=24 * 3600.0, metadata=INTERNAL)
     """How long to remember a dead member and keep trying to reconnect to it."""
 
 
 @dataclass(frozen=True, slots=True)
 class RecordConfig:
-    """Settings for accessing task records, each of which is replicated on three schedulers."""
+    """Parameters for accessing task records, each of which is replicated on three schedulers."""
 
-    request_timeout_s: Duration = 2.0
+    request_timeout_s: Duration = field(default=2.0, metadata=INTERNAL)
     """How long to wait for the schedulers before a cached file is served without their
     confirmation, and for one of them to respond to a listing."""
 
@@ -61,8 +65,8 @@ class RecordConfig:
 class TransferConfig:
     """Settings for uploads and downloads between nodes."""
 
-    leaf_size_bytes: Size = 2**20
-    """The size of the leaves of Merkle trees, for tests. It must be the same on every node."""
+    leaf_size_bytes: Size = field(default=2**20, metadata=INTERNAL)
+    """The size of the leaves of Merkle trees. It must be the same on every node."""
     max_uploads: PositiveCount = 64
     """The maximum number of concurrent piece uploads. Normally four run at a time, and more are
     started only when some are slow."""
@@ -75,7 +79,7 @@ class TransferConfig:
     no_progress_timeout_s: Duration = 45.0
     """How long a download may receive no data before it fails. With the default, a stalled command
     fails within a minute, including the lookup and diagnosis."""
-    checkpoint_interval_s: Interval = 30.0
+    checkpoint_interval_s: Interval = field(default=30.0, metadata=INTERNAL)
     """How often a download pauses its writes to flush its progress to disk. After a crash, the
     pieces received since the last checkpoint are downloaded again."""
 
@@ -93,8 +97,6 @@ class StoreConfig:
     """Files that have not been used for this long may be evicted. Disabled by default."""
     gc_interval_s: Interval = 60.0
     """How often garbage collection runs."""
-    scrub_age_s: Duration = 30 * 24 * 3600.0
-    """How long after its last verification content is checked again in the background."""
     repair_grace_period_s: Duration = 600.0
     """How long a node that was stopped may stay offline before its copies are created elsewhere.
     It should cover a reboot. Set it on the schedulers. A node that was drained, forgotten or

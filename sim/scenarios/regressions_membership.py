@@ -33,7 +33,6 @@ OUTAGE_S = 120.0
 HOUR_S = 3600.0
 SLOW_SWIM_CONFIG = SwimConfig(
     probe_interval_s=60.0,
-    probe_timeout_s=30.0,
     dead_member_ttl_s=HOUR_S,
 )
 """Probe 60 times slower than the default, and retain dead members for an hour, not a day."""

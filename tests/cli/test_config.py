@@ -46,7 +46,7 @@ def test_set_preserves_comments(run: RunCli, config: Path) -> None:
         'store.quota_bytes = "1GiB"\nlog_level = "info"',
         '"store.quota_bytes" = "1GiB"',
         'store = { quota_bytes = "1GiB" }',
-        'store.quota_bytes = 1\nlog_level = "info"\nstore.gc_interval_s = 5\n[swim]\n',
+        'store.quota_bytes = 1\nlog_level = "info"\nstore.idle_ttl_s = 5\n[transfer]\n',
     ],
 )
 def test_set_and_unset_round_trip_in_any_layout(run: RunCli, config: Path, text: str) -> None:
@@ -129,7 +129,7 @@ def test_limit_applies_to_running_node(run: RunCli, daemon: FakeDaemon) -> None:
 
 
 def test_update_keeps_all_changes_when_concurrent(home: Home) -> None:
-    keys = ["swim.suspicion_factor", "store.quota_bytes", "transfer.max_uploads", "gateway.copies"]
+    keys = ["drain_timeout_s", "store.quota_bytes", "transfer.max_uploads", "gateway.copies"]
     with ThreadPoolExecutor() as pool:
         list(pool.map(lambda key: update_config(home, {key: "7"}), keys))
     assert [read_settings(home, {})[key] for key in keys] == [7] * len(keys)

@@ -91,17 +91,12 @@ def test_section_values_are_parsed_with_units() -> None:
     upload_rate = "100MiB/s"
     download_rate = "none"
     max_uploads = 16
-    [swim]
-    probe_interval_s = 0.5
-    suspicion_factor = 5
     """
     config = load(text).to_node_config(PurePath("/h"), host_name="box.example", networked=True)
     assert config.store.quota_bytes == 1_500_000_000
     assert config.store.idle_ttl_s == 7 * 86400
-    assert config.swim.probe_interval_s == 0.5
     assert config.transfer.upload_rate == 100 * 2**20
     assert (config.transfer.download_rate, config.transfer.max_uploads) == (None, 16)
-    assert config.swim.suspicion_factor == 5
     assert config.join == (Address("127.0.0.1", 1), Address("::1", 2))
     assert config.name == "box"
 
@@ -140,7 +135,7 @@ def test_node_config_has_no_addresses_when_not_networked() -> None:
         ("[transfer]\nupload_rate = '12/s'", "transfer.upload_rate"),
         ("[transfer]\nupload_rate = 'fast'", "fast"),
         ("[store]\nquota_bytes = inf", "store.quota_bytes"),
-        ("[swim]\nprobe_interval_s = 0", "swim.probe_interval_s"),
+        ("[transfer]\nmax_uploads = 0", "transfer.max_uploads"),
         ("[records]\nreplicas = 0", "records.replicas"),
         ("insecure_plaintext = 'perhaps'", "perhaps"),
         ("= broken", "TOML"),
@@ -151,6 +146,14 @@ def test_error_names_file_and_invalid_value(text: str, fragment: str) -> None:
         load(text)
     assert "config.toml" in caught.value.message
     assert caught.value.hint
+
+
+@pytest.mark.parametrize("key", ["swim.probe_interval_s", "forget_members"])
+def test_internal_parameter_is_not_a_setting(key: str) -> None:
+    assert load("", {f"GOSSIPCACHE_{key.replace('.', '_').upper()}": "1"})[key] == 1
+    assert key not in [setting.key for setting in load("").list_public()]
+    with pytest.raises(UsageError):
+        load(f'{key} = "1"')
 
 
 def test_zone_must_be_short_and_printable() -> None:

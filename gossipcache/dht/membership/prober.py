@@ -22,6 +22,8 @@ from gossipcache.protocol.messages.membership import Ack, IndirectPing, Nack, Pi
 INDIRECT_PROBE_COUNT = 3
 """How many members are asked to probe a target that missed a direct probe."""
 MAX_RELAYED_PINGS = 256
+_DIRECT_TIMEOUT_FRACTION = 0.5
+"""The part of a probe interval after which we probe through other members."""
 _NACK_TIMEOUT_FRACTION = 0.8
 """The fraction of the probe timeout that a relay waits, so that its nack still arrives in time."""
 
@@ -86,6 +88,7 @@ class Prober:
         emit: Callable[[SwimEffect], None],
     ) -> None:
         self._config = config
+        self._direct_timeout_s = config.probe_interval_s * _DIRECT_TIMEOUT_FRACTION
         self._table = table
         self._timers = timers
         self._health = health
@@ -164,9 +167,7 @@ class Prober:
             target.node_id, origin, source, request.sequence
         )
         self._send_ping(target, sequence)
-        self._timers.set(
-            ("relay", sequence), now + self._config.probe_timeout_s * _NACK_TIMEOUT_FRACTION
-        )
+        self._timers.set(("relay", sequence), now + self._direct_timeout_s * _NACK_TIMEOUT_FRACTION)
 
     def on_relay_timeout(self, sequence: int) -> None:
         """Send a nack to the origin of a relayed ping that timed out."""
@@ -207,13 +208,13 @@ class Prober:
         self._probes[sequence] = probe = _PendingProbe(
             target.node_id,
             deadline=now + config.probe_interval_s * factor,
-            indirect_timeout_s=(config.probe_interval_s - config.probe_timeout_s) * factor,
+            indirect_timeout_s=(config.probe_interval_s - self._direct_timeout_s) * factor,
             timer=("direct", sequence),
             was_alive=target.state == "alive",
         )
         self._sequences[target.node_id] = sequence
         self._send_ping(target, sequence)
-        self._timers.set(probe.timer, now + config.probe_timeout_s * factor)
+        self._timers.set(probe.timer, now + self._direct_timeout_s * factor)
         return sequence
 
     def _escalate_to_indirect_probe(

@@ -39,6 +39,8 @@ COMPACTION_INTERVAL_S = 24 * 3600.0
 DELETION_PROOF_TTL_S = 30 * 24 * 3600.0
 POLL_INTERVAL_S = 2.0
 """How often to check for released, unsynced and suspect blobs."""
+SCRUB_AGE_S = 30 * 24 * 3600.0
+"""How long after its last verification content is checked again in the background."""
 SCRUB_SCAN_INTERVAL_S = 3600.0
 MAX_SCRUBBED_PER_SCAN = 50_000
 SCRUB_BYTES_PER_S = 2**20
@@ -211,16 +213,15 @@ async def cleanup_loop(services: NodeContext) -> None:
 
 
 async def scrub_loop(services: NodeContext) -> None:
-    """Slowly verify the blobs that have gone unverified for `scrub_age_s`, until cancelled."""
+    """Slowly verify the blobs that have gone unverified for `SCRUB_AGE_S`, until cancelled."""
     config = services.config.store
-    scan_interval_s = max(config.gc_interval_s, min(SCRUB_SCAN_INTERVAL_S, config.scrub_age_s / 10))
     while True:
-        before_s = services.records.clock.now() - config.scrub_age_s
+        before_s = services.records.clock.now() - SCRUB_AGE_S
         find_due = partial(_find_unverified_blobs, services.store, before_s)
         for blob in await services.env.workers.run(find_due):
             await _scrub(services, blob)
             await trio.sleep(min(config.gc_interval_s, max(1.0, blob.size / SCRUB_BYTES_PER_S)))
-        await trio.sleep(scan_interval_s)
+        await trio.sleep(SCRUB_SCAN_INTERVAL_S)
 
 
 def _find_unverified_blobs(store: Store, before_s: float) -> list[Blob]:

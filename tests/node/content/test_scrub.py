@@ -35,7 +35,12 @@ SIZE = 4 * PIECE_BYTES
 @pytest.mark.parametrize(
     ("is_readable", "bad"), [(True, 1), (False, 0)], ids=["flipped bit", "unreadable digests"]
 )
-def test_background_scrub_repairs_corruption(is_readable: bool, bad: int) -> None:
+def test_background_scrub_repairs_corruption(
+    is_readable: bool, bad: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("gossipcache.node.content.maintenance.SCRUB_AGE_S", 100.0)
+    monkeypatch.setattr("gossipcache.node.content.maintenance.SCRUB_SCAN_INTERVAL_S", 10.0)
+
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
         await world.export("n1", "report")
@@ -48,7 +53,7 @@ def test_background_scrub_repairs_corruption(is_readable: bool, bad: int) -> Non
         assert node.metrics.value("pieces_corrupt") == bad
         assert (await world.run_on_node("n1", lambda node: node.verify(None))).bad == {}
 
-    run_in_cluster(test, store=StoreConfig(scrub_age_s=100.0, gc_interval_s=10.0))
+    run_in_cluster(test, store=StoreConfig(gc_interval_s=10.0))
 
 
 def test_verify_refetches_unreadable_task_and_continues() -> None:
