@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import shutil
 import signal
-import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from datetime import timedelta
@@ -93,7 +92,7 @@ def _add_setting_options(command: F) -> F:
         click.option("--metrics", metavar="HOST:PORT",
                      help="Serve Prometheus metrics on this address."),
         click.option("--shared-socket", metavar="PATH", callback=_resolve_path_option, hidden=True,
-                     help="Additional control socket for users in its directory's group."),
+                     help="Socket for its directory's group, without administration."),
         click.option("--quota", metavar="SIZE", help="Maximum size of the cache, such as 100GiB."),
         click.option("--upload-rate", metavar="RATE", help="Upload limit, such as 100MiB/s."),
         click.option("--download-rate", metavar="RATE", help="Download limit, such as 100MiB/s."),
@@ -317,31 +316,14 @@ def stop_command(options: GlobalOptions) -> None:
     if was_running:
         sole_copies = stop_node(home, report_sole_copies=True)
     elif client.is_node_listening() and client.uses_system_node:
-        was_running, sole_copies = True, _stop_system_node(client)
+        # The shared socket refuses this, with a hint that names the node's home.
+        client.call("POST", "/v1/stop", timeout_s=STOP_TIMEOUT_S)
     sole_copies = sole_copies or {"tasks": []}
     _warn_about_sole_copies(options, sole_copies)
     message = "stopped" if was_running else f"no node is running in {home.path}"
     options.print_result(
         {"stopped": was_running, "only_here": sole_copies["tasks"]}, lambda: [message]
     )
-
-
-def _stop_system_node(client: ControlClient) -> dict[str, Any] | None:
-    """Stop the system-wide node, and return its report of the tasks that no other node has.
-
-    Raises `NotPermitted` if the caller is an unprivileged user.
-    """
-    body = {"report_unreplicated": True}
-    response = client.call("POST", "/v1/stop", body=body, timeout_s=STOP_TIMEOUT_S)
-    deadline = time.monotonic() + STOP_TIMEOUT_S
-    while client.is_node_listening() and client.uses_system_node:
-        if time.monotonic() >= deadline:
-            raise TimedOut(
-                f"the system-wide node did not stop within {STOP_TIMEOUT_S:g} seconds",
-                "run 'sudo systemctl stop gossipcache'",
-            )
-        time.sleep(0.02)
-    return response.get("unreplicated")
 
 
 def _warn_about_sole_copies(options: GlobalOptions, sole_copies: dict[str, Any]) -> None:

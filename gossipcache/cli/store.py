@@ -126,7 +126,7 @@ def gc_command(options: GlobalOptions, dry_run: bool) -> None:
     Checkouts returned by Cache.get() are removed once their content has left the cache, even if a
     program is using them.
 
-    On a system-wide node, users other than root can remove only their own checkouts (exit code 10).
+    The users of a system-wide node can remove only their own checkouts (exit code 10).
     """
     from gossipcache.client.arguments import find_checkout_root
     from gossipcache.client.checkout_cache import CheckoutCache, look_up_tasks

@@ -6,10 +6,11 @@ administrators unless it declares `role="user"`.
 
 from __future__ import annotations
 
-import os
+import shlex
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 from functools import partial
+from pathlib import Path
 from typing import Any, Literal
 
 import trio
@@ -74,6 +75,8 @@ from gossipcache.transfer.files.mtimes import MAX_PACKED_BYTES
 MAX_COPIES = 1000
 """Maximum number of copies that an import can request."""
 
+Role = Literal["admin", "user"]
+
 
 @dataclass(frozen=True, slots=True)
 class ApiRoute:
@@ -87,8 +90,8 @@ class ApiRoute:
     """The named tuple that is built from the path, the query and the JSON body."""
     parsers: FieldParsers = field(default_factory=dict)
     """Parsers for the fields of `request_type`. Every numeric or binary field needs one."""
-    role: Literal["admin", "user"] = "admin"
-    """Who may call the route. Any local user who can open the socket has the role "user"."""
+    role: Role = "admin"
+    """The role that a caller needs. A route for users must never reveal or create credentials."""
     action: str = ""
     """A verb phrase, such as "stop the node", for the permission error that non-admins get."""
     raw_body: bool = False
@@ -263,20 +266,23 @@ ROUTES = (
 class ControlApi:
     """The request handler for the control API.
 
-    Root, the node's own user and clients of the console are administrators. Other users may
-    call only routes with the role "user". The `stop` callback starts a graceful shutdown of the
-    process.
+    The listener decides the caller's role, because a uid does not: root in a container that mounts
+    the shared socket is not the machine's administrator. The `stop` callback starts a graceful
+    shutdown of the process.
     """
 
-    def __init__(self, node: Node, stop: Callable[[], None], low_limits: Mapping[str, int]) -> None:
+    def __init__(
+        self, node: Node, home: Path, stop: Callable[[], None], low_limits: Mapping[str, int]
+    ) -> None:
         self._node = node
+        self._home = home
         self._low_limits = dict(low_limits)
         self._stop = stop
         self.active_requests = 0
         self.last_request_at = trio.current_time()
         self.request_received = trio.Event()
 
-    async def handle(self, exchange: Exchange) -> None:
+    async def handle(self, exchange: Exchange, role: Role) -> None:
         """Serve one request. Pass any `GossipcacheError` that this raises to `send_error`."""
         self.active_requests += 1
         self.request_received.set()
@@ -284,7 +290,7 @@ class ControlApi:
             current_caller.set(Caller(str(exchange.request.user)))
         try:
             with collect_warnings() as exchange.warnings:
-                await self._dispatch(exchange)
+                await self._dispatch(exchange, role)
         finally:
             self.active_requests -= 1
             self.last_request_at = trio.current_time()
@@ -303,17 +309,23 @@ class ControlApi:
             return
         await exchange.respond(status_for_error(error), encode_error_line(error), [JSON_HEADER])
 
-    async def _dispatch(self, exchange: Exchange) -> None:
+    async def _dispatch(self, exchange: Exchange, role: Role) -> None:
         request = exchange.request
         if len(request.query) != len(request.query_items):
             raise UsageError("duplicate query parameter")
         route, path_params = _find_route(request)
-        uid = _get_non_admin_uid(request)
-        _check_role(route, uid)
+        is_admin = role == "admin"
+        if route.role == "admin" and not is_admin:
+            action = route.action or f"call {route.method} {route.path}"
+            raise NotPermitted(
+                f"cannot {action}: the shared socket grants no administration",
+                f"run the command as root with '--home {shlex.quote(str(self._home))}',"
+                " on the machine or in the container where the node runs",
+            )
         call = ApiCall(
             exchange,
             self._node,
-            uid is None,
+            is_admin,
             self._stop,
             self._low_limits,
             lambda: self.active_requests,
@@ -341,18 +353,3 @@ def _find_route(request: HttpRequest) -> tuple[ApiRoute, dict[str, str]]:
         hint = f"use {' or '.join(allowed_methods)}"
         raise UsageError(f"method not allowed: {request.method}", hint)
     raise NotFound(f"no such path: /{'/'.join(request.path)}", "see the control API reference")
-
-
-def _check_role(route: ApiRoute, uid: int | None) -> None:
-    if uid is not None and route.role != "user":
-        action = route.action or f"call {route.method} {route.path}"
-        raise NotPermitted(
-            f"cannot {action}: user {uid} is not an administrator of this system-wide node",
-            "run the command as root, or start your own node with"
-            " 'gossipcache --home ~/my-node node start'",
-        )
-
-
-def _get_non_admin_uid(request: HttpRequest) -> int | None:
-    """Return the caller's uid, or None if the caller is an administrator."""
-    return None if request.user in (None, 0, os.geteuid()) else request.user

@@ -121,7 +121,7 @@ class Console(Frontend):
             check_public_name("/".join(changes["path"][2:3]))
         exchange.request = replace(request, **changes)
         try:
-            await self._api.handle(exchange)
+            await self._api.handle(exchange, "user")
         finally:
             exchange.request = request  # The gateway routes errors by the original path.
 

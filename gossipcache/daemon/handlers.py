@@ -454,8 +454,9 @@ async def fetch_task(call: ApiCall, request: FetchRequest) -> None:
     the result is not verified yet, it is followed by a second result or an error.
     """
     exchange = call.exchange
-    if exchange.request.user != os.geteuid():  # Other users must not end up with our files.
-        request = request._replace(output_device=None)
+    if not call.is_admin or exchange.request.user != os.geteuid():
+        # Other users must not end up with our files, even if they have our uid in a container.
+        request = request._replace(output_device=None, link=False)
     with ExitStack() as stack:
         async with _open_received_file(exchange, None) as fallback_file:
 

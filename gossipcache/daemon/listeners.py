@@ -14,7 +14,7 @@ from types import MappingProxyType
 
 import trio
 
-from gossipcache.daemon.api import ControlApi
+from gossipcache.daemon.api import ControlApi, Role
 from gossipcache.daemon.token_file import TokenFile
 from gossipcache.errors import NotFound, UsageError
 from gossipcache.home.directory import Home, short_socket_path
@@ -54,7 +54,7 @@ class ControlServer:
         low_limits: Mapping[str, int] = MappingProxyType({}),
     ) -> None:
         self._home = home
-        self.api = ControlApi(node, stop, low_limits)
+        self.api = ControlApi(node, home.path, stop, low_limits)
 
     async def serve(
         self,
@@ -64,8 +64,8 @@ class ControlServer:
     ) -> None:
         """Serve the control API until cancelled. The caller must hold the home directory's lock.
 
-        `shared` is the path of a second socket, open to the group that owns its directory. Raises
-        `UsageError` if `shared` cannot be bound.
+        `shared` is the path of a second socket, which is open to the group that owns its
+        directory and grants no administration. Raises `UsageError` if `shared` cannot be bound.
         """
         try:
             async with trio.open_nursery() as nursery:
@@ -73,10 +73,10 @@ class ControlServer:
                 if shared is not None:
                     max_per_user = max(1, max_connections // SHARED_SOCKET_LIMIT_DIVISOR)
                     await self._start_unix_server(
-                        nursery, _listen_on_shared_socket(shared), max_per_user
+                        nursery, _listen_on_shared_socket(shared), "user", max_per_user
                     )
                 private = _listen_unix(self._home.prepare_control_path(), PRIVATE_SOCKET_MODE)
-                await self._start_unix_server(nursery, private, max_connections)
+                await self._start_unix_server(nursery, private, "admin", max_connections)
                 task_status.started()
         finally:
             # Leave the shared socket in place, so that `autostart` waits for the node to restart.
@@ -84,10 +84,11 @@ class ControlServer:
                 self._home.control_path.unlink(missing_ok=True)
 
     async def _start_unix_server(
-        self, nursery: trio.Nursery, listener: trio.SocketListener, max_connections: int
+        self, nursery: trio.Nursery, listener: trio.SocketListener, role: Role, max_connections: int
     ) -> None:
         """Start serving a Unix socket, allowing each user up to `max_connections` connections."""
-        server = HttpServer(self.api.handle, self.api.send_error, max_connections)
+        handle = partial(self.api.handle, role=role)
+        server = HttpServer(handle, self.api.send_error, max_connections)
         await nursery.start(partial(server.serve, listener, is_unix_socket=True))
 
     async def wait_idle(self, idle_s: float) -> None:
@@ -140,7 +141,7 @@ class ControlServer:
             check_same_origin(exchange.request, allow_links=True)
             if exchange.request.path not in METRICS_PORT_PATHS:
                 raise NotFound("no such path on the metrics port", "use /metrics or /health")
-            await self.api.handle(exchange)
+            await self.api.handle(exchange, "user")
 
         async with trio.open_nursery() as nursery:
             server = HttpServer(handle, self.api.send_error)

@@ -22,7 +22,6 @@ from gossipcache.errors import (
     IntegrityError,
     Interrupted,
     NodeUnreachable,
-    NotPermitted,
     TaskNotFound,
     TimedOut,
     UsageError,
@@ -63,22 +62,6 @@ def add_task(fake: FakeDaemon, data: bytes, cid: str = "x", tag: str = "") -> No
 def test_socket_is_accessible_only_to_owner(fake: FakeDaemon) -> None:
     assert stat.S_IMODE(fake.home.control_path.stat().st_mode) == 0o600
     assert stat.S_IMODE(fake.home.path.stat().st_mode) == 0o700
-
-
-def test_unprivileged_user_cannot_call_admin_routes(
-    fake: FakeDaemon, client: ControlClient, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("gossipcache.daemon.api._get_non_admin_uid", lambda _request: 1000)
-    for path in ("status", "members", "tasks", "cluster", "limits"):
-        client.call("GET", f"/v1/{path}")
-    client.upload("/v1/tasks", query={"cid": "x"}, parts=[b"data"])
-    assert fake.node.requests[-1] == ImportRequest(None, "x")
-    for method, path in (
-        ("POST", "stop"), ("POST", "drain"), ("POST", "gc"), ("POST", "verify"), ("PUT", "limits"),
-        ("PUT", "cluster"), ("POST", "invites"), ("POST", "revocations"), ("POST", "recovery"),
-    ):  # fmt: skip
-        with pytest.raises(NotPermitted, match="user 1000"):
-            client.call(method, f"/v1/{path}")
 
 
 def test_socket_path_may_exceed_sun_path_limit(tmp_path: Path) -> None:

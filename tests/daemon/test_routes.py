@@ -13,7 +13,7 @@ from gossipcache.daemon.api import ROUTES, ApiRoute
 from gossipcache.daemon.params import MembersParams, parse_seconds
 from gossipcache.errors import NotPermitted
 from gossipcache.home.directory import Home
-from tests.fakes.served import run_fake_daemon
+from tests.fakes.served import FakeDaemon, run_fake_daemon
 
 USER_ROUTES = {
     "GET /health",
@@ -55,10 +55,9 @@ USER_ROUTES = {
 
 
 @pytest.fixture
-def client(tmp_path: Path) -> Iterator[ControlClient]:
-    home = Home(tmp_path / "home")
-    with run_fake_daemon(home):
-        yield ControlClient(home)
+def fake(tmp_path: Path) -> Iterator[FakeDaemon]:
+    with run_fake_daemon(Home(tmp_path / "home")) as running:
+        yield running
 
 
 def test_user_routes_match_allowlist() -> None:
@@ -72,23 +71,22 @@ def test_routes_are_unique() -> None:
 
 @pytest.mark.parametrize("method", ["GET", "POST"])
 def test_new_route_requires_admin_by_default(
-    client: ControlClient, monkeypatch: pytest.MonkeyPatch, method: str
+    fake: FakeDaemon, monkeypatch: pytest.MonkeyPatch, method: str
 ) -> None:
     monkeypatch.setattr(api, "ROUTES", (ApiRoute(method, "/v1/new", handlers.get_health),))
-    assert client.call(method, "/v1/new") == {"status": "ok"}
-    monkeypatch.setattr(api, "_get_non_admin_uid", lambda _request: 1000)
-    with pytest.raises(NotPermitted, match=f"{method} /v1/new.*user 1000"):
-        client.call(method, "/v1/new")
+    assert ControlClient(fake.home).call(method, "/v1/new") == {"status": "ok"}
+    with pytest.raises(NotPermitted):
+        ControlClient(fake.shared_home).call(method, "/v1/new")
 
 
-def test_admin_routes_reject_ordinary_user(
-    client: ControlClient, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(api, "_get_non_admin_uid", lambda _request: 1000)
+def test_shared_socket_refuses_admin_routes_even_to_user_of_node(fake: FakeDaemon) -> None:
+    client = ControlClient(fake.shared_home)
+    client.call("GET", "/v1/status")
     for route in ROUTES:
         if route.role == "admin":
-            with pytest.raises(NotPermitted, match="user 1000"):
+            with pytest.raises(NotPermitted) as caught:
                 client.call(route.method, route.path.format(cid="x"))
+            assert f"--home {fake.home.path}" in caught.value.hint
 
 
 def test_route_requires_parser_for_numeric_field() -> None:

@@ -243,17 +243,23 @@ def test_users_can_modify_files_of_other_users(shared: SharedMachine) -> None:
     shared.gossipcache(ALICE, "delete", "one")
 
 
-def test_only_admin_can_stop_or_configure_node(shared: SharedMachine) -> None:
-    for command in (
-        ("node", "stop"), ("node", "drain"), ("gc",), ("verify",), ("cluster", "init"),
-    ):  # fmt: skip
-        refusal = shared.expect_denied(ALICE, *command)
-        assert "hint: " in refusal
-    shared.gossipcache(0, "verify")
+def test_administration_needs_home_even_for_root(shared: SharedMachine) -> None:
+    shared.stop()
+    at_home = ("--home", "/var/lib/gossipcache")
+    shared.gossipcache(NODE, *at_home, "cluster", "init", "--listen", "0.0.0.0:7101")
+    shared.gossipcache(NODE, *at_home, "node", "stop")
+    shared.start()
+    shared.expect_denied(ALICE, "cluster", "init")
+    shared.expect_denied(ALICE, "node", "drain")
     limit = ("config", "set", "transfer.upload_rate", "1MB/s")
-    changed = shared.gossipcache(NODE, "--home", "/var/lib/gossipcache", "--json", *limit)
+    changed = shared.gossipcache(NODE, *at_home, "--json", *limit)
     assert not json.loads(changed.stdout)["restart_needed"]
-    assert "stopped" in shared.gossipcache(0, "node", "stop").stdout
+    for command in (("gc",), ("verify",), ("cluster", "invite"), ("node", "stop")):
+        for user in (ALICE, 0):
+            assert " ".join(at_home) in shared.expect_denied(user, *command)
+        shared.gossipcache(0, *command, *at_home)
+    # Files that belong to root would lock the service out of its own home.
+    assert shared.run(0, "find", "/var/lib/gossipcache", "-user", "root").stdout == ""
     assert shared.node is not None
     assert shared.node.wait(COMMAND_TIMEOUT_S) == 0
 

@@ -20,6 +20,8 @@ class FakeDaemon:
 
     def __init__(self, home: Home) -> None:
         self.home = home
+        self.shared_home = Home(home.path / "shared")
+        """Clients of this home connect to the shared socket."""
         self.node = FakeNode()
         self.stopped = threading.Event()
         self._ready = threading.Event()
@@ -31,10 +33,12 @@ class FakeDaemon:
 
     async def _main(self) -> None:
         self._token = trio.lowlevel.current_trio_token()
+        self.shared_home.prepare()
+        shared = self.shared_home.prepare_control_path()
         with self.home.lock_node(), self._scope:
             async with trio.open_nursery() as nursery:
                 server = ControlServer(self.home, self.node, self._scope.cancel)
-                await nursery.start(server.serve)
+                await nursery.start(server.serve, shared)
                 self.home.write_running_node(RunningNode(os.getpid(), "foreground"))
                 self._ready.set()
         self.stopped.set()
