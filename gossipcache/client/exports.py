@@ -13,7 +13,6 @@ import os
 import stat
 import time
 from binascii import a2b_base64
-from collections import Counter
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
 from functools import partial
@@ -145,8 +144,6 @@ def _fetch_and_materialize(
         from gossipcache.transfer.files.atomic_write import OutputOptions
         from gossipcache.transfer.files.materialize import materialize_content
 
-        if result["is_commit"]:
-            return _export_commit(client, target, request, result, content, on_progress)
         options, token = OutputOptions.from_request(request), os.urandom(8).hex()
         warn = result["warnings"].append
         method = materialize_content(
@@ -155,60 +152,6 @@ def _fetch_and_materialize(
     if request.times and not content.times:
         warn(MISSING_MTIMES_WARNING)
     return result, method
-
-
-def _export_commit(
-    client: ControlClient,
-    target: PurePath,
-    request: ExportRequest,
-    result: dict[str, Any],
-    document: ContentFile,
-    on_progress: RawProgressCallback | None,
-) -> tuple[dict[str, Any], str]:
-    """Write the files of a Hub commit as a directory, and return the combined result."""
-    from gossipcache.protocol.index import MAX_INDEX_BYTES, decode_index
-    from gossipcache.system.disk import OsDisk
-    from gossipcache.transfer.files.atomic_write import OutputOptions
-    from gossipcache.transfer.files.listing import FileEntry, build_commit_listing
-    from gossipcache.transfer.files.materialize import materialize_files
-
-    data = document.file.read_at(0, min(document.size, MAX_INDEX_BYTES))
-    listing = build_commit_listing(decode_index(data))
-    deadline = request.timeout_s and time.monotonic() + request.timeout_s
-    total = result | {"size": 0, "resumed_bytes": 0}
-    sources: dict[str, dict[str, Any]] = {}
-    warnings = dict.fromkeys([MISSING_MTIMES_WARNING] if request.times else [])
-
-    def report_progress(progress: dict[str, Any]) -> None:
-        assert on_progress is not None
-        done_bytes = total["size"] + progress["done_bytes"]
-        received = Counter(progress.get("sources", {}))
-        for source in sources.values():
-            received[source["name"]] += source["size_bytes"]
-        totals = {"done_bytes": done_bytes, "total_bytes": listing.content_size}
-        on_progress(progress | totals | {"sources": dict(received)})
-
-    @contextmanager
-    def open_file(entry: FileEntry) -> Iterator[tuple[ContentFile, bool]]:
-        fetch = request.fetch_request._replace(
-            task=TaskQuery(f"sha256:{entry.digest.hex()}"),
-            timeout_s=deadline and max(deadline - time.monotonic(), 0.001),
-        )
-        callback = on_progress and report_progress
-        with _open_content(client, fetch, target, callback) as (part, content, link):
-            yield content, link
-        total["size"] += part["size"]
-        total["resumed_bytes"] += part["resumed_bytes"]
-        warnings.update(dict.fromkeys(part["warnings"]))
-        for source in part["sources"]:
-            known = sources.setdefault(source["node"], source | {"size_bytes": 0})
-            known["size_bytes"] += source["size_bytes"]
-
-    options, token = OutputOptions.from_request(request), os.urandom(8).hex()
-    method = materialize_files(
-        OsDisk(), listing, open_file, target, options, token=token, warn=warnings.setdefault
-    )
-    return total | {"sources": list(sources.values()), "warnings": list(warnings)}, method
 
 
 @contextmanager
@@ -391,10 +334,6 @@ def _export_to_stream(
     result, fds = _fetch_to_file(client, _build_fetch_request_without_link(request), on_progress)
     size = 0
     with _adopt_fds(fds, result, request.path) as source:
-        if result["is_commit"]:
-            raise NoSpace(
-                f"cannot stream {request.task.cid!r}: the cache is full", "export it to a directory"
-            )
         for part in _iter_content(source, result):
             file.write(part)
             size += len(part)
@@ -419,7 +358,7 @@ def _overwrite_in_place(
 
     result, fds = _fetch_to_file(client, _build_fetch_request_without_link(request), on_progress)
     with _adopt_fds(fds, result, PurePath(path)) as content:
-        if result["listing_size"] or result["is_commit"]:
+        if result["listing_size"]:
             raise Conflict(
                 f"cannot export a directory to {path}: it is a file",
                 "choose a different output path",

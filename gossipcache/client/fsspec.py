@@ -330,7 +330,7 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
                 continue
             if member and self.isdir(source):
                 continue
-            if not member and task.kind != "file":
+            if not member and task.kind == "tree":
                 if not keep_directories or self.exists(target):
                     continue
                 covered.add(old)
@@ -401,7 +401,7 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
         if recursive and maxdepth is None:
             return tasks
         depth = name.count("/") + (maxdepth if recursive and maxdepth else 0)
-        files = [task for task in tasks if task.kind == "file" and task.cid.count("/") <= depth]
+        files = [task for task in tasks if task.kind != "tree" and task.cid.count("/") <= depth]
         if not files and not recursive:
             raise IsADirectoryError(errno.EISDIR, os.strerror(errno.EISDIR), path)
         return files
@@ -477,7 +477,7 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
                 if not member:
                     cause = error
                 continue
-            if task.kind != "file":
+            if task.kind == "tree":
                 self._known_directories.add((cid, tag))
                 return task, member
             if not member:
@@ -490,7 +490,7 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
 
         If `member` is itself a file, its key is the empty string.
         """
-        if task.kind == "file":
+        if task.kind != "tree":
             return {"": task.size}
         files = self._cache.files(task.cid, task.tag)
         start = f"{member}/" if member else ""
@@ -510,7 +510,7 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
         """
         prefix = f"{name}/" if name else ""
         return {
-            task.cid.removeprefix(prefix) + ("" if task.kind == "file" else "/"): task.size
+            task.cid.removeprefix(prefix) + ("/" if task.kind == "tree" else ""): task.size
             for task in self._list_tasks(prefix)
             if task.tag == tag
         }
@@ -562,7 +562,7 @@ def _to_open_mode(mode: str) -> str:
 
 def _build_file_info(path: str, task: StatResult, size: int) -> dict[str, Any]:
     info = {"name": path, "size": size, "type": "file"}
-    return info | {"digest": task.digest} if task.kind == "file" else info
+    return info | {"digest": task.digest} if task.kind != "tree" else info
 
 
 @contextmanager

@@ -78,7 +78,6 @@ from gossipcache.model.results import (
 from gossipcache.node.commands.export import ExportHandle
 from gossipcache.node.commands.read import TaskReader
 from gossipcache.node.node import Node
-from gossipcache.protocol.index import is_commit
 from gossipcache.requests import (
     MAX_BATCH_ENTRIES,
     MAX_SMALL_IMPORT_BYTES,
@@ -295,10 +294,10 @@ async def stat_task(call: ApiCall, params: StatParams) -> object:
 async def resolve_task(call: ApiCall, params: ResolveParams) -> object:
     signed = await call.node.resolve(params.task, local=params.local, timeout_s=params.timeout_s)
     manifest = signed.manifest
-    size, kind = manifest.size, "tree" if manifest.kind == "tree" else "file"
-    if is_commit(manifest):
-        size, kind = manifest.indexed_size, "tree"
-    return ResolveResult(size, manifest.digest, kind, manifest.generation, signed.blob_id.hex())
+    kind = "tree" if manifest.kind == "tree" else "file"
+    return ResolveResult(
+        manifest.size, manifest.digest, kind, manifest.generation, signed.blob_id.hex()
+    )
 
 
 async def delete_task(call: ApiCall, request: DeleteRequest) -> object:

@@ -54,7 +54,7 @@ class AccessPolicy:
 
     def __init__(self, tokens: Sequence[Token] | None, address: Address) -> None:
         self.tokens = tokens
-        """Public because S3 signatures and upload URLs use the tokens as secret keys."""
+        """Public because S3 signatures use the tokens as secret keys."""
         self._address = address
 
     def reject_cross_site_request(self, request: HttpRequest, *, allow_links: bool = False) -> None:

@@ -103,10 +103,6 @@ class Frontend(ABC):
         ]
         await exchange.respond(status_for_error(error), f"{error}\n".encode(), headers)
 
-    def get_cluster_time(self) -> float:
-        """Return the cluster time as a Unix timestamp, so that all gateways use the same clock."""
-        return self.node.services.records.clock.now()
-
 
 def build_auth_challenge_headers(error: GossipcacheError) -> Headers:
     """Return a `WWW-Authenticate` header if `error` is an authentication failure."""

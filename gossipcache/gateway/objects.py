@@ -322,13 +322,6 @@ class ObjectStore:
                 return
 
 
-def expect_manifest(request: ImportRequest, current: SignedManifest | None) -> ImportRequest:
-    """Make a request conditional on the name's current manifest, or on the name being unused."""
-    if current is None:
-        return request._replace(if_digest="none")
-    return request._replace(replace=True, if_version=current.manifest.generation)
-
-
 def format_etag(digest: str, stored_etag: str = "") -> str:
     """Return the quoted ETag of a task, preferring the one in its metadata.
 

@@ -63,7 +63,7 @@ class PathInfo:
 
     @classmethod
     def from_task(cls, task: ClusterTask) -> PathInfo:
-        if _is_directory(task):
+        if task.kind == "tree":
             return cls(f"{task.cid}/", task.created_at)
         return cls(task.cid, task.created_at, task.size, format_etag(task.digest, task.etag))
 
@@ -118,7 +118,7 @@ class PathResolver:
             reader = None
             with suppress(TaskNotFound):
                 reader = await stack.enter_async_context(self._objects.open(TaskQuery(path)))
-            if reader is not None and not _is_directory(reader.signed.manifest):
+            if reader is not None and reader.signed.manifest.kind != "tree":
                 yield PathInfo.from_manifest(reader.signed), reader
                 return
         async with self._open_directory_file(path) as found:
@@ -156,7 +156,7 @@ class PathResolver:
     async def stat(self, path: str) -> PathInfo:
         """Return a file's attributes without fetching it, or raise `NotFound`."""
         signed = await self._objects.find(TaskQuery(path))
-        if signed is not None and not _is_directory(signed.manifest):
+        if signed is not None and signed.manifest.kind != "tree":
             return PathInfo.from_manifest(signed)
         async with self._open_directory_file(path) as (info, _):
             return info
@@ -185,7 +185,7 @@ class PathResolver:
     async def _find_directories(self, cids: Iterable[str]) -> list[Manifest]:
         """Return the manifests of those `cids` that name a directory, in one round trip."""
         found = await self._objects.find_many(cids)
-        return [signed.manifest for signed in found if _is_directory(signed.manifest)]
+        return [signed.manifest for signed in found if signed.manifest.kind == "tree"]
 
     async def evaluate_preconditions(self, headers: Mapping[str, str], path: str) -> WriteCondition:
         """Evaluate the conditional headers of a write, and return the condition that enforces them.
@@ -322,12 +322,10 @@ def is_modified_since(header: str | None, info: PathInfo) -> bool | None:
     raise UsageError(f"invalid date: {header!r}", "use the form Sun, 06 Nov 1994 08:49:37 GMT")
 
 
-def _is_directory(task: Manifest | ClusterTask) -> bool:
-    # Under its digest, an index is the document itself and not the files that it lists.
-    return task.kind == "tree" or (task.kind == "index" and not is_digest_cid(task.cid))
-
-
 def _is_listed(task: ClusterTask) -> bool:
+    # A listing has the size of an entire image, which sync tools would expect of its manifest.
+    if task.kind == "index":
+        return False
     is_evicted = task.retention == "cache" and not task.copies
     return not (task.tag or is_evicted or task.cid.startswith(INTERNAL_PREFIX))
 

@@ -216,8 +216,6 @@ class FetchResult(Struct, frozen=True):
     executable: bool = False
     times: bytes = b""
     """File modification times, as packed by `transfer.files.mtimes`."""
-    is_commit: bool = False
-    """Whether the content is a Hub commit, whose files the caller has to fetch one by one."""
     may_link: bool = False
     """Whether the caller may hard-link the file.
 

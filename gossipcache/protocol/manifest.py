@@ -89,7 +89,7 @@ class Manifest(CompactRecord, frozen=True, kw_only=True):
     tag: Annotated[str, Meta(max_length=MAX_TAG_BYTES)]
     generation: Generation
     kind: Literal["file", "tree", "index"]
-    """An index is a file that lists `sha256:` tasks, such as an OCI manifest or a Hub commit."""
+    """An index is a file that lists `sha256:` tasks: an OCI manifest or image index."""
     size: Count
     """The length of the content. For a tree, this is the listing, all files and padding."""
     listing_size: Count

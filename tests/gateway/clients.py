@@ -20,6 +20,7 @@ import pytest
 from gossipcache.testing import cluster
 from tests.e2e.cluster import wait_until
 from tests.gateway.conftest import WRITE_TOKEN, GatewayClient, write_token_file
+from tests.gateway.huggingface.test_api import import_model
 from tests.gateway.oci.test_api import digest_of
 
 LIMIT_S = 300.0
@@ -278,50 +279,40 @@ def test_oci_conformance_suite(gateways: Gateways, tmp_path: Path) -> None:
 # Hugging Face Hub
 
 
-def test_hf(gateways: Gateways, files: Path, tmp_path: Path) -> None:
-    one, two = (
-        {
-            "HF_ENDPOINT": f"http://{gateway.address}",
-            "HF_HOME": str(tmp_path / f"home-{number}"),
-            "HF_HUB_DISABLE_XET": "1",
-            "HF_TOKEN": "",
-        }
-        for number, gateway in enumerate(gateways)
-    )
-    run("hf", "upload", "team/model", files, ".", **one)
-    run("hf", "download", "team/model", "--local-dir", tmp_path / "got", **two)
-    shutil.rmtree(tmp_path / "got" / ".cache")
-    assert_same_tree(files, tmp_path / "got")
-    run("hf", "upload", "team/model", files / "large", "copy", "--revision", "dev", **two)
-    run("hf", "download", "team/model", "copy", "--revision", "dev", **one)
+def build_hub_environment(gateway: GatewayClient, home: Path) -> dict[str, str]:
+    return {"HF_ENDPOINT": f"http://{gateway.address}", "HF_HOME": str(home), "HF_TOKEN": ""}
 
 
-def test_hf_and_cli_share_names(gateways: Gateways, files: Path, tmp_path: Path) -> None:
+@pytest.mark.parametrize(("cid", "tag"), [("team/model", ""), ("team/model", "dev"), ("alone", "")])
+def test_hf_downloads_imported_directory(
+    gateways: Gateways, files: Path, tmp_path: Path, cid: str, tag: str
+) -> None:
     one, two = gateways
-    environment = {
-        "HF_ENDPOINT": f"http://{two.address}",
-        "HF_HOME": str(tmp_path / "home"),
-        "HF_HUB_DISABLE_XET": "1",
-        "HF_TOKEN": "",
-    }
-    one.node.import_file(files, "team/imported")
-    run("hf", "download", "team/imported", "--local-dir", tmp_path / "got", **environment)
+    one.node.import_file(files, cid, tag)
+    environment = build_hub_environment(two, tmp_path / "home")
+    options = ("--revision", tag or "main", "--local-dir", tmp_path / "got")
+    run("hf", "download", cid, *options, **environment)
     shutil.rmtree(tmp_path / "got" / ".cache")
     assert_same_tree(files, tmp_path / "got")
-    run("hf", "upload", "team/uploaded", files, ".", **environment)
-    one.node.export("team/uploaded", tmp_path / "exported")
-    assert_same_tree(files, tmp_path / "exported")
+
+
+def test_hf_upload_fails_with_import_command(
+    gateways: Gateways, files: Path, tmp_path: Path
+) -> None:
+    environment = build_hub_environment(gateways[0], tmp_path)
+    with pytest.raises(AssertionError, match="gossipcache import --replace -i team/new "):
+        run("hf", "upload", "team/new", files, ".", **environment)
 
 
 def test_huggingface_hub_file_system(gateways: Gateways) -> None:
     hub = pytest.importorskip("huggingface_hub")
-    one, two = (f"http://{gateway.address}" for gateway in gateways)
-    hub.HfApi(one).create_repo("team/data", repo_type="dataset")
-    with hub.HfFileSystem(endpoint=one).open("datasets/team/data/a/b.txt", "w") as file:
-        file.write("text")
-    there = hub.HfFileSystem(endpoint=two)
+    one, two = gateways
+    import_model(one.node, "datasets/team/data", {"a/b.txt": b"text"})
+    there = hub.HfFileSystem(endpoint=f"http://{two.address}")
     assert there.find("datasets/team/data") == ["datasets/team/data/a/b.txt"]
     assert there.cat("datasets/team/data/a/b.txt") == b"text"
+    with pytest.raises(hub.errors.BadRequestError, match="gossipcache import"):
+        there.pipe_file("datasets/team/data/new.txt", b"text")
 
 
 # Amazon S3
@@ -432,11 +423,13 @@ def test_boto3_copies_presigns_and_reports_refusals(signed_gateways: Gateways, f
     boto3, config = pytest.importorskip("boto3"), pytest.importorskip("botocore.config")
     client = boto3.client("s3", endpoint_url=s3_endpoint(signed_gateways[0]))
     data, source = (files / "large").read_bytes(), {"Bucket": "boto3", "Key": "whole"}
-    client.put_object(**source, Body=data)
+    client.put_object(**source, Body=data, ACL="private")
     client.copy(source, "boto3", "copy")
     assert client.get_object(Bucket="boto3", Key="copy")["Body"].read() == data
     with pytest.raises(client.exceptions.ClientError, match="NotImplemented"):
         client.delete_object(**source, VersionId="older")
+    with pytest.raises(client.exceptions.ClientError, match="NotImplemented"):
+        client.put_object(**source, Body=b"", ACL="public-read")
     with pytest.raises(client.exceptions.ClientError, match="PreconditionFailed"):
         client.delete_object(**source, IfMatch='"other"')
     for version in ("s3", "s3v4"):

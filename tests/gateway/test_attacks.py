@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import hashlib
 import hmac
 import json
 import os
 import socket
-from base64 import b64encode
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack, suppress
 from functools import partial
@@ -71,28 +69,6 @@ class RawConnection:
 # Privilege escalation
 
 
-def test_read_token_cannot_write_to_repository_named_paths_info(
-    token_gateway: GatewayClient,
-) -> None:
-    """`paths-info` is the only POST endpoint that a read token may use."""
-    reader, writer = bearer(READ_TOKEN), bearer(WRITE_TOKEN)
-    content = b64encode(b"by a reader").decode()
-    commit = json.dumps({"key": "file", "value": {"path": "a", "content": content}}).encode()
-    naming = json.dumps({"name": "paths-info", "organization": "paths-info"}).encode()
-    assert token_gateway("POST", "/api/repos/create", naming, writer).status == 200
-    here = "/api/models/paths-info/paths-info"
-    for method, verb in (
-        ("POST", "commit/main"),
-        ("POST", "branch/other"),
-        ("DELETE", "branch/other"),
-        ("POST", "preupload/main"),
-    ):
-        assert token_gateway(method, f"{here}/{verb}", commit, reader).status == 403
-    digest = hashlib.sha256(b"by a reader").hexdigest()
-    assert token_gateway("HEAD", f"/cache/cas/{digest}", headers=reader).status == 404
-    assert token_gateway("POST", f"{here}/paths-info/main", b'{"paths": []}', reader).status == 200
-
-
 def test_frontend_root_does_not_alias_task_of_same_name(gateways: Gateways) -> None:
     one, _ = gateways
     one.node.import_bytes(b"precious", "cache")
@@ -123,18 +99,6 @@ def test_presigned_put_cannot_copy_other_object(token_gateway: GatewayClient) ->
         token_gateway("PUT", link, headers={"x-amz-copy-source": "/private/object"}).status == 400
     )
     assert token_gateway("GET", "/s3/public/upload", headers=bearer(READ_TOKEN)).body == b"data"
-
-
-def test_lfs_upload_url_grants_no_other_access(token_gateway: GatewayClient) -> None:
-    writer, oid = bearer(WRITE_TOKEN), hashlib.sha256(b"linked").hexdigest()
-    token_gateway("POST", "/api/repos/create", b'{"name": "links"}', writer)
-    wanted = json.dumps({"objects": [{"oid": oid, "size": 6}]}).encode()
-    response = token_gateway("POST", "/links.git/info/lfs/objects/batch", wanted, writer)
-    link = json.loads(response.body)["objects"][0]["actions"]["upload"]["href"]
-    signature = link.partition("?")[2]
-    assert token_gateway("POST", f"/lfs/links/commit/{oid}?{signature}", b"").status == 401
-    assert token_gateway("GET", f"/lfs/{oid}?{signature}").status == 401
-    assert token_gateway("PUT", f"/lfs/{oid}?{signature}", b"linked").status == 200
 
 
 # Browser-based attacks
@@ -200,7 +164,6 @@ def test_huge_integers_do_not_cause_server_errors(token_gateway: GatewayClient) 
     token_gateway("PUT", "/cache/numbers", b"data", writer)
     ranged = {"Range": f"bytes={digits}-"}
     assert token_gateway("GET", "/cache/numbers", headers=writer | ranged).status == 200
-    assert token_gateway("PUT", f"/lfs/{'0' * 64}?until={digits}&signature=x", b"").status == 401
     assert token_gateway("PUT", "/v2/numbers/manifests/x", b"{}", writer).status == 201
     assert token_gateway("GET", f"/v2/numbers/tags/list?n={digits}", headers=writer).status == 200
 
@@ -309,20 +272,6 @@ def test_pathological_xml_is_rejected(gateways: Gateways, document: bytes) -> No
     one, _ = gateways
     response = one("POST", "/s3/bucket?delete", document)
     assert (response.status, b"MalformedXML" in response.body) == (400, True)
-
-
-def test_commit_directory_depth_and_count_are_limited(gateways: Gateways) -> None:
-    """Listings include each directory's full path, so a small commit could yield a huge one."""
-    one, _ = gateways
-    one("POST", "/api/repos/create", b'{"name": "folders"}')
-    digest = hashlib.sha256(b"data").hexdigest()
-    one("PUT", f"/lfs/{digest}", b"data")
-    too_deep = [f"{'a/' * 33}file"]
-    too_many = [f"{number}/{'a/' * 31}file" for number in range(4000)]
-    for paths in (too_deep, too_many):
-        files = [{"key": "lfsFile", "value": {"path": path, "oid": digest}} for path in paths]
-        commit = b"\n".join(json.dumps(file).encode() for file in files)
-        assert one("POST", "/api/models/folders/commit/main", commit).status == 400
 
 
 def test_excessive_trailers_are_rejected(gateways: Gateways) -> None:

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import hashlib
-import json
 import os
-from base64 import b64encode
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from urllib.parse import quote
@@ -85,15 +83,14 @@ def test_listing_expands_directory_only_when_prefix_is_inside(gateways: Gateways
     assert b'href="./deep/"' in two("GET", "/cache/trees/model/sub/").body
 
 
-def test_get_serves_file_inside_uploaded_model(gateways: Gateways) -> None:
+def test_image_manifest_is_file_and_not_directory(gateways: Gateways, tmp_path: Path) -> None:
     one, two = gateways
-    one("POST", "/api/repos/create", b'{"name": "uploaded", "organization": "team"}')
-    commit = {"key": "file", "value": {"path": "sub/a", "content": b64encode(b"data").decode()}}
-    url = "/api/models/team/uploaded/commit/main"
-    assert one("POST", url, json.dumps(commit).encode()).status == 200
-    for frontend in ("cache", "s3"):
-        assert two("GET", f"/{frontend}/team/uploaded/sub/a").body == b"data"
-    assert xml_texts(two("GET", "/s3/team?prefix=uploaded/"), "Key") == ["uploaded/sub/a"]
+    assert one("PUT", "/v2/app/manifests/v1", b"{}").status == 201
+    one.node.copy("oci/app", "images/app", "v1", to_tag="")
+    assert two("GET", "/cache/images/app").body == b"{}"
+    assert xml_texts(two("GET", "/s3/images"), "Key") == []
+    two.node.export("images/app", tmp_path / "manifest")
+    assert (tmp_path / "manifest").read_bytes() == b"{}"
 
 
 def test_task_shadows_file_inside_directory(gateways: Gateways, directory: Path) -> None:

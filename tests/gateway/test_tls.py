@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import datetime
 import http.client
-import json
 import os
 import re
 import ssl
@@ -20,8 +19,10 @@ from cryptography.x509.oid import NameOID
 
 from gossipcache.daemon.listeners import load_tls_context
 from gossipcache.errors import UsageError
+from gossipcache.gateway.huggingface.api import TREE_PAGE_SIZE
 from gossipcache.testing import cluster
 from tests.gateway.conftest import LIMIT_S, GatewayClient
+from tests.gateway.huggingface.test_api import import_model
 
 TlsGateway = tuple[GatewayClient, Path]
 
@@ -87,9 +88,13 @@ def test_upload_and_download_share_one_tls_connection(
             assert connection.getresponse().read() == data + (b"" if body is data else b"end")
 
 
-def test_generated_urls_use_https(connection: http.client.HTTPSConnection) -> None:
-    connection.request("POST", "/api/repos/create", json.dumps({"name": "model"}))
-    assert json.loads(connection.getresponse().read())["url"].startswith("https://127.0.0.1:")
+def test_generated_urls_use_https(
+    tls_gateway: TlsGateway, connection: http.client.HTTPSConnection
+) -> None:
+    gateway, _ = tls_gateway
+    import_model(gateway.node, "me/model", {str(index): b"" for index in range(TREE_PAGE_SIZE + 1)})
+    connection.request("GET", "/api/models/me/model/tree/main")
+    assert connection.getresponse().headers["link"].startswith("<https://127.0.0.1:")
 
 
 def test_plain_http_request_fails_without_affecting_tls_clients(

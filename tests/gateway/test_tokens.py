@@ -21,14 +21,7 @@ from gossipcache.home.directory import Home
 from gossipcache.testing import LocalNode, cluster
 from tests.e2e.cluster import wait_until
 from tests.gateway.conftest import GatewayClient, GatewayResponse
-from tests.gateway.huggingface.test_api import (
-    commit,
-    commit_id,
-    create_repository,
-    lfs_file,
-    send_json,
-    upload,
-)
+from tests.gateway.huggingface.test_api import import_model
 from tests.gateway.oci.test_api import digest_of
 from tests.gateway.s3.test_api import create_upload, xml_texts
 
@@ -92,8 +85,7 @@ def node(token_path: Path) -> Iterator[LocalNode]:
         assert root("PUT", "/s3/empty").status == 200
         create_upload(root, "/s3/team/upload")
         push_image(root, "other/app", LAYER)
-        repository = {"name": "model", "organization": "other"}
-        assert send_json(root, "POST", "/api/repos/create", repository).status == 200
+        import_model(node, "other/model", {"file": b"data"})
         yield node
 
 
@@ -218,8 +210,7 @@ def has_logged(node: LocalNode, text: str) -> bool:
         ("images", "DELETE", f"/v2/team/app/blobs/{digest_of(LAYER)}", {}),
         ("me", "GET", "/api/models/other/model", {}),
         ("me", "GET", f"/other/model/resolve/{'0' * 40}/file", {}),
-        ("me", "POST", "/api/models/other/model/commit/main", {}),
-        ("me", "POST", "/other/model.git/info/lfs/objects/batch", {}),
+        ("me", "POST", "/api/models/other/model/paths-info/main", {}),
         ("team", "GET", "/ui/api/tasks?all=true", {}),
     ],
 )
@@ -237,9 +228,6 @@ def test_request_is_refused_when_body_names_entry_outside_prefix(node: LocalNode
     assert team("POST", "/ui/save", form).status == 403
     deletion = b"<Delete><Object><Key>secret</Key></Object></Delete>"
     assert xml_texts(team("POST", "/s3/other?delete", deletion), "Code") == ["AccessDenied"]
-    repository = {"name": "model", "organization": "other"}
-    assert send_json(team, "POST", "/api/repos/create", repository).status == 403
-    assert send_json(team, "DELETE", "/api/repos/delete", repository).status == 403
 
 
 def test_listings_omit_names_outside_prefix(node: LocalNode) -> None:
@@ -294,8 +282,7 @@ def test_blob_is_mounted_only_when_source_is_inside_prefix(node: LocalNode) -> N
     assert images("GET", "/v2/team/base/manifests/v1").status == 404
 
 
-def test_model_can_be_uploaded_when_inside_prefix(node: LocalNode) -> None:
+def test_model_can_be_read_when_inside_prefix(node: LocalNode) -> None:
     me = TokenClient(node, "me")
-    create_repository(me, "model")
-    commit_id(commit(me, "models/me/model", lfs_file("w.bin", upload(me, "me/model", b"weights"))))
+    import_model(node, "me/model", {"w.bin": b"weights"})
     assert me("GET", "/me/model/resolve/main/w.bin").body == b"weights"

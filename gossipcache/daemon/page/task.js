@@ -131,7 +131,7 @@ function versions(all) {
 }
 
 function files(task) {
-  if (!task || task.kind === "file") return [];
+  if (task?.kind !== "tree") return [];
   if (listing.digest !== task.digest) return [h("h3", {}, "Files"), h("button", { "data-do": "list", "data-key": "list" }, "List files")];
   if (!listing.files.length) return [];
   const hidden = listing.files.length - MAX_FILES;

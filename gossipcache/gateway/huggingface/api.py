@@ -1,42 +1,25 @@
-"""The Hugging Face Hub API, as used by `hf` and `huggingface_hub`.
+"""The read-only part of the Hugging Face Hub API, as used by `hf` and `huggingface_hub`.
 
-A repository is the task `OWNER/MODEL`, with a tag for each branch or tag other than `main`. Its
-content is a `Commit`, an index that lists the files and the parent commit. Readers of a branch
-therefore see a consistent snapshot, and a new commit stores only the files that changed. An
-imported directory is served like a commit, but is read-only.
-
-Small files are sent inline with the commit. Large ones are uploaded beforehand through Git LFS.
+A repository is either an imported directory or a mirror of the upstream Hub. The directory has the
+name `OWNER/MODEL`, with a tag for each revision other than `main`. Both are served as a `Commit`.
 """
 
 from __future__ import annotations
 
-import hmac
 import re
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Mapping, Sequence
-from contextlib import aclosing, suppress
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import accumulate
-from typing import Annotated, Any, Literal, NamedTuple, TypeVar
+from typing import Any, Literal, NamedTuple, TypeVar
 from urllib.parse import parse_qsl, quote
-from weakref import WeakValueDictionary
 
 import msgspec
 import trio
 
-from gossipcache.errors import (
-    Conflict,
-    GossipcacheError,
-    IntegrityError,
-    NodeUnreachable,
-    NotFound,
-    NotPermitted,
-    PreconditionFailed,
-    UsageError,
-)
-from gossipcache.gateway.auth import Permission, Token, current_token, parse_secret
+from gossipcache.errors import GossipcacheError, NotFound, UsageError
+from gossipcache.gateway.auth import Permission, Token, parse_secret
 from gossipcache.gateway.frontend import Frontend, FrontendContext, build_auth_challenge_headers
 from gossipcache.gateway.huggingface.commits import (
-    DEFAULT_OWNER,
     MAIN_BRANCH,
     Commit,
     HubAccessDenied,
@@ -44,77 +27,35 @@ from gossipcache.gateway.huggingface.commits import (
     RepoFile,
     Repository,
     build_directory_commit,
-    compute_git_blob_id,
     decode_commit,
     derive_commit_id,
-    format_commit_date,
     is_commit_id,
-    validate_repo_path,
 )
 from gossipcache.gateway.huggingface.mirror import HubMirror, hub_token
 from gossipcache.gateway.huggingface.upstream import UpstreamHub
 from gossipcache.gateway.mirror.origin import run_clients
-from gossipcache.gateway.objects import (
-    DEFAULT_CONTENT_TYPE,
-    SANDBOX_HEADER,
-    check_name,
-    expect_manifest,
-    run_with_keepalive,
-)
+from gossipcache.gateway.objects import DEFAULT_CONTENT_TYPE, SANDBOX_HEADER, check_name
 from gossipcache.httpd.connection import Headers
-from gossipcache.httpd.exchange import (
-    Exchange,
-    HttpRequest,
-    decode_json,
-    parse_uint,
-    status_for_error,
-)
-from gossipcache.model.ids import is_hex_digest
-from gossipcache.node.content.indexes import read_document, renew_members, select_blob
-from gossipcache.protocol.index import (
-    COMMIT_MEDIA_TYPE,
-    MAX_INDEX_BYTES,
-    compute_sha256_cid,
-    is_commit,
-)
+from gossipcache.httpd.exchange import Exchange, HttpRequest, decode_json, status_for_error
+from gossipcache.node.content.indexes import read_document, select_blob
 from gossipcache.protocol.manifest import SignedManifest
-from gossipcache.requests import (
-    MAX_BATCH_ENTRIES,
-    MAX_BATCHED_FILE_BYTES,
-    DeleteRequest,
-    ImportRequest,
-    Metadata,
-    TaskQuery,
-)
-from gossipcache.system.concurrency import map_concurrent
-from gossipcache.system.filesystem import Buffer
+from gossipcache.requests import MAX_BATCHED_FILE_BYTES
 
 JSON_HEADER = ("content-type", "application/json; charset=utf-8")
 UNKNOWN_PATH_HINT = "files are served under /cache/, and container images under /v2/"
-MAX_COMMIT_LINE_BYTES = 2 * MAX_BATCHED_FILE_BYTES
-"""A line of a commit request can hold one small file in base64."""
-INLINE_BATCH_BYTES = 16 * 2**20
 MAX_ERROR_HEADER_BYTES = 1000
 MAX_REQUEST_BYTES = 8 * 2**20
-MAX_FILES_PER_COMMIT = 100_000
-"""Applies separately to the files and to the directories of a commit."""
+MAX_REQUESTED_PATHS = 100_000
 OFFLOAD_THRESHOLD_FILES = 500
 """Commits with more files than this are processed in a worker thread."""
 TREE_PAGE_SIZE = 5000
-MAX_HISTORY_COMMITS = 100
 MAX_CACHED_COMMITS = 1000
 MAX_CACHED_FILES = 200_000
-MAX_CONCURRENT_LOOKUPS = 16
-TAG_MARKER = ("hub-ref", "tags")
-"""The metadata that distinguishes a tag from a branch."""
-UPLOAD_URL_LIFETIME_S = 24 * 3600
 _REPO_KINDS = ("models", "datasets", "spaces")
 _REPO_ACTION_PATTERN = re.compile(
     "branch|commits?|info|paths-info|preupload|refs|resolve|revision|tag|tree|xet-write-token"
 )
 """The path segments that can follow a repository id."""
-_RESERVED_OWNERS = frozenset(("api", "cache", "datasets", "lfs", "oci", "s3", "spaces", "v2"))
-"""Path prefixes that would be ambiguous as the owner of a model."""
 _REPO_NAME_PATTERN = re.compile(r"[A-Za-z0-9_][A-Za-z0-9._-]{0,95}")
 _COMBINED_TOKEN_PATTERN = re.compile(r"(?:(.*):)?(hf_[\w.-]+)", re.ASCII)
 """`GATEWAY_TOKEN:HUB_TOKEN` or a Hub token alone, because clients can send only one token."""
@@ -123,15 +64,9 @@ T = TypeVar("T")
 
 
 class _Revision(NamedTuple):
-    """A commit, and the task from which it was read."""
-
     commit: Commit
-    signed: SignedManifest | None = None
-
-    @property
-    def directory(self) -> SignedManifest | None:
-        """The manifest, if this is an imported directory."""
-        return self.signed if self.signed and self.signed.manifest.kind == "tree" else None
+    directory: SignedManifest | None = None
+    """The imported directory that has the files, or None if they are mirrored."""
 
 
 class HubFrontend(Frontend):
@@ -149,36 +84,17 @@ class HubFrontend(Frontend):
         self._origin = None if address is None else UpstreamHub(address)
         self._mirror = HubMirror(context, self._origin, self._read_commit)
         self._offload_lock = trio.Lock()
-        self._commit_locks: WeakValueDictionary[str, trio.Lock] = WeakValueDictionary()
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         await run_clients([] if self._origin is None else [self._origin], task_status)
 
     def get_required_permission(self, request: HttpRequest) -> Permission:
-        """Return the required permission. `paths-info` is a POST, but needs only read access."""
-        with suppress(NotFound):  # The path may not name a repository.
-            if request.method == "POST" and _parse_repo_path(request)[1] == "paths-info":
-                return "read"
-        return super().get_required_permission(request)
+        """Return "read" even for a POST, because no endpoint changes anything."""
+        return "read"
 
     def find_token(self, request: HttpRequest) -> Token | None:
-        """Return the request's token, or the one that its upload URL was signed with.
-
-        Signed URLs are needed because clients do not send their token with LFS uploads.
-        """
-        is_upload = request.method == "PUT" and request.path[0] == "lfs" and len(request.path) == 2
-        if not is_upload or (tokens := self.access.tokens) is None:
-            return super().find_token(request) or self.access.find_token(
-                self._split_secret(request)[0]
-            )
-        until, signature = request.query.get("until", ""), request.query.get("signature", "")
-        if (parse_uint(until) or 0) < self.get_cluster_time():
-            return None
-        for token in tokens:
-            expected = _sign_upload_url(token.secret, request.path[-1], until)
-            if hmac.compare_digest(expected.encode(), signature.encode()):
-                return token
-        return None
+        """Return the request's gateway token, which may be combined with a Hub token."""
+        return super().find_token(request) or self.access.find_token(self._split_secret(request)[0])
 
     def _split_secret(self, request: HttpRequest) -> tuple[str, str]:
         """Return the request's gateway token and its Hub token, which is never a gateway token."""
@@ -192,18 +108,11 @@ class HubFrontend(Frontend):
         request = exchange.request
         hub_token.set(self._split_secret(request)[1])
         match request.method, *request.path:
-            case "GET", "api", "whoami-v2":
-                await _respond_json(exchange, {"type": "user", "name": DEFAULT_OWNER, "orgs": []})
-            case "POST", "api", "validate-yaml":
-                await _respond_json(exchange, {"errors": [], "warnings": []})
             case "POST", "api", "repos", "create":
-                await self._create_repo(exchange)
-            case "DELETE", "api", "repos", "delete":
-                await self._delete_repo(exchange)
-            case "PUT", "lfs", oid if is_hex_digest(oid):
-                async with aclosing(exchange.iter_body()) as body:
-                    await self.objects.put_member(body, f"sha256:{oid}")
-                await exchange.respond(200, b"", [])
+                body = _decode_json_body(await exchange.read_body(), _CreateRepoRequest)
+                raise _make_read_only_error(body.repository.path)
+            case _, "api", "repos" | "validate-yaml", *_:
+                raise _make_read_only_error("OWNER/MODEL")
             case _:
                 await self._handle_repo_request(exchange, *_parse_repo_path(request))
 
@@ -214,7 +123,7 @@ class HubFrontend(Frontend):
 
         `rest` contains the path segments that follow the action.
         """
-        check_name(repository.path)  # Some actions use only digests and mirrored revisions.
+        check_name(repository.path)  # Mirrored revisions have internal names.
         revision, path = rest[0] if rest else MAIN_BRANCH, "/".join(rest[1:])
         match exchange.request.method, action:
             case "GET" | "HEAD", "resolve":
@@ -229,27 +138,12 @@ class HubFrontend(Frontend):
             case "POST", "paths-info":
                 await self._send_paths_info(exchange, repository, revision)
             case "GET", "refs":
-                await self._send_branches_and_tags(exchange, repository)
+                await self._send_branches(exchange, repository)
             case "GET", "commits":
-                await self._send_commit_history(exchange, repository, revision)
-            case "POST", "preupload":
-                await self._handle_preupload(exchange, repository, revision)
-            case "POST", "info":
-                await self._handle_lfs_batch(exchange)
-            case "POST", "commit":
-                await self._receive_commit(exchange, repository, revision)
-            case "POST", "branch":
-                await self._create_branch(exchange, repository, revision)
-            case "POST", "tag":
-                await self._create_tag(exchange, repository, revision)
-            case "DELETE", "branch" | "tag":
-                if revision == MAIN_BRANCH or not await self._delete_revision(repository, revision):
-                    raise _make_revision_not_found_error(repository, revision)
-                await exchange.respond(200, b"", [])
-            case "GET", "xet-write-token":
-                # The client's error shows only the URL, so we put the instructions there.
-                link = "/set-HF_HUB_DISABLE_XET=1-to-upload-files-of-this-size"
-                await exchange.respond(307, b"", [("location", link)])
+                commit = await self._resolve_commit(repository, revision)
+                await _respond_json(exchange, [_build_commit_info(commit)])
+            case _, "branch" | "commit" | "info" | "preupload" | "tag" | "xet-write-token":
+                raise _make_read_only_error(repository.path)
             case method, _:
                 raise NotFound(
                     f"no such endpoint: {method} {exchange.request.target}", UNKNOWN_PATH_HINT
@@ -268,8 +162,6 @@ class HubFrontend(Frontend):
             status_for_error(error), msgspec.json.encode({"error": text}), headers
         )
 
-    # Reading
-
     async def _resolve_commit(self, repository: Repository, revision: str) -> Commit:
         """Return the commit that a revision points to, or raise `HubNotFound`."""
         return (await self._resolve_revision(repository, revision)).commit
@@ -278,55 +170,60 @@ class HubFrontend(Frontend):
         self, repository: Repository, revision: str, path: str = ""
     ) -> _Revision:
         """Resolve a branch, tag or commit id in order to read `path`, or raise `HubNotFound`."""
-        if not is_commit_id(revision):
-            if (signed := await self._mirror.find_published(repository, revision)) is not None:
-                return await self._read_revision(signed)
-        elif not await self._mirror.has_revision(repository, revision) and (
-            found := await self._find_commit(repository, revision)
-        ):
-            return found
-        if (commit := await self._mirror.resolve(repository, revision, path)) is not None:
+        directory = await self._find_directory(repository, revision)
+        if directory is not None:
+            return _Revision(await self._read_commit(directory), directory)
+        # Anyone can register an imported model's name upstream, and add the branches that it lacks.
+        # Nobody can choose a commit id, so one that we do not have may still be the upstream's.
+        is_named = revision != MAIN_BRANCH and not is_commit_id(revision)
+        if is_named and await self._is_imported(repository):
+            raise _make_revision_not_found_error(repository, revision)
+        commit = await self._mirror.resolve(repository, revision, path)
+        if commit is not None:
             return _Revision(commit)
-        if revision != MAIN_BRANCH and await self._mirror.find_published(repository, MAIN_BRANCH):
+        if await self._is_imported(repository):
             raise _make_revision_not_found_error(repository, revision)
         raise HubNotFound(
-            "RepoNotFound", f"no such repository: {repository.path}", "upload it first"
+            "RepoNotFound",
+            f"no such repository: {repository.path}",
+            _format_import_hint(repository.path),
         )
 
-    async def _find_commit(self, repository: Repository, commit_id: str) -> _Revision | None:
-        """Search the repository's branches and tags for a commit, starting with `main`."""
-        if found := await self._search_history(repository, MAIN_BRANCH, commit_id):
+    async def _is_imported(self, repository: Repository) -> bool:
+        return await self._mirror.find_imported(repository, MAIN_BRANCH) is not None
+
+    async def _find_directory(self, repository: Repository, revision: str) -> SignedManifest | None:
+        """Return the imported directory that answers for a revision, if there is one."""
+        if not is_commit_id(revision):
+            return await self._mirror.find_imported(repository, revision)
+        if await self._mirror.has_revision(repository, revision):
+            return None
+        # Most requests are for `main`, which needs no listing.
+        found = await self._find_version(repository, MAIN_BRANCH, revision)
+        if found is not None:
             return found
-        for task in await self.objects.list_tags(repository.path):
-            if task.tag and (found := await self._search_history(repository, task.tag, commit_id)):
+        for tag in await self._list_tags(repository):
+            found = await self._find_version(repository, tag, revision)
+            if found is not None:
                 return found
         return None
 
-    async def _search_history(
-        self, repository: Repository, name: str, commit_id: str
-    ) -> _Revision | None:
-        """Search the ancestors of a branch or tag, and then the content that it replaced."""
-        if (head := await self._mirror.find_published(repository, name)) is None:
-            return None
-        if found := await self._search_ancestors(head, commit_id):
-            return found
-        previous = await self._mirror.find_previous(head)
-        return None if previous is None else await self._search_ancestors(previous, commit_id)
+    async def _find_version(
+        self, repository: Repository, branch: str, commit_id: str
+    ) -> SignedManifest | None:
+        """Return the current or the previous version of an imported directory, by its commit id."""
+        current = await self._mirror.find_imported(repository, branch)
+        if current is None or derive_commit_id(current.manifest.digest) == commit_id:
+            return current
+        previous = await self._mirror.find_previous(current)
+        if previous is not None and derive_commit_id(previous.manifest.digest) == commit_id:
+            return previous
+        return None
 
-    async def _search_ancestors(self, head: SignedManifest, commit_id: str) -> _Revision | None:
-        if head.manifest.kind == "tree" and derive_commit_id(head.manifest.digest) != commit_id:
-            return None
-        revision: _Revision | None = await self._read_revision(head)
-        while revision is not None and revision.commit.id != commit_id:
-            revision = await self._read_parent(revision.commit)
-        return revision
-
-    async def _read_parent(self, commit: Commit) -> _Revision | None:
-        signed = await self.objects.find(TaskQuery(commit.parent)) if commit.parent else None
-        return None if signed is None else await self._read_revision(signed)
-
-    async def _read_revision(self, signed: SignedManifest) -> _Revision:
-        return _Revision(await self._read_commit(signed), signed)
+    async def _list_tags(self, repository: Repository) -> list[str]:
+        """Return the tags of a repository's name that can serve as branches."""
+        tasks = await self.objects.list_tags(repository.path)
+        return [task.tag for task in tasks if task.tag and not is_commit_id(task.tag)]
 
     async def _read_commit(self, signed: SignedManifest) -> Commit:
         commit = self._commits.pop(signed.hash, None)
@@ -392,36 +289,8 @@ class HubFrontend(Frontend):
         elif found.directory is not None:
             async with self.objects.open(select_blob(found.directory), path) as reader:
                 await self.objects.send(exchange, reader, etag, headers)
-        elif file.source:
-            commit = found.commit
-            if found.signed is not None:
-                commit = await self._resolve_source(repository, path, file)
-            await self._mirror.send_file(exchange, repository, commit, path, headers)
         else:
-            async with self.objects.open(TaskQuery(file.digest)) as reader:
-                if self._origin is not None:
-                    # An upload can override a public model, and a peer may have forged its files.
-                    # Aborting the response would not do, because clients resume it.
-                    if reader.size != file.size:
-                        raise IntegrityError(f"size mismatch for {file.digest}")
-                    await run_with_keepalive(exchange, partial(self.objects.verify, reader))
-                await self.objects.send(exchange, reader, etag, headers)
-
-    async def _resolve_source(self, repository: Repository, path: str, file: RepoFile) -> Commit:
-        """Return the upstream's commit for a file that an uploaded commit says is from there.
-
-        An upload must not decide what is fetched under a hash, nor who may read it.
-        """
-        if not is_commit_id(file.source):
-            raise IntegrityError(f"invalid source of {path!r}: {file.source[:100]!r}")
-        commit = await self._mirror.resolve(repository, file.source, path)
-        if commit is None:
-            raise NodeUnreachable(
-                f"cannot fetch {path!r}: no upstream Hub is configured", "set gateway.hub_origin"
-            )
-        if commit.files.get(path) != file:
-            raise IntegrityError(f"cannot fetch {path!r}: it differs from the upstream's file")
-        return commit
+            await self._mirror.send_file(exchange, repository, found.commit, path, headers)
 
     async def _send_directory_listing(
         self, exchange: Exchange, repository: Repository, revision: str, directory: str
@@ -462,10 +331,13 @@ class HubFrontend(Frontend):
         else:
             try:
                 form = parse_qsl(
-                    data.decode("utf-8", "replace"), max_num_fields=MAX_FILES_PER_COMMIT
+                    data.decode("utf-8", "replace"), max_num_fields=MAX_REQUESTED_PATHS
                 )
             except ValueError as error:
-                raise _make_commit_too_large_error() from error
+                raise UsageError(
+                    "invalid request body: too many paths",
+                    f"request at most {MAX_REQUESTED_PATHS} at a time",
+                ) from error
             paths = [text for name, text in form if name == "paths"]
             query = _PathsInfoRequest(paths, _parse_bool_param(dict(form).get("expand")))
         commit = await self._resolve_commit(repository, revision)
@@ -480,263 +352,18 @@ class HubFrontend(Frontend):
 
         await self._respond_json_in_thread(exchange, commit, build_body)
 
-    async def _send_branches_and_tags(self, exchange: Exchange, repository: Repository) -> None:
-        revisions = {MAIN_BRANCH: await self._resolve_revision(repository, MAIN_BRANCH)}
-        for task in await self.objects.list_tags(repository.path):
-            # One unreadable revision must not hide the others.
-            with suppress(GossipcacheError):
-                if task.tag and (signed := await self._mirror.find_published(repository, task.tag)):
-                    revisions.setdefault(task.tag, await self._read_revision(signed))
-        found: dict[str, list[dict[str, str]]] = {"heads": [], "tags": []}
-        for name, (commit, signed) in sorted(revisions.items()):
-            kind = "tags" if signed and TAG_MARKER in signed.manifest.metadata else "heads"
-            found[kind].append(
-                {"name": name, "ref": f"refs/{kind}/{name}", "targetCommit": commit.id}
-            )
-        await _respond_json(
-            exchange, {"branches": found["heads"], "tags": found["tags"], "converts": []}
-        )
-
-    async def _send_commit_history(
-        self, exchange: Exchange, repository: Repository, revision: str
-    ) -> None:
-        commit = await self._resolve_commit(repository, revision)
-        history = [_build_commit_info(commit)]
-        while len(history) < MAX_HISTORY_COMMITS and (parent := await self._read_parent(commit)):
-            commit = parent.commit
-            history.append(_build_commit_info(commit))
-        await _respond_json(exchange, history)
-
-    # Writing
-
-    async def _create_repo(self, exchange: Exchange) -> None:
-        repository = _decode_json_body(await exchange.read_body(), _RepoRequest).repository
-        await self._mirror.check_upload_allowed(repository)
-        link = {"url": f"{_get_base_url(exchange.request)}/{repository.path}"}
-        name = repository.build_query(MAIN_BRANCH)
-        exists = await self.objects.find(name) is not None
-        if not (exists or await self._mirror.has_revision(repository, MAIN_BRANCH)):
-            first = Commit({}, "initial commit", format_commit_date(self.get_cluster_time()))
-            with suppress(PreconditionFailed):  # Another client created it concurrently.
-                await self._publish_commit(name, msgspec.json.encode(first))
-                await _respond_json(exchange, link)
-                return
-        # Clients that pass exist_ok=True read the URL from this response.
-        body = {"error": f"{repository.path} already exists"} | link
-        await exchange.respond(409, msgspec.json.encode(body), [JSON_HEADER])
-
-    async def _delete_repo(self, exchange: Exchange) -> None:
-        """Delete a repository. The sweep then deletes the files that no other one shares."""
-        repository = _decode_json_body(await exchange.read_body(), _RepoRequest).repository
-        _check_writable(repository, await self._resolve_revision(repository, MAIN_BRANCH))
-        # Delete `main` last, so that the deletion can be retried after a failure.
-        tags = [task.tag for task in await self.objects.list_tags(repository.path) if task.tag]
-        for name in (*tags, MAIN_BRANCH):
-            await self._delete_revision(repository, name)
-        await exchange.respond(200, b"", [])
-
-    async def _delete_revision(self, repository: Repository, name: str) -> bool:
-        """Delete a branch or tag, and return whether it existed. Other kinds of tasks are kept."""
-        query = repository.build_query(name)
-        signed = await self.objects.find(query)
-        if signed is None or not is_commit(signed.manifest):
-            return False
-        return await self.objects.delete(
-            DeleteRequest(query._replace(digest=signed.manifest.digest))
-        )
-
-    async def _handle_preupload(
-        self, exchange: Exchange, repository: Repository, revision: str
-    ) -> None:
-        """Tell the client which files to send inline and which already exist."""
-        plan = _decode_json_body(await exchange.read_body(MAX_REQUEST_BYTES), _PreuploadRequest)
-        head = await self._resolve_revision(repository, revision)
-        _check_writable(repository, head)
-        results = []
-        for file in plan.files:
-            # `datasets.push_to_hub` deletes its Parquet files before committing, so they need LFS.
-            is_small = file.size <= MAX_BATCHED_FILE_BYTES and not file.path.endswith(".parquet")
-            mode = "regular" if is_small else "lfs"
-            result = {"path": file.path, "uploadMode": mode, "shouldIgnore": False}
-            if (present := head.commit.files.get(file.path)) is not None:
-                result["oid"] = present.etag
-            results.append(result)
-        await _respond_json(exchange, {"files": results})
-
-    async def _handle_lfs_batch(self, exchange: Exchange) -> None:
-        """Return upload URLs for the missing objects (Git LFS batch API)."""
-        batch = _decode_json_body(await exchange.read_body(MAX_REQUEST_BYTES), _LfsBatchRequest)
-        digests = [f"sha256:{item.oid}" for item in batch.objects]
-        found = await map_concurrent(
-            digests, self.objects.reuse_member, limit=MAX_CONCURRENT_LOOKUPS
-        )
-        results: list[dict[str, Any]] = []
-        for item, is_stored in zip(batch.objects, found, strict=True):
-            result: dict[str, Any] = {"oid": item.oid, "size": item.size}
-            if not is_stored:
-                link = self._build_upload_url(exchange.request, item.oid)
-                result["actions"] = {"upload": {"href": link}}
-            results.append(result)
-        await _respond_json(exchange, {"transfer": "basic", "objects": results})
-
-    def _build_upload_url(self, request: HttpRequest, oid: str) -> str:
-        link = f"{_get_base_url(request)}/lfs/{oid}"
-        if self.access.tokens is None:
-            return link
-        secret = current_token.get().secret
-        until = str(int(self.get_cluster_time()) + UPLOAD_URL_LIFETIME_S)
-        return f"{link}?until={until}&signature={_sign_upload_url(secret, oid, until)}"
-
-    async def _receive_commit(
-        self, exchange: Exchange, repository: Repository, revision: str
-    ) -> None:
-        if "create_pr" in exchange.request.query or is_commit_id(revision):
-            raise UsageError("commits must target a branch", "use a branch name such as 'main'")
-        await self._mirror.check_upload_allowed(repository)
-        changes = _CommitChanges()
-        async with aclosing(exchange.iter_body()) as body, aclosing(_iter_lines(body)) as lines:
-            async for line in lines:
-                changes.add_line(_decode_json_body(line, _CommitLine))
-                if not changes.path_count % OFFLOAD_THRESHOLD_FILES:
-                    await trio.lowlevel.checkpoint()
-                if (
-                    changes.inline_bytes > INLINE_BATCH_BYTES
-                    or len(changes.inline_files) >= MAX_BATCH_ENTRIES
-                ):
-                    await self._store_inline_files(changes)
-        await self._store_inline_files(changes)
-        queries = [TaskQuery(digest) for digest in changes.lfs_digests.values()]
-        found = await map_concurrent(queries, self.objects.find, limit=MAX_CONCURRENT_LOOKUPS)
-        for (path, digest), signed in zip(changes.lfs_digests.items(), found, strict=True):
-            if signed is None:
-                raise UsageError(
-                    f"the content of {path!r} has not been uploaded", "retry the upload"
-                )
-            changes.files[path] = RepoFile(signed.manifest.size, digest)
-        # Serialize commits, because all but one of several concurrent ones would have to retry.
-        async with self._commit_locks.setdefault(repository.path, trio.Lock()):
-            commit_id = await self._commit_to_branch(repository, revision, changes)
-        link = f"{_get_base_url(exchange.request)}/{repository.path}/commit/{commit_id}"
-        result = {"success": True, "commitOid": commit_id, "commitUrl": link, "hookOutput": ""}
-        await _respond_json(exchange, result)
-
-    async def _store_inline_files(self, changes: _CommitChanges) -> None:
-        small, changes.inline_files, changes.inline_bytes = changes.inline_files, {}, 0
-        results = await map_concurrent(
-            list(small.values()), self.objects.put_member, limit=MAX_BATCH_ENTRIES
-        )
-        for (path, data), result in zip(small.items(), results, strict=True):
-            changes.files[path] = RepoFile(len(data), result.digest, blob=compute_git_blob_id(data))
-
-    async def _commit_to_branch(
-        self, repository: Repository, branch: str, changes: _CommitChanges
-    ) -> str:
-        """Add a commit to a branch and return its id, rebasing over concurrent commits.
-
-        Raises:
-            PreconditionFailed: The client named a parent that is no longer the branch's head.
-        """
-        name = repository.build_query(branch)
-        while True:
-            current = await self.objects.find(name)
-            head = await self._resolve_revision(repository, branch)
-            _check_writable(repository, head)
-            is_tag = current is not None and TAG_MARKER in current.manifest.metadata
-            # We do not know whether a revision of the upstream is a tag.
-            if is_tag or (current is None and branch != MAIN_BRANCH):
-                raise UsageError(
-                    f"cannot commit to {branch!r} of {repository.path}: not a branch of this Hub",
-                    "create a branch that starts there, and commit to that",
-                )
-            parent = head.commit
-            if current is not None and (head.signed is None or head.signed.hash != current.hash):
-                latest = await self.objects.find(name)
-                if latest is None or latest.hash != current.hash:
-                    continue
-                raise NotPermitted(
-                    f"cannot commit to {branch!r} of {repository.path}: the name is in use",
-                    "use another name, or upload through the node that has published it",
-                )
-            if changes.parent not in ("", parent.id):
-                raise PreconditionFailed(
-                    f"the parent commit is no longer the head of {branch}",
-                    "download the latest revision and try again",
-                )
-            is_large = len(parent.files) + len(changes.files) > OFFLOAD_THRESHOLD_FILES
-            files = await self._offload(partial(changes.apply, parent.files), is_large=is_large)
-            if files == parent.files:
-                return parent.id
-            # The parent needs a name of its own to outlive this update.
-            stored = await self.objects.put_member(await self._encode_revision(head))
-            date = format_commit_date(self.get_cluster_time())
-            commit = Commit(files, changes.title, date, stored.digest, about=parent.about)
-            document = await self._offload(partial(msgspec.json.encode, commit), is_large=is_large)
-            with suppress(PreconditionFailed):
-                await self._publish_commit(name, document, current)
-                return derive_commit_id(compute_sha256_cid(document))
-
-    async def _encode_revision(self, revision: _Revision) -> bytes:
-        if revision.signed is None:
-            return msgspec.json.encode(revision.commit)
-        return await read_document(self.node.services, select_blob(revision.signed))
-
-    async def _create_branch(self, exchange: Exchange, repository: Repository, name: str) -> None:
-        body = _decode_json_body(await exchange.read_body() or b"{}", _CreateBranchRequest)
-        await self._create_named_revision(exchange, repository, name, body.starting_point, ())
-
-    async def _create_tag(self, exchange: Exchange, repository: Repository, revision: str) -> None:
-        name = _decode_json_body(await exchange.read_body(), _CreateTagRequest).tag
-        await self._create_named_revision(exchange, repository, name, revision, (TAG_MARKER,))
-
-    async def _create_named_revision(
-        self, exchange: Exchange, repository: Repository, name: str, start: str, metadata: Metadata
-    ) -> None:
-        """Create a branch or tag at the revision `start`."""
-        if is_commit_id(name):
-            raise UsageError(
-                "a branch or tag name must not look like a commit ID", "use another name"
-            )
-        await self._mirror.check_upload_allowed(repository)
-        revision = await self._resolve_revision(repository, start)
-        _check_writable(repository, revision)
-        document = await self._encode_revision(revision)
-        try:
-            await self._publish_commit(repository.build_query(name), document, metadata=metadata)
-        except PreconditionFailed as error:
-            raise Conflict(f"revision {name!r} already exists", "use another name") from error
-        await exchange.respond(200, b"", [])
-
-    async def _publish_commit(
-        self,
-        name: TaskQuery,
-        document: bytes,
-        current: SignedManifest | None = None,
-        *,
-        metadata: Metadata = (),
-    ) -> None:
-        """Point a branch or tag at a commit, or raise `PreconditionFailed` if it is not `current`.
-
-        `current` must be the commit's parent, or None if the name is unused.
-        """
-        if len(document) > MAX_INDEX_BYTES:
-            raise _make_commit_too_large_error()
-        metadata = (("content-type", COMMIT_MEDIA_TYPE), *metadata)
-        services = self.node.services
-        size = await renew_members(services, document, replaces_parent=current is not None)
-        request = ImportRequest(None, name.cid, name.tag, metadata=metadata, indexed_size=size)
-        await self.objects.put(expect_manifest(request, current), document)
-
-
-def _check_writable(repository: Repository, revision: _Revision) -> None:
-    if revision.directory is not None:
-        raise NotPermitted(
-            f"cannot modify {repository.path}: it is an imported directory",
-            "use 'gossipcache import --replace' or 'gossipcache delete', or another name",
-        )
-    if revision.commit.is_restricted:
-        raise NotPermitted(
-            f"cannot modify {repository.path}: it is gated or private", "use another name"
-        )
+    async def _send_branches(self, exchange: Exchange, repository: Repository) -> None:
+        """List `main` and each imported tag. All are branches, because an import can move them."""
+        commit_ids = {MAIN_BRANCH: (await self._resolve_commit(repository, MAIN_BRANCH)).id}
+        for tag in await self._list_tags(repository):
+            directory = await self._mirror.find_imported(repository, tag)
+            if directory is not None:
+                commit_ids[tag] = derive_commit_id(directory.manifest.digest)
+        branches = [
+            {"name": name, "ref": f"refs/heads/{name}", "targetCommit": commit_id}
+            for name, commit_id in sorted(commit_ids.items())
+        ]
+        await _respond_json(exchange, {"branches": branches, "tags": [], "converts": []})
 
 
 # Request bodies
@@ -747,122 +374,15 @@ class _PathsInfoRequest(msgspec.Struct):
     expand: bool = False
 
 
-class _RepoRequest(msgspec.Struct):
+class _CreateRepoRequest(msgspec.Struct):
     name: str
     organization: str | None = None
     type: Literal["model", "dataset", "space"] | None = None
 
     @property
     def repository(self) -> Repository:
-        parts = [self.organization or DEFAULT_OWNER, *self.name.split("/")][-2:]
-        kind = f"{self.type or 'model'}s"
-        is_free = kind != "models" or parts[0] not in _RESERVED_OWNERS
-        if not all(map(_REPO_NAME_PATTERN.fullmatch, parts)) or not is_free:
-            raise UsageError(f"invalid repository name: {'/'.join(parts)!r}", "use another name")
-        return Repository(kind, "/".join(parts))
-
-
-class _PreuploadFile(msgspec.Struct):
-    path: str
-    size: int
-
-
-class _PreuploadRequest(msgspec.Struct):
-    files: list[_PreuploadFile]
-
-
-class _LfsObject(msgspec.Struct):
-    oid: Annotated[str, msgspec.Meta(pattern="^[0-9a-f]{64}$")]
-    size: int
-
-
-class _LfsBatchRequest(msgspec.Struct):
-    objects: list[_LfsObject]
-
-
-class _CreateBranchRequest(msgspec.Struct, rename="camel"):
-    starting_point: str = MAIN_BRANCH
-
-
-class _CreateTagRequest(msgspec.Struct):
-    tag: str
-
-
-class _CommitLineFields(msgspec.Struct, rename="camel"):
-    """The union of the fields of all line types in a commit request."""
-
-    path: str = ""
-    content: bytes = b""
-    oid: str = ""
-    summary: str = ""
-    parent_commit: str = ""
-
-
-class _CommitLine(msgspec.Struct):
-    key: Literal["header", "file", "lfsFile", "deletedFile", "deletedFolder"]
-    value: _CommitLineFields
-
-
-class _CommitChanges:
-    """The changes accumulated from the lines of a commit request."""
-
-    def __init__(self) -> None:
-        self.title = ""
-        self.parent = ""
-        """The required parent commit, or "" for any."""
-        self.files: dict[str, RepoFile] = {}
-        self.lfs_digests: dict[str, str] = {}
-        """Digests of the files uploaded through Git LFS, by path."""
-        self.inline_files: dict[str, bytes] = {}
-        """Inline files that have not been stored yet, by path."""
-        self.inline_bytes = 0
-        self._deleted: set[str] = set()
-        self._deleted_directories: set[str] = set()
-        self.path_count = 0
-        """Number of paths added or deleted so far."""
-
-    def add_line(self, line: _CommitLine) -> None:
-        """Record one line of the request; raise `UsageError` if it is invalid."""
-        value = line.value
-        if line.key == "header":
-            self.title, self.parent = value.summary, value.parent_commit
-            return
-        path = value.path.removesuffix("/")
-        validate_repo_path(path)
-        match line.key:
-            case "file":
-                self.inline_files[path] = value.content
-                self.inline_bytes += len(value.content)
-            case "lfsFile":
-                self.lfs_digests[path] = f"sha256:{value.oid}"
-            case "deletedFile":
-                self._deleted.add(path)
-            case "deletedFolder":
-                self._deleted_directories.add(path)
-        self.path_count += 1
-        if self.path_count > MAX_FILES_PER_COMMIT:
-            raise _make_commit_too_large_error()
-
-    def apply(self, files: Mapping[str, RepoFile]) -> dict[str, RepoFile]:
-        """Return `files` with the changes applied; raise `UsageError` if the result is invalid."""
-        kept = {
-            path: file
-            for path, file in files.items()
-            if path not in self._deleted
-            and self._deleted_directories.isdisjoint(_iter_parent_directories(path))
-        }
-        after = dict(sorted((kept | self.files).items()))
-        directories: set[str] = set()
-        for path in after:
-            directories.update(_iter_parent_directories(path))
-            if max(len(after), len(directories)) > MAX_FILES_PER_COMMIT:
-                raise _make_commit_too_large_error()
-        if both := directories & after.keys():
-            raise UsageError(
-                f"{min(both)!r} would be both a file and a directory",
-                "delete the existing entry first",
-            )
-        return after
+        repo_id = f"{self.organization}/{self.name}" if self.organization else self.name
+        return Repository(f"{self.type or 'model'}s", repo_id)
 
 
 # Response bodies
@@ -896,7 +416,7 @@ def _build_tree_entry(
 
 
 def _build_commit_info(commit: Commit) -> dict[str, Any]:
-    body = {"id": commit.id, "title": commit.title, "message": "", "date": commit.date}
+    body = {"id": commit.id, "title": "", "message": "", "date": commit.date}
     return body | {"authors": []}
 
 
@@ -925,10 +445,6 @@ def _iter_parent_directories(path: str) -> Iterator[str]:
     return accumulate(parts, "{}/{}".format)
 
 
-def _sign_upload_url(secret: str, oid: str, until: str) -> str:
-    return hmac.new(secret.encode(), f"PUT {oid} {until}".encode(), "sha256").hexdigest()
-
-
 # Paths and bodies
 
 
@@ -940,33 +456,14 @@ def _parse_repo_path(request: HttpRequest) -> tuple[Repository, str, Sequence[st
     elif parts[0] in _REPO_KINDS:
         kind, parts = parts[0], parts[1:]
     is_action = [_REPO_ACTION_PATTERN.fullmatch(part) is not None for part in parts[1:3]]
-    if len(parts) == 1 or is_action in ([True], [True, False]):
-        parts = (DEFAULT_OWNER, *parts)
-    owner, name, action, *rest = *parts, *("", "", "revision")[len(parts) :]
-    name = name.removesuffix(".git")
-    if (
-        kind not in _REPO_KINDS
-        or not _REPO_NAME_PATTERN.fullmatch(owner)
-        or not _REPO_NAME_PATTERN.fullmatch(name)
-    ):
+    # A few old repositories, such as `gpt2`, have no owner.
+    id_length = 1 if is_action in ([], [True], [True, False]) else 2
+    names, (action, *rest) = parts[:id_length], parts[id_length:] or ("revision",)
+    is_valid = kind in _REPO_KINDS and names and all(map(_REPO_NAME_PATTERN.fullmatch, names))
+    # The model `datasets/squad` would share its cached responses with the dataset `squad`.
+    if not is_valid or (kind == "models" and names[0] in _REPO_KINDS):
         raise NotFound(f"no such path: /{'/'.join(request.path)}", UNKNOWN_PATH_HINT)
-    return Repository(kind, f"{owner}/{name}"), action, rest
-
-
-async def _iter_lines(body: AsyncIterator[Buffer]) -> AsyncGenerator[bytes, None]:
-    """Yield the lines of a body; raise `UsageError` if one is too long."""
-    rest = bytearray()
-    async for part in body:
-        searched = len(rest)
-        rest += part
-        while (end := rest.find(b"\n", searched)) >= 0:
-            yield bytes(rest[:end])
-            del rest[: end + 1]
-            searched = 0
-        if len(rest) > MAX_COMMIT_LINE_BYTES:
-            raise UsageError("line too long in commit request", "upload large files with Git LFS")
-    if rest:
-        yield bytes(rest)
+    return Repository(kind, "/".join(names).removesuffix(".git")), action, rest
 
 
 def _decode_json_body(data: bytes, kind: type[T]) -> T:
@@ -991,11 +488,15 @@ def _parse_bool_param(text: str | None) -> bool:
     return (text or "").lower() in ("true", "1")
 
 
-def _make_commit_too_large_error() -> GossipcacheError:
+def _make_read_only_error(name: str) -> GossipcacheError:
+    # Not `NotPermitted`, because clients answer a 403 with advice about their token.
     return UsageError(
-        f"too many files or directories in the commit (maximum {MAX_FILES_PER_COMMIT})",
-        "split them across several repositories",
+        f"cannot upload to {name}: the gateway's Hub API is read-only", _format_import_hint(name)
     )
+
+
+def _format_import_hint(name: str) -> str:
+    return f"to publish it, run 'gossipcache import --replace -i {name} DIRECTORY'"
 
 
 def _make_revision_not_found_error(repository: Repository, revision: str) -> GossipcacheError:

@@ -8,7 +8,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
-from typing import Any, Literal
+from typing import Annotated, Any, Literal
 
 import msgspec
 
@@ -16,12 +16,9 @@ from gossipcache.errors import NotFound, NotPermitted, UsageError
 from gossipcache.httpd.exchange import decode_json
 from gossipcache.model.results import DirectoryFile
 from gossipcache.model.units import clamp_timestamp
-from gossipcache.protocol.index import IndexedFile, compute_sha256_cid
 from gossipcache.protocol.manifest import Manifest
 from gossipcache.requests import TaskQuery
 
-DEFAULT_OWNER = "gossipcache"
-"""The owner that we assign to repositories without one, such as `gpt2`."""
 MAIN_BRANCH = "main"
 COMMIT_ID_DIGITS = 40
 MAX_PATH_BYTES = 1024
@@ -29,6 +26,7 @@ MAX_PATH_DEPTH = 32
 """Bounded because a listing repeats the full path of every parent directory."""
 _FORBIDDEN_SEGMENTS = frozenset(("", ".", "..", ".git"))
 HubErrorCode = Literal["RepoNotFound", "RevisionNotFound", "EntryNotFound"]
+FileSize = Annotated[int, msgspec.Meta(ge=0, le=2**46)]
 
 
 class HubNotFound(NotFound):
@@ -49,9 +47,12 @@ class HubAccessDenied(NotPermitted):
     hub_error_code = "GatedRepo"
 
 
-class RepoFile(IndexedFile, frozen=True):
+class RepoFile(msgspec.Struct, frozen=True):
     """One file in a commit."""
 
+    size: FileSize
+    digest: Annotated[str, msgspec.Meta(pattern=r"^(sha256:[0-9a-f]{64})?\Z")]
+    """Empty unless this is an LFS file, because the Hub reports no other file's SHA-256."""
     blob: str = ""
     """The Git blob id, or empty for an LFS file."""
 
@@ -82,13 +83,10 @@ class Commit(msgspec.Struct, frozen=True):
 
     files: dict[str, RepoFile]
     """Keyed and sorted by path."""
-    title: str = ""
+    id: str
+    """The upstream Git commit id. The id of an imported directory is derived from its digest."""
     date: str = ""
     """In ISO 8601 format."""
-    parent: str = ""
-    """The `sha256:` name of the parent commit."""
-    id: str = ""
-    """The upstream Git commit id. The id of any other commit is derived from its digest."""
     about: dict[str, Any] = {}
     """Additional repository metadata from the upstream Hub."""
     is_restricted: bool = False
@@ -115,10 +113,6 @@ class Repository:
     def build_query(self, revision: str) -> TaskQuery:
         """Return the name of a branch or tag."""
         return TaskQuery(self.path, "" if revision == MAIN_BRANCH else revision)
-
-    def to_upstream(self) -> Repository:
-        """Return the repository under its upstream name, which omits our placeholder owner."""
-        return Repository(self.kind, self.id.removeprefix(f"{DEFAULT_OWNER}/"))
 
 
 def compute_git_blob_id(data: bytes) -> str:
@@ -153,21 +147,18 @@ def build_directory_commit(manifest: Manifest, files: Iterable[DirectoryFile]) -
             validate_repo_path(file.path)
             # Clients use the blob id only as a cache key, so any content hash will do.
             found[file.path] = RepoFile(file.size, "", blob=derive_commit_id(file.digest))
-    date = format_commit_date(manifest.created_at)
-    return Commit(found, "imported directory", date, id=derive_commit_id(manifest.digest))
+    return Commit(found, derive_commit_id(manifest.digest), format_commit_date(manifest.created_at))
 
 
 def decode_commit(data: bytes) -> Commit:
-    """Decode and validate an untrusted commit; raise `UsageError` if it is invalid."""
+    """Decode and validate a cached commit; raise `UsageError` if it is invalid."""
     try:
         commit = decode_json(data, Commit)
     except msgspec.DecodeError as error:
-        raise UsageError(f"invalid commit: {error}", "upload the files again") from error
+        raise UsageError(f"invalid commit: {error}") from error
     for path in commit.files:
         validate_repo_path(path)
-    return msgspec.structs.replace(
-        commit, id=commit.id or derive_commit_id(compute_sha256_cid(data))
-    )
+    return commit
 
 
 def validate_repo_path(path: str) -> None:

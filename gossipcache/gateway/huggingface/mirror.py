@@ -19,10 +19,9 @@ from functools import partial
 import msgspec
 import trio
 
-from gossipcache.errors import GossipcacheError, NodeUnreachable, NotFound, NotPermitted
+from gossipcache.errors import GossipcacheError, NodeUnreachable, NotFound
 from gossipcache.gateway.frontend import FrontendContext
 from gossipcache.gateway.huggingface.commits import (
-    MAIN_BRANCH,
     Commit,
     HubAccessDenied,
     RepoFile,
@@ -31,7 +30,7 @@ from gossipcache.gateway.huggingface.commits import (
 )
 from gossipcache.gateway.huggingface.upstream import UpstreamHub
 from gossipcache.gateway.mirror.files import MirroredFile, OriginChecksum
-from gossipcache.gateway.mirror.names import MirrorKey, build_shared_name, is_trusted_by_others
+from gossipcache.gateway.mirror.names import MirrorKey, build_shared_name
 from gossipcache.gateway.mirror.responses import ResponseCache
 from gossipcache.gateway.mirror.sender import FileSender
 from gossipcache.gateway.objects import MAX_RESPONSE_DELAY_S
@@ -39,7 +38,6 @@ from gossipcache.httpd.connection import Headers
 from gossipcache.httpd.exchange import Exchange
 from gossipcache.model.timeouts import LOOKUP_TIMEOUT_S
 from gossipcache.node.content.single_flight import run_once
-from gossipcache.protocol.index import is_commit
 from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.system.concurrency import SharedJobs
 
@@ -54,7 +52,7 @@ hub_token: ContextVar[str] = ContextVar("hub_token", default="")
 class HubMirror:
     """A cache of the revisions and files of the upstream Hub.
 
-    If no upstream is configured, revisions from all nodes are trusted. `read_commit` decodes a
+    If no upstream is configured, the imports of all nodes are served. `read_commit` decodes a
     cached listing.
     """
 
@@ -74,14 +72,14 @@ class HubMirror:
         self._lookups = SharedJobs[MirrorKey, Commit](context.background, "a Hub lookup")
         self._refreshes = SharedJobs[MirrorKey, Commit](context.background, "a Hub refresh")
 
-    # Uploads
+    # Imported directories
 
-    async def find_published(self, repository: Repository, revision: str) -> SignedManifest | None:
-        """Return the commit or directory under a revision's name, unless the upstream wins."""
-        signed = await self._context.objects.find(repository.build_query(revision))
-        if signed is None or not _is_revision(signed):
+    async def find_imported(self, repository: Repository, branch: str) -> SignedManifest | None:
+        """Return the directory under a branch's name, unless the upstream takes precedence."""
+        signed = await self._context.objects.find(repository.build_query(branch))
+        if signed is None or signed.manifest.kind != "tree":
             return None
-        if self._origin is None or self._node.services.is_trusted(signed.publisher):
+        if self._origin is None or self._has_trusted_publisher(signed):
             return signed
         try:
             return signed if await self._is_missing_upstream(self._origin, repository) else None
@@ -89,41 +87,31 @@ class HubMirror:
             return None
 
     async def find_previous(self, current: SignedManifest) -> SignedManifest | None:
-        """Return the commit or directory that `current` has replaced, if it is just as trusted."""
+        """Return the directory that `current` has replaced, if it is just as trusted."""
         records = self._node.services.records
         record = await records.read(current.task_id, timeout_s=LOOKUP_TIMEOUT_S)
         previous = None if record is None else record.previous
-        if previous is None or not _is_revision(previous):
+        if previous is None or previous.manifest.kind != "tree":
             return None
         if self._origin is None or previous.publisher == current.publisher:
             return previous
-        return previous if self._node.services.is_trusted(previous.publisher) else None
+        return previous if self._has_trusted_publisher(previous) else None
 
-    async def check_upload_allowed(self, repository: Repository) -> None:
-        """Raise `NotPermitted` if other gateways would ignore an upload made through this node."""
-        if self._origin is None or is_trusted_by_others(self._context):
-            return
-        is_mirrored = await self.has_revision(repository, MAIN_BRANCH)
-        if not is_mirrored:
-            with suppress(GossipcacheError):  # An outage of the origin must not block uploads.
-                is_mirrored = not await self._is_missing_upstream(self._origin, repository)
-        if is_mirrored:
-            raise NotPermitted(
-                f"cannot upload to {repository.path}: it already exists on {self._origin.address}",
-                "use another name, or upload through the gateway of a scheduler",
-            )
+    def _has_trusted_publisher(self, signed: SignedManifest) -> bool:
+        # An untrusted node makes no exception for itself, so that all gateways serve one model.
+        return self._node.services.policy.trust.is_trusted(signed.publisher)
 
     async def _is_missing_upstream(self, origin: UpstreamHub, repository: Repository) -> bool:
         """Return whether a repository is missing upstream, in which case peers may use its name.
 
-        The absence is recorded, so that uploads from peers remain available while the upstream is
+        The absence is recorded, so that imports of peers remain available while the upstream is
         down. It depends on the token, because a private repository is hidden from other callers.
         """
         token = hub_token.get()
         key = ("hub-absent", repository.path, token)
 
         async def confirm() -> bytes:
-            if await origin.has_repository(repository.to_upstream(), token):
+            if await origin.has_repository(repository, token):
                 raise NotFound("the repository is not absent")
             return CONFIRMED
 
@@ -182,7 +170,7 @@ class HubMirror:
     async def _fetch_revision(
         self, origin: UpstreamHub, repository: Repository, revision: str, token: str
     ) -> Commit:
-        commit = await origin.fetch_commit(repository.to_upstream(), revision, token)
+        commit = await origin.fetch_commit(repository, revision, token)
         await self._store_revision(repository, revision, commit)
         return commit
 
@@ -207,7 +195,7 @@ class HubMirror:
         if not known.is_restricted:
             await renew()
         try:
-            commit = await origin.fetch_commit(repository.to_upstream(), revision, token)
+            commit = await origin.fetch_commit(repository, revision, token)
         except HubAccessDenied:
             if known.is_restricted:
                 raise
@@ -228,7 +216,7 @@ class HubMirror:
         """
 
         async def confirm() -> bytes:
-            await origin.check_access(repository.to_upstream(), commit, path, token)
+            await origin.check_access(repository, commit, path, token)
             return CONFIRMED
 
         key = ("hub-access", repository.path, path, token)
@@ -256,7 +244,7 @@ class HubMirror:
             file.size,
             f'"{file.etag}"',
             OriginChecksum(create_hasher, bytes.fromhex(file.etag)),
-            partial(origin.iter_file, repository.to_upstream(), path, file, token),
+            partial(origin.iter_file, repository, commit, path, token),
         )
         try:
             await self._files.send(exchange, mirrored, headers)
@@ -276,7 +264,3 @@ def build_revision_key(repository: Repository, revision: str) -> MirrorKey:
 def build_file_key(file: RepoFile, restricted: Repository | None = None) -> MirrorKey:
     """Return the key of a file. Another repository cannot reach a restricted one by its hash."""
     return ("hub-file", "" if restricted is None else restricted.path, file.etag, str(file.size))
-
-
-def _is_revision(signed: SignedManifest) -> bool:
-    return is_commit(signed.manifest) or signed.manifest.kind == "tree"

@@ -12,6 +12,7 @@ from gossipcache.errors import GossipcacheError, NotPermitted
 from gossipcache.gateway.huggingface.commits import (
     MAIN_BRANCH,
     Commit,
+    FileSize,
     HubAccessDenied,
     HubErrorCode,
     HubNotFound,
@@ -22,7 +23,6 @@ from gossipcache.gateway.huggingface.commits import (
 )
 from gossipcache.gateway.mirror.origin import ANONYMOUS, OriginAuth, OriginClient, StaticAuth
 from gossipcache.model.ids import is_hex_digest
-from gossipcache.protocol.index import FileSize
 
 if TYPE_CHECKING:
     import httpx2
@@ -78,7 +78,7 @@ class UpstreamHub(OriginClient):
                     digest, blob = "", entry.oid
                     if entry.lfs is not None:
                         digest, blob = f"sha256:{entry.lfs.oid}", ""
-                    files[entry.path] = RepoFile(entry.size, digest, commit_id, blob)
+                    files[entry.path] = RepoFile(entry.size, digest, blob)
         commit = Commit(
             dict(sorted(files.items())),
             date=str(about.get("lastModified") or ""),
@@ -113,11 +113,11 @@ class UpstreamHub(OriginClient):
             )
 
     def iter_file(
-        self, repository: Repository, path: str, file: RepoFile, token: str, start: int, stop: int
+        self, repository: Repository, commit: Commit, path: str, token: str, start: int, stop: int
     ) -> AsyncGenerator[bytes, None]:
         """Yield the bytes `[start, stop)` of a file."""
-        url = _build_file_path(repository, file.source, path)
-        return self.iter_range(url, _build_auth(token), {}, file.size, start, stop)
+        url = _build_file_path(repository, commit.id, path)
+        return self.iter_range(url, _build_auth(token), {}, commit.files[path].size, start, stop)
 
     def translate_rejection(self, response: httpx2.Response, message: str) -> GossipcacheError:
         status, code = response.status_code, response.headers.get("x-error-code", "")

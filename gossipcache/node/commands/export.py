@@ -30,7 +30,6 @@ from gossipcache.node.content.fetch import (
 )
 from gossipcache.node.content.inline_fetch import InlineContent, read_small_blobs
 from gossipcache.node.context import NodeContext, ProgressTracker
-from gossipcache.protocol.index import is_commit
 from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.requests import MAX_BATCHED_FILE_BYTES, FetchRequest
 from gossipcache.system.filesystem import BytesFile, DiskFile
@@ -161,7 +160,6 @@ def _build_result(
         leaf_size=manifest.leaf_size,
         executable=manifest.executable,
         times=manifest.times,
-        is_commit=is_commit(manifest),
         version=manifest.generation,
         blob_id=signed.blob_id.hex(),
         network_bytes=sum(download.bytes_by_source.values()),

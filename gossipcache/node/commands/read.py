@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-from collections import Counter
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable
 from contextlib import AsyncExitStack, aclosing, asynccontextmanager
 from functools import partial
@@ -23,12 +22,10 @@ from gossipcache.errors import (
 from gossipcache.model.results import DirectoryFile, DownloadSource
 from gossipcache.node.content.eviction import has_space_for
 from gossipcache.node.content.fetch import (
-    fetch_blob,
     open_blob,
     read_with_failover,
     report_progress,
     requires_digest,
-    resolve,
     verify_digest,
 )
 from gossipcache.node.content.inline_fetch import InlineContent
@@ -40,21 +37,11 @@ from gossipcache.node.context import (
     format_task_name,
     record_export_failure,
 )
-from gossipcache.protocol.index import (
-    check_index_size,
-    decode_index,
-    is_commit,
-)
 from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.requests import TaskQuery
 from gossipcache.system.filesystem import Buffer, DiskFile, decode_path
 from gossipcache.transfer.download.manager import DOWNLOAD_LINGER_S, DownloadHandle
-from gossipcache.transfer.files.listing import (
-    FileEntry,
-    TreeEntry,
-    build_commit_listing,
-    verify_listing,
-)
+from gossipcache.transfer.files.listing import FileEntry, TreeEntry, verify_listing
 from gossipcache.transfer.files.tar import TaskByteRange, VirtualTar
 from gossipcache.transfer.merkle import DigestTree
 from gossipcache.transfer.store.integrity import read_leaves
@@ -78,8 +65,6 @@ class TaskReader:
         signed: The manifest that the name resolved to.
         tracker: The progress of the blob's download.
     """
-
-    _file_digest_scheme = "blake3"
 
     def __init__(
         self, services: NodeContext, query: TaskQuery, signed: SignedManifest, started_at: float
@@ -118,7 +103,7 @@ class TaskReader:
     def digest(self) -> str:
         """The digest of the selected file, or else of the entire task."""
         if self._archive_member is not None and self._archive_member.digest is not None:
-            return f"{self._file_digest_scheme}:{self._archive_member.digest.hex()}"
+            return f"blake3:{self._archive_member.digest.hex()}"
         return self._manifest.digest
 
     @property
@@ -142,9 +127,7 @@ class TaskReader:
         """List the files in a directory, sorted by path. The list is empty for a single file."""
         if self._archive is None:
             return ()
-        return await self._services.env.workers.run(
-            partial(_list_files, self._archive, self._file_digest_scheme)
-        )
+        return await self._services.env.workers.run(partial(_list_files, self._archive))
 
     async def get_download_sources(self) -> tuple[DownloadSource, ...]:
         """Return the nodes that served the content. Call this after the read completes.
@@ -451,82 +434,13 @@ class _UncachedReader(TaskReader):
             await self._services.env.workers.run(partial(self._scratch.punch_hole, 0, stop))
 
 
-class _CommitReader(TaskReader):
-    """A reader that presents a Hub commit as a directory, whose files are separate tasks."""
-
-    _file_digest_scheme = "sha256"
-    _member: TaskReader | None = None
-    """The reader of the selected file."""
-
-    def __init__(
-        self,
-        services: NodeContext,
-        query: TaskQuery,
-        signed: SignedManifest,
-        started_at: float,
-        *,
-        local: bool,
-    ) -> None:
-        super().__init__(services, query, signed, started_at)
-        self._local = local
-
-    @property
-    def is_cached(self) -> bool:
-        return self._member is None or self._member.is_cached
-
-    async def open(
-        self,
-        stack: AsyncExitStack,
-        reference: Reference,
-        inline: InlineContent | None,
-        prefetch: bool,
-    ) -> None:
-        check_index_size(reference.size)
-        await super().open(stack, reference, inline, prefetch)
-        await self.wait_complete()
-        self._archive = await self._load_archive(self.size)
-
-    def _build_archive(self, data: bytes) -> VirtualTar:
-        return VirtualTar(build_commit_listing(decode_index(data)), 0, 0)
-
-    async def open_selected_file(self, stack: AsyncExitStack, prefetch: bool) -> None:
-        assert self._archive_member is not None
-        self._member = await self._open_member(stack, self._archive_member, prefetch)
-
-    async def _iter_part(self, part: TaskByteRange) -> AsyncGenerator[Buffer, None]:
-        file = part.file or part
-        async with AsyncExitStack() as stack:
-            member = self._member or await self._open_member(stack, file, None)
-            chunks = member.iter_chunks(part.offset - file.offset, part.end - file.offset)
-            async for chunk in await stack.enter_async_context(aclosing(chunks)):
-                yield chunk  # noqa: ASYNC119 (no cancel scope)
-
-    async def _open_member(
-        self, stack: AsyncExitStack, file: TaskByteRange, prefetch: bool | None
-    ) -> TaskReader:
-        """Open a file. If `prefetch` is None, it is downloaded first."""
-        assert file.digest is not None
-        services, query = self._services, TaskQuery(f"sha256:{file.digest.hex()}")
-        reference, inline = await resolve(services, query, local=self._local, fetch_inline=True)
-        if reference.size != file.size:
-            raise IntegrityError(f"size mismatch for {query.cid}: expected {file.size} bytes")
-        if prefetch is None and inline is None:
-            # A generator must not stay inside a download, which has a cancel scope.
-            stack.enter_context(services.store.lease(reference.blob_id))
-            download = await fetch_blob(services, reference, needs_sync=False)
-            self.tracker.bytes_by_source += Counter(download.bytes_by_source)
-        reader = TaskReader(services, query, reference.signed, trio.current_time())
-        await reader.open(stack, reference, inline, bool(prefetch))
-        return reader
-
-
-def _list_files(archive: VirtualTar, scheme: str) -> tuple[DirectoryFile, ...]:
+def _list_files(archive: VirtualTar) -> tuple[DirectoryFile, ...]:
     files: list[DirectoryFile] = []
     for entry in archive.entries:
         path = decode_path(entry.path)
         file = entry if isinstance(entry, FileEntry) else archive.find_file(path)
         if file is not None and file.digest is not None:
-            files.append(DirectoryFile(path, file.size, f"{scheme}:{file.digest.hex()}"))
+            files.append(DirectoryFile(path, file.size, f"blake3:{file.digest.hex()}"))
     return tuple(files)
 
 
@@ -557,10 +471,8 @@ async def open_reader(
 
     async def open_version(reference: Reference, inline: InlineContent | None) -> TaskReader:
         signed = reference.signed
-        if is_commit(signed.manifest):
-            reader: TaskReader = _CommitReader(services, query, signed, started_at, local=local)
-        elif signed.manifest.kind == "tree" and not inline and await should_bypass_store(reference):
-            reader = _UncachedReader(services, query, signed, started_at)
+        if signed.manifest.kind == "tree" and not inline and await should_bypass_store(reference):
+            reader: TaskReader = _UncachedReader(services, query, signed, started_at)
         elif path is None or signed.manifest.kind == "tree":
             reader = TaskReader(services, query, signed, started_at)
         else:
@@ -580,8 +492,6 @@ async def open_reader(
                 )
                 if path is not None:
                     reader.select_file(path)
-                    if isinstance(reader, _CommitReader):
-                        await reader.open_selected_file(stack, prefetch)
                 yield reader
         if scope.cancelled_caught:
             raise TimedOut(f"cannot read {query.cid!r}: timed out after {timeout_s:g} s")

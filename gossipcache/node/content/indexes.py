@@ -93,20 +93,17 @@ async def read_index(services: NodeContext, query: TaskQuery, *, local: bool = F
     return await parse_index(services, await read_document(services, query, local=local))
 
 
-async def list_members(
-    services: NodeContext, index: Index, *, with_history: bool = False, local: bool = False
-) -> list[str]:
+async def list_members(services: NodeContext, index: Index, *, local: bool = False) -> list[str]:
     """Return the members of an index and of all indexes that it lists, each once.
 
-    `with_history` includes the ancestors of a commit. A member that does not exist lists nothing.
+    A member that does not exist lists nothing.
     """
     members: dict[str, None] = {}
     pending, visited = [index], set[str]()
     while pending:
         index = pending.pop()
-        nested = [*index.children, *([index.parent] if with_history and index.parent else ())]
-        members |= dict.fromkeys((*index.leaves, *nested))
-        for digest in nested:
+        members |= dict.fromkeys((*index.leaves, *index.children))
+        for digest in index.children:
             if digest not in visited:
                 visited.add(digest)
                 if (child := await _find_nested_index(services, digest, local=local)) is not None:
@@ -142,7 +139,7 @@ async def list_dependencies(services: NodeContext, signed: SignedManifest) -> li
         return []
     document = await read_document(services, select_blob(signed))
     index = await parse_index(services, document)
-    return [compute_sha256_cid(document), *await list_members(services, index, with_history=True)]
+    return [compute_sha256_cid(document), *await list_members(services, index)]
 
 
 async def renew_member(services: NodeContext, digest: str) -> TaskRecord | None:
@@ -167,37 +164,24 @@ async def renew_member(services: NodeContext, digest: str) -> TaskRecord | None:
     return None
 
 
-async def renew_members(
-    services: NodeContext, document: bytes, *, replaces_parent: bool = False
-) -> int:
-    """Keep sweeps from deleting the members of an index that is about to be published.
+async def renew_members(services: NodeContext, document: bytes) -> int:
+    """Keep sweeps from deleting the members of the index `document`, before it is published.
 
     Returns the total size of the content that the index lists. Raises `MissingMember`.
-
-    Args:
-        services: The node.
-        document: The index.
-        replaces_parent: Whether the index is a commit that is published only if its name still
-            refers to its parent. The parent's members then need no renewal.
     """
-    index, own_digest = await parse_index(services, document), compute_sha256_cid(document)
-    required = set(await list_members(services, index))
-    if replaces_parent:
-        members = required.difference((await read_index(services, TaskQuery(index.parent))).leaves)
-    else:
-        members = set(await list_members(services, index, with_history=True))
+    index = await parse_index(services, document)
 
     async def renew(digest: str) -> int:
         record = await renew_member(services, digest)
-        if digest not in required:
-            return 0
         if record is None or record.manifest is None:
             raise MissingMember(digest)
         return record.manifest.manifest.size
 
-    digests = [*sorted(members), own_digest]
-    sizes = await map_concurrent(digests, renew, limit=MAX_CONCURRENT_MEMBERS)
-    return sum(sizes if index.files is None else (file.size for file in index.files.values()))
+    members = await list_members(services, index)
+    sizes = await map_concurrent(members, renew, limit=MAX_CONCURRENT_MEMBERS)
+    # An earlier push may have stored the index itself under its digest.
+    await renew_member(services, compute_sha256_cid(document))
+    return sum(sizes)
 
 
 async def retain_members(services: NodeContext, reference: Reference) -> int:

@@ -22,10 +22,9 @@ from typing import Annotated, Literal
 from blake3 import blake3
 from msgspec import Meta
 
-from gossipcache.errors import IntegrityError, NotFound, ProtocolError
+from gossipcache.errors import IntegrityError, ProtocolError
 from gossipcache.protocol.blob import MAX_SEGMENTS, MIN_SEGMENT_LEAVES
 from gossipcache.protocol.codec import CompactRecord, convert, encode
-from gossipcache.protocol.index import Index
 from gossipcache.protocol.manifest import MAX_LISTING_BYTES, Count, Digest, Manifest
 from gossipcache.system.filesystem import DiskFile
 
@@ -119,25 +118,6 @@ def build_listing(entries: Iterable[TreeEntry]) -> Listing:
     listing = Listing(1, tuple(sorted(entries, key=_sort_key)))
     _validate_listing(listing)
     return listing
-
-
-def build_commit_listing(commit: Index) -> Listing:
-    """Describe a Hub commit as a directory, in which each file's digest is its SHA-256.
-
-    Raises `ProtocolError` if its paths are invalid, and `NotFound` if a file is upstream, since
-    only a gateway can fetch it.
-    """
-    entries: list[TreeEntry] = []
-    for path, file in (commit.files or {}).items():
-        if file.source or not file.digest:
-            raise NotFound(
-                f"cannot read the model as a directory: {path!r} is mirrored from the upstream Hub,"
-                " not stored in the cluster",
-                "set HF_ENDPOINT to a gateway, and use 'hf download' with --local-dir",
-            )
-        digest = bytes.fromhex(file.digest.partition(":")[2])
-        entries.append(FileEntry(path.encode(), file.size, False, digest))
-    return build_listing(entries)
 
 
 def encode_listing(listing: Listing) -> bytes:

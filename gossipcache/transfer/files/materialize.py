@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import errno
 from collections.abc import Callable, Collection, Iterator, Mapping
-from contextlib import AbstractContextManager, ExitStack, closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass, field
 from itertools import repeat
 from pathlib import PurePath
@@ -32,7 +32,7 @@ from gossipcache.transfer.files.leftovers import Leftovers
 from gossipcache.transfer.files.mtimes import unpack_mtimes
 
 if TYPE_CHECKING:
-    from gossipcache.transfer.files.listing import FileEntry, Listing
+    from gossipcache.transfer.files.listing import Listing
 
 COPY_STEP_BYTES = 64 * 2**20
 """How much to copy between progress callbacks."""
@@ -311,7 +311,7 @@ def _keep_file(
     start: int,
     size: int,
     attributes: FileAttributes,
-    progress: ByteProgressCallback = ignore_progress,
+    progress: ByteProgressCallback,
 ) -> bool:
     """Keep the existing file at `parts` if it equals the `size` bytes at `start` in `source`.
 
@@ -327,35 +327,6 @@ def map_segments(file: DiskFile) -> dict[tuple[int, int], DiskFile]:
     if not isinstance(file, SegmentedFile):
         return {}
     return dict(zip(file.extents, file.list_files()[1:], strict=True))
-
-
-def materialize_files(
-    disk: Disk,
-    listing: Listing,
-    open_file: Callable[[FileEntry], AbstractContextManager[tuple[ContentFile, bool]]],
-    target: PurePath,
-    options: OutputOptions,
-    *,
-    token: str,
-    warn: WarningCallback,
-) -> CopyMethod:
-    """Write a directory whose files are separate tasks, and return the best method that was used.
-
-    `open_file` provides the content of a file, and whether it may be hard-linked.
-    """
-    best: CopyMethod = "copy"
-    with _write_directory(disk, listing, target, options, token, warn) as (output, root):
-        for entry in listing.files():
-            parts = (*root, *decode_path(entry.path).split("/"))
-            with open_file(entry) as (content, link):
-                attributes = FileAttributes(entry.executable, None)
-                if link or not _keep_file(output, parts, content.file, 0, content.size, attributes):
-                    method = _stage_file(
-                        output, parts, content, attributes, link=link, progress=ignore_progress
-                    )
-                    best = method if best == "copy" else best
-                check_unmodified(content.file, content.verified_mtime_ns)
-    return best
 
 
 def reserve_output_paths(

@@ -5,10 +5,10 @@ from __future__ import annotations
 import hashlib
 import json
 from collections import Counter
-from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
+from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
-from datetime import datetime
+from functools import partial
 from typing import Any, cast
 from urllib.parse import parse_qsl
 
@@ -16,7 +16,7 @@ import msgspec
 import pytest
 import trio
 
-from gossipcache.errors import GossipcacheError, NodeUnreachable, NotFound
+from gossipcache.errors import GossipcacheError, NodeUnreachable
 from gossipcache.gateway.huggingface import api, mirror
 from gossipcache.gateway.huggingface.commits import (
     Commit,
@@ -34,12 +34,12 @@ from gossipcache.httpd.exchange import Exchange, HttpRequest
 from gossipcache.model.config import ALL_ROLES, GatewayConfig, Role
 from gossipcache.model.ids import Address
 from gossipcache.node.content.single_flight import PROCESS_KEY, build_claim_name, get_process_id
-from gossipcache.protocol.index import COMMIT_MEDIA_TYPE
-from gossipcache.requests import ImportRequest, Metadata, TaskQuery
+from gossipcache.requests import ImportRequest, TaskQuery
 from gossipcache.system.filesystem import BytesFile
 from sim.cluster.client import SimNode
+from sim.cluster.invariants.oracle import write_tree
+from sim.cluster.machine import DATA_DIR
 from tests.node.content.test_forged_manifests import forge_manifest, store_on_attacker, write_record
-from tests.node.harness import read_content
 from tests.security.scenario import AttackScenario, run_scenario
 
 SCHEDULER, OTHER_SCHEDULER, ATTACKER, PEER = "n0", "n1", "n2", "n3"
@@ -61,8 +61,8 @@ def sha256(data: bytes) -> str:
 def describe(path: str) -> RepoFile:
     data = FILES[path]
     if path.endswith(".bin"):
-        return RepoFile(len(data), sha256(data), source=COMMIT)
-    return RepoFile(len(data), "", COMMIT, compute_git_blob_id(data))
+        return RepoFile(len(data), sha256(data))
+    return RepoFile(len(data), "", compute_git_blob_id(data))
 
 
 def build_file_name(path: str) -> TaskQuery:
@@ -95,7 +95,7 @@ class FakeOrigin:
         if not await self.has_repository(repository, token):
             raise HubNotFound("RepoNotFound", "no such repository")
         await trio.sleep(self.delay_s)
-        if revision not in ("main", COMMIT):
+        if revision not in ("main", "dev", COMMIT):
             raise HubNotFound("RevisionNotFound", "no such revision")
         files = {path: describe(path) for path in FILES}
         about = {"downloads": self.requests.total()}
@@ -104,8 +104,8 @@ class FakeOrigin:
     async def iter_file(
         self,
         _repository: Repository,
+        _commit: Commit,
         path: str,
-        _file: RepoFile,
         _token: str,
         start: int,
         stop: int,
@@ -209,18 +209,16 @@ class MirrorScenario:
             node, lambda target: target.import_file(request, BytesFile(data))
         )
 
-    async def put_commit(self, node: str, commit: Commit, cid: str, revision: str) -> None:
-        tag = "" if revision == "main" else revision
-        metadata: Metadata = (("content-type", COMMIT_MEDIA_TYPE),)
-        document = msgspec.json.encode(commit)
-        await self.put(node, document, cid, tag, metadata=metadata, indexed_size=1)
-
-    async def upload(self, node: str, cid: str, *revisions: str) -> None:
-        """Publish a commit with the origin's id, whose `model.py` is `FORGED`."""
-        files = {"model.py": RepoFile(len(FORGED), sha256(FORGED), blob=describe("model.py").blob)}
-        await self.put(node, FORGED)
+    async def import_model(
+        self, node: str, cid: str, *revisions: str, paths: Sequence[str] = ("model.py",)
+    ) -> None:
+        """Import a directory in which each of `paths` has the content `FORGED`."""
+        world = self.cluster.world
+        write_tree(world.machines[node].disk, DATA_DIR / cid, dict.fromkeys(paths, FORGED))
         for revision in revisions:
-            await self.put_commit(node, Commit(files, id=COMMIT), cid, revision)
+            tag = "" if revision == "main" else revision
+            request = ImportRequest(DATA_DIR / cid, cid, tag)
+            await world.run_on_node(node, partial(SimNode.import_file, request=request))
 
 
 ScenarioRunner = Callable[[Callable[[MirrorScenario], Awaitable[None]]], None]
@@ -281,23 +279,22 @@ def test_mirror_serves_origin_when_peer_publishes_false_manifest(
     run_mirror(test)
 
 
-def test_mirror_serves_origin_when_peer_publishes_genuine_file_as_commit(
+def test_mirror_serves_origin_when_peer_publishes_genuine_file_as_index(
     run_mirror: ScenarioRunner, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setitem(FILES, "config.json", b"{}")
 
     async def test(scenario: MirrorScenario) -> None:
-        cid, metadata = build_file_name("config.json").cid, (("content-type", COMMIT_MEDIA_TYPE),)
-        await scenario.put(ATTACKER, b"{}", cid, metadata=metadata, indexed_size=1)
+        await scenario.put(ATTACKER, b"{}", build_file_name("config.json").cid, indexed_size=1)
         assert await scenario.download(PEER, "config.json") == b"{}"
 
     run_mirror(test)
 
 
-@on_each_gateway
+@pytest.mark.parametrize("gateway", [SCHEDULER, PEER, ATTACKER])
 def test_mirror_ignores_revisions_of_peer(run_mirror: ScenarioRunner, gateway: str) -> None:
     async def test(scenario: MirrorScenario) -> None:
-        await scenario.upload(ATTACKER, CID, "main", COMMIT, "v2")
+        await scenario.import_model(ATTACKER, CID, "main", COMMIT, "v2")
         scenario.origin.is_up = False
         assert (await scenario.request(gateway, "/lab/model/resolve/main/model.py")).status == 503
 
@@ -320,13 +317,16 @@ def test_mirror_ignores_revisions_of_peer(run_mirror: ScenarioRunner, gateway: s
 def test_mirror_serves_origin_when_peer_takes_name_of_gateway(run_mirror: ScenarioRunner) -> None:
     async def test(scenario: MirrorScenario) -> None:
         node_id = scenario.cluster.node_id(PEER).hex()
-        await scenario.upload(ATTACKER, build_revision_name("main").cid, "main", node_id)
+        listing = msgspec.json.encode(
+            Commit({"model.py": RepoFile(len(FORGED), sha256(FORGED))}, COMMIT)
+        )
         for tag in ("", node_id):
+            await scenario.put(ATTACKER, listing, build_revision_name("main").cid, tag)
             await scenario.put(
                 ATTACKER, b"true", build_shared_name(("hub-absent", CID, "")).cid, tag
             )
             await scenario.put(ATTACKER, FORGED, build_file_name("model.py").cid, tag)
-        await scenario.upload(ATTACKER, CID, "main")
+        await scenario.import_model(ATTACKER, CID, "main")
         assert await scenario.download(PEER, "model.py", "main") == FILES["model.py"]
 
     run_mirror(test)
@@ -430,78 +430,60 @@ def test_mirror_serves_stale_branch_promptly_when_origin_hangs(run_mirror: Scena
     run_mirror(test)
 
 
-@pytest.mark.parametrize("path", FILES)
-def test_read_names_upstream_file_when_commit_extends_mirrored_model(
-    run_mirror: ScenarioRunner, path: str
+@pytest.mark.parametrize("is_cached", [False, True])
+def test_import_of_scheduler_hides_every_branch_of_origin(
+    run_mirror: ScenarioRunner, is_cached: bool
 ) -> None:
     async def test(scenario: MirrorScenario) -> None:
-        await scenario.put_commit(SCHEDULER, Commit({path: describe(path)}), CID, "main")
-        with pytest.raises(NotFound, match=path) as raised:
-            await read_content(scenario.cluster.world, PEER, CID)
-        assert "hf download" in str(raised.value.hint)
-
-    run_mirror(test)
-
-
-def test_upload_of_scheduler_wins_over_origin(run_mirror: ScenarioRunner) -> None:
-    async def test(scenario: MirrorScenario) -> None:
-        await scenario.upload(OTHER_SCHEDULER, CID, "main")
+        if is_cached:
+            for branch in ("main", "dev"):
+                await scenario.download(SCHEDULER, "model.py", branch)
+        await scenario.import_model(OTHER_SCHEDULER, CID, "main")
+        scenario.origin.requests.clear()
         assert await scenario.download(PEER, "model.py", "main") == FORGED
+        for target, code in (
+            ("main/model.bin", "EntryNotFound"),
+            ("dev/model.py", "RevisionNotFound"),
+        ):
+            response = await scenario.request(PEER, f"/lab/model/resolve/{target}")
+            assert (response.status, response.headers["x-error-code"]) == (404, code)
+        assert not scenario.origin.requests
 
     run_mirror(test)
 
 
-@pytest.mark.parametrize("headers", [{}, {"range": "bytes=10-"}])
-def test_upload_of_scheduler_sends_no_byte_when_peer_publishes_false_manifest(
-    run_mirror: ScenarioRunner, headers: dict[str, str]
+def test_import_of_scheduler_never_answers_for_upstream_commit_id(
+    run_mirror: ScenarioRunner,
 ) -> None:
     async def test(scenario: MirrorScenario) -> None:
-        data = FILES["model.bin"] * 8
-        attacker, cid = scenario.cluster.world.machines[ATTACKER], sha256(data)
-        lie = forge_manifest(attacker, data[::-1], cid=cid, digest=cid)
-        await write_record(scenario.cluster, attacker, lie)
-        await store_on_attacker(scenario.cluster, attacker, lie, data[::-1])
-        commit = Commit({"model.bin": RepoFile(len(data), cid)}, id=COMMIT)
-        await scenario.put_commit(SCHEDULER, commit, CID, "main")
-        response = await scenario.request(PEER, "/lab/model/resolve/main/model.bin", headers)
-        assert response.status == 422
+        await scenario.import_model(SCHEDULER, CID, "main", COMMIT)
+        scenario.origin.is_up = False
+        assert (await scenario.request(PEER, f"/lab/model/resolve/{COMMIT}/model.py")).status == 503
+        scenario.origin.is_up = True
+        assert await scenario.download(PEER, "model.py", COMMIT) == FILES["model.py"]
 
     run_mirror(test)
 
 
-def test_modification_time_ignores_clock_of_gateway(run_mirror: ScenarioRunner) -> None:
+def test_import_omits_path_that_hub_does_not_allow(run_mirror: ScenarioRunner) -> None:
+    """A listing repeats the path of every parent directory, so a deep one could exhaust memory."""
+
     async def test(scenario: MirrorScenario) -> None:
-        world = scenario.cluster.world
-        world.machines[PEER].wall_clock.ahead_s = -DAY_S
-        await scenario.request(PEER, "/api/repos/create", post={"name": "team/own"})
-        date = json.loads((await scenario.request(PEER, "/api/models/team/own")).data)[
-            "lastModified"
-        ]
-        now = world.node(SCHEDULER).services.env.wall_time()
-        assert datetime.fromisoformat(date).timestamp() == pytest.approx(now, abs=60)
+        paths = ("a/" * 40 + "a", ".git/config", "model.py")
+        await scenario.import_model(ATTACKER, "team/own", "main", paths=paths)
+        response = await scenario.request(PEER, "/api/models/team/own/tree/main?recursive=true")
+        assert [entry["path"] for entry in json.loads(response.data)] == ["model.py"]
 
     run_mirror(test)
 
 
-def test_upload_of_peer_is_served_when_origin_lacks_repository(run_mirror: ScenarioRunner) -> None:
+def test_import_of_peer_is_served_when_origin_lacks_repository(run_mirror: ScenarioRunner) -> None:
     async def test(scenario: MirrorScenario) -> None:
-        await scenario.upload(ATTACKER, "team/own", "main")
+        await scenario.import_model(ATTACKER, "team/own", "main")
         for scenario.origin.is_up in (True, False):
             response = await scenario.request(PEER, "/team/own/resolve/main/model.py")
             assert response.data == FORGED
             await trio.sleep(ORIGIN_AGE_S + 1)
-
-    run_mirror(test)
-
-
-@pytest.mark.parametrize("path", ["../../secret", "a/" * 10_000 + "a"], ids=["parent", "deep"])
-def test_forged_commit_with_unsafe_path_is_rejected(run_mirror: ScenarioRunner, path: str) -> None:
-    """Such paths could address other resources at the origin or exhaust memory."""
-
-    async def test(scenario: MirrorScenario) -> None:
-        await scenario.put_commit(ATTACKER, Commit({path: RepoFile(1, "")}), "team/own", "main")
-        target = "/api/models/team/own/tree/main?recursive=true"
-        assert (await scenario.request(PEER, target)).status == 400
 
     run_mirror(test)
 
@@ -515,27 +497,9 @@ def test_upload_is_not_skipped_when_peer_publishes_false_manifest(
         lie = forge_manifest(attacker, bytes(size), cid=cid, digest=cid)
         await write_record(scenario.cluster, attacker, lie)
         await store_on_attacker(scenario.cluster, attacker, lie, bytes(size))
-        batch = {"objects": [{"oid": cid.partition(":")[2], "size": size}]}
-        response = await scenario.request(PEER, "/team/own.git/info/lfs/objects/batch", post=batch)
-        assert "actions" in json.loads(response.data)["objects"][0]
         mount = await scenario.request(PEER, f"/v2/app/blobs/uploads?mount={cid}", post={})
         assert mount.status == 202
         assert (await scenario.request(PEER, f"/v2/app/blobs/{cid}", method="HEAD")).status == 404
-
-    run_mirror(test)
-
-
-def test_upload_through_peer_is_refused_when_origin_has_repository(
-    run_mirror: ScenarioRunner,
-) -> None:
-    async def test(scenario: MirrorScenario) -> None:
-        for target, body, status in (
-            ("/api/repos/create", {"name": "lab/model"}, 403),
-            ("/api/models/lab/model/commit/main", {}, 403),
-            ("/api/models/lab/model/branch/mine", {}, 403),
-            ("/api/repos/create", {"name": "team/own"}, 200),
-        ):
-            assert (await scenario.request(PEER, target, post=body)).status == status
 
     run_mirror(test)
 

@@ -14,17 +14,14 @@ import pytest
 from gossipcache.gateway.huggingface.commits import RepoFile, Repository
 from gossipcache.gateway.huggingface.mirror import build_file_key
 from gossipcache.gateway.mirror.names import build_shared_name
-from gossipcache.protocol.index import COMMIT_MEDIA_TYPE
 from gossipcache.testing import cluster
 from tests.fakes.origin import COMMIT, HUB_TOKEN, FakeHub, OriginResponse
 from tests.gateway.conftest import (
     READ_TOKEN,
-    WRITE_TOKEN,
     GatewayClient,
     GatewayResponse,
     write_token_file,
 )
-from tests.gateway.oci.test_api import digest_of
 
 FILES = {"README.md": b"public", "config.json": b"{}", "model.bin": os.urandom(2**20 + 1)}
 HUB_LIKE_GATEWAY_TOKEN = "hf_this_is_a_gateway_token"
@@ -107,20 +104,6 @@ def test_restricted_file_is_withheld_when_origin_refuses_unconventionally(
     assert get(gateways[0], path, "hf_former").status in (403, 503)
 
 
-@pytest.mark.parametrize("source", [COMMIT, ".."])
-def test_restricted_file_is_withheld_when_uploaded_commit_lists_it(
-    gateways: list[GatewayClient], source: str
-) -> None:
-    gateway, data = gateways[0], FILES["model.bin"]
-    assert get(gateway, "/me/private/resolve/main/model.bin", HUB_TOKEN).status == 200
-    file = {"size": len(data), "digest": digest_of(data), "source": source}
-    forged = {"mediaType": COMMIT_MEDIA_TYPE, "is_restricted": True, "files": {"model.bin": file}}
-    document, headers = json.dumps(forged).encode(), {"Authorization": f"Bearer {WRITE_TOKEN}"}
-    assert gateway("PUT", "/v2/forged/manifests/v1", document, headers).status == 201
-    gateway.node.copy("oci/forged", "me/private", "v1", to_tag="forged", replace=True)
-    assert get(gateway, "/me/private/resolve/forged/model.bin").status in (404, 422)
-
-
 def test_pinned_commit_is_completed_with_token_when_it_has_become_gated(
     hub: FakeHub, gateways: list[GatewayClient]
 ) -> None:
@@ -152,8 +135,6 @@ def test_restricted_file_is_unreachable_through_other_front_ends(
         assert get(gateway, path).status in (400, 403, 404), path
     form = urlencode({"cid": cid, "token": READ_TOKEN}).encode()
     assert gateway("POST", "/ui/save", form).status == 403
-    headers = {"Authorization": f"Bearer {WRITE_TOKEN}:{HUB_TOKEN}"}
-    assert gateway("POST", "/api/models/me/gated/branch/copy", b"{}", headers).status == 403
 
 
 def test_origin_receives_no_gateway_token_and_no_cookie(

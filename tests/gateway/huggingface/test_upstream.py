@@ -17,7 +17,7 @@ import pytest
 import trio
 
 from gossipcache.errors import GossipcacheError, NodeUnreachable, NotPermitted
-from gossipcache.gateway.huggingface.commits import RepoFile, Repository
+from gossipcache.gateway.huggingface.commits import Commit, RepoFile, Repository
 from gossipcache.gateway.huggingface.upstream import UpstreamHub
 from gossipcache.gateway.mirror import origin as origin_module
 from gossipcache.gateway.mirror.origin import MAX_DOWNLOAD_ATTEMPTS
@@ -27,7 +27,7 @@ from gossipcache.httpd.server import HttpServer
 from gossipcache.testing import cluster
 from tests.fakes.origin import COMMIT, FakeHub
 from tests.gateway.conftest import GatewayClient
-from tests.gateway.huggingface.test_api import commit, commit_id, regular_file
+from tests.gateway.huggingface.test_api import import_model
 from tests.gateway.test_tls import create_certificate
 
 FILES = {
@@ -82,9 +82,9 @@ def test_origin_sends_each_file_once_per_cluster(hub: FakeHub) -> None:
         assert download(gateways[1]) == FILES
         assert gateways[1]("GET", "/api/models/me/new").status == 503
 
-        own = commit_id(commit(gateways[1], "models/me/model", regular_file("config.json", b"own")))
+        import_model(nodes[1], "me/model", {"config.json": b"own"})
         assert gateways[2]("GET", "/me/model/resolve/main/config.json").body == b"own"
-        assert gateways[2]("GET", f"/me/model/resolve/{own}/empty").body == b""
+        assert get(gateways[2], f"/me/model/resolve/{COMMIT}/config.json") == FILES["config.json"]
 
 
 def test_download_fails_over_when_fetching_node_restarts(hub: FakeHub) -> None:
@@ -141,10 +141,10 @@ async def download_from_origin(hub: FakeHub, path: str, size: int) -> bytes:
     origin, data = UpstreamHub(hub.address), b""
     async with trio.open_nursery() as nursery:
         await nursery.start(origin.run)
-        file = RepoFile(size, digest="", source=COMMIT)
+        commit = Commit({path: RepoFile(size, digest="")}, COMMIT)
         with suppress(NodeUnreachable):
             async for part in origin.iter_file(
-                Repository("models", "me/model"), path, file, "", 0, size
+                Repository("models", "me/model"), commit, path, "", 0, size
             ):
                 data += part
         nursery.cancel_scope.cancel()

@@ -17,7 +17,7 @@ from gossipcache.node.commands import sweep
 from gossipcache.node.content.indexes import MissingMember, renew_member, renew_members
 from gossipcache.node.node import Node
 from gossipcache.node.warnings import collect_warnings
-from gossipcache.protocol.index import COMMIT_MEDIA_TYPE, compute_sha256_cid
+from gossipcache.protocol.index import compute_sha256_cid
 from gossipcache.protocol.messages.transfer import MAX_INLINE_CONTENT_BYTES
 from gossipcache.requests import CopyRequest, DeleteRequest, ImportRequest, PushRequest, TaskQuery
 from gossipcache.system.concurrency import result_or_error
@@ -46,25 +46,21 @@ async def put_member(world: SimCluster, on: str, data: bytes) -> str:
     return await put(world, on, data, retention="indexed")
 
 
-def encode_commit(*contents: bytes) -> bytes:
-    files = {
-        f"file-{number}": {"size": len(data), "digest": compute_sha256_cid(data)}
-        for number, data in enumerate(contents)
-    }
-    return json.dumps({"files": files}).encode()
+def encode_image(*contents: bytes) -> bytes:
+    layers = [{"digest": compute_sha256_cid(data)} for data in contents]
+    return json.dumps({"layers": layers}).encode()
 
 
 async def publish(node: Node, cid: str, document: bytes, delay_s: float = 0.0) -> None:
     size = await renew_members(node.services, document)
     await trio.sleep(delay_s)
-    metadata = (("content-type", COMMIT_MEDIA_TYPE),)
-    request = ImportRequest(None, cid, replace=True, metadata=metadata, indexed_size=size)
+    request = ImportRequest(None, cid, replace=True, indexed_size=size)
     await node.import_file(request, BytesFile(document))
 
 
-async def put_model(world: SimCluster, on: str, cid: str, *contents: bytes) -> list[str]:
+async def put_image(world: SimCluster, on: str, cid: str, *contents: bytes) -> list[str]:
     digests = [await put_member(world, on, data) for data in contents]
-    await world.run_on_node(on, partial(publish, cid=cid, document=encode_commit(*contents)))
+    await world.run_on_node(on, partial(publish, cid=cid, document=encode_image(*contents)))
     return digests
 
 
@@ -86,7 +82,7 @@ async def start_peer(world: SimCluster) -> str:
 
 def test_sweep_deletes_only_old_members_that_no_index_lists() -> None:
     async def test(world: SimCluster) -> None:
-        listed = await put_model(world, "n1", "model", b"listed")
+        listed = await put_image(world, "n1", "image", b"listed")
         await put_member(world, "n1", b"abandoned")
         imported = await put(world, "n1", b"imported")
         await put_member(world, "n2", b"imported")
@@ -100,8 +96,8 @@ def test_sweep_deletes_only_old_members_that_no_index_lists() -> None:
 
 def test_gc_frees_unshared_members_of_deleted_index_after_grace_period() -> None:
     async def test(world: SimCluster) -> None:
-        shared, unshared = await put_model(world, "n1", "one", b"shared", b"first")
-        kept = await put_model(world, "n1", "two", b"shared", b"second")
+        shared, unshared = await put_image(world, "n1", "one", b"shared", b"first")
+        kept = await put_image(world, "n1", "two", b"shared", b"second")
         await world.run_on_node("n0", lambda node: node.delete(DeleteRequest(TaskQuery("one"))))
         assert not (await world.run_on_node("n1", lambda node: node.gc())).removed
         await trio.sleep(2 * GRACE_S)
@@ -121,7 +117,7 @@ def test_gc_warns_when_sweep_fails() -> None:
         return list(warnings)
 
     async def test(world: SimCluster) -> None:
-        listed = await put_model(world, "n2", "model", b"listed")
+        listed = await put_image(world, "n2", "image", b"listed")
         await world.kill("n2")
         await trio.sleep(2 * GRACE_S)
         assert await world.run_on_node("n1", collect_garbage)
@@ -139,8 +135,8 @@ def test_import_sweeps_only_old_members_when_store_is_full(way: str) -> None:
             await objects.ObjectStore(node, 1).put_member(b"a" * size)
 
     async def test(world: SimCluster) -> None:
-        reused, _ = await put_model(world, "n1", "model", b"a" * size, b"b" * size)
-        await world.run_on_node("n1", lambda node: node.delete(DeleteRequest(TaskQuery("model"))))
+        reused, _ = await put_image(world, "n1", "image", b"a" * size, b"b" * size)
+        await world.run_on_node("n1", lambda node: node.delete(DeleteRequest(TaskQuery("image"))))
         await trio.sleep(2 * GRACE_S)
         await world.run_on_node("n1", reuse)
         world.node("n1").services.store.set_quota(5 * size // 2)
@@ -173,7 +169,7 @@ def test_upload_fails_when_sweep_deletes_member_before_its_renewal(
 
 def test_sweep_keeps_members_of_previous_version() -> None:
     async def test(world: SimCluster) -> None:
-        _, *kept = [(await put_model(world, "n1", "model", data))[0] for data in (b"1", b"2", b"3")]
+        _, *kept = [(await put_image(world, "n1", "image", data))[0] for data in (b"1", b"2", b"3")]
         await trio.sleep(2 * GRACE_S)
         await run_sweep(world)
         assert await list_members(world) == set(kept)
@@ -183,9 +179,9 @@ def test_sweep_keeps_members_of_previous_version() -> None:
 
 def test_sweep_keeps_members_while_their_index_is_being_published() -> None:
     async def test(world: SimCluster) -> None:
-        kept = await put_model(world, "n1", "one", b"shared")
+        kept = await put_image(world, "n1", "one", b"shared")
         await trio.sleep(2 * GRACE_S)
-        slow = partial(publish, cid="two", document=encode_commit(b"shared"), delay_s=10)
+        slow = partial(publish, cid="two", document=encode_image(b"shared"), delay_s=10)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(world.run_on_node, "n2", slow)
             await trio.sleep(2)
@@ -204,9 +200,9 @@ def test_sweep_keeps_members_when_index_appears_after_its_listing(
         work: Callable[[Node], Awaitable[object]]
         if action == "publish":
             kept = [await put_member(world, "n1", b"weights")]
-            work = partial(publish, cid="new", document=encode_commit(b"weights"))
+            work = partial(publish, cid="new", document=encode_image(b"weights"))
         else:
-            kept = await put_model(world, "n1", "old", b"weights")
+            kept = await put_image(world, "n1", "old", b"weights")
             work = partial(Node.copy, request=CopyRequest(TaskQuery("old"), "new", move=True))
         await trio.sleep(2 * GRACE_S)
         list_tasks, pending = sweep._list_tasks, [work]
@@ -227,7 +223,7 @@ def test_sweep_keeps_members_when_index_appears_after_its_listing(
 
 def test_publish_names_missing_member() -> None:
     async def test(world: SimCluster) -> None:
-        work = partial(publish, cid="model", document=encode_commit(b"missing"))
+        work = partial(publish, cid="image", document=encode_image(b"missing"))
         error = await result_or_error(partial(world.run_on_node, "n1", work))
         assert isinstance(error, MissingMember)
         assert (error.code, error.digest) == (NotFound.code, compute_sha256_cid(b"missing"))
@@ -262,7 +258,7 @@ def test_unreadable_index_blocks_sweep_for_limited_time_only_if_from_peer(
 
     async def test(world: SimCluster) -> None:
         publisher = await start_peer(world) if is_peer else "n2"
-        own = await put_model(world, publisher, "model", b"own")
+        own = await put_image(world, publisher, "image", b"own")
         abandoned = await put_member(world, "n1", b"abandoned")
         await world.kill(publisher)
         await trio.sleep(2 * GRACE_S)
@@ -293,8 +289,8 @@ def test_sweep_reads_index_that_does_not_fit_in_store() -> None:
     async def test(world: SimCluster) -> None:
         kept = await put_member(world, "n1", b"kept")
         await put_member(world, "n1", b"abandoned")
-        document = encode_commit(b"kept").ljust(MAX_INLINE_CONTENT_BYTES + 1)
-        await world.run_on_node("n1", partial(publish, cid="model", document=document))
+        document = encode_image(b"kept").ljust(MAX_INLINE_CONTENT_BYTES + 1)
+        await world.run_on_node("n1", partial(publish, cid="image", document=document))
         await trio.sleep(2 * GRACE_S)
         world.node("n0").services.store.set_quota(1)
         assert await run_sweep(world) == 1
@@ -305,7 +301,7 @@ def test_sweep_reads_index_that_does_not_fit_in_store() -> None:
 
 def test_sweep_ignores_malformed_index() -> None:
     async def test(world: SimCluster) -> None:
-        await put(world, "n2", b'{"files":' + b"[" * 5000, "garbage", indexed_size=1)
+        await put(world, "n2", b'{"layers":' + b"[" * 5000, "garbage", indexed_size=1)
         await put_member(world, "n1", b"abandoned")
         await trio.sleep(2 * GRACE_S)
         assert await run_sweep(world) == 1
@@ -338,8 +334,8 @@ def test_periodic_sweep_runs_only_when_cluster_has_members(
 @pytest.mark.parametrize("command", ["push", "pin", "follow"])
 def test_command_on_index_covers_its_members(command: str) -> None:
     async def test(world: SimCluster) -> None:
-        members = await put_model(world, "n0", "model", b"a" * 5000, b"b" * 5000)
-        query = TaskQuery("model")
+        members = await put_image(world, "n0", "image", b"a" * 5000, b"b" * 5000)
+        query = TaskQuery("image")
         if command == "follow":
             await world.run_on_node("n1", lambda node: node.subscriptions.subscribe(query))
             await trio.sleep(5)
@@ -347,7 +343,7 @@ def test_command_on_index_covers_its_members(command: str) -> None:
             await world.run_on_node("n0", lambda node: node.push(PushRequest(query, ("n1",))))
         if command == "pin":
             await world.run_on_node("n1", lambda node: node.pin(query, True))
-        assert {task.cid for task in world.node("n1").list_tasks()} == {"model", *members}
+        assert {task.cid for task in world.node("n1").list_tasks()} == {"image", *members}
 
         await world.kill("n1")
         await world.start("n1")
@@ -356,6 +352,6 @@ def test_command_on_index_covers_its_members(command: str) -> None:
         world.node("n1").services.store.set_quota(1)
         await world.run_on_node("n1", lambda node: node.gc())
         kept = {task.cid for task in world.node("n1").list_tasks()}
-        assert kept == (set() if command == "push" else {"model", *members})
+        assert kept == (set() if command == "push" else {"image", *members})
 
     run_in_cluster(test)
