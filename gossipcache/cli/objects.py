@@ -81,7 +81,7 @@ copies_option = click.option(
     "--replicas",
     type=click.IntRange(1, 1000),
     metavar="N",
-    help="Number of nodes that keep a copy (default: 1, or that of the replaced entry).",
+    help="Number of trusted machines that keep a copy (default: 1, or that of the replaced entry).",
 )
 
 
@@ -135,8 +135,9 @@ def import_command(
     A GLOB without a slash, such as '*.json', matches at any depth, and a matching directory is
     selected as a whole. --exclude takes precedence over --include.
 
-    With --copies N, the command returns once N nodes have a complete copy, or warns if too few
-    nodes are available. The cluster then replaces any copy that is lost.
+    With --copies N, the command returns once N trusted machines have a complete copy, or warns if
+    too few are available. The cluster then replaces any copy that is lost. If N is above 1, a file
+    that is imported with --link does not count.
 
     Importing identical content again repairs the local copy and applies --link to it. The entry
     keeps the longest --ttl, the highest --copies and any --pin.

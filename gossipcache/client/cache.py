@@ -167,8 +167,8 @@ class Cache:
             path: The file or directory to import.
             cid: The name to store it under. Defaults to the content's digest.
             ttl_s: Delete the entry from all nodes after this many seconds.
-            copies: The number of nodes that keep a complete copy. The call waits for these
-                copies. If too few nodes are available, the result's `copies` is lower and its
+            copies: The number of trusted machines that keep a complete copy. The call waits for
+                these copies. If too few are available, the result's `copies` is lower and its
                 `warnings` explain why. Defaults to 1, or to that of the replaced content.
             no_wait: Return before the other copies are complete.
             pin: Protect this node's copy from eviction; see `pin`.
@@ -351,7 +351,7 @@ class Cache:
             create: Writes a file or directory to the path that it receives, which is under
                 `$TMPDIR` (default: /var/tmp) and does not exist yet.
             ttl_s: The lifetime of a newly created entry; see `import_file`.
-            copies: The number of nodes that keep a newly created entry.
+            copies: The number of trusted machines that keep a newly created entry.
             timeout_s: Limits the wait for other callers and the download, but not `create`.
 
         Raises:

@@ -119,7 +119,7 @@ class GatewayConfig:
     key: AbsolutePath | None = None
     """The certificate's private key, as a PEM file. Defaults to the key in `cert`."""
     copies: PositiveCount = 2
-    """How many nodes store each uploaded object. With 2, it survives the loss of any one node."""
+    """How many trusted machines store each uploaded object. With 2, any one of them may fail."""
     hub_origin: HttpOrigin | None = None
     """The upstream Hugging Face Hub from which to download models that are not cached."""
     oci_origins: RegistryList = ()

@@ -222,6 +222,7 @@ class NodeServices:
             zone_of=self._membership.zone_of,
             list_restarting=list_restarting,
             repair_grace_period_s=config.store.repair_grace_period_s,
+            iter_trusted_machines=self._membership.iter_trusted_machines,
         )
         announcer = SchedulerClient(
             env,

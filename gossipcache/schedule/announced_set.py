@@ -62,7 +62,9 @@ class AnnouncedSet:
 
 
 def _hash_entry(entry: AnnouncedTask) -> int:
-    numbers = struct.pack(">QII?", entry.version, entry.pieces, entry.piece_count, entry.is_current)
+    numbers = struct.pack(
+        ">QII??", entry.version, entry.pieces, entry.piece_count, entry.is_current, entry.is_linked
+    )
     data = b"".join((entry.task_id, entry.blob_id, numbers, *entry.other_blobs))
     return int.from_bytes(
         hashlib.blake2b(data, digest_size=ANNOUNCED_SET_DIGEST_BYTES).digest(), "big"

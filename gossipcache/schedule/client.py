@@ -263,19 +263,19 @@ class SchedulerClient:
         )
 
     async def find_copies(
-        self, task_ids: Iterable[TaskId], timeout_s: float
+        self, task_ids: Iterable[TaskId], timeout_s: float, *, only_counted: bool = False
     ) -> dict[TaskId, list[NodeId]]:
         """Return the nodes that have a copy of each task, sorted by ID.
 
         Long lists are truncated, but keep the publisher. Tasks for which no replica responded are
-        omitted. The timeout applies to each request.
+        omitted. The timeout applies to each request. For `only_counted`, see `CopiesRequest`.
         """
         replicas = {task_id: self._get_replicas(task_id) for task_id in task_ids}
         rows: dict[TaskId, list[tuple[bytes, ...]]] = {}
         without_quorum = set(replicas)
 
         async def query_batch(replica: NodeId, batch: Sequence[TaskId]) -> int:
-            request = CopiesRequest(task_ids=tuple(batch))
+            request = CopiesRequest(task_ids=tuple(batch), only_counted=only_counted)
             response = await self._transport.request(replica, request, CopiesResponse, timeout_s)
             for task_id, row in zip(batch, response.copies, strict=False):
                 if row is not None:

@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from itertools import islice
 
 from gossipcache.model.ids import BlobId, NodeId, TaskId
+from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.protocol.messages.schedule import (
     MAX_TASKS_PER_MESSAGE,
     AnnounceBatch,
@@ -58,7 +59,7 @@ class _HolderLease:
     spare: dict[TaskId, None] = field(default_factory=dict)
     """Tasks with more copies than required, of which this node has one."""
     under_replicated: dict[TaskId, _Shortage] = field(default_factory=dict)
-    """Tasks with fewer copies than required, among whose holders this node has the lowest ID."""
+    """Tasks with fewer copies than required, for which this node should request more."""
 
 
 class HolderIndex:
@@ -155,6 +156,21 @@ class HolderIndex:
         """Return the live nodes that have announced the blob as complete and current."""
         holders = self.iter_holders(task_id, BlobId(blob_id))
         return [node_id for node_id, held in holders if held.is_current and held.complete]
+
+    def select_counted_copies(
+        self, current: SignedManifest, copies: Iterable[NodeId]
+    ) -> list[NodeId]:
+        """Return the `copies` that count toward the required number, and no more than that."""
+        required_count = current.manifest.copies
+        # Whoever asks for a single copy has chosen where it is, so that any copy will do.
+        if required_count > 1:
+            unlinked = (
+                node_id
+                for node_id in copies
+                if not self._leases[node_id].announced[current.task_id].is_linked
+            )
+            copies = self._cluster.iter_trusted_machines(unlinked)
+        return list(islice(copies, required_count))
 
     def sample_spare(self, node_id: NodeId) -> tuple[TaskId, ...]:
         """Return a random sample of the node's tasks that are spare or whose record has changed."""
@@ -365,13 +381,28 @@ class HolderIndex:
         current = self._cluster.get_manifest(task_id)
         copies = dict.fromkeys(self.list_copies(task_id, current.blob_id) if current else ())
         surplus = 0 if current is None else len(copies) - current.manifest.copies
-        repairer = min(copies, default=None) if surplus < 0 else None
+        repairer, missing_count = None, 0
+        if current is not None and copies:
+            counted = self.select_counted_copies(current, copies)
+            missing_count = current.manifest.copies - len(counted)
+            if missing_count:
+                repairer = self._choose_repairer(current, copies)
         for lease in holders:
             _set_flag(lease.spare, task_id, surplus > 0 and lease.node_id in copies)
             if lease.node_id == repairer:
-                lease.under_replicated.setdefault(task_id, _Shortage()).missing_count = -surplus
+                lease.under_replicated.setdefault(
+                    task_id, _Shortage()
+                ).missing_count = missing_count
             else:
                 _clear_flag(lease.under_replicated, task_id)
+
+    def _choose_repairer(self, current: SignedManifest, copies: Collection[NodeId]) -> NodeId:
+        """Return the holder that requests missing copies.
+
+        An untrusted holder could neglect that, so it is the last choice.
+        """
+        ranked = sorted(copies, key=lambda node_id: (node_id != current.publisher, node_id))
+        return next(self._cluster.iter_trusted_machines(ranked), ranked[0])
 
     def _is_first_live_replica(self, task_id: TaskId) -> bool:
         live = filter(self._cluster.is_alive, self._cluster.replicas_of(task_id))

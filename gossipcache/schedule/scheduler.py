@@ -164,12 +164,15 @@ class Scheduler:
 
     def find_copies(self, message: CopiesRequest) -> CopiesResponse:
         """Return the copies of as many of the requested tasks as fit in one response."""
-        rows = (self._rank_copies(TaskId(task_id)) for task_id in message.task_ids)
+        rows = (
+            self._rank_copies(TaskId(task_id), only_counted=message.only_counted)
+            for task_id in message.task_ids
+        )
         return CopiesResponse(
             copies=take_response_page(rows, lambda row: 3 + ENCODED_ID_BYTES * len(row or ()))
         )
 
-    def _rank_copies(self, task_id: TaskId) -> tuple[NodeId, ...] | None:
+    def _rank_copies(self, task_id: TaskId, *, only_counted: bool) -> tuple[NodeId, ...] | None:
         if not self._is_replica(task_id):
             return None
         current = self._cluster.get_manifest(task_id)
@@ -177,6 +180,8 @@ class Scheduler:
             return ()
         copies = self.list_copies(task_id, current.blob_id)
         copies.sort(key=lambda node_id: (node_id != current.publisher, node_id))
+        if only_counted:
+            copies = self._holder_index.select_counted_copies(current, copies)
         limit = max(MIN_COPIES_LIMIT, current.manifest.copies + SURPLUS_COPIES_LISTED)
         return tuple(copies[: min(limit, MAX_HOLDERS_PER_MESSAGE)])
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 
 import trio
@@ -60,6 +60,7 @@ class SchedulerServer:
         zone_of: Callable[[NodeId], str] = lambda _node: "",
         list_restarting: Callable[[], set[NodeId]] = set,
         repair_grace_period_s: float = 0.0,
+        iter_trusted_machines: Callable[[Iterable[NodeId]], Iterator[NodeId]] = iter,
     ) -> None:
         self._zone_of = zone_of
         self._env = env
@@ -74,6 +75,7 @@ class SchedulerServer:
             zone_of,
             list_restarting,
             repair_grace_period_s,
+            iter_trusted_machines,
         )
         self._scheduler = Scheduler(me, self._cluster, env.rng)
         self._outbox: deque[PushAssignment] = deque()

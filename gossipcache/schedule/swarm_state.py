@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Protocol
 
@@ -66,6 +66,8 @@ class ClusterState:
     list_restarting: Callable[[], set[NodeId]] = set
     """Returns the nodes that went down within the grace period, and are not gone for good."""
     repair_grace_period_s: float = 0.0
+    iter_trusted_machines: Callable[[Iterable[NodeId]], Iterator[NodeId]] = iter
+    """Yields the first trusted node of each machine among the given nodes."""
 
     def require_live_member(self, node_id: NodeId) -> None:
         """Raise `NotReady` unless the node is a live member.

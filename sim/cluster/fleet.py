@@ -31,6 +31,7 @@ from sim.storage.inodes import DiskTiming
 
 R = TypeVar("R")
 
+SHARED_IP = "10.8.0.1"
 PORT = 7100
 HOME = PurePath("/home/node")
 PIECE_BYTES = 64 * 1024
@@ -138,6 +139,16 @@ class Fleet:
         self.machines[name] = machine
         self._names[identity.node_id.hex()] = name
         return machine
+
+    def add_colocated(self, host_name: str, count: int) -> list[SimMachine]:
+        """Add `count` nodes that the cluster takes to be on one machine, without starting them.
+
+        They have the same name and a common address. Faults still hit each of them separately.
+        """
+        machines = [self.add_machine(name=host_name) for _ in range(count)]
+        for machine in machines:
+            machine.alternate_ips = (SHARED_IP,)
+        return machines
 
     async def start(self, name: str) -> None:
         """Start the machine's node if necessary, and wait until the node is serving."""

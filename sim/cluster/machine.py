@@ -237,6 +237,7 @@ class SimMachine:
     """Number of active faults that keep the node down."""
     is_temporary: bool = False
     """True if a fault added this machine, so it need not be running at the end."""
+    alternate_ips: tuple[str, ...] = ()
 
     def claim_all_roles(self) -> None:
         """Edit the credentials as an attacker would, to claim roles that the admission lacks."""
@@ -264,6 +265,7 @@ class SimMachine:
             rng=random.Random(stream.getrandbits(128)),
         )
         host.run_blocking = env.workers.run
+        host.alternate_ips = self.alternate_ips
         security = self.security_factory or (LightSecurity if self.is_light else PlainSecurity)
         credentials = self._load_credentials()
         services = MembershipOnlyServices if self.members_only else NodeServices

@@ -256,6 +256,8 @@ class SimHost:
     """A host's network stack, implementing `gossipcache.system.env.Network`."""
 
     def __init__(self, fabric: Fabric, ip: str) -> None:
+        self.alternate_ips: tuple[str, ...] = ()
+        """Further addresses that the host reports, but that have no route."""
         self.fabric = fabric
         self.ip = ip
         self.ports: dict[int, SimPort] = {}
@@ -404,8 +406,7 @@ class SimPort:
         self.datagrams: DatagramSocket = self.inbox
 
     def list_hosts(self, remote_hosts: Iterable[str], current: str) -> list[str]:
-        """Return the host's only address."""
-        return [self.address.host]
+        return [self.address.host, *self._host.alternate_ips]
 
     @property
     def has_backlog_space(self) -> bool:

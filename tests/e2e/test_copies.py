@@ -59,6 +59,20 @@ def test_lost_copy_is_replaced_only_when_holder_is_forgotten(tmp_path: Path) -> 
         wait_until(lambda: bool(spare.list()), "the copy is replaced")
 
 
+def test_copies_skip_other_node_on_same_machine(tmp_path: Path) -> None:
+    source = random_file(tmp_path / "source", 100_000)
+    with create_cluster(tmp_path / "nodes") as cluster:
+        importer, neighbor, remote = cluster.start(3)
+        neighbor.kill()
+        neighbor.name = importer.name
+        neighbor.spawn(importer.address)
+        neighbor.await_ready()
+        importer.expect_members(3)
+        result = importer.import_file(source, "report", copies=3)
+        assert (result["copies"], len(result["warnings"])) == (2, 1)
+        assert (len(neighbor.list()), len(remote.list())) == (0, 1)
+
+
 def test_push_reports_result_for_each_node(tmp_path: Path) -> None:
     with create_cluster(tmp_path / "nodes") as cluster:
         here, there = cluster.start(2)

@@ -6,7 +6,7 @@ cloned hosts have the same name, and hosts with a container bridge have a common
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 
 from gossipcache.dht.membership.member import Member
 
@@ -17,6 +17,16 @@ def is_same_machine(first: Member, second: Member) -> bool:
         return False
     hosts = {address.host for address in first.addresses}
     return any(address.host in hosts for address in second.addresses)
+
+
+def iter_one_per_machine(members: Iterable[Member]) -> Iterator[Member]:
+    """Yield each member that shares no machine with one that was yielded before it."""
+    yielded_by_name: dict[str, list[Member]] = {}
+    for member in members:
+        namesakes = yielded_by_name.setdefault(member.name, [])
+        if not any(is_same_machine(member, other) for other in namesakes):
+            namesakes.append(member)
+            yield member
 
 
 def group_by_machine(members: Iterable[Member]) -> list[list[Member]]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import math
 from collections import OrderedDict
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any, TypeVar
@@ -23,6 +23,7 @@ from gossipcache.dht.membership.effects import (
     StartPushPull,
     SwimEffect,
 )
+from gossipcache.dht.membership.machines import iter_one_per_machine
 from gossipcache.dht.membership.member import (
     GossipVerifier,
     Member,
@@ -413,6 +414,12 @@ class MembershipService:
         """Return whether the member is alive or suspect."""
         member = self.get_member(node_id)
         return member is not None and member.is_live
+
+    def iter_trusted_machines(self, nodes: Iterable[NodeId]) -> Iterator[NodeId]:
+        """Yield the first trusted node of each machine among `nodes`."""
+        members = map(self.get_member, filter(self._trust.is_trusted, nodes))
+        for member in iter_one_per_machine(filter(None, members)):
+            yield member.node_id
 
     def down_since(self, node_id: NodeId) -> float | None:
         """Return the Unix time at which we saw the member die or leave, or None if we have not."""

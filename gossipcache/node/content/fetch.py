@@ -386,9 +386,12 @@ async def store_references(
     services: NodeContext, references: Sequence[Reference], blobs: Iterable[NewBlob] = ()
 ) -> dict[int, GossipcacheError]:
     """Call `Store.commit`, and announce the result."""
+    linked = [item.blob_id for item in references if services.store.index.is_borrowed(item.blob_id)]
     with trio.CancelScope(shield=True):
         errors = await services.env.workers.run(partial(services.store.commit, references, blobs))
         services.reconciler.announce([item.task_id for item in references])
+        for blob_id in linked:  # With a second name, the store has made its own copy.
+            services.reconciler.announce_blob(blob_id)
     return errors
 
 

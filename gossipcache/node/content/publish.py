@@ -210,11 +210,11 @@ def build_result(
         )
     if goal.missing_count and not goal.is_obsolete:
         warnings.append(
-            f"only {len(goal.holders)} of {goal.count} copies were created"
-            f" ({goal.explain_shortage(services)}); the rest will be added when more nodes are"
-            " available"
+            f"only {len(goal.counted_holders)} of {goal.count} copies were created"
+            f" ({goal.explain_shortage(services)}); the rest will be added when more trusted"
+            " machines are available"
         )
-    complete = set(goal.holders)
+    complete = set(goal.counted_holders)
     if publication.no_wait:  # The other nodes have only accepted the request.
         complete &= {services.node_id, *goal.preferred}
     return ImportResult(
@@ -282,8 +282,8 @@ class _PublishBatch:
         self._services = services
         self._items = items
         self._tracker = tracker
-        self._repaired: dict[BlobId, None] = {}
-        """The blobs that were stored incompletely, possibly under other names."""
+        self._changed_blobs: dict[BlobId, None] = {}
+        """The blobs that were incomplete or linked, whose other names must be announced again."""
         self._held: list[Publication] = []
 
     @property
@@ -410,9 +410,9 @@ class _PublishBatch:
         }
         needed_bytes = sum(size for key, size in unwritten.items() if not index.find_blob(key))
         await evict_for(services, needed_bytes, is_wanted=bool(needed_bytes))
-        self._repaired |= {
-            key: None for new in blobs if (key := new.info.blob_id) in index.incomplete_blobs
-        }
+        for blob_id in (item.goal.signed.blob_id for item in items):
+            if blob_id in index.incomplete_blobs or index.is_borrowed(blob_id):
+                self._changed_blobs[blob_id] = None
         references = [
             replace(
                 Reference.create(item.goal.signed, "unpublished", 0, services.records.epoch),
@@ -431,7 +431,8 @@ class _PublishBatch:
             )
             for position, item in enumerate(items):
                 if position not in errors:
-                    item.goal.holders.append(services.node_id)
+                    is_linked = index.is_borrowed(item.goal.signed.blob_id)
+                    item.goal.add_holder(services, services.node_id, is_linked=is_linked)
                 elif isinstance(item.content, NewBlob):
                     item.error = errors[position]
 
@@ -560,7 +561,7 @@ class _PublishBatch:
             failures = await request_copies(services, node, [item.goal.signed], "pending")
             cause = "".join(f"; {error.message}" for error in failures.values())
             if not failures and node not in item.goal.holders:
-                item.goal.holders.append(node)
+                item.goal.add_holder(services, node)
             record = await services.records.read(item.task_id, timeout_s=PUBLISH_TIMEOUT_S)
             if record and record.manifest and record.manifest.manifest.is_equivalent(item.manifest):
                 self._adopt_record(item, record)
@@ -617,7 +618,7 @@ class _PublishBatch:
         decided = [item for item in self._held if not item.is_in_doubt]
         await services.reconciler.apply({item.task_id: item.record for item in decided})
         services.reconciler.announce([item.task_id for item in decided])
-        for blob_id in self._repaired:
+        for blob_id in self._changed_blobs:
             services.reconciler.announce_blob(blob_id)
         services.reconciler.schedule(item.task_id for item in self._held if item.is_in_doubt)
         by_node: dict[NodeId, list[TaskId]] = {}

@@ -518,6 +518,7 @@ class Reconciler:
             piece_count,
             references[0].is_current,
             tuple(islice(complete, MAX_OTHER_BLOBS)),
+            is_linked=blob.is_borrowed,
         )
 
     async def update(

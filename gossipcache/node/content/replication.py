@@ -1,5 +1,8 @@
 """Ask other nodes to keep copies of tasks, and replace copies that are lost.
 
+Several copies are meant to survive the loss of a machine. So each must be on another trusted
+machine, and a file from `import --link`, which its user may overwrite, does not count.
+
 The receiving side is `replication_queue`. No node evicts a copy unless the wanted number remains
 (`eviction`), so any further copies are just cache.
 """
@@ -50,6 +53,7 @@ MEMBERSHIP_SETTLE_S = 5.0
 REPAIR_BATCH_TIMEOUT_S = 10.0
 """After this, the copies of a batch continue in the background, and the next batch starts."""
 MAX_CAUSES_IN_MESSAGE = 3
+LINKED_COPY_CAUSE = "a file that was imported with --link does not count as a copy"
 
 CopyProgressCallback = Callable[[NodeId, SignedManifest, int], None]
 """Called with a node, a manifest, and the bytes of it that the node has."""
@@ -66,10 +70,33 @@ class CopyGoal:
     preferred: Sequence[NodeId] = ()
     """The nodes to ask first, because they probably have the content."""
     failures: dict[NodeId, GossipcacheError] = field(default_factory=dict)
+    uncounted: dict[NodeId, str] = field(default_factory=dict)
+    """The holders whose copies do not count toward the goal, and why."""
+    is_handoff: bool = False
+    """Whether the copies replace this node's own, so that its machine may not take them."""
+
+    @property
+    def counted_holders(self) -> list[NodeId]:
+        return [node for node in self.holders if node not in self.uncounted]
 
     @property
     def missing_count(self) -> int:
-        return max(0, self.count - len(self.holders))
+        return max(0, self.count - len(self.counted_holders))
+
+    @property
+    def accepts_any_holder(self) -> bool:
+        """Whether the user asked for a single copy, and so has chosen where it is."""
+        return self.count == 1 and not self.is_handoff
+
+    def add_holder(self, services: NodeContext, node: NodeId, *, is_linked: bool = False) -> None:
+        """Record that `node` has a copy, and decide whether that copy counts."""
+        self.holders.append(node)
+        if self.accepts_any_holder:
+            return
+        if is_linked:
+            self.uncounted[node] = LINKED_COPY_CAUSE
+        elif not services.policy.trust.is_trusted(node):
+            self.uncounted[node] = "a copy on an untrusted member does not count"
 
     @property
     def is_obsolete(self) -> bool:
@@ -78,13 +105,22 @@ class CopyGoal:
 
     def explain_shortage(self, services: NodeContext) -> str:
         """Return why there are fewer copies than wanted."""
-        failures = islice(self.failures.items(), MAX_CAUSES_IN_MESSAGE)
-        causes = [f"{services.get_member_name(node)}: {error.message}" for node, error in failures]
-        if causes:
-            return "; ".join(causes)
-        if len(self.holders) > 1:
-            return f"the cluster has {format_count(len(self.holders), 'live node')}"
+        by_node = self.uncounted | {node: error.message for node, error in self.failures.items()}
+        causes = [
+            f"{services.get_member_name(node)}: {cause}"
+            for node, cause in islice(by_node.items(), MAX_CAUSES_IN_MESSAGE)
+        ]
+        if not self.failures:
+            causes.append(_describe_online_machines(services))
+        return "; ".join(causes)
+
+
+def _describe_online_machines(services: NodeContext) -> str:
+    others = list_storage_nodes(services)
+    if not others:
         return "no other node is online"
+    machines = list(services.membership.iter_trusted_machines([services.node_id, *others]))
+    return f"the cluster has {format_count(len(machines), 'trusted machine')} online"
 
 
 def track_copies(tracker: ProgressTracker, total_bytes: int) -> CopyProgressCallback:
@@ -109,7 +145,8 @@ async def ensure_copies(
 ) -> None:
     """Ask other nodes for copies until each goal is met or no node is left to ask.
 
-    Without `wait`, a node counts as a holder as soon as it has accepted the request.
+    Without `wait`, a node counts as a holder as soon as it has accepted the request. In the mode
+    "push", which only warms caches, every node counts.
     """
 
     async def request_from(node: NodeId, assigned: list[CopyGoal]) -> None:
@@ -120,14 +157,16 @@ async def ensure_copies(
         for position, goal in enumerate(assigned):
             if position in failures:
                 goal.failures[node] = failures[position]
-            else:
+            elif mode == "push":
                 goal.holders.append(node)
+            else:
+                goal.add_holder(services, node)
 
     while goals := [goal for goal in goals if goal.missing_count and not goal.is_obsolete]:
         zones = {node: services.membership.zone_of(node) for node in list_storage_nodes(services)}
         by_node: dict[NodeId, list[CopyGoal]] = {}
         for goal in goals:
-            for node in _choose_nodes(services, goal, zones, only_preferred=mode == "link"):
+            for node in _choose_nodes(services, goal, zones, mode):
                 by_node.setdefault(node, []).append(goal)
         if not by_node:
             return
@@ -137,13 +176,24 @@ async def ensure_copies(
 
 
 def _choose_nodes(
-    services: NodeContext, goal: CopyGoal, zones: Mapping[NodeId, str], *, only_preferred: bool
+    services: NodeContext, goal: CopyGoal, zones: Mapping[NodeId, str], mode: ReplicationMode
 ) -> list[NodeId]:
+    """Return the nodes in `zones` to ask next, at most one for each missing copy."""
     untried = {n: z for n, z in zones.items() if n not in goal.holders and n not in goal.failures}
     preferred = [node for node in goal.preferred if untried.pop(node, None) is not None]
-    holder_zones = map(services.membership.zone_of, (*goal.holders, *preferred))
-    others = () if only_preferred else rank_nodes(goal.signed.task_id, untried, holder_zones)
-    return list(islice(chain(preferred, others), goal.missing_count))
+    holder_zones = map(services.membership.zone_of, (*goal.counted_holders, *preferred))
+    others = () if mode == "link" else rank_nodes(goal.signed.task_id, untried, holder_zones)
+    candidates: Iterator[NodeId] = chain(preferred, others)
+    if mode != "push" and not goal.accepts_any_holder:
+        occupied = goal.counted_holders
+        if goal.is_handoff:
+            occupied.append(services.node_id)
+        machines = services.membership.iter_trusted_machines(chain(occupied, candidates))
+        candidates = (node for node in machines if node not in occupied)
+    chosen = list(islice(candidates, goal.missing_count))
+    if mode == "link" and not chosen and not goal.holders:
+        return preferred[:1]  # The new name needs a holder, even one that does not count.
+    return chosen
 
 
 def rank_nodes(
@@ -276,24 +326,23 @@ async def _repair_reported_tasks(services: NodeContext) -> int:
         checked.update(task_ids)
         goals = await _repair_copies(services, task_ids)
         short_count += sum(goal.missing_count > 0 for goal in goals)
-        if not any(len(goal.holders) > len(goal.preferred) + 1 for goal in goals):
+        if not any(len(goal.holders) > len(goal.preferred) for goal in goals):
             # No node can take them, so the remaining tasks would fare no better.
             return max(short_count, total)
 
 
 async def _repair_copies(services: NodeContext, task_ids: Sequence[TaskId]) -> list[CopyGoal]:
     index = services.store.index
-    copies = await services.announcer.find_copies(task_ids, RPC_TIMEOUT_S)
+    copies = await services.announcer.find_copies(task_ids, RPC_TIMEOUT_S, only_counted=True)
     if len(copies) < len(task_ids):
         services.metrics.count("replication_check_failures")
     goals = []
     for task_id, holders in copies.items():
         current = index.find_current(task_id)
-        if current is not None and index.has_complete_blob(current.blob_id):
-            others = [node for node in holders if node != services.node_id]
-            goals.append(
-                CopyGoal(current.signed, current.copies, [services.node_id, *others], others)
-            )
+        if current is not None and current.copies > 1 and index.has_complete_blob(current.blob_id):
+            # Replicas with different views may each have listed another node of one machine.
+            counted = list(services.membership.iter_trusted_machines(holders))
+            goals.append(CopyGoal(current.signed, current.copies, list(counted), counted))
     with trio.move_on_after(REPAIR_BATCH_TIMEOUT_S):
         await ensure_copies(services, goals)
         return goals

@@ -33,7 +33,7 @@ from gossipcache.node.content.eviction import evict_for, has_space_for
 from gossipcache.node.content.fetch import fetch_blob, store_references
 from gossipcache.node.content.inline_fetch import fetch_from_node, is_inline_size
 from gossipcache.node.content.reconciler import create_reference
-from gossipcache.node.content.replication import POLL_INTERVAL_S
+from gossipcache.node.content.replication import LINKED_COPY_CAUSE, POLL_INTERVAL_S
 from gossipcache.node.context import NodeContext, ProgressTracker
 from gossipcache.protocol.manifest import SignedManifest, verify_manifest
 from gossipcache.protocol.messages.replication import (
@@ -165,6 +165,10 @@ class ReplicationQueue:
         is_unchanged = is_stored and not is_new and not job.reference.is_pending
         if services.is_stopping or (services.drain_lock.locked() and not is_unchanged):
             raise NotPermitted("the node is being drained")
+        # A second name would make the store copy the user's file.
+        stays_linked = blob is not None and blob.is_borrowed and not is_new
+        if stays_linked and job.mode in ("copy", "pending"):
+            raise NotPermitted(LINKED_COPY_CAUSE)
         if is_stored:
             return job.disproves is not None
         if job.mode == "link":

@@ -89,6 +89,8 @@ class AnnouncedTask(CompactRecord, frozen=True, gc=False):
     is_current: bool
     other_blobs: Annotated[tuple[BlobIdBytes, ...], Meta(max_length=MAX_OTHER_BLOBS)] = ()
     """Further complete blobs, which are superseded or pending."""
+    is_linked: bool = False
+    """Whether the blob is a user's file from `import --link`, which that user may overwrite."""
 
     @property
     def complete(self) -> bool:
@@ -187,6 +189,11 @@ class CopiesRequest(Message, frozen=True, kw_only=True, tag="ask_copies"):
     """A request to a replica for the copies of several tasks."""
 
     task_ids: TaskIds
+    only_counted: bool = False
+    """Whether to list only the copies that count toward the required number, and no more than that.
+
+    If several are required, each must be on another trusted machine, and must not be linked.
+    """
 
 
 class CopiesResponse(Message, frozen=True, kw_only=True, tag="copies_reply"):

@@ -116,6 +116,11 @@ class StoreIndex:
             raise TaskNotFound("the content is not cached on this node")
         return blob
 
+    def is_borrowed(self, blob_id: BlobId) -> bool:
+        """Return whether the blob is stored as a user's file, from `import --link`."""
+        blob = self.find_blob(blob_id)
+        return blob is not None and blob.is_borrowed
+
     def has_complete_blob(self, blob_id: BlobId) -> bool:
         blob = self.find_blob(blob_id)
         return blob is not None and blob.is_complete

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import partial
 from unittest.mock import patch
 
 import pytest
@@ -15,10 +16,17 @@ from gossipcache.model.results import BatchItemResult, ImportResult, Progress
 from gossipcache.node.content.replication import rank_nodes
 from gossipcache.requests import TaskQuery
 from gossipcache.schedule import holder_index
+from sim.cluster.client import SimNode
 from tests.node.content.helpers import (
     list_complete,
 )
-from tests.node.harness import PIECE_BYTES, SimCluster, make_import_request, run_in_cluster
+from tests.node.harness import (
+    PIECE_BYTES,
+    SimCluster,
+    make_delete_request,
+    make_import_request,
+    run_in_cluster,
+)
 
 TASK = TaskId(b"t" * 16)
 NODES = [NodeId(bytes((number,)) * 16) for number in range(9)]
@@ -82,16 +90,96 @@ def test_import_warns_when_cluster_has_too_few_nodes(no_wait: bool) -> None:
     async def test(world: SimCluster) -> None:
         result = await world.import_content("n0", "report", SIZE, copies=4, no_wait=no_wait)
         assert result.copies == (1 if no_wait else 2)
-        assert result.warnings == (
-            "only 2 of 4 copies were created (the cluster has 2 live nodes); the rest will be added"
-            " when more nodes are available",
-        )
+        (warning,) = result.warnings
+        assert "2 of 4" in warning
+        assert "2 trusted machines" in warning
         await world.start(world.add_machine().name)
         await world.expect_eventually(
             "the new node holds it", lambda: count_holders(world) == 3, within_s=30
         )
 
     run_in_cluster(test, nodes=2)
+
+
+def test_import_counts_nodes_of_one_machine_once() -> None:
+    async def test(world: SimCluster) -> None:
+        await world.start_all(machine.name for machine in world.add_colocated("gpu1", 2))
+        await world.wait_converged(3)
+        for importer in ("n0", "n1"):
+            result = await world.import_content(importer, importer, SIZE, copies=3)
+            assert (result.copies, len(result.warnings)) == (2, 1)
+        assert list_complete(world, "n0") == ["n0", "n1"]
+        await world.export("n2", "n1", sync=True)
+        await world.start(world.add_machine().name)
+        await world.expect_eventually(
+            "a third machine has both", lambda: list_complete(world, "n3") == ["n0", "n1"], 30
+        )
+
+    run_in_cluster(test, nodes=1)
+
+
+def test_import_and_repair_ignore_copies_on_untrusted_members() -> None:
+    async def test(world: SimCluster) -> None:
+        result = await world.import_content("n0", "report", SIZE, copies=2)
+        assert (result.copies, len(result.warnings)) == (1, 1)
+        assert list_holders(world) == ["n0"]
+        await world.export("n1", "report", sync=True)
+        assert (await world.import_content("n0", "report", SIZE, copies=2)).copies == 1
+        await world.start(world.add_machine().name)
+        await world.expect_eventually("n2 has it", lambda: "n2" in list_holders(world), 30)
+
+    run_in_cluster(test, nodes=1, peers=1)
+
+
+@pytest.mark.parametrize(("copies", "holders"), [(1, ["n2"]), (2, ["n0", "n1", "n2"])])
+@pytest.mark.parametrize("is_linked", [False, True], ids=["untrusted", "linked"])
+def test_own_copy_counts_only_when_one_is_required(
+    is_linked: bool, copies: int, holders: list[str]
+) -> None:
+    async def test(world: SimCluster) -> None:
+        result = await world.import_content("n2", "report", SIZE, copies=copies, link=is_linked)
+        assert (result.copies, result.warnings) == (copies, ())
+        assert list_holders(world) == holders
+        await trio.sleep(90)
+        assert list_holders(world) == holders
+
+    run_in_cluster(test, nodes=2 + is_linked, peers=not is_linked)
+
+
+def test_linked_original_is_not_counted_by_other_importers_or_repair() -> None:
+    async def test(world: SimCluster) -> None:
+        content = b"x" * SIZE
+        await world.import_content("n0", "report", 0, content=content, link=True)
+        result = await world.import_content("n1", "report", 0, content=content, copies=2)
+        assert (result.copies, len(result.warnings)) == (1, 1)
+        await world.start(world.add_machine().name)
+        await world.expect_eventually("n2 has it", lambda: "n2" in list_holders(world), 30)
+
+    run_in_cluster(test, nodes=2)
+
+
+def test_linked_original_counts_once_the_store_has_copied_it() -> None:
+    async def test(world: SimCluster) -> None:
+        assert (await world.import_content("n0", "report", SIZE, link=True, copies=2)).copies == 1
+        await world.copy("n0", "report", "second-name")
+        await world.start(world.add_machine().name)
+        await trio.sleep(90)
+        assert list_holders(world) == ["n0", "n1"]
+
+    run_in_cluster(test, nodes=2)
+
+
+def test_copy_succeeds_when_only_an_untrusted_member_has_the_content() -> None:
+    async def test(world: SimCluster) -> None:
+        await world.import_content("n0", "report", SIZE, copies=2)
+        await world.export("n3", "report", sync=True)
+        for name in ("n0", "n1", "n2"):
+            request = make_delete_request("report", local=True, force=True)
+            if name in list_holders(world):
+                await world.run_on_node(name, partial(SimNode.delete, request=request))
+        assert (await world.copy("n0", "report", "second-name")).copies == 2
+
+    run_in_cluster(test, peers=1)
 
 
 def test_import_picks_another_target_when_first_one_dies() -> None:
