@@ -8,10 +8,8 @@ environment, the working directory and file descriptors.
 from __future__ import annotations
 
 import os
-import platform
 import resource
 import signal
-import sys
 import threading
 from contextlib import suppress
 
@@ -31,11 +29,7 @@ _RESOURCE_LIMITS = {
     "RLIMIT_STACK": (THREAD_STACK_BYTES, 2**20),
 }
 """The (desired, minimum) values of each resource limit."""
-_PROC_SELF_DEFAULTS = {"oom_score_adj": "0", "timerslack_ns": "50000"}
-"""Default contents of files in /proc/self."""
 _SIGNALS_IGNORED_BY_PYTHON = frozenset((signal.SIGPIPE, signal.SIGXFSZ))
-SYSCALL_NUMBERS = {"x86_64": (251, 238), "aarch64": (30, 237)}
-"""Syscall numbers of ioprio_set(2) and set_mempolicy(2), which Python does not wrap."""
 
 
 def detach() -> None:
@@ -57,10 +51,8 @@ def detach() -> None:
         os.sched_setscheduler(0, os.SCHED_OTHER, os.sched_param(0))
     with suppress(OSError):
         os.setpriority(os.PRIO_PROCESS, 0, 0)
-    _reset_io_priority_and_memory_policy()
-    for name, value in _PROC_SELF_DEFAULTS.items():
-        with suppress(OSError), open(f"/proc/self/{name}", "w") as file:
-            file.write(value)
+    with suppress(OSError), open("/proc/self/oom_score_adj", "w") as file:
+        file.write("0")
     if os.fork():
         os._exit(0)
     os.setsid()
@@ -95,16 +87,3 @@ def _set_resource_limit(limit: int, desired: int) -> None:
         with suppress(OSError, ValueError):
             resource.setrlimit(limit, limits)
             return
-
-
-def _reset_io_priority_and_memory_policy() -> None:
-    """Undo the effects of ionice(1) and numactl(8)."""
-    numbers = SYSCALL_NUMBERS.get(platform.machine())
-    if numbers is None or sys.maxsize < 2**32:
-        return
-    import ctypes
-
-    ioprio_set, set_mempolicy = numbers
-    syscall = ctypes.CDLL(None).syscall
-    syscall(ioprio_set, 1, 0, 0)  # Derive this process's I/O priority from its nice value.
-    syscall(set_mempolicy, 0, None, 0)

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import ctypes
 import json
 import os
-import platform
 import re
 import resource
 import signal
@@ -22,7 +20,7 @@ from gossipcache.cli.node import stop_node
 from gossipcache.client.api import ControlClient
 from gossipcache.client.autostart import wait_until_listening
 from gossipcache.home.directory import Home, parse_ready_line
-from gossipcache.system.daemonize import SYSCALL_NUMBERS, THREAD_STACK_BYTES
+from gossipcache.system.daemonize import THREAD_STACK_BYTES
 from tests.e2e.cluster import LIMIT_S, list_open_files
 
 CAP_SYS_RESOURCE = 24
@@ -190,12 +188,8 @@ def list_inherited_files(pid: int, outside: Path) -> list[str]:
 
 
 ODD_CALLER = """
-import ctypes, os, resource, signal, sys
+import os, resource, signal, sys
 from gossipcache import Cache
-set_disk_priority, set_memory_policy = map(int, sys.argv[2:])
-if set_disk_priority:
-    ctypes.CDLL(None).syscall(set_disk_priority, 1, 0, 3 << 13)  # when disks are idle
-    ctypes.CDLL(None).syscall(set_memory_policy, 2, (ctypes.c_ulong * 1)(1), 64)  # node 0 only
 with open("/proc/self/oom_score_adj", "w") as file:
     file.write("500")
 os.umask(0)
@@ -217,10 +211,9 @@ except ChildProcessError:
 """
 
 
-def test_background_node_inherits_no_process_state(home: Home) -> None:
-    calls = SYSCALL_NUMBERS.get(platform.machine(), (0, 0))
+def test_background_node_resets_process_state(home: Home) -> None:
     done = subprocess.run(
-        [sys.executable, "-c", ODD_CALLER, str(home.path), *map(str, calls)],
+        [sys.executable, "-c", ODD_CALLER, str(home.path)],
         env=os.environ | {"TOKEN": "secret"}, capture_output=True, text=True, check=True,
     )  # fmt: skip
     assert done.stdout == "no child is left to wait for\n"
@@ -240,10 +233,6 @@ def test_background_node_inherits_no_process_state(home: Home) -> None:
     assert soft["Max core file size"] == "0"
     assert status["Umask"] == "0077"
     assert (process / "oom_score_adj").read_text() == "0\n"
-    if calls != (0, 0):
-        get_disk_priority = calls[0] + 1
-        assert ctypes.CDLL(None).syscall(get_disk_priority, 1, running.pid) >> 13 != 3
-        assert "bind:" not in (process / "numa_maps").read_text()
     assert b"secret" not in (process / "environ").read_bytes()
     assert os.readlink(process / "cwd") == "/"
 
