@@ -29,7 +29,6 @@ from gossipcache.node.content.fetch import (
     verify_digest,
 )
 from gossipcache.node.content.inline_fetch import InlineContent
-from gossipcache.node.content.read_cache import FileStamps, read_stamps
 from gossipcache.node.context import (
     MIN_REPORTED_STALL_S,
     NodeContext,
@@ -65,6 +64,8 @@ class TaskReader:
         signed: The manifest that the name resolved to.
         tracker: The progress of the blob's download.
     """
+
+    _verifies_leaves = True
 
     def __init__(
         self, services: NodeContext, query: TaskQuery, signed: SignedManifest, started_at: float
@@ -217,28 +218,30 @@ class TaskReader:
             yield last
 
     async def _iter_content(self, start: int, stop: int) -> AsyncGenerator[memoryview, None]:
-        # After the first read we buffer whole leaves, because a leaf may hold many small files.
-        leaf_size = min(self._manifest.leaf_size, self._manifest.size)
-        is_small = not self._buffer and stop - start <= leaf_size // 2
+        # We verify whole leaves, so a smaller read leaves data over that the next one may want.
+        leaf_size = self._manifest.leaf_size
+        is_small = stop - start < min(leaf_size, self._manifest.size)
         while start < stop:
             if not 0 <= start - self._buffer_offset < len(self._buffer):
                 await self._wait_for_data(start, stop)
-                if not (is_small and await self._try_buffer_verified(start, stop)):
+                if is_small:
+                    await self._buffer_cached_leaf(start // leaf_size)
+                else:
                     await self._buffer_leaves(start, stop)
             chunk = self._buffer[start - self._buffer_offset : stop - self._buffer_offset]
             start += len(chunk)
             yield chunk
 
-    async def _try_buffer_verified(self, start: int, stop: int) -> bool:
-        """Buffer the start of a range without hashing it, if its leaf was verified recently."""
-        leaf_size = self._manifest.leaf_size
-        verified = self._services.read_cache.find_verified(self.signed.blob_id, start // leaf_size)
-        if verified is None:
-            return False
-        stop = min(stop, (start // leaf_size + 1) * leaf_size)
-        data = await self._services.env.workers.run(partial(self._reread, start, stop, verified))
-        self._buffer, self._buffer_offset = memoryview(data), start
-        return bool(data)
+    async def _buffer_cached_leaf(self, leaf: int) -> None:
+        """Buffer one leaf, which is read and verified only if it is not in the read cache."""
+        cache, blob_id = self._services.read_cache, self.signed.blob_id
+        data = cache.find_leaf(blob_id, leaf)
+        if data is None:
+            read = partial(self._read_leaves, range(leaf, leaf + 1))
+            data = await self._services.env.workers.run(read)
+            if self._verifies_leaves:
+                cache.add_leaf(blob_id, leaf, data)
+        self._buffer, self._buffer_offset = memoryview(data), leaf * self._manifest.leaf_size
 
     async def _buffer_leaves(self, start: int, stop: int) -> None:
         """Verify and buffer the first leaves of a range, as far as they have been downloaded."""
@@ -249,10 +252,8 @@ class TaskReader:
         leaves = range(start // leaf_size, -(-stop // leaf_size))
         size = cache.reserve_buffer(self, len(leaves) * leaf_size, self._services.env.cpu_count)
         leaves = leaves[: max(1, size // leaf_size)]
-        data, stamps = await self._services.env.workers.run(partial(self._read_leaves, leaves))
+        data = await self._services.env.workers.run(partial(self._read_leaves, leaves))
         self._buffer, self._buffer_offset = memoryview(data), leaves.start * leaf_size
-        if stamps:
-            cache.add_verified(self.signed.blob_id, leaves, stamps)
 
     async def _wait_for_data(self, offset: int, stop: int) -> None:
         if self._download is not None:
@@ -272,29 +273,9 @@ class TaskReader:
                     ) from error
                 raise
 
-    def _read_leaves(self, leaves: range) -> tuple[bytes, FileStamps | None]:
-        """Read and verify `leaves`, and return them with the stamps that they had before."""
-        (file, tree), info = self._open_content(), self._manifest.blob
-        stop = min(leaves.stop * info.leaf_size, info.size)
-        stamps = self._read_stamps(file, leaves.start * info.leaf_size, stop)
-        return read_leaves(file, info, tree, leaves), stamps
-
-    def _reread(self, start: int, stop: int, verified: FileStamps) -> bytes:
-        """Read part of a verified leaf, or return b"" if it may have changed."""
-        file, _ = self._open_content()
-        data = file.read_at(start, stop - start)
-        stamps = self._read_stamps(file, start, stop)
-        return data if stamps and stamps <= verified else b""
-
-    def _read_stamps(self, file: DiskFile, start: int, stop: int) -> FileStamps | None:
-        store, blob_id, old = self._services.store, self.signed.blob_id, self._blob
-        stamps = read_stamps(file, start, stop)
-        # A file with a single link belongs to a user if it is detached, or the store gave it up.
-        if old is None or store.is_detached(blob_id):
-            return None
-        new = store.index.get_blob(blob_id)
-        is_ours = (new.location, new.segments, new.link) == (old.location, old.segments, None)
-        return stamps if is_ours else None
+    def _read_leaves(self, leaves: range) -> bytes:
+        file, tree = self._open_content()
+        return read_leaves(file, self._manifest.blob, tree, leaves)
 
     def _open_content(self) -> tuple[DiskFile, DigestTree]:
         store, blob_id = self._services.store, self.signed.blob_id
@@ -393,6 +374,7 @@ class TaskReader:
 class _UncachedReader(TaskReader):
     """A reader of a directory that downloads into a sparse temporary file instead of the store."""
 
+    _verifies_leaves = False
     _scratch: DiskFile
 
     async def open(
@@ -421,13 +403,10 @@ class _UncachedReader(TaskReader):
             await self._download.wait_started()
         self._archive = await self._load_archive(self._manifest.listing_size)
 
-    def _read_leaves(self, leaves: range) -> tuple[bytes, None]:
+    def _read_leaves(self, leaves: range) -> bytes:
         # The download has verified these, and the listing and each file have their own digests.
         size = self._manifest.leaf_size
-        return self._scratch.read_at(leaves.start * size, len(leaves) * size), None
-
-    def _reread(self, start: int, stop: int, verified: FileStamps) -> bytes:
-        return b""  # The stamps belong to a copy in the store.
+        return self._scratch.read_at(leaves.start * size, len(leaves) * size)
 
     async def discard_read_data(self) -> None:
         if (stop := self._buffer_offset) > 0:

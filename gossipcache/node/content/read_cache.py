@@ -4,24 +4,14 @@ from __future__ import annotations
 
 from collections import OrderedDict
 
-import trio
-
 from gossipcache.model.ids import BlobId
-from gossipcache.system.filesystem import DiskFile
-from gossipcache.system.segmented_file import split_range
 from gossipcache.transfer.merkle import DigestTree
-from gossipcache.transfer.store.files import may_be_linked
 
 MAX_BUFFER_BYTES = 16 * 2**20
 """Large, because each buffer costs two thread switches, during which we hold the GIL."""
 MAX_TREES = 64
 MAX_TREE_BYTES = 16 * 2**20
-MAX_VERIFIED_LEAVES = 2**14
-VERIFIED_LEAF_TTL_S = 10.0
-"""Short, because a disk can corrupt a leaf unnoticed once it has left the page cache."""
-
-FileStamps = frozenset[tuple[int, int, int, int]]
-"""The inode, size, mtime and ctime of each file that stores part of a range."""
+MAX_LEAVES = 32
 
 
 class ReadCache:
@@ -31,8 +21,8 @@ class ReadCache:
         self._buffer_bytes: dict[object, int] = {}
         """The size of each reader's buffer."""
         self._trees: dict[BlobId, DigestTree] = {}
-        self._leaves: OrderedDict[tuple[BlobId, int], tuple[FileStamps, float]] = OrderedDict()
-        """The stamps and expiry time of each verified leaf, oldest first."""
+        self._leaves: OrderedDict[tuple[BlobId, int], bytes] = OrderedDict()
+        """The verified content of leaves, least recently used first."""
 
     def reserve_buffer(self, reader: object, wanted_bytes: int, cpu_count: int) -> int:
         """Return how much `reader` may buffer from now on, which may be 0.
@@ -61,27 +51,14 @@ class ReadCache:
         ):
             del trees[next(iter(trees))]
 
-    def add_verified(self, blob_id: BlobId, leaves: range, stamps: FileStamps) -> None:
-        """Record that `leaves` were intact. `stamps` must date from before they were read."""
-        entry = stamps, trio.current_time() + VERIFIED_LEAF_TTL_S
-        for leaf in leaves:
-            self._leaves[blob_id, leaf] = entry
+    def find_leaf(self, blob_id: BlobId, leaf: int) -> bytes | None:
+        data = self._leaves.get((blob_id, leaf))
+        if data is not None:
             self._leaves.move_to_end((blob_id, leaf))
-        while len(self._leaves) > MAX_VERIFIED_LEAVES:
+        return data
+
+    def add_leaf(self, blob_id: BlobId, leaf: int, data: bytes) -> None:
+        """Cache a verified leaf, evicting the least recently used one if necessary."""
+        self._leaves[blob_id, leaf] = data
+        if len(self._leaves) > MAX_LEAVES:
             self._leaves.popitem(last=False)
-
-    def find_verified(self, blob_id: BlobId, leaf: int) -> FileStamps | None:
-        """Return the stamps with which a leaf was verified, if that was recently."""
-        stamps, expires_at = self._leaves.get((blob_id, leaf), (None, 0.0))
-        return stamps if trio.current_time() < expires_at else None
-
-
-def read_stamps(file: DiskFile, start: int, stop: int) -> FileStamps | None:
-    """Return the stamps of a range, or None if a user may have a link to one of its files.
-
-    Stamps prove nothing about such a file, because a write through mmap(2) need not change them.
-    """
-    stats = [part.stat() for part, _, _ in split_range(file, start, stop - start)]
-    if any(map(may_be_linked, stats)):
-        return None
-    return frozenset((stat.inode, stat.size, stat.mtime_ns, stat.ctime_ns) for stat in stats)

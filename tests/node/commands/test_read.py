@@ -16,7 +16,6 @@ from gossipcache.errors import IntegrityError
 from gossipcache.node.commands import read
 from gossipcache.node.content import read_cache
 from gossipcache.transfer.store.integrity import read_leaves
-from gossipcache.transfer.store.store import Store
 from tests.node.harness import PIECE_BYTES, SimCluster, query, run_in_cluster
 
 LEAF_BYTES = 2**20
@@ -35,69 +34,53 @@ def find_stored_file(home: Path) -> Path:
     return path
 
 
-@pytest.mark.parametrize("offset", [0, LEAF_BYTES - 50, len(CONTENT) - 100])
-async def test_small_read_skips_hashing_when_leaf_was_verified(
-    tmp_path: Path, hashed: Mock, offset: int
+def count_hashed_leaves(hashed: Mock) -> int:
+    return sum(len(call.args[-1]) for call in hashed.call_args_list)
+
+
+@pytest.mark.parametrize("count", [100_000, LEAF_BYTES - 1])
+async def test_small_sequential_reads_hash_each_leaf_once(
+    tmp_path: Path, hashed: Mock, count: int
 ) -> None:
     async with open_node(tmp_path) as cache:
         await cache.import_bytes(CONTENT, "x")
-        for _ in range(3):
-            assert await cache.read("x", offset=offset, count=100) == CONTENT[offset:][:100]
-    assert hashed.call_count == 1
+        for offset in range(0, len(CONTENT), count):
+            assert await cache.read("x", offset=offset, count=count) == CONTENT[offset:][:count]
+    assert count_hashed_leaves(hashed) == 4
 
 
-@pytest.mark.parametrize("limit", ["VERIFIED_LEAF_TTL_S", "MAX_VERIFIED_LEAVES"])
-async def test_small_read_hashes_again_when_leaf_was_forgotten(
-    tmp_path: Path, hashed: Mock, monkeypatch: pytest.MonkeyPatch, limit: str
+async def test_small_read_hashes_again_only_when_leaf_was_least_recently_used(
+    tmp_path: Path, hashed: Mock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(read_cache, limit, 0)
+    monkeypatch.setattr(read_cache, "MAX_LEAVES", 2)
     async with open_node(tmp_path) as cache:
         await cache.import_bytes(CONTENT, "x")
-        for _ in range(2):
-            await cache.read("x", count=100)
-    assert hashed.call_count == 2
+        for leaf in (0, 1, 0, 2, 0, 1):
+            await cache.read("x", offset=leaf * LEAF_BYTES, count=100)
+    assert [call.args[-1].start for call in hashed.call_args_list] == [0, 1, 2, 1]
 
 
-async def test_small_read_hashes_again_when_file_is_detached(tmp_path: Path, hashed: Mock) -> None:
-    async with open_node(tmp_path) as cache:
-        await cache.import_bytes(CONTENT, "x")
-        await cache.read("x", count=100)
-        with patch.object(Store, "is_detached", return_value=True):
-            await cache.read("x", count=100)
-    assert hashed.call_count == 2
-
-
-async def test_small_read_fails_when_file_is_modified_with_same_mtime(tmp_path: Path) -> None:
-    async with open_node(tmp_path) as cache:
-        await cache.import_bytes(CONTENT, "x")
-        await cache.read("x")
-        path = find_stored_file(tmp_path)
-        before = path.stat()
-        with path.open("r+b") as file:
-            file.write(b"edited")
-        os.utime(path, ns=(before.st_atime_ns, before.st_mtime_ns))
-        while path.stat().st_ctime_ns == before.st_ctime_ns:  # The kernel's clock may be coarse.
-            os.utime(path, ns=(before.st_atime_ns, before.st_mtime_ns))
-        with pytest.raises(IntegrityError):
-            await cache.read("x", count=100)
-
-
-@pytest.mark.parametrize("is_unlinked", [False, True])
-async def test_small_read_fails_when_linked_file_is_modified_through_mmap(
-    tmp_path: Path, is_unlinked: bool
+@pytest.mark.parametrize("link", [False, True])
+async def test_small_read_returns_no_wrong_byte_when_file_is_corrupted_between_reads(
+    tmp_path: Path, link: bool
 ) -> None:
-    source = tmp_path / "source"
+    source, home = tmp_path / "source", tmp_path / "home"
     source.write_bytes(CONTENT)
-    with source.open("r+b") as file, mmap.mmap(file.fileno(), 0) as mapped:
-        mapped[0] = CONTENT[0]  # Only the first write to a page updates the file's times.
-        async with open_node(tmp_path / "home") as cache:
-            await cache.import_file(source, "x", link=True)
-            if is_unlinked:
-                source.unlink()
+    async with open_node(home) as cache:
+        await cache.import_file(source, "x", link=link)
+        with find_stored_file(home).open("r+b") as file, mmap.mmap(file.fileno(), 0) as mapped:
+            # Only the first write to a page updates the file's times, so the later ones are as
+            # silent as the decay of a disk.
+            before = os.fstat(file.fileno())
+            for offset in (0, LEAF_BYTES):
+                mapped[offset] = CONTENT[offset]
+            os.utime(file.fileno(), ns=(before.st_atime_ns, before.st_mtime_ns))
             assert await cache.read("x", count=100) == CONTENT[:100]
-            mapped[0] ^= 1
+            for offset in (0, LEAF_BYTES):
+                mapped[offset] ^= 1
+            assert await cache.read("x", count=100) == CONTENT[:100]
             with pytest.raises(IntegrityError):
-                await cache.read("x", count=100)
+                await cache.read("x", offset=LEAF_BYTES, count=100)
 
 
 def test_reader_gets_single_leaves_while_others_use_all_buffers(
