@@ -43,7 +43,13 @@ from gossipcache.cli.output import (
     print_stderr,
 )
 from gossipcache.client.api import ControlClient, request_fields, task_query_fields, task_url_path
-from gossipcache.client.exports import export, get_umask, is_directory_task, is_stdout
+from gossipcache.client.exports import (
+    export,
+    get_umask,
+    is_directory_task,
+    is_stdout,
+    make_output_path,
+)
 from gossipcache.client.http import PipeChunk
 from gossipcache.client.sources import ImportSource, check_stdin_not_at_eof
 from gossipcache.errors import (
@@ -284,7 +290,7 @@ def export_command(
         target += _derive_file_name(task.cid)
     requires_directory, umask = target.endswith("/"), get_umask()
     # Compare before normalizing, because `./-` is an ordinary file.
-    path = PurePath(target if target == "-" else absolute_path(target))
+    path = PurePath(target if target == "-" else make_output_path(target, delete=flags["delete"]))
     request = ExportRequest(
         task,
         path,

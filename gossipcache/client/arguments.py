@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path, PurePath
 from typing import IO, TYPE_CHECKING, Any, Generic, TypeVar, Union
 
-from gossipcache.client.exports import get_umask
+from gossipcache.client.exports import get_umask, make_output_path
 from gossipcache.errors import GossipcacheError, UsageError, WrongType
 from gossipcache.home.directory import Home, absolute_path, can_create_directory
 from gossipcache.model.results import ExportResult, ImportResult
@@ -59,12 +59,16 @@ def to_absolute_path(path: AnyPath) -> PurePath:
 
     Raises `WrongType` if the argument is not a path.
     """
+    return PurePath(absolute_path(_expand_user(path)))
+
+
+def _expand_user(path: AnyPath) -> str:
     if not isinstance(path, str | os.PathLike):
         raise WrongType(
             f"invalid path: expected str or os.PathLike, not {type(path).__name__}",
             "pass a path, or use import_bytes() for content in memory",
         )
-    return PurePath(absolute_path(os.path.expanduser(path)))
+    return os.path.expanduser(path)
 
 
 def iter_content_chunks(content: AnyContent) -> Iterator[ReadableBuffer]:
@@ -223,10 +227,10 @@ def build_export_request(task: TaskQuery, path: AnyPath, **options: Any) -> Expo
 
     `options` are further fields of `ExportRequest`.
     """
-    absolute, umask = to_absolute_path(path), get_umask()
+    absolute = PurePath(make_output_path(_expand_user(path), delete=options.get("delete", False)))
     requires_directory = os.fspath(path).endswith("/")
     return ExportRequest(
-        task, absolute, umask=umask, requires_directory=requires_directory, **options
+        task, absolute, umask=get_umask(), requires_directory=requires_directory, **options
     )
 
 

@@ -17,7 +17,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
 from functools import partial
 from importlib import import_module
-from pathlib import PurePath
+from pathlib import Path, PurePath
 from threading import Thread
 from typing import TYPE_CHECKING, Any, BinaryIO
 
@@ -61,6 +61,8 @@ def export(
     started = time.monotonic()
     request = request._replace(overwrite=request.overwrite or request.delete)
     target = f"{request.path}/" if request.requires_directory else str(request.path)
+    if request.delete and target != "-":
+        _check_no_foreign_links(request.path)
     try:
         if (stream := open_output_stream(target, overwrite=request.overwrite)) is not None:
             with open(stream, "wb") as file:
@@ -71,7 +73,7 @@ def export(
         else:
             if request.requires_directory or os.path.isdir(target):
                 _check_task_is_directory(client, target, request)
-            target = absolute_path(target)
+            target = make_output_path(target, delete=request.delete)
             result, method = _export_to_path(client, target, request, on_progress)
     except BrokenPipeError:
         raise
@@ -89,6 +91,25 @@ def export(
         "warnings": result.get("warnings", []),
         "method": method,
     }
+
+
+def make_output_path(path: str, *, delete: bool) -> str:
+    """Make the destination of an export absolute."""
+    if delete:
+        # To remove a `..`, we would have to follow symlinks without checking their owners.
+        return str(Path(path).absolute())
+    return absolute_path(path)
+
+
+def _check_no_foreign_links(path: PurePath) -> None:
+    """Raise `NotPermitted` before the download if `path` leads through another user's symlink.
+
+    The check is repeated whenever the directory is opened for writing or deleting.
+    """
+    from gossipcache.system.disk import OsDisk
+
+    with suppress(OSError):  # The destination may be missing, or a file.
+        OsDisk().open_dir(path, refuse_foreign_links=True).close()
 
 
 def _export_to_path(

@@ -10,16 +10,17 @@ import ctypes
 import errno
 import fcntl
 import os
+import shlex
 import stat
 import struct
 import threading
 from collections.abc import Iterable
-from contextlib import closing, suppress
+from contextlib import ExitStack, closing, suppress
 from functools import cache, cached_property
 from pathlib import PurePath
 from typing import TYPE_CHECKING, Literal
 
-from gossipcache.errors import DISK_FULL_ERRNOS, IntegrityError, NoSpace
+from gossipcache.errors import DISK_FULL_ERRNOS, IntegrityError, NoSpace, NotPermitted
 from gossipcache.system.filesystem import (
     Buffer,
     DirHandle,
@@ -34,6 +35,8 @@ if TYPE_CHECKING:
 
 FILE_MODE = 0o600
 DIR_MODE = 0o700
+MAX_FOLLOWED_SYMLINKS = 40
+"""The limit of Linux for one path."""
 
 WRITE_CHUNK_BYTES = 256 * 1024
 """The maximum size of one write.
@@ -244,8 +247,10 @@ class OsDisk:
         assert isinstance(file, OsFile)
         return OsFile(os.dup(file.fileno()), PurePath("the cached file"))
 
-    def open_dir(self, path: PurePath) -> OsDirHandle:
+    def open_dir(self, path: PurePath, *, refuse_foreign_links: bool = False) -> OsDirHandle:
         with _OsErrorTranslator(path):
+            if refuse_foreign_links:
+                return OsDirHandle(_open_dir_fd_without_foreign_links(path), path)
             return OsDirHandle(_open_dir_fd(path, _OPEN_DIR_FLAGS), path)
 
     def stat(self, path: PurePath) -> FileStat | None:
@@ -524,6 +529,46 @@ def _open_dir_fd(path: PurePath | str, flags: int, dir_fd: int | None = None) ->
     except PermissionError:
         # The directory may be writable but not readable.
         return os.open(path, flags | os.O_PATH, dir_fd=dir_fd)
+
+
+def _open_dir_fd_without_foreign_links(path: PurePath) -> int:
+    """Resolve `path` one name at a time, and check the owner of each symlink on the way.
+
+    This resembles Linux's `protected_symlinks`, which covers only sticky directories.
+    """
+    flags = os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC
+    pending = list(reversed(path.parts))
+    directory: int | None = None
+    location, link_count = PurePath(), 0
+    with ExitStack() as stack:
+        while pending:
+            name = pending.pop()
+            with suppress(NotADirectoryError):
+                # Without O_DIRECTORY, an automounter would not mount the directory.
+                directory = os.open(name, flags | os.O_DIRECTORY, dir_fd=directory)
+                stack.callback(os.close, directory)
+                location /= name
+                continue
+            # We check and read the link through one descriptor, so nobody can swap it in between.
+            link = os.open(name, flags, dir_fd=directory)
+            stack.callback(os.close, link)
+            _check_own_symlink(os.fstat(link), location / name)
+            link_count += 1
+            if link_count > MAX_FOLLOWED_SYMLINKS:
+                raise OSError(errno.ELOOP, os.strerror(errno.ELOOP))
+            pending += reversed(PurePath(os.readlink("", dir_fd=link)).parts)
+        return _open_dir_fd(".", _OPEN_DIR_FLAGS, directory)
+
+
+def _check_own_symlink(status: os.stat_result, path: PurePath) -> None:
+    if not stat.S_ISLNK(status.st_mode):
+        raise NotADirectoryError(errno.ENOTDIR, os.strerror(errno.ENOTDIR))
+    if status.st_uid not in (0, os.geteuid()):
+        raise NotPermitted(
+            f"cannot follow {path}: it is a symlink of another user (uid {status.st_uid})",
+            f"see where it leads with: readlink -f {shlex.quote(str(path))}"
+            " (if that is what you want, use that path instead)",
+        )
 
 
 def _list_dir_fd(dir_fd: int) -> list[str]:

@@ -250,8 +250,12 @@ class Disk(Protocol):
     def duplicate(self, file: DiskFile) -> DiskFile:
         """Return another handle for an open file, even if it has been moved or deleted."""
 
-    def open_dir(self, path: PurePath) -> DirHandle:
-        """Open a directory, following symlinks."""
+    def open_dir(self, path: PurePath, *, refuse_foreign_links: bool = False) -> DirHandle:
+        """Open a directory, following symlinks.
+
+        With `refuse_foreign_links`, raise `NotPermitted` rather than follow a symlink that belongs
+        to neither the current user nor root.
+        """
 
     def stat(self, path: PurePath) -> FileStat | None:
         """Return the metadata of `path` without following symlinks, or None if it is missing."""

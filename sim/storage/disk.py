@@ -209,8 +209,8 @@ class SimDisk(DiskFaultState):
         self._add_entry(directory, name, inode)
         return SimFile(self, inode, path, True)
 
-    def open_dir(self, path: PurePath) -> SimDirHandle:
-        """Open the directory at `path`, following symlinks."""
+    def open_dir(self, path: PurePath, *, refuse_foreign_links: bool = False) -> SimDirHandle:
+        """Open the directory at `path`, following symlinks. They all belong to the same user."""
         return SimDirHandle(self, self._lookup_dir(path), path)
 
     def stat(self, path: PurePath) -> FileStat | None:

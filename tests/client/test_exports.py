@@ -6,6 +6,8 @@ import errno
 import os
 import tarfile
 import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -27,6 +29,9 @@ from gossipcache.transfer.files.listing import (
 from tests.fakes.served import FakeDaemon
 
 CONTENT = b"0123456789" * 500
+OTHER_UID = 65534
+
+requires_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a symlink away")
 
 
 @pytest.fixture
@@ -341,3 +346,80 @@ def test_delete_only_overwrites_when_task_is_file(fake: FakeDaemon, output_dir: 
         export_to(fake, output_dir, delete=True)
     found = {path.name: path.read_bytes() for path in output_dir.iterdir()}
     assert found == {"first": CONTENT, "second": CONTENT, "other": b""}
+
+
+def plant_symlink(path: Path, target: Path) -> None:
+    path.symlink_to(target)
+    os.lchown(path, OTHER_UID, OTHER_UID)
+
+
+@pytest.fixture
+def private_dir(tmp_path: Path) -> Path:
+    """Return a directory that no export names, with the only copy of a file in it."""
+    path = tmp_path / "private/model"
+    path.mkdir(parents=True)
+    (path / "thesis").touch()
+    return path
+
+
+@requires_root
+@pytest.mark.parametrize(
+    "target", ["planted", "planted/", "planted/.", "own", "parent/model", "planted/../model"]
+)
+def test_delete_refuses_symlink_of_another_user(
+    fake: FakeDaemon, output_dir: Path, private_dir: Path, target: str
+) -> None:
+    store_tree(fake, a=CONTENT)
+    plant_symlink(output_dir / "planted", private_dir)
+    plant_symlink(output_dir / "parent", private_dir.parent)
+    (output_dir / "own").symlink_to("planted")
+    with Cache(fake.home.path) as cache, pytest.raises(NotPermitted):
+        cache.export("x", f"{output_dir}/{target}", delete=True)
+    assert os.listdir(private_dir) == ["thesis"]
+
+
+@requires_root
+def test_delete_refuses_symlink_of_another_user_when_files_are_batched(
+    fake: FakeDaemon, output_dir: Path, private_dir: Path
+) -> None:
+    plant_symlink(output_dir / "planted", private_dir)
+    with Cache(fake.home.path) as cache:
+        (result,) = cache.export_files([("x", output_dir / "planted/new")], delete=True)
+    assert isinstance(result.error, NotPermitted)
+    assert os.listdir(private_dir) == ["thesis"]
+
+
+@requires_root
+def test_delete_refuses_symlink_that_is_planted_during_download(
+    fake: FakeDaemon, output_dir: Path, private_dir: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    open_fetch = ControlClient.open_fetch
+
+    @contextmanager
+    def fetch_then_plant(*args: Any) -> Iterator[object]:
+        with open_fetch(*args) as fetched:
+            output_dir.rmdir()
+            plant_symlink(output_dir, private_dir)
+            yield fetched
+
+    store_tree(fake, a=CONTENT)
+    monkeypatch.setattr(ControlClient, "open_fetch", fetch_then_plant)
+    with pytest.raises(NotPermitted):
+        export_to(fake, output_dir, delete=True)
+    assert os.listdir(private_dir) == ["thesis"]
+
+
+def test_delete_follows_own_symlinks(fake: FakeDaemon, output_dir: Path, tmp_path: Path) -> None:
+    store_tree(fake, a=CONTENT)
+    (output_dir / "old.bin").touch()
+    (tmp_path / "absolute").symlink_to(output_dir)
+    (tmp_path / "relative").symlink_to(f"../{tmp_path.name}/absolute/")
+    export_to(fake, tmp_path / "relative", delete=True)
+    assert sorted(os.listdir(output_dir)) == ["a", "link"]
+
+
+def test_delete_fails_when_symlinks_form_loop(fake: FakeDaemon, output_dir: Path) -> None:
+    store_tree(fake, a=CONTENT)
+    (output_dir / "loop").symlink_to("loop")
+    with pytest.raises(Conflict):
+        export_to(fake, output_dir / "loop", delete=True)

@@ -156,12 +156,13 @@ class StagedOutput:
 
         Raises:
             UsageError: If `directory` does not exist or is not a directory.
+            NotPermitted: With the `delete` option, if it is behind a symlink of another user.
         """
         self._disk = disk
         self._path = directory
         self._options = options
         self._is_deletable = is_deletable
-        self._dirs = DirHandleCache(_open_output_dir(disk, directory), directory)
+        self._dirs = DirHandleCache(_open_output_dir(disk, directory, options), directory)
         self._staging_name = staging_dir_name(token)
         self._staging_dirs: dict[PathParts, None] = {}
         self._existing_dirs: dict[PathParts, None] = {(): None}
@@ -763,9 +764,9 @@ def make_file_exists_error(target: PurePath) -> Conflict:
     )
 
 
-def _open_output_dir(disk: Disk, path: PurePath) -> DirHandle:
+def _open_output_dir(disk: Disk, path: PurePath, options: OutputOptions) -> DirHandle:
     try:
-        return disk.open_dir(path)
+        return disk.open_dir(path, refuse_foreign_links=options.delete)
     except FileNotFoundError as error:
         raise UsageError(f"directory {path} does not exist", "create it first") from error
     except NotADirectoryError as error:

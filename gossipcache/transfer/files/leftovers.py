@@ -1,7 +1,7 @@
 """Find and delete the entries of an output directory that are not part of the exported content.
 
-Symlinks are never followed. Mount points, the home directories of nodes, the staging directories of
-other exports and paths that the filter does not select are never deleted.
+Symlinks in it are never followed. Mount points, the home directories of nodes, the staging
+directories of other exports and paths that the filter does not select are never deleted.
 """
 
 from __future__ import annotations
@@ -36,7 +36,8 @@ class Leftovers:
     """
 
     def __init__(self, disk: Disk, path: PurePath, options: OutputOptions) -> None:
-        self._dirs = DirHandleCache(disk.open_dir(path), path)
+        root = disk.open_dir(path, refuse_foreign_links=options.delete)
+        self._dirs = DirHandleCache(root, path)
         self._path = path
         self._options = options
         self._searched: set[PathParts] = set()
