@@ -24,7 +24,7 @@ async def main(directory: Path) -> None:
         print("b sees it on", [holder.name for holder in status.holders])
 
         exported = await b.export("model", directory / "copy.bin", "v1")
-        print("b fetched it from", exported.bytes_by_source)
+        print("b fetched it from", [source.name for source in exported.sources])
         print("a byte range:", await b.read("model", "v1", offset=8, count=7))
 
         try:

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
+import msgspec
 
 from gossipcache.cli.options import (
     SIZE,
@@ -92,9 +93,8 @@ def _run_demo(
 
     exported = exporter.export(DEMO_CID, target, tag, progress=progress)
     notify(f"exported the file on node c in {exported.seconds:.2f} s")
-    for node_id, size_bytes in sorted(exported.bytes_by_source.items()):
-        source_name = names.get(node_id, node_id)
-        notify(f"  {format_size(size_bytes)} from node {source_name}")
+    for sender in exported.sources:
+        notify(f"  {format_size(sender.size_bytes)} from node {names[sender.node]}")
     if not filecmp.cmp(source, target, shallow=False):
         raise IntegrityError(
             "the exported file differs from the original", "this is a bug; please report it"
@@ -106,7 +106,7 @@ def _run_demo(
         "importer_killed": imported.publisher,
         "import_seconds": imported.seconds,
         "export_seconds": exported.seconds,
-        "bytes_by_source": exported.bytes_by_source,
+        "sources": msgspec.to_builtins(exported.sources),
     }
 
 

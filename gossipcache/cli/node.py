@@ -52,6 +52,11 @@ _FLAG_TO_SETTING_KEY = {
 STOP_TIMEOUT_S = 6.0
 KILL_TIMEOUT_S = 2.0
 MAX_NAMES_IN_WARNING = 10
+_SOCKET_REASONS = {
+    "machine": "system-wide node",
+    "user": "default home",
+    "home": "set by --home or GOSSIPCACHE_HOME",
+}
 _NON_FATAL_PROBLEM_CODES = (NodeUnreachable.code, QuorumLost.code, Conflict.code)
 
 
@@ -470,14 +475,8 @@ def _describe_control_socket(client: ControlClient) -> dict[str, str]:
     """Return the path of the control socket that `client` uses, and why it was selected."""
     home = client.home
     if client.uses_system_node:
-        return {
-            "control": str(SYSTEM_SOCKET),
-            "chosen": "machine",
-            "reason": "system-wide node",
-        }
-    chosen = "user" if home.is_default else "home"
-    reason = "default home" if home.is_default else "set by --home or GOSSIPCACHE_HOME"
-    return {"control": str(home.control_path), "chosen": chosen, "reason": reason}
+        return {"control": str(SYSTEM_SOCKET), "chosen": "machine"}
+    return {"control": str(home.control_path), "chosen": "user" if home.is_default else "home"}
 
 
 def _flags_to_settings(flags: dict[str, object]) -> dict[str, object]:
@@ -551,7 +550,7 @@ def _format_status(status: dict[str, Any]) -> list[str]:
         ("version", status["version"]),
         ("pid", str(status["pid"])),
         ("uptime", str(timedelta(seconds=int(status["uptime_s"])))),
-        ("socket", f"{status['control']} ({status['reason']})"),
+        ("socket", f"{status['control']} ({_SOCKET_REASONS[status['chosen']]})"),
         ("address", status["listen"] or "none (standalone)"),
         ("roles", ", ".join(status["roles"])),
         ("members", f"{status['members_alive']} alive"),

@@ -171,7 +171,7 @@ def verify_command(options: GlobalOptions, task: TaskQuery | None) -> None:
     body = None if task is None else task._asdict()
     result = options.connect().call("POST", "/v1/verify", body=body)
     options.print_result(result, lambda: _format_verify_result(result))
-    if result["bad"]:
+    if result["rotten"]:
         repaired = sum(bool(task["repaired"]) for task in result["rotten"])
         lost = [format_task_name(task) for task in result["rotten"] if task["lost"]]
         hint = "check the disk for errors"

@@ -83,7 +83,6 @@ def export(
         "path": target,
         "size": result["size"],
         "seconds": time.monotonic() - started,
-        "bytes_by_source": {source["node"]: source["size_bytes"] for source in result["sources"]},
         "resumed_bytes": result["resumed_bytes"],
         "network_bytes": sum(source["size_bytes"] for source in result["sources"]),
         "digest": result["digest"],

@@ -58,7 +58,8 @@ def run_deletion(
         request = DeleteRequest(query, timeout_s=timeout_s, record_version=task.version)
         try:
             with suppress(TaskNotFound):  # Another client, such as another rank, was faster.
-                pending.update(client.delete(request)["pending"])
+                copies = client.delete(request)["copies"]
+                pending.update(copy["node"] for copy in copies if not copy["dropped"])
         except Conflict:  # It was written to after we listed it.
             kept.append(task)
         except GossipcacheError as error:

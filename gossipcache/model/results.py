@@ -156,8 +156,6 @@ class StatResult(Struct, frozen=True):
     task_id: str
     size: int
     digest: str
-    generation: int
-    """The record version at which this content was published. Newer content has a higher one."""
     piece_size: int
     pieces: int
     kind: str
@@ -238,7 +236,6 @@ class FetchResult(Struct, frozen=True):
             path=path,
             size=self.size,
             seconds=seconds,
-            bytes_by_source={source.node: source.size_bytes for source in self.sources},
             resumed_bytes=self.resumed_bytes,
             digest=self.digest,
             sources=self.sources,
@@ -254,13 +251,11 @@ class ExportResult(Struct, frozen=True):
     path: str
     size: int
     seconds: float
-    bytes_by_source: dict[str, int]
-    """Bytes downloaded, keyed by node id."""
     resumed_bytes: int
     """How much of `size` was not downloaded, because it was cached or rebuilt from patches."""
     digest: str
     sources: tuple[DownloadSource, ...] = ()
-    """Like `bytes_by_source`, with node names."""
+    """The nodes that sent content, and how much each of them sent."""
     warnings: tuple[str, ...] = ()
     method: str = "copy"
     """How the output was created from the cached copy: `link`, `reflink` or `copy`."""
@@ -283,12 +278,9 @@ class DeletedCopy(Struct, frozen=True):
 class DeleteResult(Struct, frozen=True):
     """The result of `delete`: the nodes that have and have not confirmed the deletion."""
 
-    confirmed: tuple[str, ...]
-    pending: tuple[str, ...]
-    """Nodes, possibly offline, that will drop their copy once they learn of the deletion."""
     record_copies: int
-    copies: tuple[DeletedCopy, ...] = ()
-    """Details for each node in `confirmed` and `pending`."""
+    copies: tuple[DeletedCopy, ...]
+    """A node that has not confirmed, perhaps because it is offline, drops its copy later."""
 
 
 class LocalTask(Struct, frozen=True):
@@ -368,7 +360,7 @@ class PrefixDeleteResult(Struct, frozen=True):
     """The newest entries, and any that were written to after they were listed."""
     dry_run: bool
     pending: tuple[str, ...] = ()
-    """See `DeleteResult.pending`."""
+    """Nodes, possibly offline, that will drop their copies once they learn of the deletion."""
 
 
 class TransferInfo(Struct, frozen=True):
@@ -440,11 +432,7 @@ class VerifyResult(Struct, frozen=True):
     """The result of `verify`: the entries that have corrupt pieces."""
 
     checked: int
-    bad: dict[str, tuple[int, ...]]
-    """Indexes of corrupt pieces, keyed by cid and merged across tags."""
-    repaired: dict[str, tuple[int, ...]]
     rotten: tuple[CorruptTask, ...] = ()
-    """Details for each corrupt entry."""
     unchecked: tuple[UncheckedTask, ...] = ()
 
 
@@ -455,6 +443,7 @@ class CorruptTask(Struct, frozen=True):
     tag: str
     task_id: str
     bad: tuple[int, ...]
+    """The indexes of the corrupt pieces."""
     repaired: bool
     lost: bool = False
     """Whether no node has an intact copy of the corrupt pieces."""

@@ -360,7 +360,8 @@ class SimCluster(Fleet):
             result = await self._run_operation(name, "delete", cid, lambda n: n.delete(request))
         keys = Counter(machine.identity.node_id.hex() for machine in self.machines.values())
         # If two machines share a key, we cannot tell which of them confirmed.
-        confirmed = {self.name_of(node) for node in result.confirmed if keys[node] == 1}
+        dropped = [copy.node for copy in result.copies if copy.dropped]
+        confirmed = {self.name_of(node) for node in dropped if keys[node] == 1}
         self.oracle.acknowledge_delete((cid, ""), delete, confirmed)
         return result
 

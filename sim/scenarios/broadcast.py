@@ -230,9 +230,9 @@ class _BroadcastTrial:
         zone_of = {name: machine.config.zone for name, machine in self._cluster.machines.items()}
         received_bytes: Counter[str] = Counter()
         for name, result in self._results.items():
-            for source, size in result.bytes_by_source.items():
-                if zone_of[self._cluster.name_of(source)] != zone_of[name]:
-                    received_bytes[zone_of[name]] += size
+            for source in result.sources:
+                if zone_of[self._cluster.name_of(source.node)] != zone_of[name]:
+                    received_bytes[zone_of[name]] += source.size_bytes
         copies = {zone: received_bytes[zone] / self._size for zone in ZONES}
         for zone, count in copies.items():
             if count > MAX_COPIES_INTO_ZONE:

@@ -111,7 +111,8 @@ async def concurrent_exports_from_one_seed(ctx: ScenarioContext) -> None:
         nonlocal from_seed
         result = await cluster.export(name, CID)
         final_checks.check_no_duplicate_fetch(cluster, result, size)
-        from_seed += result.bytes_by_source.get(cluster.machines["n0"].identity.node_id.hex(), 0)
+        seed = cluster.machines["n0"].identity.node_id.hex()
+        from_seed += sum(source.size_bytes for source in result.sources if source.node == seed)
 
     async with trio.open_nursery() as nursery:
         for name in children:

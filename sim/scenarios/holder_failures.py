@@ -62,7 +62,7 @@ async def two_parents(ctx: ScenarioContext) -> None:
     sent_before = _sent_bytes(cluster, "n0", "n1")
     result = await cluster.export("n2", CID)
     final_checks.check_no_duplicate_fetch(cluster, result, LARGE_FILE_BYTES)
-    if len(result.bytes_by_source) != 2:
+    if len(result.sources) != 2:
         cluster.report_violation("one of the two holders served no data")
     sent = _sent_bytes(cluster, "n0", "n1") - sent_before
     cluster.metrics["sent to size ratio"] = round(sent / LARGE_FILE_BYTES, 3)

@@ -210,7 +210,7 @@ def test_export_downloads_only_selected_files(
     publisher.import_file(source, "model")
     out, filters = tmp_path / "out", ("--include", "*.json", "--exclude", "logs")
     result = run("--json", "export", "model", str(out), "--times", *filters).json
-    assert 0 < sum(result["bytes_by_source"].values()) <= 2 * 2**20
+    assert 0 < result["network_bytes"] <= 2 * 2**20
     assert list_files(out) == ["a.json", "link.json", "sub", "sub/c.json"]
     assert (out / "link.json").read_text() == "a.json"
     status = (out / "sub" / "c.json").stat()

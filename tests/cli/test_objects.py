@@ -220,7 +220,7 @@ def test_stat_json_has_documented_keys(
     result = run("--json", "stat", *spelling, "ünï", "-t", "t")
     assert result.code == 0
     fields = (
-        "cid tag task_id size digest generation piece_size pieces publisher owner replicas holders"
+        "cid tag task_id size digest version piece_size pieces publisher owner replicas holders"
         " local expires_at"
     )
     assert set(fields.split()) <= set(result.json)
@@ -277,7 +277,7 @@ def test_export_forwards_options_and_umask(
         )  # fmt: skip
     finally:
         os.umask(previous)
-    assert set(result.json) >= {"path", "size", "seconds", "bytes_by_source", "resumed_bytes"}
+    assert set(result.json) >= {"path", "size", "seconds", "sources", "resumed_bytes"}
     assert daemon.node.requests == [
         FetchRequest(TaskQuery("x"), local=True, link=True, umask=0o027)
     ]
@@ -396,8 +396,8 @@ def test_export_cancels_download_and_exits_130_when_interrupted(
 def test_delete_forwards_local_and_force(run: RunCli, daemon: FakeDaemon) -> None:
     daemon.node.tasks["x", "t"] = b"data"
     result = run("--json", "delete", "-i", "x", "-t", "t", "--local", "--force")
-    assert (result.code, result.json["pending"]) == (0, [])
-    assert len(result.json["confirmed"]) == 1
+    assert result.code == 0
+    assert [copy["dropped"] for copy in result.json["copies"]] == [True]
     assert daemon.node.requests == [DeleteRequest(TaskQuery("x", "t"), local=True, force=True)]
     assert run("delete", "-i", "x", "-t", "t").code == 3
 
@@ -407,7 +407,7 @@ def test_delete_exits_7_when_holder_does_not_confirm(run: RunCli, daemon: FakeDa
     daemon.node.pending = ("cd" * 16,)
     result = run("--json", "delete", "-i", "x")
     assert result.code == 7
-    assert result.json["pending"] == ["cd" * 16]
+    assert [copy["node"] for copy in result.json["copies"] if not copy["dropped"]] == ["cd" * 16]
     assert result.error["code"] == "partial"
     assert "c (127.0.0.1:3): silent" in result.error["message"]
     assert "reconnect" in result.error["hint"]

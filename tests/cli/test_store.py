@@ -23,7 +23,7 @@ def test_verify_prints_result_and_exits_6_when_corrupt(run: RunCli, daemon: Fake
     daemon.node.corrupt_pieces = {"00": (1, 2)}
     result = run("--json", "verify")
     assert result.code == 6
-    assert result.json["bad"] == {"00": [1, 2]}
+    assert [(task["cid"], task["bad"]) for task in result.json["rotten"]] == [("00", [1, 2])]
     assert result.err.startswith("error: found 1 corrupt file")
     assert run("verify").out.endswith("00 (tag v1): corrupt, not repaired\n")
 

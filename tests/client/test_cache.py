@@ -57,7 +57,9 @@ def test_methods_return_typed_results(cache: Cache, tmp_path: Path) -> None:
     assert (tmp_path / "out").read_bytes() == b"content"
 
     assert [task.cid for task in cache.tasks()] == ["x"]
-    assert cache.delete("x", "t").confirmed == (NODE_ID,)
+    assert [(copy.node, copy.dropped) for copy in cache.delete("x", "t").copies] == [
+        (NODE_ID, True)
+    ]
     assert cache.tasks() == ()
 
 

@@ -7,6 +7,7 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -24,6 +25,10 @@ from tests.e2e.cluster import (
 )
 
 SMALL_BYTES = 100_000
+
+
+def count_bytes_by_source(result: dict[str, Any]) -> dict[str, int]:
+    return {source["node"]: source["size_bytes"] for source in result["sources"]}
 
 
 @pytest.fixture
@@ -83,7 +88,9 @@ def test_export_continues_when_owner_is_killed(
         owner.kill()
     result = export.result()
     assert has_same_content(large_file, tmp_path / "out")
-    assert result["bytes_by_source"] == {holder.id: LARGE_FILE_BYTES}, "nothing was fetched twice"
+    assert count_bytes_by_source(result) == {holder.id: LARGE_FILE_BYTES}, (
+        "nothing was fetched twice"
+    )
     assert child.metric("pieces_received") == LARGE_FILE_BYTES // PIECE_BYTES
 
 
@@ -100,8 +107,8 @@ def test_export_continues_when_parent_is_killed(
         parent.kill()
     result = export.result()
     assert has_same_content(large_file, tmp_path / "out")
-    assert set(result["bytes_by_source"]) == {parent.id, other.id}
-    assert sum(result["bytes_by_source"].values()) == LARGE_FILE_BYTES, "nothing was fetched twice"
+    assert set(count_bytes_by_source(result)) == {parent.id, other.id}
+    assert result["network_bytes"] == LARGE_FILE_BYTES, "nothing was fetched twice"
 
 
 def test_export_resumes_after_exporting_node_restarts(
@@ -123,7 +130,7 @@ def test_export_resumes_after_exporting_node_restarts(
     result = child.export(cid, target)
     assert has_same_content(large_file, target)
     assert result["resumed_bytes"] > 0
-    assert result["resumed_bytes"] + sum(result["bytes_by_source"].values()) == LARGE_FILE_BYTES
+    assert result["resumed_bytes"] + result["network_bytes"] == LARGE_FILE_BYTES
 
 
 @pytest.mark.parametrize("link", [False, True])
@@ -154,7 +161,7 @@ def test_export_continues_when_scheduler_joins(
         assert not export.is_done
     result = export.result()
     assert has_same_content(large_file, tmp_path / "out")
-    assert result["bytes_by_source"] == {holder.id: LARGE_FILE_BYTES}
+    assert count_bytes_by_source(result) == {holder.id: LARGE_FILE_BYTES}
     assert new_node.stat(cid)["size"] == LARGE_FILE_BYTES
 
 

@@ -105,7 +105,7 @@ def test_sparse_file_stays_sparse_on_every_node(
     before = disk_usage_bytes(*stores)
     cid = importer.import_file(source if in_folder else source / "file")["cid"]
     result = exporter.export(cid, tmp_path / "copy")
-    assert sum(result["bytes_by_source"].values()) <= 12 * MIB, "zeros do not travel"
+    assert result["network_bytes"] <= 12 * MIB, "zeros do not travel"
     copy = tmp_path / "copy" / "file" if in_folder else tmp_path / "copy"
     assert copy.read_bytes() == (source / "file").read_bytes()
     assert disk_usage_bytes(copy) <= 3 * MIB

@@ -13,6 +13,7 @@ import tarfile
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -35,6 +36,10 @@ from tests.e2e.cluster import (
 )
 
 EXAMPLES = Path(__file__).parents[2] / "docs" / "examples"
+
+
+def list_pending(deletion: dict[str, Any]) -> list[str]:
+    return [copy["node"] for copy in deletion["copies"] if not copy["dropped"]]
 
 
 @pytest.fixture(scope="module")
@@ -93,10 +98,10 @@ def test_file_round_trip_at_piece_boundaries(
     assert b.stat(cid)["size"] == size
     result = b.export(cid, tmp_path / "out put")
     assert has_same_content(source, tmp_path / "out put")
-    assert sum(result["bytes_by_source"].values()) == size
+    assert result["network_bytes"] == size
     again = b.export(cid, tmp_path / "again", local=True)
     assert has_same_content(source, tmp_path / "again")
-    assert again["bytes_by_source"] == {}
+    assert again["sources"] == []
 
 
 @pytest.mark.parametrize("name", ["x" * 1024, "é" * 512, "a/../../b", "\x1b[2J\n", ".", "%2F?#&"])
@@ -108,7 +113,7 @@ def test_name_and_tag_can_be_arbitrary_text(a: Node, b: Node, tmp_path: Path, na
     assert has_same_content(source, tmp_path / "out")
     with expect_exit_code(3):
         b.stat(name)
-    assert a.delete(name, tag=name[:128])["pending"] == []
+    assert list_pending(a.delete(name, tag=name[:128])) == []
 
 
 def test_directory_round_trip_preserves_modes_and_symlinks(
@@ -205,7 +210,7 @@ def test_import_after_delete(a: Node, b: Node, tmp_path: Path, cid: str) -> None
         (a, b)[number % 2].import_file(source, cid)
         b.export(cid, tmp_path / f"out{number}")
         assert has_same_content(source, tmp_path / f"out{number}")
-        assert a.delete(cid)["pending"] == []
+        assert list_pending(a.delete(cid)) == []
         for node in (a, b):
             with expect_exit_code(3):
                 node.stat(cid)
@@ -322,7 +327,7 @@ def test_large_files_of_directory_are_linked_shared_and_repaired(
     (source / "config").write_text("shifts the offsets")
     a.import_file(source, f"{cid} 2")
     result = b.export(f"{cid} 2", second, link=True, umask=get_umask())
-    assert sum(result["bytes_by_source"].values()) == PIECE_BYTES
+    assert result["network_bytes"] == PIECE_BYTES
     assert (second / "weights").samefile(first / "weights")
 
     with Cache(b.home.path, start=False) as cache:
@@ -347,7 +352,7 @@ def test_edit_through_exported_link_is_never_served(
     assert has_same_content(source, tmp_path / "out1")
     b.export(cid, tmp_path / "out2")
     assert has_same_content(source, tmp_path / "out2")
-    assert b.verify()["bad"] == {}
+    assert b.verify()["rotten"] == []
 
 
 def test_verify_repairs_corruption_from_peers(a: Node, b: Node, tmp_path: Path, cid: str) -> None:
@@ -364,9 +369,9 @@ def test_verify_repairs_corruption_from_peers(a: Node, b: Node, tmp_path: Path, 
         file.seek(PIECE_BYTES + 5)
         file.write(bytes([byte ^ 1]))
     os.utime(path, ns=(stamp.st_atime_ns, stamp.st_mtime_ns))
-    found = b.verify()
-    assert found["bad"] == found["repaired"] == {cid: [1]}
-    assert b.verify()["bad"] == {}
+    (found,) = b.verify()["rotten"]
+    assert (found["cid"], found["bad"], found["repaired"]) == (cid, [1], True)
+    assert b.verify()["rotten"] == []
     assert has_same_content(source, path)
 
 
@@ -481,7 +486,7 @@ def test_delete_aborts_running_export(a: Node, b: Node, tmp_path: Path, cid: str
     a.import_file(random_file(tmp_path / "f", LARGE_FILE_BYTES), cid)
     with throttle_uploads(a):
         export = start_export(b, cid, tmp_path / "out")
-        assert a.delete(cid)["pending"] == []
+        assert list_pending(a.delete(cid)) == []
         with expect_exit_code(3):
             export.result()
     assert not (tmp_path / "out").exists()
@@ -499,7 +504,7 @@ def test_timed_out_export_is_cleaned_up_and_can_resume(
     assert not list_staging_dirs(tmp_path)
     received = b.metric("pieces_received")
     result = b.export(cid, tmp_path / "out")
-    assert result["resumed_bytes"] + sum(result["bytes_by_source"].values()) == LARGE_FILE_BYTES
+    assert result["resumed_bytes"] + result["network_bytes"] == LARGE_FILE_BYTES
     assert b.metric("pieces_received") > received
 
 
@@ -516,7 +521,7 @@ def test_frozen_holder_deletes_copy_after_resuming(
         result = a.delete(cid, timeout_s=3)
     finally:
         frozen.thaw()
-    assert result["pending"] == [frozen.id]
+    assert list_pending(result) == [frozen.id]
     wait_until(
         lambda: all(task["cid"] != cid for task in frozen.list()), "the holder drops its copy"
     )

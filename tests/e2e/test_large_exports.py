@@ -117,4 +117,4 @@ def test_export_repairs_copy_when_deferred_verification_fails(
         file.write(b"corrupt")
     result = node.export("corrupt", tmp_path / "second")
     assert (tmp_path / "second").read_bytes() == content
-    assert 0 < sum(result.bytes_by_source.values()) < SIZE
+    assert 0 < result.network_bytes < SIZE

@@ -264,7 +264,7 @@ class FakeNode(Node):
         data = self._data(task)
         return StatResult(
             task.cid, task.tag, derive_task_id(task.cid, task.tag).hex(), len(data),
-            "blake3:" + "0" * 64, 1, 4096, 1, self.kind, NODE_ID, NODE_ID, (),
+            "blake3:" + "0" * 64, 4096, 1, self.kind, NODE_ID, NODE_ID, (),
             (HolderStatus(NODE_ID, "fake", "127.0.0.1:1", 1, True, self.is_holder_responsive),),
             LocalCopy(True, True, False), None, ("only one holder",),
         )  # fmt: skip
@@ -344,7 +344,7 @@ class FakeNode(Node):
         del self.tasks[request.task.cid, request.task.tag]
         copies = [DeletedCopy(NODE_ID, "fake", "127.0.0.1:1", True)]
         copies += [DeletedCopy(node, "c", "127.0.0.1:3", False, "silent") for node in self.pending]
-        return DeleteResult((NODE_ID,), self.pending, 3, tuple(copies))
+        return DeleteResult(3, tuple(copies))
 
     def list_tasks(self) -> tuple[LocalTask, ...]:
         return tuple(
@@ -397,9 +397,7 @@ class FakeNode(Node):
         corrupt = (
             CorruptTask(cid, "v1", "00", bad, False) for cid, bad in self.corrupt_pieces.items()
         )
-        return VerifyResult(
-            len(self.tasks), self.corrupt_pieces, {}, tuple(corrupt), self.unchecked
-        )
+        return VerifyResult(len(self.tasks), tuple(corrupt), self.unchecked)
 
     def members(self) -> tuple[MemberInfo, ...]:
         return (MemberInfo(NODE_ID, "fake", "127.0.0.1:1", "alive", ("peer",), 7),)

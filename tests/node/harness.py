@@ -8,6 +8,7 @@ from pathlib import PurePath
 import trio
 
 from gossipcache.model.ids import derive_task_id
+from gossipcache.model.results import ExportResult
 from gossipcache.node.content.reconciler import PENDING_TTL_S
 from gossipcache.requests import DeleteRequest, ExportRequest, ImportRequest, TaskQuery
 from gossipcache.system.concurrency import unwrap_single_error
@@ -134,3 +135,8 @@ async def read_content(world: SimCluster, machine: str, cid: str, **pins: object
 def count_received_bytes(world: SimCluster) -> int:
     """Return how much content the running nodes have received from each other."""
     return world.sum_metric("piece_received_bytes") + world.sum_metric("inline_received_bytes")
+
+
+def count_bytes_by_source(result: ExportResult) -> dict[str, int]:
+    """Return how much of an export each node sent, by node id."""
+    return {source.node: source.size_bytes for source in result.sources}

@@ -19,6 +19,7 @@ from tests.node.harness import (
     DATA_DIR,
     PIECE_BYTES,
     SimCluster,
+    count_bytes_by_source,
     make_export_request,
     make_import_request,
     node_id,
@@ -164,7 +165,7 @@ def test_large_export_bypasses_full_store(options: Options) -> None:
         )
         assert read(world, name, "out") == world.expected_contents["report", ""]
         assert done.warnings == (NOT_CACHED_WARNING,)
-        assert done.bytes_by_source == {node_id(world, "n0"): SIZE}
+        assert count_bytes_by_source(done) == {node_id(world, "n0"): SIZE}
         assert list_outputs(world, name) == ["out"]
         assert world.node(name).list_tasks() == ()
         assert [holder.name for holder in (await world.stat("n0", "report")).holders] == ["n0"]

@@ -77,8 +77,6 @@ def _create_tombstone(services: NodeContext, signed: SignedManifest) -> SignedTo
 def _build_delete_result(copies: tuple[DeletedCopy, ...], record_copies: int) -> DeleteResult:
     copies = tuple(sorted(copies, key=lambda copy: (not copy.dropped, copy.name, copy.node)))
     return DeleteResult(
-        confirmed=tuple(copy.node for copy in copies if copy.dropped),
-        pending=tuple(copy.node for copy in copies if not copy.dropped),
         record_copies=record_copies,
         copies=copies,
     )

@@ -248,7 +248,6 @@ def build_stat_result(
         task_id=signed.task_id.hex(),
         size=manifest.reported_size,
         digest=manifest.digest,
-        generation=manifest.generation,
         version=manifest.generation,
         piece_size=manifest.piece_size,
         pieces=manifest.piece_count,

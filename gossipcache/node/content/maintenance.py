@@ -5,7 +5,7 @@ from __future__ import annotations
 import heapq
 import logging
 import math
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
 from operator import attrgetter
@@ -129,25 +129,12 @@ async def verify(services: NodeContext, query: TaskQuery | None) -> VerifyResult
     await for_each_concurrent(damaged, repair, limit=MAX_CONCURRENT_REPAIRS)
     corrupt.sort(key=attrgetter("cid", "tag"))
     unchecked.sort(key=attrgetter("cid", "tag"))
-    return VerifyResult(
-        len(references) - len(unchecked),
-        _group_pieces_by_cid(corrupt),
-        _group_pieces_by_cid(task for task in corrupt if task.repaired),
-        tuple(corrupt),
-        tuple(unchecked),
-    )
+    return VerifyResult(len(references) - len(unchecked), tuple(corrupt), tuple(unchecked))
 
 
 def _get_names(reference: Reference) -> tuple[str, str, str]:
     manifest = reference.signed.manifest
     return manifest.cid, manifest.tag, reference.task_id.hex()
-
-
-def _group_pieces_by_cid(tasks: Iterable[CorruptTask]) -> dict[str, tuple[int, ...]]:
-    pieces: dict[str, set[int]] = {}
-    for task in tasks:
-        pieces.setdefault(task.cid, set()).update(task.bad)
-    return {cid: tuple(sorted(found)) for cid, found in pieces.items()}
 
 
 async def _find_lost_pieces(services: NodeContext, blob_id: BlobId) -> tuple[int, ...]:

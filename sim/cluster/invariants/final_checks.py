@@ -207,7 +207,7 @@ def _find_unsettled(cluster: SimCluster) -> Iterator[str]:
 
 def check_no_duplicate_fetch(cluster: SimCluster, result: ExportResult, size: int) -> None:
     """Check that the fetched and resumed bytes of an export add up to exactly `size`."""
-    fetched = sum(result.bytes_by_source.values())
+    fetched = sum(source.size_bytes for source in result.sources)
     if fetched + result.resumed_bytes != size:
         cluster.report_violation(
             f"export of {size} bytes fetched {fetched} and resumed {result.resumed_bytes}"
@@ -218,7 +218,7 @@ def check_download_sources(
     cluster: SimCluster, result: ExportResult, allowed: Iterable[str]
 ) -> None:
     """Check that an export downloaded only from the `allowed` machines."""
-    sources = {cluster.name_of(node) for node in result.bytes_by_source}
+    sources = {cluster.name_of(source.node) for source in result.sources}
     if not sources <= set(allowed):
         cluster.report_violation(
             f"downloaded from {sorted(sources)}, expected only {sorted(allowed)}"

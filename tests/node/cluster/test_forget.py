@@ -40,7 +40,7 @@ def test_members_forget_node_when_it_leaves() -> None:
             await trio.sleep(5.0)
             await world.export("n0", f"from-{name}")
         assert {member.name for member in world.node("n1").members()} == {"n0", "n1"}
-        assert not (await world.delete("n1", "from-n3")).pending
+        assert all(copy.dropped for copy in (await world.delete("n1", "from-n3")).copies)
 
     run_in_cluster(test, peers=1)
 

@@ -31,11 +31,8 @@ def test_delete_removes_copies_from_all_live_holders() -> None:
         await world.import_content("n0", "report", SIZE)
         await world.export("n1", "report")
         deleted = await world.delete("n2", "report")
-        assert [world.name_of(node) for node in sorted(deleted.confirmed)] in (
-            ["n0", "n1"],
-            ["n1", "n0"],
-        )
-        assert deleted.pending == ()
+        dropped = {world.name_of(copy.node): copy.dropped for copy in deleted.copies}
+        assert dropped == {"n0": True, "n1": True}
         for name in world.running_names():
             assert world.node(name).list_tasks() == ()
             with pytest.raises(TaskNotFound, match="it was deleted"):
@@ -59,7 +56,7 @@ def test_delete_reports_paused_holder_as_pending(frozen_for_s: float) -> None:
             "10.0.0.1:7100",
             False,
         )
-        assert deleted.pending == (copy.node,)
+        assert [item for item in deleted.copies if not item.dropped] == [copy]
         with pytest.raises(TaskNotFound, match="it was deleted"):
             await world.stat("n1", "report")
 
@@ -76,7 +73,8 @@ def test_offline_copy_is_reported_only_for_its_own_generation() -> None:
             await world.wait_converged(3)
             if not pending:
                 await world.import_content("n0", "report", SIZE)
-            assert len((await world.delete("n1", "report")).pending) == pending
+            deleted = await world.delete("n1", "report")
+            assert sum(not copy.dropped for copy in deleted.copies) == pending
 
     run_in_cluster(test, nodes=4)
 

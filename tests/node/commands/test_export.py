@@ -24,6 +24,7 @@ from tests.node.harness import (
     DATA_DIR,
     PIECE_BYTES,
     SimCluster,
+    count_bytes_by_source,
     make_export_request,
     make_import_request,
     node_id,
@@ -39,12 +40,12 @@ def test_exporting_node_becomes_holder() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
         first = await world.export("n1", "report")
-        assert first.bytes_by_source == {node_id(world, "n0"): SIZE}
+        assert count_bytes_by_source(first) == {node_id(world, "n0"): SIZE}
         await world.kill("n0")
         second = await world.export("n2", "report")
-        assert second.bytes_by_source == {node_id(world, "n1"): SIZE}
+        assert count_bytes_by_source(second) == {node_id(world, "n1"): SIZE}
         again = await world.export("n2", "report")
-        assert (again.bytes_by_source, again.resumed_bytes) == ({}, SIZE)
+        assert (again.sources, again.resumed_bytes) == ((), SIZE)
 
     run_in_cluster(test)
 
@@ -99,7 +100,7 @@ def test_export_resumes_after_timeout() -> None:
         assert read(world, "n1", "out") is None
         resumed = await world.export("n1", "report")
         assert 0 < resumed.resumed_bytes < size
-        assert sum(resumed.bytes_by_source.values()) == size - resumed.resumed_bytes
+        assert resumed.network_bytes == size - resumed.resumed_bytes
 
     run_in_cluster(test)
 
@@ -113,7 +114,7 @@ def test_export_refetches_corrupt_piece(timeout_s: float) -> None:
         path = get_content_path(world, "n1", "report")
         world.machines["n1"].disk.flip_bit(path, 0)
         result = await world.export("n1", "report")
-        assert sum(result.bytes_by_source.values()) >= PIECE_BYTES
+        assert result.network_bytes >= PIECE_BYTES
 
     run_in_cluster(test)
 
@@ -297,7 +298,9 @@ def test_export_fails_until_only_holder_restarts() -> None:
         assert trio.current_time() - started < 60
         assert read(world, "n1", "out") is None
         await world.start("n0")
-        assert (await world.export("n1", "report")).bytes_by_source == {node_id(world, "n0"): SIZE}
+        assert count_bytes_by_source(await world.export("n1", "report")) == {
+            node_id(world, "n0"): SIZE
+        }
 
     run_in_cluster(test)
 

@@ -38,6 +38,7 @@ from tests.node.harness import (
     DATA_DIR,
     PIECE_BYTES,
     SimCluster,
+    count_bytes_by_source,
     make_delete_request,
     make_export_request,
     make_import_request,
@@ -123,7 +124,7 @@ def test_small_file_is_fetched_inline_and_announced() -> None:
         await import_small(world, "n0", 1)
         result = await export_one(world, "n1", 0)
         assert result.sources[0].node == node_id(world, "n0")
-        assert result.bytes_by_source == {node_id(world, "n0"): 4096}
+        assert count_bytes_by_source(result) == {node_id(world, "n0"): 4096}
         assert result.resumed_bytes == 0
         assert get_metric(world, "n0", "inline_files_sent") == 1
         assert get_metric(world, "n0", "piece_channels") == 0
@@ -371,7 +372,7 @@ async def count_fetched_bytes(world: SimCluster, cid: str, files: Mapping[str, b
     )
     for name, content in files.items():
         assert read(world, "n1", f"{cid}-copy/{name}") == content
-    fetched = sum(result.bytes_by_source.values())
+    fetched = result.network_bytes
     assert fetched + result.resumed_bytes == result.size
     return fetched
 
@@ -402,7 +403,7 @@ def test_dedup_works_between_files_and_directories() -> None:
         await import_directory(world, "v1", PARTS)
         await count_fetched_bytes(world, "v1", PARTS)
         await world.import_content("n0", "single", 0, content=PARTS["part-5"])
-        assert (await world.export("n1", "single")).bytes_by_source == {}
+        assert (await world.export("n1", "single")).sources == ()
 
         await world.import_content("n0", "new", 0, content=CHANGED["part-3"])
         await world.export("n1", "new")

@@ -101,9 +101,11 @@ def test_verify_repairs_corrupt_piece() -> None:
         await world.export("n1", "report")
         flip_bit(world, "n1", "report", PIECE_BYTES + 5)
         found = await world.run_on_node("n1", lambda node: node.verify(query("report")))
-        assert (found.bad, found.repaired) == ({"report": (1,)}, {"report": (1,)})
+        assert [(one.cid, one.bad, one.repaired) for one in found.rotten] == [
+            ("report", (1,), True)
+        ]
         assert list_complete(world, "n1") == ["report"]
-        assert (await world.run_on_node("n1", lambda node: node.verify(None))).bad == {}
+        assert (await world.run_on_node("n1", lambda node: node.verify(None))).rotten == ()
 
     run_in_cluster(test)
 
@@ -118,7 +120,6 @@ def test_verify_reports_each_tag_separately() -> None:
             ("report", "v1", (0,), False),
             ("report", "v2", (1,), False),
         ]
-        assert (found.bad, found.repaired) == ({"report": (0, 1)}, {})
 
     run_in_cluster(test, nodes=1)
 
@@ -135,7 +136,7 @@ def test_verify_repairs_when_corruption_cannot_be_recorded() -> None:
         disk.fail_next("write", errno.ENOSPC, count=2)  # The journal has a reserve.
         found = await world.run_on_node("n1", lambda node: node.verify(None))
         assert (found.checked, found.unchecked) == (2, ())
-        assert found.repaired == {"a": (1,), "b": (1,)}
+        assert {one.cid: one.bad for one in found.rotten if one.repaired} == {"a": (1,), "b": (1,)}
 
     run_in_cluster(test)
 

@@ -51,7 +51,7 @@ def test_background_scrub_repairs_corruption(
             disk.fail_next("read")
         await trio.sleep(150.0)
         assert node.metrics.value("pieces_corrupt") == bad
-        assert (await world.run_on_node("n1", lambda node: node.verify(None))).bad == {}
+        assert (await world.run_on_node("n1", lambda node: node.verify(None))).rotten == ()
 
     run_in_cluster(test, store=StoreConfig(gc_interval_s=10.0))
 
@@ -65,7 +65,7 @@ def test_verify_refetches_unreadable_task_and_continues() -> None:
         found = await world.run_on_node("n1", lambda node: node.verify(None))
         (bad,) = found.rotten
         assert (found.checked, bad.repaired) == (2, True)
-        assert (await world.run_on_node("n1", lambda node: node.verify(None))).bad == {}
+        assert (await world.run_on_node("n1", lambda node: node.verify(None))).rotten == ()
 
     run_in_cluster(test)
 

@@ -50,7 +50,7 @@ async def count_received_bytes(world: SimCluster, name: str) -> int:
     result = await world.run_on_node(
         "n1", lambda node: node.export(make_export_request("latest", name))
     )
-    return sum(result.bytes_by_source.values())
+    return result.network_bytes
 
 
 async def replace_after_export(world: SimCluster) -> None:
