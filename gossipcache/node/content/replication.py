@@ -44,9 +44,9 @@ from gossipcache.protocol.messages.replication import (
 POLL_INTERVAL_S = 1.0
 """How long a node may delay its response while a copy is incomplete."""
 UNRESPONSIVE_TIMEOUT_S = 10.0
-"""How long to retry after a request has failed."""
+"""How long to retry a request that fails, from when it was first sent."""
 STALL_TIMEOUT_S = 300.0
-"""How long a node may receive nothing, for example because it fetches other copies first."""
+"""How long a node may fetch other copies first. One that fetches nothing says so much sooner."""
 REPAIR_INTERVAL_S = 60.0
 MEMBERSHIP_SETTLE_S = 5.0
 """The delay between a membership change and a repair, in which holders announce again."""
@@ -244,13 +244,13 @@ async def request_copies(
         while positions:
             signed = tuple(manifests[at].signed for at in positions)
             request = ReplicateRequest(manifests=signed, mode=mode, wait=wait)
+            retry_until = min(retry_until, trio.current_time() + UNRESPONSIVE_TIMEOUT_S)
             try:
                 response = await services.request_while_alive(node, request, ReplicateResponse)
                 if len(response.copies) != len(positions):
                     raise ProtocolError("invalid response: wrong number of copies")
             except GossipcacheError as error:
                 is_transient = wait and isinstance(error, Busy | NodeUnreachable | TimedOut)
-                retry_until = min(retry_until, trio.current_time() + UNRESPONSIVE_TIMEOUT_S)
                 is_recent = trio.current_time() < retry_until
                 if not (is_transient and is_recent and services.membership.is_alive(node)):
                     failures.update(dict.fromkeys(positions, error))

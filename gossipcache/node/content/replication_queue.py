@@ -24,6 +24,7 @@ from gossipcache.errors import (
     NotPermitted,
     NotReady,
     TaskNotFound,
+    TimedOut,
     normalize_error,
 )
 from gossipcache.model.ids import BlobId, NodeId, TaskId
@@ -57,6 +58,10 @@ MAX_JOBS_PER_NODE = 2048
 TIME_SLICE_S = 60.0
 """A longer download yields to other jobs, so that a few slow parents cannot delay all copies."""
 ANNOUNCE_TIMEOUT_S = 1.0
+MIN_STALL_S = 25.0
+"""If no job advances for this long, the requesters are told to ask other nodes."""
+MIN_RECEIVE_BYTES_PER_S = 512 * 2**10
+MIN_SYNC_BYTES_PER_S = 50 * 2**20
 
 
 @dataclass(eq=False)
@@ -71,6 +76,7 @@ class _Job:
     disproves: SignedManifest | None = None
     """The record's manifest, if it is forged in case this content has the digest in its cid."""
     time_slice_s: float = TIME_SLICE_S
+    requested_at: float = field(default_factory=trio.current_time)
     tracker: ProgressTracker = field(default_factory=ProgressTracker)
     finished: trio.Event = field(default_factory=trio.Event)
     error: GossipcacheError | None = None
@@ -86,6 +92,9 @@ class ReplicationQueue:
         self._queues: dict[NodeId, deque[_Job]] = {}
         """The queued jobs of each requester, in the order of the requesters' next turns."""
         self._queued_count = trio.Semaphore(0)
+        self._done_bytes = 0
+        """The progress of all jobs, as of the last request."""
+        self._progressed_at = trio.current_time()
         services.transport.register_handler(ReplicateRequest, self._handle_replicate)
         services.transport.register_handler(ReconcileRequest, self._handle_reconcile)
 
@@ -143,7 +152,24 @@ class ReplicationQueue:
         with trio.move_on_after(POLL_INTERVAL_S if request.wait else 0):
             for job in jobs:
                 await job.finished.wait()
-        return ReplicateResponse(copies=tuple(map(_describe_progress, jobs)))
+        # A push names its target, so nobody else could be asked instead.
+        stalled = set() if mode == "push" else self._find_stalled(jobs)
+        copies = (_describe_progress(job, is_stalled=job in stalled) for job in jobs)
+        return ReplicateResponse(copies=tuple(copies))
+
+    def _find_stalled(self, jobs: Sequence[_Job]) -> set[_Job]:
+        """Return those of `jobs` that have waited too long while no job at all advanced.
+
+        Only this node can tell that from a long queue. The jobs keep running, because a thread
+        that waits for a hung disk cannot be cancelled.
+        """
+        now = trio.current_time()
+        done_bytes = sum(job.tracker.done_bytes for job in self._jobs.values())
+        if done_bytes != self._done_bytes:
+            self._done_bytes, self._progressed_at = done_bytes, now
+        longest_step_s = max(map(_estimate_step_s, self._jobs.values()), default=0.0)
+        cutoff = now - MIN_STALL_S - longest_step_s
+        return {job for job in jobs if max(job.requested_at, self._progressed_at) < cutoff}
 
     def _admit(self, job: _Job, record: TaskRecord | None) -> bool:
         """Return whether a job needs a worker, or raise the reason for refusing it."""
@@ -334,6 +360,7 @@ class ReplicationQueue:
 
     def _finish_job(self, job: _Job, error: GossipcacheError | None) -> None:
         self._jobs.pop(job.key, None)
+        self._progressed_at = trio.current_time()
         _finish(job, error)
         if job.reference.is_pending:  # Its hold may have ended before the reference was stored.
             self._services.reconciler.schedule([job.reference.task_id], RPC_TIMEOUT_S)
@@ -349,9 +376,18 @@ def _finish(job: _Job, error: GossipcacheError | None) -> None:
         job.finished.set()
 
 
-def _describe_progress(job: _Job) -> CopyProgress:
+def _estimate_step_s(job: _Job) -> float:
+    """Return how long a slow but healthy job may show no progress, which is counted in pieces."""
+    if job.tracker.done_bytes >= job.reference.size:
+        return job.reference.size / MIN_SYNC_BYTES_PER_S
+    return job.reference.signed.manifest.piece_size / MIN_RECEIVE_BYTES_PER_S
+
+
+def _describe_progress(job: _Job, *, is_stalled: bool) -> CopyProgress:
     if job.error is not None:
         return CopyProgress(0, False, job.error.code, job.error.message[:MAX_FAILURE_MESSAGE_CHARS])
     if job.finished.is_set():
         return CopyProgress(job.reference.size, True)
+    if is_stalled:
+        return CopyProgress(0, False, TimedOut.code, "its disk or its download has stalled")
     return CopyProgress(job.tracker.done_bytes, False)

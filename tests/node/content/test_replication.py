@@ -17,6 +17,7 @@ from gossipcache.node.content.replication import rank_nodes
 from gossipcache.requests import TaskQuery
 from gossipcache.schedule import holder_index
 from sim.cluster.client import SimNode
+from sim.storage.inodes import Defect
 from tests.node.content.helpers import (
     list_complete,
 )
@@ -202,6 +203,34 @@ def test_import_picks_another_target_when_first_one_dies() -> None:
         assert results[0].seconds < 30
 
     run_in_cluster(test, nodes=4, transfer=SLOW)
+
+
+def test_import_warns_within_a_minute_when_only_target_has_hung_disk() -> None:
+    async def test(world: SimCluster) -> None:
+        target = world.add_machine(roles=frozenset({"peer"}))
+        await world.start(target.name)
+        await world.wait_converged(2)
+        target.disk.medium.defects.append(Defect(sync_delay_s=300.0))
+        result = await world.import_content("n0", "report", SIZE, copies=2)
+        assert (result.copies, len(result.warnings)) == (1, 1)
+        assert result.seconds < 60
+
+    run_in_cluster(test, nodes=1)
+
+
+def test_repair_asks_another_node_when_disk_hangs() -> None:
+    async def test(world: SimCluster) -> None:
+        names = [f"part-{number}" for number in range(6)]
+        for name in names:
+            await world.import_content("n0", name, SIZE, copies=2)
+        hung, healthy = (world.add_machine(roles=frozenset({"peer"})) for _ in range(2))
+        await world.start_all([hung.name, healthy.name])
+        hung.disk.medium.defects.append(Defect(sync_delay_s=500.0))
+        await world.expect_eventually(
+            "the healthy node has all", lambda: list_complete(world, healthy.name) == names, 240
+        )
+
+    run_in_cluster(test, nodes=1)
 
 
 def test_import_skips_full_targets_and_names_them_in_warning() -> None:
