@@ -77,9 +77,8 @@ class GlobalOptions:
         Raises:
             NodeUnreachable: No node is running.
         """
-        home = self.home
-        client = ControlClient(home)
-        if client.is_node_listening() and not home.node_has_lower_rlimits():
+        client = ControlClient(self.home)
+        if client.is_node_listening():
             return client
         from gossipcache.client.autostart import ensure_node_listening
 

@@ -194,16 +194,13 @@ def ensure_node_listening(
     """
     home = client.home
     if client.is_node_listening() or wait_for_starting_node(client):
-        if not (home.node_has_lower_rlimits() and start and _can_autostart(home)):
-            return client
-    elif not (start and _can_autostart(home)):
+        return client
+    if not (start and _can_autostart(home)):
         raise NodeUnreachable(
             f"no node is running in {home.path}{explain_system_node_access(home)}"
         )
     home.prepare()
     with home.lock_startup():
-        if client.is_node_listening() and home.node_has_lower_rlimits():
-            _stop_if_idle(home)
         if not client.is_node_listening():
             if read_settings(home, {}).has_listeners:
                 announce(f"starting the node in {home.path}")
@@ -214,15 +211,6 @@ def ensure_node_listening(
                 )
             start_background_node(home, "auto", {})
     return client
-
-
-def _stop_if_idle(home: Home) -> None:
-    body = {"if_idle": True}
-    response = ControlClient(Home(home.path)).call(
-        "POST", "/v1/stop", body=body, timeout_s=START_TIMEOUT_S
-    )
-    if response["stopping"]:
-        home.wait_until_unlocked(START_TIMEOUT_S)
 
 
 def explain_system_node_access(home: Home) -> str:

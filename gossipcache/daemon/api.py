@@ -328,7 +328,6 @@ class ControlApi:
             is_admin,
             self._stop,
             self._low_limits,
-            lambda: self.active_requests,
         )
         parse = partial(parse_params, route.request_type, route.parsers)
         if route.raw_body:

@@ -115,7 +115,6 @@ class ApiCall:
     """Starts a graceful shutdown of the process."""
     low_limits: Mapping[str, int]
     """See `NodeStatus.low_limits`."""
-    count_active_requests: Callable[[], int]
 
 
 # The node
@@ -173,13 +172,11 @@ async def drain_node(call: ApiCall, params: DrainParams) -> None:
 
 
 async def stop_node(call: ApiCall, params: StopParams) -> None:
-    stopping = not params.if_idle or call.count_active_requests() == 1  # Only this request.
-    response: dict[str, object] = {"stopping": stopping}
-    if params.report_unreplicated and stopping:
+    response: dict[str, object] = {"stopping": True}
+    if params.report_unreplicated:
         response["unreplicated"] = await call.node.find_unreplicated()
     await call.exchange.respond(200, encode_line(response), [JSON_HEADER])
-    if stopping:
-        call.stop()
+    call.stop()
 
 
 # The cluster

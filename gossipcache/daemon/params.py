@@ -128,7 +128,6 @@ class GcParams(NamedTuple):
 class StopParams(NamedTuple):
     """Parameters for stopping the node."""
 
-    if_idle: bool = False
     report_unreplicated: bool = False
     """Whether to report the tasks that no other node holds."""
 

@@ -194,7 +194,7 @@ async def _serve_until_stopped(
                 gateway=gateway_address,
                 metrics=metrics_address,
             )
-            running = RunningNode(os.getpid(), mode, ready, settings.to_json(), limits)
+            running = RunningNode(os.getpid(), mode, ready, settings.to_json())
             try:
                 home.write_running_node(running)
             except OSError:  # The disk may be full, so keep retrying.

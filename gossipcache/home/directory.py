@@ -8,7 +8,6 @@ from __future__ import annotations
 import errno
 import fcntl
 import json
-import math
 import os
 import re
 import stat
@@ -80,8 +79,6 @@ class RunningNode:
     """The `ready ...` line that the node printed at startup."""
     settings: dict[str, Any] = field(default_factory=dict)
     """The settings at startup, from `Settings.to_json`."""
-    limits: dict[str, int] = field(default_factory=dict)
-    """The resource limits that the process inherited and cannot raise."""
 
 
 def parse_ready_line(ready: str) -> dict[str, str]:
@@ -478,20 +475,6 @@ class Home:
                 f"the node in {self.path} is embedded in another program (pid {running.pid})",
                 "stop that program, or pass a different --home",
             )
-
-    def node_has_lower_rlimits(self) -> bool:
-        """Return whether an auto-started node has lower resource limits than this process.
-
-        A node inherits hard limits from the program that started it and cannot raise them.
-        """
-        running = self.read_running_node()
-        if running is None or running.mode != "auto" or not running.limits:
-            return False
-        from gossipcache.system.daemonize import find_low_hard_limits  # Rarely needed.
-
-        own = find_low_hard_limits()
-        is_lower = any(own.get(name, math.inf) > limit for name, limit in running.limits.items())
-        return is_lower and self.is_locked() and self.find_host_holding_lock() is None
 
 
 def _read_json_object(path: Path) -> dict[str, Any]:

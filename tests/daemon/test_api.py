@@ -467,18 +467,6 @@ def test_stop_request_shuts_down_node(fake: FakeDaemon, client: ControlClient) -
         client.call("GET", "/health")
 
 
-def test_stop_if_idle_is_refused_while_node_is_busy(
-    fake: FakeDaemon, client: ControlClient
-) -> None:
-    def parts() -> Iterator[bytes]:
-        response = ControlClient(fake.home).call("POST", "/v1/stop", body={"if_idle": True})
-        assert response == {"stopping": False}
-        yield b"content"
-
-    client.upload("/v1/tasks", query={"cid": "x"}, parts=parts())
-    assert client.call("POST", "/v1/stop", body={"if_idle": True}) == {"stopping": True}
-
-
 async def test_shared_socket_cannot_be_taken_from_running_node(tmp_path: Path) -> None:
     shared, homes = tmp_path / "shared", [Home(tmp_path / name) for name in ("one", "two")]
     for home in homes:

@@ -248,20 +248,6 @@ def test_background_node_inherits_proxy_and_ca_variables(home: Home, tmp_path: P
     assert f"SSL_CERT_FILE={tmp_path}/ca.pem" in variables
 
 
-def test_rlimit_of_first_caller_does_not_affect_later_commands(
-    run: Run, home: Home, tmp_path: Path
-) -> None:
-    def limit_files() -> None:
-        resource.setrlimit(resource.RLIMIT_FSIZE, (100_000, 100_000))
-
-    subprocess.run(
-        build_command(home, "ls"), preexec_fn=limit_files, check=True, capture_output=True
-    )
-    (tmp_path / "file").write_bytes(bytes(range(250)) * 1000)
-    imported = run("import", "-i", "x", "file")
-    assert imported.returncode == 0, imported.stderr
-
-
 def test_node_reports_rlimits_it_cannot_raise(run: Run, home: Home) -> None:
     (capabilities,) = re.findall(r"CapEff:\s(\w+)", Path("/proc/self/status").read_text())
     if int(capabilities, 16) >> CAP_SYS_RESOURCE & 1:

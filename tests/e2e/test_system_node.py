@@ -277,18 +277,6 @@ def test_files_survive_cluster_init(shared: SharedMachine) -> None:
     shared.gossipcache(ALICE, "delete", "one")
 
 
-def test_niceness_of_first_caller_does_not_affect_later_commands(shared: SharedMachine) -> None:
-    def niceness() -> int:
-        status = shared.gossipcache(CAROL, "--json", "node", "status").stdout
-        return -int(json.loads(status)["low_limits"].get("PRIORITY", 0))
-
-    usual = os.getpriority(os.PRIO_PROCESS, 0)
-    shared.run(CAROL, "nice", "-n", "5", *GOSSIPCACHE_COMMAND, "ls")
-    assert niceness() == usual + 5
-    shared.gossipcache(CAROL, "ls")
-    assert niceness() == usual
-
-
 def test_node_notifies_systemd_when_ready(tmp_path: Path) -> None:
     address = tmp_path / "notify"
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:
