@@ -295,9 +295,6 @@ def _build_node_environment(*, has_s3_origins: bool) -> dict[str, str]:
         for name, value in os.environ.items()
         if name in _INHERITED_VARIABLES or name.startswith(prefixes)
     }
-    if not any(os.access(directory, os.W_OK) for directory in ("/tmp", "/var/tmp")):
-        # Only a last resort, because a batch job's TMPDIR is removed when the job finishes.
-        environment |= {name: value for name, value in os.environ.items() if name == "TMPDIR"}
     for name in _INHERITED_PATH_VARIABLES & os.environ.keys():
         if paths := os.environ[name]:
             environment[name] = os.pathsep.join(map(os.path.abspath, paths.split(os.pathsep)))

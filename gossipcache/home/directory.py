@@ -604,24 +604,16 @@ def open_private_file(path: Path, flags: int) -> int:
 def short_socket_path(path: Path) -> Iterator[str]:
     """Yield a path to the Unix socket at `path` that fits within the address length limit.
 
-    `sun_path` holds 107 bytes on Linux and 103 elsewhere. A longer path is reached through a
-    descriptor of its directory, or through a temporary symlink if `/proc` is unavailable.
+    `sun_path` holds 107 bytes. A longer path is reached through a descriptor of its directory.
     """
     if len(os.fsencode(path)) <= MAX_SOCKET_PATH_BYTES:
         yield str(path)
         return
     directory = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
-        if os.path.isdir(f"/proc/self/fd/{directory}"):
-            yield f"/proc/self/fd/{directory}/{path.name}"
-            return
+        yield f"/proc/self/fd/{directory}/{path.name}"
     finally:
         os.close(directory)
-    import tempfile
-
-    with tempfile.TemporaryDirectory(prefix="gc-") as short:
-        os.symlink(path.parent, f"{short}/h")
-        yield f"{short}/h/{path.name}"
 
 
 def write_private_file(path: Path, data: bytes) -> None:
