@@ -566,8 +566,7 @@ def _check_own_symlink(status: os.stat_result, path: PurePath) -> None:
     if status.st_uid not in (0, os.geteuid()):
         raise NotPermitted(
             f"cannot follow {path}: it is a symlink of another user (uid {status.st_uid})",
-            f"see where it leads with: readlink -f {shlex.quote(str(path))}"
-            " (if that is what you want, use that path instead)",
+            f"if you trust it, use the path printed by: readlink -f {shlex.quote(str(path))}",
         )
 
 
