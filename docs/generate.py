@@ -19,6 +19,7 @@ from types import ModuleType
 import click
 import msgspec.inspect as types
 from msgspec import Struct
+from prometheus_client.metrics import MetricWrapperBase
 
 import gossipcache.protocol.manifest
 import gossipcache.protocol.messages
@@ -28,7 +29,7 @@ from gossipcache.cli.node import run_command
 from gossipcache.home.settings import load_settings
 from gossipcache.model import config
 from gossipcache.protocol.codec import Message
-from gossipcache.system.metrics import METRICS
+from gossipcache.system.metrics import Metrics
 
 DOCS = Path(__file__).resolve().parent
 
@@ -44,12 +45,15 @@ def render_protocol() -> str:
 
 
 def render_metrics() -> str:
-    """Render the metrics page from `METRICS`."""
+    """Render the metrics page from the registry of `Metrics`."""
     lines = ["| metric | kind | labels | meaning |", "|---|---|---|---|"]
-    lines += [
-        f"| `{metric.full_name}` | {metric.kind} | {', '.join(metric.labels)} | {metric.help} |"
-        for metric in METRICS
-    ]
+    # prometheus_client has no public way to list the labels of a family without samples.
+    for collector in Metrics().registry._collector_to_names:
+        assert isinstance(collector, MetricWrapperBase)
+        (family,) = collector.describe()
+        name = family.name + {"counter": "_total", "info": "_info"}.get(family.type, "")
+        labels = ", ".join(collector._labelnames)
+        lines.append(f"| `{name}` | {family.type} | {labels} | {family.documentation} |")
     return (DOCS / "_templates/metrics-head.md").read_text() + "\n" + "\n".join(lines) + "\n"
 
 

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from gossipcache.cli.node import node_group
-from gossipcache.system.metrics import METRICS
+from gossipcache.system.metrics import Metrics
 
 ROOT = Path(__file__).resolve().parent.parent
 RULES = ROOT / "deploy" / "prometheus" / "gossipcache.rules.yml"
@@ -27,13 +27,21 @@ def promtool(*arguments: str | Path) -> None:
 
 @pytest.mark.parametrize("path", [RULES, DASHBOARD], ids=lambda path: path.name)
 def test_referenced_metrics_exist(path: Path) -> None:
-    known = {metric.full_name for metric in METRICS if metric.kind != "histogram"}
-    for metric in METRICS:
-        if metric.kind == "histogram":
-            known |= {f"{metric.full_name}_{part}" for part in ("bucket", "count", "sum")}
-    named = set(re.findall(r"\bgossipcache_\w+", path.read_text()))
+    suffixes = {"counter": "_total", "gauge": "", "histogram": "_(bucket|count)", "info": "_info"}
+    known = "|".join(family.name + suffixes[family.type] for family in Metrics().collect())
+    named = re.findall(r"\bgossipcache_\w+", path.read_text())
     assert named
-    assert named <= known
+    assert [name for name in named if not re.fullmatch(known, name)] == []
+
+
+@pytest.mark.parametrize("path", [RULES, DASHBOARD], ids=lambda path: path.name)
+def test_referenced_counter_series_exist_from_the_start(path: Path) -> None:
+    registry = Metrics().registry
+    text = path.read_text().replace("\\", "")
+    selectors = re.findall(r'(gossipcache_\w+_total)\{(?!job)(\w+)="(\w+)"', text)
+    assert selectors
+    for name, label, value in selectors:
+        assert registry.get_sample_value(name, {label: value}) == 0, name
 
 
 def test_every_alert_has_runbook_section() -> None:
@@ -84,7 +92,8 @@ def test_alerts_fire_at_expected_times(tmp_path: Path) -> None:
     inputs = [
         series("gossipcache_members", "a", "3x60", alive),
         series("gossipcache_members", "b", "3x20 2x40", alive),  # Loses one member.
-        series("gossipcache_command_no_space_errors_total", "a", "0x40 1x20"),
+        series("gossipcache_command_failures_total", "a", "0x40 1x20", ',cause="no_space"'),
+        series("gossipcache_write_conflicts_total", "a", "0x20 1x70"),
         series("gossipcache_records_degraded", "a", "0x10 1x2 0x10 1x10 0x28"),
         series("gossipcache_records_degraded", "b", "0x60"),
         series("up", "a", "1x60"),
@@ -93,6 +102,8 @@ def test_alerts_fire_at_expected_times(tmp_path: Path) -> None:
     firing = {
         "GossipcacheClusterSplit": {"15m": 0, "25m": 0, "35m": 1},
         "GossipcacheNoSpace": {"39m": 0, "45m": 1, "59m": 0},
+        "GossipcacheContentUnavailable": {"45m": 0},
+        "GossipcacheWriteConflict": {"19m": 0, "22m": 1, "85m": 0},
         "GossipcacheNodeDown": {"50m": 0, "57m": 1},
         "GossipcacheRecordsDegraded": {"13m": 0, "28m": 0, "32m": 1, "40m": 0},
     }

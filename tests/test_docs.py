@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ast
 import re
 import shlex
 import shutil
@@ -17,7 +16,6 @@ import pytest
 
 from gossipcache.cli.app import cli
 from gossipcache.home.settings import load_settings
-from gossipcache.system.metrics import METRICS
 
 ROOT = Path(__file__).resolve().parent.parent
 
@@ -26,15 +24,6 @@ def test_generated_docs_are_up_to_date() -> None:
     check = [sys.executable, "docs/generate.py", "--check"]
     result = subprocess.run(check, cwd=ROOT, capture_output=True, text=True, check=False)
     assert result.returncode == 0, result.stderr
-
-
-def test_recorded_metrics_match_definitions() -> None:
-    found = {
-        metric
-        for path in (ROOT / "gossipcache").rglob("*.py")
-        for metric in iter_recorded_metrics(path)
-    }
-    assert found == {(metric.kind, metric.name, metric.labels) for metric in METRICS}
 
 
 def iter_example_commands() -> Iterator[tuple[str, list[str]]]:
@@ -88,17 +77,3 @@ def test_systemd_unit_passes_verification(tmp_path: Path) -> None:
         ["systemd-analyze", "verify", unit], capture_output=True, text=True, check=False
     )
     assert (result.returncode, result.stderr) == (0, "")
-
-
-METRIC_KIND_BY_METHOD = {"count": "counter", "set": "gauge", "observe": "histogram"}
-"""The metric kind that each `Metrics` method records."""
-
-
-def iter_recorded_metrics(path: Path) -> Iterator[tuple[str, str, tuple[str, ...]]]:
-    """Yield the kind, name and labels of each metric that the module at `path` records."""
-    for node in ast.walk(ast.parse(path.read_text())):
-        if isinstance(node, ast.Call) and isinstance(node.func, ast.Attribute):
-            owner, kind = ast.unparse(node.func.value), METRIC_KIND_BY_METHOD.get(node.func.attr)
-            if owner.endswith("metrics") and kind is not None:
-                labels = tuple(str(keyword.arg) for keyword in node.keywords)
-                yield kind, ast.literal_eval(node.args[0]), labels

@@ -28,6 +28,13 @@ groups:
           summary: Some records have no quorum, because too many schedulers are offline
           runbook: docs/how-to/operate-cluster.md#gossipcacherecordsdegraded
 
+      - alert: GossipcacheWriteConflict
+        expr: increase(gossipcache_write_conflicts_total[1h]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} kept a write under a conflict tag, because another one won"
+          runbook: docs/how-to/operate-cluster.md#gossipcachewriteconflict
+
       - alert: GossipcacheTooFewSchedulers
         # A node that is down has no node_info, and count() of nothing is not 0.
         expr: |
@@ -51,7 +58,7 @@ groups:
           runbook: docs/how-to/operate-cluster.md#gossipcachecopiesmissing
 
       - alert: GossipcacheNoSpace
-        expr: increase(gossipcache_command_no_space_errors_total[15m]) > 0
+        expr: increase(gossipcache_command_failures_total{cause="no_space"}[15m]) > 0
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} ran out of space for an import or export"
@@ -66,7 +73,7 @@ groups:
           runbook: docs/how-to/operate-cluster.md#gossipcachediskfull
 
       - alert: GossipcacheContentUnavailable
-        expr: increase(gossipcache_command_unavailable_errors_total[15m]) > 0
+        expr: increase(gossipcache_command_failures_total{cause="unavailable"}[15m]) > 0
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} cannot download a file because no copy is available"
@@ -105,7 +112,7 @@ groups:
           runbook: docs/how-to/operate-cluster.md#gossipcacherestarts
 
       - alert: GossipcacheBug
-        expr: increase(gossipcache_background_internal_errors_total[1h]) > 0
+        expr: increase(gossipcache_background_errors_total{cause="internal"}[1h]) > 0
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} hit an internal error"

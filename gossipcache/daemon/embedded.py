@@ -123,7 +123,7 @@ async def _measure_event_loop_lag(node: Node) -> None:
     while True:
         due_at = trio.current_time() + LAG_SAMPLE_INTERVAL_S
         await trio.sleep_until(due_at)
-        node.metrics.observe("event_loop_lag_seconds", trio.current_time() - due_at)
+        node.metrics.event_loop_lag_seconds.observe(trio.current_time() - due_at)
 
 
 async def _prune_checkouts_periodically(home: Home, node: Node) -> None:

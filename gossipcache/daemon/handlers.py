@@ -125,10 +125,9 @@ async def get_health(_call: ApiCall, _params: NoParams) -> object:
 
 
 async def get_metrics(call: ApiCall, _params: NoParams) -> None:
-    from gossipcache.daemon.prometheus import render_metrics
-
     accept = call.exchange.request.headers.get("accept", "")
-    body, content_type = render_metrics(await call.node.collect_metrics(), accept)
+    metrics = await call.node.collect_metrics()
+    body, content_type = metrics.render(accept)
     await call.exchange.respond(200, body, [("content-type", content_type)])
 
 

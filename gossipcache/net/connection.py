@@ -316,7 +316,6 @@ async def run_connection(
             nursery.cancel_scope.cancel()
     except* Exception as group:
         # trio-websocket's reader task lets some protocol violations escape as exceptions.
-        params.metrics.count("websocket_errors")
         failure = failure or ProtocolError(f"WebSocket error: {group.exceptions[0]!r}")
     finally:
         await handshake.close()
@@ -349,7 +348,7 @@ class _Handshake:
         stream = self._stream
         if stream is not None and stream.ended.is_set():
             raise self.translate_error(None)
-        self._params.metrics.count("connections_rejected", reason="timeout")
+        self._params.metrics.connections_rejected.labels("timeout").inc()
         raise NodeUnreachable(f"cannot connect to {self._raw.remote}: handshake timed out")
 
     def translate_error(self, error: BaseException | None) -> GossipcacheError:
@@ -382,7 +381,7 @@ class _Handshake:
                 secured = await params.security.accept(self._raw)
                 roles = await self._authorize_and_send_hello(secured)
         except GossipcacheError as error:
-            params.metrics.count("handshake_failures", error=error.code)
+            params.metrics.handshake_failures.labels(error.code).inc()
             raise
         if secured.admitted is None:
             if params.enrollment_handler is not None:

@@ -245,7 +245,7 @@ class ConnectionManager:
             try:
                 self._check_still_authorized(connection)
             except NotPermitted:
-                self._metrics.count("connections_revoked")
+                self._metrics.connections_dropped.labels("revoked").inc()
                 scope.cancel()
 
     def _check_still_authorized(self, connection: NodeConnection) -> None:
@@ -275,7 +275,6 @@ class ConnectionManager:
     def _close_stale_connections(self, is_stale: Callable[[NodeConnection], bool]) -> None:
         for scope, connection in list(self._connections.items()):
             if is_stale(connection):
-                self._metrics.count("connection_address_changes")
                 scope.cancel()
 
     @contextmanager
@@ -298,7 +297,7 @@ class ConnectionManager:
             if not scope.cancel_called
         }
         for busiest, _ in Counter(owners.values()).most_common(1):
-            self._metrics.count("connections_evicted")
+            self._metrics.connections_dropped.labels("evicted").inc()
             next(scope for scope, node in owners.items() if node == busiest).cancel()
 
     # Outbound connections
@@ -510,7 +509,6 @@ class ConnectionManager:
         rpc = self._find_open_connection(node)
         if rpc is None:
             raise NodeUnreachable(f"cannot connect to {node.hex()}: reverse dial timed out")
-        self._metrics.count("reverse_dials")
         return rpc
 
     async def _request_reverse_dial(self, node: NodeId) -> None:
@@ -633,7 +631,7 @@ class ConnectionManager:
         with trio.CancelScope() as scope:
             handshake = PendingHandshake(stream.remote.host, scope.cancel)
             if self._pending_handshakes.add(handshake):
-                self._metrics.count("connections_rejected", reason="handshake_limit")
+                self._metrics.connections_rejected.labels("handshake_limit").inc()
 
             async def serve_connection(connection: NodeConnection) -> None:
                 self._pending_handshakes.discard(handshake)
@@ -675,7 +673,7 @@ class ConnectionManager:
             _log.debug("piece channel closed: %r", error)
         except Exception:
             _log.exception("piece channel handler failed")
-            self._metrics.count("rpc_handler_errors")
+            self._metrics.background_internal_errors.inc()
 
     # Established RPC connections
 
@@ -691,7 +689,7 @@ class ConnectionManager:
         connections.append(rpc)
         if node in self._reverse_dial_events:
             self._reverse_dial_events[node].set()
-        self._metrics.count("connections_opened")
+        self._metrics.connections_opened.inc()
         try:
             await rpc.run()
         except NodeUnreachable:
@@ -715,7 +713,7 @@ class ConnectionManager:
         if not isinstance(error, GossipcacheError):
             log_failure(self._metrics, "connection", error)
             return
-        self._metrics.count("connection_errors", error=error.code)
+        self._metrics.connections_dropped.labels(error.code).inc()
         _log.debug("connection closed: %s", error)
 
 

@@ -474,7 +474,7 @@ class RpcConnection:
                 case SendData(data):
                     self._send_or_drop(data)
                 case MessageDropped(reason):
-                    self._metrics.count("rpc_messages_dropped", reason=reason)
+                    self._metrics.rpc_messages_dropped.labels(reason).inc()
 
     def _resolve_call(self, call_id: int, outcome: Message | GossipcacheError) -> None:
         waiter = self._waiters.get(call_id)
@@ -489,7 +489,7 @@ class RpcConnection:
         try:
             self._outbox.send_nowait(data)
         except (trio.WouldBlock, trio.BrokenResourceError, trio.ClosedResourceError):
-            self._metrics.count("rpc_messages_dropped", reason="send_queue_full")
+            self._metrics.rpc_messages_dropped.labels("send_queue_full").inc()
 
     async def _serve_request(self, call_id: int, message: Message, scope: trio.CancelScope) -> None:
         try:
@@ -513,7 +513,7 @@ class RpcConnection:
             return self._protocol.send_error(call_id, error)
         except Exception:
             _log.exception("handler for %s failed", type(message).__name__)
-            self._metrics.count("rpc_handler_errors")
+            self._metrics.background_internal_errors.inc()
             return self._protocol.send_error(
                 call_id, GossipcacheError("internal error on the remote node")
             )
@@ -521,7 +521,7 @@ class RpcConnection:
 
     def _check_signature_limit(self) -> None:
         if self._signature_limiter.is_exhausted(self.peer.node_id, trio.current_time()):
-            self._metrics.count("rpc_messages_dropped", reason="rate_limited")
+            self._metrics.rpc_messages_dropped.labels("rate_limited").inc()
             raise Busy("too many invalid signatures from this node")
 
     def _penalize_if_bad_signature(self, error: GossipcacheError) -> None:
@@ -531,7 +531,7 @@ class RpcConnection:
 
     def _start_notification_handler(self, message: Message) -> None:
         if self._active_notifications >= MAX_INBOUND_CALLS:
-            self._metrics.count("rpc_messages_dropped", reason="notification_queue_full")
+            self._metrics.rpc_messages_dropped.labels("notification_queue_full").inc()
             return
         self._active_notifications += 1
         self._nursery.start_soon(self._run_notification_handler, message)
@@ -545,7 +545,7 @@ class RpcConnection:
             _log.debug("rejected notification from %s: %s", self.peer.node_id.hex(), error)
         except Exception:
             _log.exception("handler for %s failed", type(message).__name__)
-            self._metrics.count("rpc_handler_errors")
+            self._metrics.background_internal_errors.inc()
         finally:
             self._active_notifications -= 1
 
@@ -580,6 +580,5 @@ class RpcConnection:
         with trio.move_on_after(PONG_TIMEOUT_S) as scope:
             await self._connection.ping()
         if scope.cancelled_caught:
-            self._metrics.count("connection_keepalive_timeouts")
             raise NodeUnreachable(f"lost connection to {self.peer.remote}: ping timed out")
         self._awaiting_traffic = False

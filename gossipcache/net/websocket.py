@@ -330,7 +330,6 @@ class WebSocketStream(trio.abc.Stream):
     async def _apply_rate_limit(self, byte_count: int) -> None:
         delay_s = self._scanner.charge_rate_limits(byte_count, trio.current_time())
         if delay_s > 0:
-            self._metrics.count("connections_throttled")
             await trio.sleep(delay_s)
 
     async def _receive_piece(self, piece: PieceStarted) -> None:
@@ -361,7 +360,7 @@ class WebSocketStream(trio.abc.Stream):
         return sink
 
     async def _close_with_error(self, error: FrameError) -> None:
-        self._metrics.count("connections_rejected", reason=error.reason)
+        self._metrics.connections_rejected.labels(error.reason).inc()
         self.failure = ProtocolError(str(error))
         await self.aclose()
 

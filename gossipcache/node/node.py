@@ -451,37 +451,24 @@ class Node:
         """Refresh the gauges and return all metrics. Free disk space is NaN if it is unknown."""
         services, metrics, config = self.services, self.metrics, self._config
         store = services.store
-        metrics.set("build_info", 1, version=__version__)
-        metrics.set(
-            "node_info",
-            1,
-            node=services.node_id.hex(),
-            name=config.name,
-            zone=config.zone,
-            roles=",".join(sorted(services.membership.me.claimed_roles)),
+        roles = ",".join(sorted(services.membership.me.claimed_roles))
+        metrics.build_info.info({"version": __version__})
+        metrics.node_info.info(
+            {"node": self.node_id.hex(), "name": config.name, "zone": config.zone, "roles": roles}
         )
-        index = store.index
-        partial_count = sum(
-            item.is_current
-            for blob_id in list(index.incomplete_blobs)
-            if not index.has_complete_blob(blob_id)
-            for item in index.list_referrers(blob_id)
-        )
-        metrics.set("tasks", index.task_count - partial_count, state="complete")
-        metrics.set("tasks", partial_count, state="partial")
-        metrics.set("store_used_bytes", store.index.used_bytes)
-        metrics.set("store_quota_bytes", store.quota.limit_bytes)
+        metrics.tasks.set(store.index.task_count)
+        metrics.store_used_bytes.set(store.index.used_bytes)
+        metrics.store_quota_bytes.set(store.quota.limit_bytes)
         members = Counter(member.state for member in services.membership.members())
         for state in get_args(MemberState):
-            metrics.set("members", members[state], state=state)
-        metrics.set("records", services.records.record_count)
-        metrics.set("records_degraded", services.records.is_degraded)
-        metrics.set("records_epoch", services.records.epoch_counter)
-        metrics.set("downloads", services.downloads.running_count)
-        metrics.set("uploads", services.limits.slots.running_count)
-        metrics.set("uploads_waiting", services.limits.slots.waiting_count)
+            metrics.members.labels(state).set(members[state])
+        metrics.records_degraded.set(services.records.is_degraded)
+        metrics.records_epoch.set(services.records.epoch_counter)
+        metrics.downloads.set(services.downloads.running_count)
+        metrics.uploads.set(services.limits.slots.running_count)
+        metrics.uploads_waiting.set(services.limits.slots.waiting_count)
         free_bytes = await overview.measure_free_disk_bytes(services)
-        metrics.set("disk_free_bytes", math.nan if free_bytes is None else free_bytes)
+        metrics.disk_free_bytes.set(math.nan if free_bytes is None else free_bytes)
         return metrics
 
     def status(self) -> NodeStatus:
@@ -532,12 +519,9 @@ def record_command_metrics(
 ) -> None:
     """Record the result of a command that began at the Trio time `started_at`."""
     result = outcome.code if isinstance(outcome, GossipcacheError) else "ok"
-    metrics.observe(
-        "command_duration_seconds", trio.current_time() - started_at, command=command, result=result
-    )
-    # Alerts use these unlabeled counters, because Prometheus misses the first increment of a
-    # labeled series.
+    elapsed_s = trio.current_time() - started_at
+    metrics.command_duration_seconds.labels(command, result).observe(elapsed_s)
     if isinstance(outcome, NoSpace):
-        metrics.count("command_no_space_errors")
+        metrics.command_no_space_errors.inc()
     elif isinstance(outcome, NodeUnreachable | IntegrityError):
-        metrics.count("command_unavailable_errors")
+        metrics.command_unavailable_errors.inc()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
 from functools import partial
 
 import trio
@@ -151,11 +152,8 @@ class SchedulerServer:
         return tuple(complete[:MAX_SUGGESTED_HOLDERS])
 
     async def _send_assignment(self, push: PushAssignment) -> None:
-        with trio.move_on_after(RPC_TIMEOUT_S):
-            try:
-                await self._transport.notify(push.child_id, push.message)
-            except GossipcacheError:
-                self._metrics.count("assignments_undelivered")
+        with trio.move_on_after(RPC_TIMEOUT_S), suppress(GossipcacheError):
+            await self._transport.notify(push.child_id, push.message)
 
     async def _on_announce(self, peer: Peer, message: AnnounceRequest) -> AnnounceResponse:
         try:
@@ -163,7 +161,7 @@ class SchedulerServer:
                 message, peer.node_id, cluster_id=self._cluster_id, replica=self._node_id
             )
         except IntegrityError:
-            self._metrics.count("announcement_invalid_signatures")
+            self._metrics.announcement_invalid_signatures.inc()
             raise
         self._wakeup.notify()
         return self._scheduler.on_announce(batch, peer.node_id, trio.current_time())

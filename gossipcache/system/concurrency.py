@@ -15,12 +15,14 @@ import math
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from itertools import islice
-from typing import Any, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 import trio
 
 from gossipcache.errors import GossipcacheError, Interrupted, NoSpace, NotPermitted, normalize_error
-from gossipcache.system.metrics import Metrics
+
+if TYPE_CHECKING:  # Clients use this module too, and must not load `prometheus_client`.
+    from gossipcache.system.metrics import Metrics
 
 INITIAL_RESTART_DELAY_S = 1.0
 MAX_RESTART_DELAY_S = 60.0
@@ -84,10 +86,10 @@ def log_failure(metrics: Metrics, description: str, error: BaseException) -> Non
     """Log and count an exception raised by a background task."""
     causes = leaf_exceptions(error)
     if all(isinstance(cause, OSError | NoSpace | NotPermitted | Interrupted) for cause in causes):
-        metrics.count("background_errors")
+        metrics.background_system_errors.inc()
         _log.warning("%s failed: %s", description, causes[0])
     else:
-        metrics.count("background_internal_errors")
+        metrics.background_internal_errors.inc()
         _log.error("unexpected error in %s", description, exc_info=error)
 
 

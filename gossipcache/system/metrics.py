@@ -1,416 +1,31 @@
-"""Metric definitions and the in-memory registry of their values.
+"""A node's Prometheus metrics, from which `docs/reference/metrics.md` is generated.
 
-`METRICS` is the single source for the Prometheus endpoint (`daemon/prometheus.py`) and for
-`docs/reference/metrics.md`.
+`prometheus_client` is slow to load, so the CLI and the library must not import this module.
 """
 
 from __future__ import annotations
 
-from bisect import bisect_left
 from collections import deque
-from dataclasses import dataclass, field
-from typing import Literal
+from collections.abc import Iterator
+from functools import partial
 
 import trio
-
-METRIC_PREFIX = "gossipcache_"
-HISTOGRAM_BOUNDS_S = (
-    0.001,
-    0.003,
-    0.01,
-    0.03,
-    0.1,
-    0.3,
-    1.0,
-    3.0,
-    10.0,
-    30.0,
-    100.0,
-    300.0,
-    1000.0,
+from prometheus_client import (
+    PROCESS_COLLECTOR,
+    CollectorRegistry,
+    Counter,
+    Gauge,
+    Histogram,
+    Info,
+    Metric,
 )
-"""The bucket upper bounds that all histograms use."""
+from prometheus_client.exposition import choose_encoder
+from prometheus_client.registry import Collector
+
+NAMESPACE = "gossipcache"
+HISTOGRAM_BOUNDS_S = (0.001, 0.003, 0.01, 0.03, 0.1, 0.3, 1, 3, 10, 30, 100, 300, 1000)
 TRAFFIC_INTERVAL_S = 5
 TRAFFIC_INTERVALS = 60
-
-SeriesKey = tuple[str, ...]
-"""A metric name followed by its label values."""
-
-
-@dataclass(frozen=True, slots=True)
-class MetricDefinition:
-    """The type, name, help text and labels of a metric. Names end with the unit, if any."""
-
-    kind: Literal["counter", "gauge", "histogram"]
-    name: str
-    """The short name used in code, without the prefix or the `_total` suffix."""
-    help: str
-    labels: tuple[str, ...] = ()
-
-    @property
-    def full_name(self) -> str:
-        """The name exported to Prometheus."""
-        return f"{METRIC_PREFIX}{self.name}{'_total' if self.kind == 'counter' else ''}"
-
-
-_MIRROR_METRICS: tuple[tuple[Literal["counter", "gauge"], str, str], ...] = (
-    ("counter", "hits", "Downloads from a mirror that this node served without the origin."),
-    ("counter", "misses", "Downloads for which this node fetched content from the origin."),
-    ("counter", "sent_bytes", "Bytes that a mirror sent to its clients."),
-    (
-        "counter",
-        "peer_bytes",
-        "The part of those bytes that this node first had to download from others.",
-    ),
-    ("counter", "origin_bytes", "Bytes that this node fetched from the origin."),
-    ("gauge", "saved_bytes", "Bytes sent to clients, less those fetched. Sum it over all nodes."),
-)
-
-METRICS = (
-    # Node
-    MetricDefinition("gauge", "build_info", "The gossipcache version. Always 1.", ("version",)),
-    MetricDefinition(
-        "gauge",
-        "node_info",
-        "The node's id, name, zone and comma-separated roles. Always 1.",
-        ("node", "name", "zone", "roles"),
-    ),
-    MetricDefinition(
-        "histogram",
-        "command_duration_seconds",
-        "Duration of commands such as import, export, stat, delete and push. The result label is "
-        "ok or an error code.",
-        ("command", "result"),
-    ),
-    MetricDefinition(
-        "counter",
-        "command_no_space_errors",
-        "Commands that failed because a disk or quota was full.",
-    ),
-    MetricDefinition(
-        "counter",
-        "command_unavailable_errors",
-        "Commands that failed because every copy of the content was unreachable or corrupt.",
-    ),
-    MetricDefinition(
-        "histogram",
-        "first_byte_seconds",
-        "Time to first byte for streaming reads, such as gateway requests.",
-    ),
-    MetricDefinition(
-        "histogram",
-        "event_loop_lag_seconds",
-        "Event loop scheduling delay, during which all of the node's work is blocked.",
-    ),
-    MetricDefinition(
-        "counter",
-        "background_errors",
-        "Background task failures caused by an OS error, a full disk or denied permission.",
-    ),
-    MetricDefinition(
-        "counter",
-        "background_internal_errors",
-        "Background task failures caused by an unexpected exception, which indicates a bug.",
-    ),
-    # Store
-    MetricDefinition("gauge", "store_used_bytes", "Disk space used by the store."),
-    MetricDefinition("gauge", "store_quota_bytes", "Maximum disk space that the store may use."),
-    MetricDefinition("gauge", "disk_free_bytes", "Free space on the store's file system."),
-    MetricDefinition(
-        "gauge", "tasks", "Entries in the store, by state (complete or partial).", ("state",)
-    ),
-    MetricDefinition(
-        "gauge",
-        "tasks_under_replicated",
-        "Entries with fewer complete copies than requested with import --copies. Only one of the "
-        "nodes that store an entry counts it, and not while a holder is within its grace period.",
-    ),
-    MetricDefinition(
-        "counter", "pieces_corrupt", "Stored pieces that failed verification when read from disk."
-    ),
-    # Membership
-    MetricDefinition(
-        "gauge",
-        "members",
-        "Cluster members known to this node, including itself, by state.",
-        ("state",),
-    ),
-    MetricDefinition("counter", "datagrams_sent", "Datagrams sent to other schedulers."),
-    MetricDefinition("counter", "datagram_sent_bytes", "Bytes sent in datagrams."),
-    MetricDefinition("counter", "datagrams_received", "Datagrams received."),
-    MetricDefinition(
-        "counter",
-        "datagram_decrypt_failures",
-        "Datagrams dropped because they were tampered with, replayed or encrypted for another "
-        "node.",
-    ),
-    MetricDefinition(
-        "counter",
-        "datagrams_malformed",
-        "Datagrams dropped because they were oversized or could not be decoded.",
-    ),
-    MetricDefinition(
-        "counter", "datagram_errors", "Socket errors while sending or receiving datagrams."
-    ),
-    MetricDefinition(
-        "counter", "gossip_cluster_mismatches", "Gossip messages received from a different cluster."
-    ),
-    MetricDefinition(
-        "counter",
-        "gossip_invalid_signatures",
-        "Member records and accusations with an invalid signature.",
-    ),
-    MetricDefinition(
-        "counter",
-        "gossip_rate_limited",
-        "Member records and accusations dropped without verification because their sender sent too"
-        " many invalid signatures.",
-    ),
-    MetricDefinition(
-        "counter", "gossip_refutations", "Times this node refuted a claim that it had failed."
-    ),
-    MetricDefinition(
-        "counter",
-        "gossip_incarnations_exhausted",
-        "Times this node could not refute a claim because its incarnation number was at the "
-        "maximum.",
-    ),
-    MetricDefinition(
-        "counter",
-        "members_unauthorized",
-        "Member records rejected because the node was never admitted or has been revoked.",
-    ),
-    MetricDefinition("counter", "members_revoked", "Members removed because they were revoked."),
-    MetricDefinition(
-        "counter", "members_over_limit", "Members rejected because the member list was full."
-    ),
-    MetricDefinition(
-        "counter",
-        "enrollments_accepted",
-        "Nodes that this scheduler admitted with an invite token.",
-    ),
-    MetricDefinition(
-        "counter", "enrollments_rejected", "Requests to join that this scheduler rejected."
-    ),
-    MetricDefinition(
-        "counter", "policy_updates", "Cluster policy updates (settings and revocations) applied."
-    ),
-    MetricDefinition(
-        "counter",
-        "policy_invalid_signatures",
-        "Cluster policy updates rejected because of an invalid signature.",
-    ),
-    MetricDefinition(
-        "counter", "member_syncs", "Completed push/pull exchanges of the member list."
-    ),
-    MetricDefinition(
-        "counter", "member_sync_failures", "Failed push/pull exchanges of the member list."
-    ),
-    # Connections
-    MetricDefinition(
-        "counter", "connections_opened", "Connections that completed mutual authentication."
-    ),
-    MetricDefinition(
-        "counter",
-        "reverse_dials",
-        "Connections that a firewalled node opened to this node on request, because it could not "
-        "be reached directly.",
-    ),
-    MetricDefinition(
-        "counter", "connection_errors", "Connections closed by an error, by error code.", ("error",)
-    ),
-    MetricDefinition(
-        "counter",
-        "connections_revoked",
-        "Connections closed because the remote node's roles were revoked.",
-    ),
-    MetricDefinition(
-        "counter",
-        "connection_address_changes",
-        "Connections closed because a host's IP address changed.",
-    ),
-    MetricDefinition(
-        "counter",
-        "connection_keepalive_timeouts",
-        "Connections closed because the remote node stopped responding.",
-    ),
-    MetricDefinition(
-        "counter", "handshake_failures", "Failed handshakes, by error code.", ("error",)
-    ),
-    MetricDefinition(
-        "counter",
-        "connections_rejected",
-        "Connections closed because authentication timed out (timeout), too many handshakes were "
-        "pending (handshake_limit), or the remote side violated the framing rules (other reasons).",
-        ("reason",),
-    ),
-    MetricDefinition(
-        "counter", "connections_evicted", "Connections closed to stay within the connection limit."
-    ),
-    MetricDefinition(
-        "counter",
-        "connections_throttled",
-        "Times that reading from a connection was delayed by a rate limit.",
-    ),
-    MetricDefinition(
-        "counter", "websocket_errors", "Connections that violated the WebSocket protocol."
-    ),
-    MetricDefinition(
-        "counter",
-        "rpc_messages_dropped",
-        "RPC messages dropped, by reason: rate_limited (too many invalid signatures), "
-        "notification_queue_full, send_queue_full (the remote node is not reading), busy, "
-        "malformed or late_response.",
-        ("reason",),
-    ),
-    MetricDefinition(
-        "counter",
-        "rpc_handler_errors",
-        "Requests and notifications whose handler raised an exception.",
-    ),
-    # Records
-    MetricDefinition("gauge", "records", "Records stored by this scheduler."),
-    MetricDefinition(
-        "gauge",
-        "records_degraded",
-        "1 if this scheduler knows of records without a quorum, or else 0.",
-    ),
-    MetricDefinition(
-        "gauge", "records_epoch", "The epoch of the records, which 'cluster forget' may advance."
-    ),
-    MetricDefinition("counter", "degraded_reads", "Records that were read without a quorum."),
-    MetricDefinition("counter", "provisional_writes", "Imports that no quorum could confirm."),
-    MetricDefinition(
-        "counter", "write_conflicts", "Provisional writes that were kept under a conflict tag."
-    ),
-    MetricDefinition(
-        "counter",
-        "scheduler_requests_failed",
-        "Record requests to another scheduler that got no response.",
-    ),
-    MetricDefinition(
-        "counter",
-        "record_journal_corruptions",
-        "Times the record journal was found corrupt at startup.",
-    ),
-    MetricDefinition("counter", "record_journal_failures", "Failed writes to the record journal."),
-    MetricDefinition(
-        "counter",
-        "record_replays_failed",
-        "Failed attempts to write a provisional or lost manifest to its record.",
-    ),
-    MetricDefinition(
-        "counter",
-        "deletions_restored",
-        "Deletions that this node republished after all of their record replicas had lost them.",
-    ),
-    MetricDefinition(
-        "counter",
-        "announcement_invalid_signatures",
-        "Announcements with an invalid or misused signature.",
-    ),
-    MetricDefinition(
-        "counter",
-        "assignments_undelivered",
-        "Parent assignments that could not be delivered to the downloading node.",
-    ),
-    # Replication
-    MetricDefinition(
-        "counter",
-        "replication_failures",
-        "Copies that this node was asked to store but could not download.",
-    ),
-    MetricDefinition(
-        "counter",
-        "storage_proof_failures",
-        "Times another node failed to prove that it stores a copy it had announced.",
-    ),
-    MetricDefinition(
-        "counter", "replication_check_failures", "Failed checks of an entry's copy count."
-    ),
-    # Transfers
-    MetricDefinition("gauge", "downloads", "Downloads in progress."),
-    MetricDefinition("gauge", "uploads", "Piece uploads in progress."),
-    MetricDefinition("gauge", "uploads_waiting", "Piece uploads waiting in the queue."),
-    MetricDefinition("counter", "pieces_received", "Pieces received and verified."),
-    MetricDefinition("counter", "piece_received_bytes", "Bytes received in verified pieces."),
-    MetricDefinition("counter", "patches_created", "Patches that imports on this node created."),
-    MetricDefinition(
-        "counter", "patch_received_bytes", "The part of the received bytes that were patches."
-    ),
-    MetricDefinition(
-        "counter",
-        "patch_rebuilt_bytes",
-        "Bytes that were rebuilt from patches and an older version instead of being downloaded.",
-    ),
-    MetricDefinition(
-        "counter",
-        "patch_failures",
-        "Downloads that fell back to whole pieces, because a patch was unavailable or invalid.",
-        ("cause",),
-    ),
-    MetricDefinition("counter", "pieces_rejected", "Received pieces that failed verification."),
-    MetricDefinition(
-        "counter",
-        "inline_files_received",
-        "Small files received inline in a response and verified.",
-    ),
-    MetricDefinition("counter", "inline_received_bytes", "Bytes of small files received inline."),
-    MetricDefinition(
-        "counter", "inline_files_rejected", "Small files received inline that failed verification."
-    ),
-    MetricDefinition(
-        "counter", "download_sync_failures", "Completed downloads that could not be synced to disk."
-    ),
-    MetricDefinition(
-        "counter", "parents_dropped", "Parents dropped from a download because of a fault."
-    ),
-    MetricDefinition(
-        "counter",
-        "piece_channels",
-        "Piece channels opened by other nodes to download from this one.",
-    ),
-    MetricDefinition(
-        "counter", "piece_channels_refused", "Piece channels refused because this node was busy."
-    ),
-    MetricDefinition(
-        "counter",
-        "piece_channels_evicted",
-        "Piece channels closed to free capacity. Nodes with many open channels are evicted first.",
-    ),
-    MetricDefinition("counter", "pieces_sent", "Pieces sent."),
-    MetricDefinition("counter", "piece_sent_bytes", "Bytes sent in pieces."),
-    MetricDefinition("counter", "inline_files_sent", "Small files sent inline in a response."),
-    MetricDefinition("counter", "inline_sent_bytes", "Bytes of small files sent inline."),
-    MetricDefinition("counter", "piece_protocol_errors", "Protocol violations on piece channels."),
-    MetricDefinition(
-        "counter", "piece_read_errors", "Pieces that could not be sent because of a read error."
-    ),
-    MetricDefinition(
-        "counter", "piece_tasks_refused", "Requests for entries that this node does not serve."
-    ),
-    # Gateways
-    MetricDefinition(
-        "counter",
-        "members_swept",
-        "Model files and image layers deleted as unused.",
-    ),
-    # Mirrors
-    *(
-        MetricDefinition(
-            kind, f"mirror_{name}", f"{text} The origin is hub, oci or s3.", ("origin",)
-        )
-        for kind, name, text in _MIRROR_METRICS
-    ),
-)
-
-
-@dataclass(slots=True)
-class Histogram:
-    """Non-cumulative bucket counts for one series. The last bucket is +Inf."""
-
-    counts: list[int] = field(default_factory=lambda: [0] * (len(HISTOGRAM_BOUNDS_S) + 1))
-    sum_s: float = 0.0
 
 
 class TrafficHistory:
@@ -438,39 +53,251 @@ class TrafficHistory:
         self._interval = interval
 
 
-class Metrics:
-    """A node's metric values. Pass labels in the order in which `METRICS` declares them."""
+class Metrics(Collector):
+    """A node's metrics. Each node has its own registry, because a process may run several.
+
+    Series with known labels are created here. That keeps the lookup off hot paths, and Prometheus
+    misses the first increment of a series that it has not yet seen at 0.
+    """
 
     def __init__(self) -> None:
-        self.counters: dict[SeriesKey, int] = {}
-        self.gauges: dict[SeriesKey, float] = {}
-        self.histograms: dict[SeriesKey, Histogram] = {}
+        self.registry = CollectorRegistry()
         self.sent, self.received = TrafficHistory(), TrafficHistory()
         """The content that this node has exchanged with other nodes."""
+        counter = partial(Counter, namespace=NAMESPACE, registry=self.registry)
+        gauge = partial(Gauge, namespace=NAMESPACE, registry=self.registry)
+        info = partial(Info, namespace=NAMESPACE, registry=self.registry)
+        histogram = partial(
+            Histogram, namespace=NAMESPACE, registry=self.registry, buckets=HISTOGRAM_BOUNDS_S
+        )
 
-    def count(self, name: str, amount: int = 1, /, **labels: str) -> None:
-        """Increment a counter by `amount`."""
-        key = (name, *labels.values())
-        self.counters[key] = self.counters.get(key, 0) + amount
+        # Node
+        self.build_info = info("build", "The gossipcache version, as a label.")
+        self.node_info = info(
+            "node", "The node's id (node), name, zone and comma-separated roles, as labels."
+        )
+        self.command_duration_seconds = histogram(
+            "command_duration_seconds",
+            "Duration of commands such as import, export and delete. The result is ok or an error"
+            " code.",
+            ["command", "result"],
+        )
+        command_failures = counter(
+            "command_failures",
+            "Commands that failed because a disk or quota was full (no_space), or because every"
+            " copy was unreachable or corrupt (unavailable).",
+            ["cause"],
+        )
+        self.command_no_space_errors = command_failures.labels("no_space")
+        self.command_unavailable_errors = command_failures.labels("unavailable")
+        self.first_byte_seconds = histogram(
+            "first_byte_seconds", "Time to first byte of streaming reads, such as gateway requests."
+        )
+        self.event_loop_lag_seconds = histogram(
+            "event_loop_lag_seconds",
+            "Event loop scheduling delay, during which all of the node's work is blocked.",
+        )
+        background_errors = counter(
+            "background_errors",
+            "Failures of background work and of handlers of other nodes' requests. The cause is"
+            " system, such as a full disk, or internal, which indicates a bug.",
+            ["cause"],
+        )
+        self.background_system_errors = background_errors.labels("system")
+        self.background_internal_errors = background_errors.labels("internal")
 
-    def set(self, name: str, value: float, /, **labels: str) -> None:
-        """Set a gauge."""
-        self.gauges[name, *labels.values()] = value
+        # Store
+        self.store_used_bytes = gauge("store_used_bytes", "Disk space used by the store.")
+        self.store_quota_bytes = gauge("store_quota_bytes", "Disk space that the store may use.")
+        self.disk_free_bytes = gauge("disk_free_bytes", "Free space on the store's file system.")
+        self.tasks = gauge("tasks", "Entries in the store.")
+        self.tasks_under_replicated = gauge(
+            "tasks_under_replicated",
+            "Entries with fewer complete copies than requested with import --copies. Only one of"
+            " the nodes that store an entry counts it, and not while a holder is within its grace"
+            " period.",
+        )
+        self.pieces_corrupt = counter(
+            "pieces_corrupt", "Stored pieces that failed verification when read from disk."
+        )
 
-    def observe(self, name: str, seconds: float, /, **labels: str) -> None:
-        """Record a duration in a histogram."""
-        histogram = self.histograms.setdefault((name, *labels.values()), Histogram())
-        histogram.counts[bisect_left(HISTOGRAM_BOUNDS_S, seconds)] += 1
-        histogram.sum_s += seconds
+        # Membership
+        self.members = gauge(
+            "members", "Cluster members known to this node, including itself.", ["state"]
+        )
+        self.datagram_sent_bytes = counter("datagram_sent_bytes", "Bytes sent in datagrams.")
+        self.datagrams_received = counter("datagrams_received", "Datagrams received.")
+        gossip_dropped = counter(
+            "gossip_dropped",
+            "Datagrams that were dropped (socket_error, undecryptable, malformed, other_cluster),"
+            " and member records that were (rate_limited, unauthorized, member_limit).",
+            ["reason"],
+        )
+        self.datagram_errors = gossip_dropped.labels("socket_error")
+        self.datagram_decrypt_failures = gossip_dropped.labels("undecryptable")
+        self.datagrams_malformed = gossip_dropped.labels("malformed")
+        self.gossip_cluster_mismatches = gossip_dropped.labels("other_cluster")
+        self.gossip_rate_limited = gossip_dropped.labels("rate_limited")
+        self.members_unauthorized = gossip_dropped.labels("unauthorized")
+        self.members_over_limit = gossip_dropped.labels("member_limit")
+        self.gossip_refutations = counter(
+            "gossip_refutations", "Times this node refuted a claim that it had failed."
+        )
+        member_syncs = counter(
+            "member_syncs", "Push/pull exchanges of the member list (ok or failed).", ["result"]
+        )
+        self.member_sync_successes = member_syncs.labels("ok")
+        self.member_sync_failures = member_syncs.labels("failed")
+        invalid_signatures = counter(
+            "invalid_signatures",
+            "Messages with an invalid signature (gossip, policy or announcement).",
+            ["message"],
+        )
+        self.gossip_invalid_signatures = invalid_signatures.labels("gossip")
+        self.policy_invalid_signatures = invalid_signatures.labels("policy")
+        self.announcement_invalid_signatures = invalid_signatures.labels("announcement")
+
+        # Connections
+        self.connections_opened = counter(
+            "connections_opened", "Connections that completed mutual authentication."
+        )
+        self.handshake_failures = counter(
+            "handshake_failures", "Failed handshakes, by error code.", ["error"]
+        )
+        self.connections_rejected = counter(
+            "connections_rejected",
+            "Connections closed because authentication timed out (timeout), too many handshakes"
+            " were pending (handshake_limit), or the remote side violated the framing rules.",
+            ["reason"],
+        )
+        self.connections_dropped = counter(
+            "connections_dropped",
+            "Connections closed because the remote node lost its roles (revoked), to stay within"
+            " the connection limit (evicted), or by an error (its code).",
+            ["reason"],
+        )
+        self.rpc_messages_dropped = counter(
+            "rpc_messages_dropped",
+            "RPC messages dropped: rate_limited (too many invalid signatures),"
+            " notification_queue_full, send_queue_full (the remote node is not reading), busy,"
+            " malformed or late_response.",
+            ["reason"],
+        )
+
+        # Records
+        self.records_degraded = gauge(
+            "records_degraded", "1 if this scheduler knows of records without a quorum, or else 0."
+        )
+        self.records_epoch = gauge(
+            "records_epoch", "The epoch of the records, which 'cluster forget' may advance."
+        )
+        self.write_conflicts = counter(
+            "write_conflicts", "Provisional writes that were kept under a conflict tag."
+        )
+        self.record_journal_failures = counter(
+            "record_journal_failures", "Failed writes to the record journal."
+        )
+
+        # Transfers
+        self.downloads = gauge("downloads", "Downloads in progress.")
+        self.uploads = gauge("uploads", "Piece uploads in progress.")
+        self.uploads_waiting = gauge("uploads_waiting", "Piece uploads waiting in the queue.")
+        sent_bytes = counter(
+            "sent_bytes",
+            "Content sent to other nodes. The kind is piece, or inline for small files.",
+            ["kind"],
+        )
+        self.piece_sent_bytes = sent_bytes.labels("piece")
+        self.inline_sent_bytes = sent_bytes.labels("inline")
+        received_bytes = counter(
+            "received_bytes", "Verified content from other nodes (piece or inline).", ["kind"]
+        )
+        self.piece_received_bytes = received_bytes.labels("piece")
+        self.inline_received_bytes = received_bytes.labels("inline")
+        self.pieces_received = counter("pieces_received", "Pieces received and verified.")
+        content_rejected = counter(
+            "content_rejected",
+            "Received pieces and small files that failed verification (piece or inline).",
+            ["kind"],
+        )
+        self.pieces_rejected = content_rejected.labels("piece")
+        self.inline_files_rejected = content_rejected.labels("inline")
+        self.parents_dropped = counter(
+            "parents_dropped", "Parents dropped from a download because of a fault."
+        )
+        upload_failures = counter(
+            "upload_failures",
+            "Uploads that failed because the other node violated the protocol (protocol), or the"
+            " content could not be read (read).",
+            ["cause"],
+        )
+        self.piece_protocol_errors = upload_failures.labels("protocol")
+        self.piece_read_errors = upload_failures.labels("read")
+        self.replication_failures = counter(
+            "replication_failures", "Copies that this node was asked for but could not download."
+        )
+        self.patches_created = counter("patches_created", "Patches that this node created.")
+        patch_bytes = counter(
+            "patch_bytes",
+            "The part of the received bytes that were patches (received), and the content that"
+            " they replaced (rebuilt).",
+            ["kind"],
+        )
+        self.patch_received_bytes = patch_bytes.labels("received")
+        self.patch_rebuilt_bytes = patch_bytes.labels("rebuilt")
+        self.patch_failures = counter(
+            "patch_failures",
+            "Downloads that fell back to whole pieces, because a patch was unavailable or invalid.",
+            ["cause"],
+        )
+
+        # Mirrors
+        self.mirror_downloads = counter(
+            "mirror_downloads",
+            "Downloads from a mirror of a hub, oci or s3 origin. The result is miss if this node"
+            " fetched content from the origin, or else hit.",
+            ["origin", "result"],
+        )
+        self.mirror_sent_bytes = counter(
+            "mirror_sent_bytes",
+            "Bytes that a mirror sent to its clients. The source is local, peer or origin.",
+            ["origin", "source"],
+        )
+        self.mirror_origin_bytes = counter(
+            "mirror_origin_bytes", "Bytes that this node fetched from an origin.", ["origin"]
+        )
+
+    def collect(self) -> Iterator[Metric]:
+        """Yield the metric families without their `_created` series."""
+        # `disable_created_metrics` would also affect a program that embeds the node.
+        for family in self.registry.collect():
+            family.samples = [item for item in family.samples if not item.name.endswith("_created")]
+            yield family
+
+    def render(self, accept: str) -> tuple[bytes, str]:
+        """Return the body and the content type of `/metrics`, given the request's Accept header."""
+        page = CollectorRegistry()
+        page.register(self)
+        page.register(PROCESS_COLLECTOR)
+        encode, content_type = choose_encoder(accept)
+        return encode(page), content_type
 
     def value(self, name: str, /, **labels: str) -> int:
-        """Return a counter's value, or 0 if it has never been incremented."""
-        return self.counters.get((name, *labels.values()), 0)
-
-    def sum(self, name: str) -> int:
-        """Return a counter's total over all of its labels."""
-        return sum(value for key, value in self.counters.items() if key[0] == name)
+        """Return the total of the counter attribute `name`, over the series that have `labels`."""
+        (family,) = getattr(self, name).collect()
+        total = 0
+        for sample in family.samples:
+            if sample.name.endswith("_total") and labels.items() <= sample.labels.items():
+                total += int(sample.value)
+        return total
 
     def snapshot(self) -> dict[str, int]:
-        """Return all recorded counters, keyed by name and label values joined with `_`."""
-        return {"_".join(key): value for key, value in sorted(self.counters.items())}
+        """Return all counters, keyed by their short name and label values joined with `_`."""
+        counters = {}
+        for family in self.collect():
+            if family.type != "counter":
+                continue
+            name = family.name.removeprefix(f"{NAMESPACE}_")
+            for sample in family.samples:
+                counters["_".join((name, *sample.labels.values()))] = int(sample.value)
+        return counters

@@ -32,6 +32,7 @@ from sim.cluster.event_log import OperationEvent
 from sim.cluster.fleet import HOME, PIECE_BYTES, PORT, Fleet, Violation
 from sim.cluster.invariants.history import Mutation
 from sim.cluster.invariants.oracle import ExportOutput, TaskKey, Tree, write_tree
+from sim.cluster.light_transport import ARRIVED_PIECE_BYTES
 from sim.cluster.machine import DATA_DIR
 
 __all__ = ["EXPORT_TIMEOUT_S", "HOME", "PIECE_BYTES", "PORT", "SimCluster", "Violation"]
@@ -439,7 +440,11 @@ class SimCluster(Fleet):
 
     def sum_metric(self, metric: str) -> int:
         """Sum a counter over all of its labels and all running nodes."""
-        return sum(self.node(name).metrics.sum(metric) for name in self.running_names())
+        return sum(self.node(name).metrics.value(metric) for name in self.running_names())
+
+    def count_arrived_piece_bytes(self, names: Iterable[str]) -> int:
+        """Sum the piece bytes that have reached the nodes over the light transport."""
+        return sum(ARRIVED_PIECE_BYTES.get(self.node(name).metrics, 0) for name in names)
 
     def has_full_ring(self) -> bool:
         """Return whether every running node has all running nodes on its ring."""

@@ -10,6 +10,7 @@ from collections import OrderedDict, deque
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any
+from weakref import WeakKeyDictionary
 
 import trio
 
@@ -24,6 +25,8 @@ from sim.cluster.security import PlainSecurity
 from sim.network.pipe import SEGMENT_BYTES, WeightedSegment
 from sim.network.stream import SimStream
 
+ARRIVED_PIECE_BYTES: WeakKeyDictionary[Metrics, int] = WeakKeyDictionary()
+"""The piece bytes that have reached each node, including those that it discarded."""
 WEIGHTED_SEGMENT_BYTES = 2**20
 """Simulated wire size of one piece fragment when `LinkProfile.piece_weight` is above 1."""
 
@@ -151,7 +154,7 @@ class MessageStream(WebSocketStream):
         raise trio.EndOfChannel
 
     async def _receive_fragment(self, part: PieceFragment) -> None:
-        self._metrics.count("piece_arrived_bytes", len(part))
+        ARRIVED_PIECE_BYTES[self._metrics] = ARRIVED_PIECE_BYTES.get(self._metrics, 0) + len(part)
         try:
             piece = self._piece or _IncomingPiece(
                 self._start_piece(part.request_id, part.piece_bytes)

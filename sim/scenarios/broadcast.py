@@ -250,9 +250,7 @@ class _BroadcastTrial:
 
     def _record_metrics(self) -> None:
         cluster, durations_s = self._cluster, sorted(self._durations_s.values())
-        arrived = sum(
-            cluster.node(name).metrics.value("piece_arrived_bytes") for name in self._results
-        )
+        arrived = cluster.count_arrived_piece_bytes(self._results)
         cluster.metrics |= {
             "bound s": round(self._bound_s, 3),
             "first s": round(durations_s[0], 3),

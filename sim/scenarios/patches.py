@@ -75,12 +75,13 @@ async def _broadcast_patches(ctx: ScenarioContext, patch_count: int) -> None:
     for _ in range(patch_count):
         await trio.sleep(WARMUP_S)
         sent_before = publisher.value("piece_sent_bytes")
-        arrived_before = cluster.sum_metric("piece_arrived_bytes")
+        arrived_before = cluster.count_arrived_piece_bytes(cluster.running_names())
         whole_before = trial.count_whole_bytes(trial.followers)
         patch = (await trial.publish(PUBLISHER)).patch_views[0].manifest
         elapsed_s = await trial.wait_for_followers(UPDATE_TIMEOUT_S)
         uploaded = (publisher.value("piece_sent_bytes") - sent_before) / patch.size
-        arrived = (cluster.sum_metric("piece_arrived_bytes") - arrived_before) / (ctx.nodes - 1)
+        arrived_after = cluster.count_arrived_piece_bytes(cluster.running_names())
+        arrived = (arrived_after - arrived_before) / (ctx.nodes - 1)
         trial.record_maximum("patch pieces", patch.piece_count)
         trial.record_maximum("patches sent by the publisher", uploaded)
         trial.record_maximum("patches received per follower", arrived / patch.size)

@@ -210,9 +210,9 @@ async def perpetual_full_sync(ctx: ScenarioContext) -> None:
         "views converge", cluster.has_converged, 20.0
     )
     await trio.sleep(10)
-    before = cluster.sum_metric("member_syncs")
+    before = cluster.sum_metric("member_sync_successes")
     await trio.sleep(60)
-    syncs = cluster.sum_metric("member_syncs") - before
+    syncs = cluster.sum_metric("member_sync_successes") - before
     listed = {
         len(cluster.node(name).services.membership.members()) for name in cluster.running_names()
     }

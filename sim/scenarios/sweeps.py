@@ -60,7 +60,6 @@ async def sweep_storm(ctx: ScenarioContext) -> None:
     await cluster.wait_converged(ctx.nodes)
     await cluster.run_on_node(sweeper, lambda node: sweep(node.services))
     _check_members_exist(cluster)
-    cluster.metrics["members swept"] = cluster.sum_metric("members_swept")
 
 
 async def _skip_grace_period(ctx: ScenarioContext) -> None:

@@ -66,7 +66,7 @@ async def _export_from_slow_seed(
             nursery.start_soon(fetch, number, name)
     if dropped := cluster.sum_metric("parents_dropped"):
         cluster.report_violation(f"{dropped:.0f} parents were dropped")
-    arrived = cluster.sum_metric("piece_arrived_bytes")
+    arrived = cluster.count_arrived_piece_bytes(cluster.running_names())
     wasted = 100 * (arrived / (len(children) * size) - 1)
     if wasted > MAX_WASTED_PERCENT:
         cluster.report_violation(f"{wasted:.2f}% of the data was fetched twice")

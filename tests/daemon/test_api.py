@@ -344,10 +344,10 @@ def test_invalid_rate_is_rejected(client: ControlClient, rate: object) -> None:
 
 
 def test_metrics_use_prometheus_text_format(fake: FakeDaemon) -> None:
-    fake.run_on_loop(lambda: fake.node.metrics.count("pieces_rejected", 3))
+    fake.run_on_loop(lambda: fake.node.metrics.pieces_corrupt.inc(3))
     connection = open_raw_connection(fake)
     connection.request("GET", "/metrics")
-    assert b"gossipcache_pieces_rejected_total 3.0\n" in connection.getresponse().read()
+    assert b"gossipcache_pieces_corrupt_total 3.0\n" in connection.getresponse().read()
     connection.close()
 
 

@@ -16,10 +16,9 @@ import trio
 from gossipcache.client.autostart import read_settings
 from gossipcache.daemon.embedded import running_node
 from gossipcache.daemon.listeners import ControlServer
-from gossipcache.daemon.prometheus import render_metrics
 from gossipcache.home.directory import Home
 from gossipcache.model.ids import Address
-from gossipcache.system.metrics import METRICS, Metrics
+from gossipcache.system.metrics import Metrics
 
 
 @asynccontextmanager
@@ -52,10 +51,11 @@ async def test_endpoint_exports_all_metrics(tmp_path: Path) -> None:
     async with serve_metrics(tmp_path / "home") as address:
         status, page = await get(address, "/metrics")
         assert status == (await get(address, "/health"))[0] == 200
-    for metric in METRICS:
-        assert f"# TYPE {metric.full_name} {metric.kind}\n" in page
+    for family in Metrics().collect():
+        assert f"# TYPE {family.name}" in page
+    assert "_created " not in page
     assert 'gossipcache_members{state="alive"} 1.0\n' in page
-    assert "gossipcache_pieces_rejected_total 0.0\n" in page
+    assert 'gossipcache_command_failures_total{cause="no_space"} 0.0\n' in page
     assert "process_resident_memory_bytes" in page
     if shutil.which("promtool") is not None:
         check = subprocess.run(  # noqa: ASYNC221
@@ -74,21 +74,15 @@ async def test_metrics_listener_serves_no_other_routes(tmp_path: Path, path: str
         assert (await get(address, path))[0] == 404
 
 
-def test_histogram_buckets_are_cumulative() -> None:
-    metrics = Metrics()
-    for seconds in (0.001, 0.002, 5000.0):
-        metrics.observe("command_duration_seconds", seconds, command="stat", result="ok")
-    page, content_type = render_metrics(metrics, "")
-    assert content_type.startswith("text/plain")
-    lines = [line for line in page.decode().splitlines() if "command_duration_seconds" in line]
-    labels = 'command="stat",result="ok"'
-    for bound, count in (("0.001", 1), ("0.003", 2), ("1000", 2), ("+Inf", 3)):
-        bucket = f'command="stat",le="{bound}",result="ok"'
-        assert f"gossipcache_command_duration_seconds_bucket{{{bucket}}} {count}.0" in lines
-    assert f"gossipcache_command_duration_seconds_count{{{labels}}} 3.0" in lines
-
-
-def test_prometheus_client_is_imported_lazily() -> None:
-    code = "import sys, gossipcache.daemon.process; print('prometheus_client' in sys.modules)"
+def test_clients_do_not_import_prometheus_client() -> None:
+    """It is slow to load, and only a node needs it."""
+    code = """
+import importlib, pkgutil, sys
+for package in ("cli", "client", "direct"):
+    path = importlib.import_module(f"gossipcache.{package}").__path__
+    for module in pkgutil.iter_modules(path, f"gossipcache.{package}."):
+        importlib.import_module(module.name)
+print("prometheus_client" in sys.modules)
+"""
     ended = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
     assert ended.stdout == "False\n"

@@ -105,7 +105,7 @@ class Node:
 
     def metric(self, name: str) -> int:
         status = self.client.call("GET", "/v1/status", timeout_s=LIMIT_S)
-        return int(status["metrics"].get(name, 0))
+        return int(status["metrics"][name])
 
     def limit(self, **rates: str) -> None:
         self.client.call("PUT", "/v1/limits", body=rates, timeout_s=LIMIT_S)

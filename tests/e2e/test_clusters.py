@@ -404,7 +404,7 @@ def test_recover_does_not_interrupt_export(tmp_path: Path) -> None:
 def received_bytes(machine: Machine) -> int:
     """Return the number of content bytes that the node has received."""
     metrics = run(machine, "node", "status")["metrics"]
-    return int(metrics.get("piece_received_bytes", 0))
+    return int(metrics["received_bytes_piece"])
 
 
 def has_signing_key(node: Node) -> bool:

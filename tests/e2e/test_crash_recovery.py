@@ -103,7 +103,7 @@ def test_export_continues_when_parent_is_killed(
         holder.import_file(large_file, cid)
     with throttle_uploads(parent, other):
         export = start_export(child, cid, tmp_path / "out")
-        wait_until(lambda: parent.metric("pieces_sent") > 0, "the parent gives pieces")
+        wait_until(lambda: parent.metric("sent_bytes_piece") > 0, "the parent gives pieces")
         parent.kill()
     result = export.result()
     assert has_same_content(large_file, tmp_path / "out")

@@ -458,7 +458,7 @@ def test_tensors_example_loads_from_partial_download(
 def test_concurrent_exports_share_one_download(a: Node, b: Node, tmp_path: Path, cid: str) -> None:
     source = random_file(tmp_path / "f", LARGE_FILE_BYTES)
     a.import_file(source, cid)
-    before = b.metric("piece_received_bytes")
+    before = b.metric("received_bytes_piece")
 
     def interrupt(_event: dict[str, object]) -> None:
         raise KeyboardInterrupt
@@ -475,7 +475,7 @@ def test_concurrent_exports_share_one_download(a: Node, b: Node, tmp_path: Path,
     assert has_same_content(source, tmp_path / "out3")
     assert not (tmp_path / "out2").exists()
     assert not list_staging_dirs(tmp_path)
-    assert b.metric("piece_received_bytes") == before + LARGE_FILE_BYTES
+    assert b.metric("received_bytes_piece") == before + LARGE_FILE_BYTES
 
 
 def list_staging_dirs(directory: Path) -> list[Path]:

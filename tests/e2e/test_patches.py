@@ -143,9 +143,9 @@ def test_export_reports_patch_bytes(pair: list[Node], tmp_path: Path, interface:
     publish(publisher, source, old, interface)
     node.export(interface, tmp_path / "old", sync=True)
     publish(publisher, source, new, interface)
-    before = node.metric("patch_received_bytes")
+    before = node.metric("patch_bytes_received")
     network_bytes = export_by(interface, node, interface, tmp_path / "new")
-    assert 0 < network_bytes == node.metric("patch_received_bytes") - before < 0.02 * SIZE
+    assert 0 < network_bytes == node.metric("patch_bytes_received") - before < 0.02 * SIZE
 
 
 def test_progress_counts_patch_and_content_in_separate_phases(

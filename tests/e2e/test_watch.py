@@ -127,4 +127,4 @@ def test_followers_skip_intermediate_versions(tmp_path: Path) -> None:
                 publish()
         wait_until(lambda: all(map(has_newest, caches)), "all have the newest")
         for node in followers:
-            assert node.metric("piece_received_bytes") < 3 * LARGE_FILE_BYTES
+            assert node.metric("received_bytes_piece") < 3 * LARGE_FILE_BYTES

@@ -109,7 +109,7 @@ class _Run:
         history.conflict_copies = self._workload.list_conflict_copies()
         testbed.wait_for_recovery()
         history.patch_metrics = testbed.collect_patch_metrics()
-        if not history.patch_metrics.get("patch_rebuilt_bytes"):
+        if not history.patch_metrics.get("patch_bytes_rebuilt"):
             history.incidents.append("no node applied a patch")
 
     def _inject(self, planned: PlannedFault) -> None:

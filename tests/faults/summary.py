@@ -47,7 +47,7 @@ def _format_counts(keys: Iterable[str]) -> str:
 def _describe_patches(metrics: Counter[str]) -> str:
     return (
         f"{metrics['patches_created']} created,"
-        f" {metrics['patch_rebuilt_bytes'] / 1e6:.0f} MB rebuilt,"
+        f" {metrics['patch_bytes_rebuilt'] / 1e6:.0f} MB rebuilt,"
         f" {metrics['patch_failures_unavailable']} unavailable,"
         f" {metrics['patch_failures_invalid']} invalid"
     )

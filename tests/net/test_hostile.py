@@ -242,7 +242,7 @@ async def test_invalid_envelope_closes_connection(case: str) -> None:
             with pytest.raises(ConnectionClosed), trio.fail_after(5):
                 await socket.get_message()
         await assert_serving(node, honest)
-        assert node.metrics.value("connection_errors", error="protocol") == 1
+        assert node.metrics.value("connections_dropped", reason="protocol") == 1
 
 
 async def test_peer_with_own_key_is_disconnected() -> None:
@@ -308,7 +308,7 @@ async def test_connection_limit_evicts_from_node_with_most_connections() -> None
         for _ in range(4):
             await stack.enter_async_context(open_member_websocket(node))
         await assert_serving(node, honest)
-        assert node.metrics.value("connections_evicted") == 1
+        assert node.metrics.value("connections_dropped", reason="evicted") == 1
         assert honest.metrics.value("connections_opened") == 1
 
 
@@ -335,7 +335,7 @@ async def test_each_connection_over_limit_evicts_different_connection() -> None:
         await trio.testing.wait_all_tasks_blocked(0.01)
         for client in (honest, other):
             await assert_serving(node, client)
-        assert node.metrics.value("connections_evicted") == 2
+        assert node.metrics.value("connections_dropped", reason="evicted") == 2
         assert len(node.pool._connections) == 4
         ended.set()
 

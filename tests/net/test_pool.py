@@ -148,7 +148,7 @@ async def test_finished_handlers_release_their_slots(
             await one.pool.notify(two.node_id, EchoRequest(text="update"))
             assert await one.echo(two, "hi") == "HI"
     assert two.received == ["hi", "update", "hi"] * 3
-    assert two.metrics.value("rpc_handler_errors") == 6
+    assert two.metrics.value("background_internal_errors") == 6
 
 
 async def test_peer_over_signature_limit_is_rejected() -> None:
@@ -279,7 +279,7 @@ async def test_revocation_closes_only_revoked_nodes_connections() -> None:
             one.pool.close_unauthorized()
             with trio.fail_after(5), pytest.raises(trio.EndOfChannel):
                 await channel.receive()
-        assert one.metrics.value("connections_revoked") == 2
+        assert one.metrics.value("connections_dropped", reason="revoked") == 2
         with pytest.raises(NotPermitted) as refused:
             await revoked.echo(one)
         assert "gossipcache join" in refused.value.hint

@@ -359,5 +359,5 @@ async def test_unsolicited_reverse_channel_is_closed() -> None:
         assert one.address is not None
         with trio.fail_after(TEST_TIMEOUT_S):
             await two.pool._serve_reverse_channel(one.node_id, [one.address])
-            while not one.metrics.value("connection_errors", error="protocol"):
+            while not one.metrics.value("connections_dropped", reason="protocol"):
                 await trio.testing.wait_all_tasks_blocked(0.001)

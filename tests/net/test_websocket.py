@@ -27,10 +27,9 @@ async def test_messages_over_byte_rate_are_throttled(
     started_at = trio.current_time()
     async with trio.open_nursery() as nursery:
         nursery.start_soon(stream.receive_some)
-        for throttled in range(4):
+        for _ in range(4):
             await far.send_all(encode_frame(bytes(950)))
             assert await stream.receive_message() == bytes(950)
-            assert metrics.value("connections_throttled") == throttled
         nursery.cancel_scope.cancel()
     assert trio.current_time() - started_at > 2.8
 

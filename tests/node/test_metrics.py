@@ -21,6 +21,12 @@ from tests.node.harness import (
 CONTENT = b"x" * 3 * PIECE_BYTES
 
 
+def read_sample(world: SimCluster, machine: str, sample: str, /, **labels: str) -> float:
+    value = world.node(machine).metrics.registry.get_sample_value(f"gossipcache_{sample}", labels)
+    assert value is not None
+    return value
+
+
 def test_histograms_record_command_and_first_byte_latency() -> None:
     async def test(world: SimCluster) -> None:
         path = world.machines["n0"].write_user_file("in", CONTENT)
@@ -35,12 +41,11 @@ def test_histograms_record_command_and_first_byte_latency() -> None:
                 await reader.read(0, 1)
 
         await world.run_on_node("n1", read_twice)
-        timed = world.node("n0").metrics.histograms
-        assert sum(timed["command_duration_seconds", "import", "ok"].counts) == 1
-        timed = world.node("n1").metrics.histograms
-        assert sum(timed["command_duration_seconds", "stat", "not_found"].counts) == 1
-        assert sum(timed["first_byte_seconds",].counts) == 1
-        assert 0 < timed["first_byte_seconds",].sum_s < 1
+        count = "command_duration_seconds_count"
+        assert read_sample(world, "n0", count, command="import", result="ok") == 1
+        assert read_sample(world, "n1", count, command="stat", result="not_found") == 1
+        assert read_sample(world, "n1", "first_byte_seconds_count") == 1
+        assert 0 < read_sample(world, "n1", "first_byte_seconds_sum") < 1
 
     run_in_cluster(test)
 
@@ -50,13 +55,14 @@ def test_gauges_report_store_and_members() -> None:
         path = world.machines["n0"].write_user_file("in", CONTENT)
         request = make_import_request(path, "k")
         await world.run_on_node("n0", partial(SimNode.import_file, request=request))
-        gauges = (await world.node("n0").collect_metrics()).gauges
-        assert gauges["members", "alive"] == 3
-        assert gauges["tasks", "complete"] == 1
-        assert gauges["tasks", "partial"] == gauges["downloads",] == 0
-        assert len(CONTENT) <= gauges["store_used_bytes",] < gauges["store_quota_bytes",]
-        assert gauges["disk_free_bytes",] > 0
-        assert gauges["node_info", node_id(world, "n0"), "n0", "", "peer,scheduler"] == 1
+        await world.node("n0").collect_metrics()
+        read = partial(read_sample, world, "n0")
+        assert read("members", state="alive") == 3
+        assert (read("tasks"), read("downloads")) == (1, 0)
+        assert len(CONTENT) <= read("store_used_bytes") < read("store_quota_bytes")
+        assert read("disk_free_bytes") > 0
+        labels = {"node": node_id(world, "n0"), "name": "n0", "zone": "", "roles": "peer,scheduler"}
+        assert read("node_info", **labels) == 1
 
     run_in_cluster(test)
 
@@ -66,10 +72,9 @@ def test_gauge_counts_under_replicated_tasks() -> None:
         path = world.machines["n0"].write_user_file("in", CONTENT)
         request = make_import_request(path, "k", copies=3)
         await world.run_on_node("n0", partial(SimNode.import_file, request=request))
-        nodes = [world.node(name) for name in ("n0", "n1")]
 
         def short() -> float:
-            return sum(node.metrics.gauges["tasks_under_replicated",] for node in nodes)
+            return sum(read_sample(world, name, "tasks_under_replicated") for name in ("n0", "n1"))
 
         await world.wait_for("reviewed", lambda: True, 100.0)
         assert short() == 0

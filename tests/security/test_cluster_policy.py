@@ -38,7 +38,7 @@ def test_revocation_is_immediate_and_permanent() -> None:
         await cluster.world.export(fourth.name, CID)  # Opens connections to the other nodes.
         await cluster.amend_policy("n0", revoked_nodes=[fourth.identity.node_id])
         assert cluster.states(fourth.name) == {"unknown"}
-        assert cluster.metric("connections_revoked") > 0
+        assert cluster.metric("connections_dropped", reason="revoked") > 0
         await cluster.wait_for_ring(["n0", "n1", "n2"])
         await restart(cluster, fourth.name)  # Its disk is intact.
         await trio.sleep(30.0)

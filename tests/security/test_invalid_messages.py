@@ -42,7 +42,7 @@ def make_announcement(holder: Identity, replica: NodeId, *held: AnnouncedTask) -
 def test_member_record_with_invalid_address_is_rejected(target: Target, host: str) -> None:
     attacker = make_identity(1)
     record = member_record(attacker, Address(host, 1))
-    before = target.victim.metric("gossip_invalid_signatures")
+    before = target.victim.metric("invalid_signatures_gossip")
 
     async def push() -> None:
         async with connect_as(attacker, target.victim) as (pool, victim):
@@ -54,13 +54,13 @@ def test_member_record_with_invalid_address_is_rejected(target: Target, host: st
                 )
 
     trio.run(push)
-    assert target.victim.metric("gossip_invalid_signatures") == before + 1
+    assert target.victim.metric("invalid_signatures_gossip") == before + 1
     target.victim.expect_members(2)
 
 
 def test_member_name_with_control_characters_is_rejected(target: Target) -> None:
     attacker = make_identity(2)
-    before = target.victim.metric("gossip_invalid_signatures")
+    before = target.victim.metric("invalid_signatures_gossip")
     names = ("\x1b[2J", "two\nlines", "\u202e")
     records = tuple(member_record(attacker, Address("127.0.0.1", 9), name) for name in names)
 
@@ -73,7 +73,7 @@ def test_member_name_with_control_characters_is_rejected(target: Target) -> None
                 )
 
     trio.run(push)
-    assert target.victim.metric("gossip_invalid_signatures") == before + 3
+    assert target.victim.metric("invalid_signatures_gossip") == before + 3
     target.victim.expect_members(2)
 
 
@@ -101,7 +101,7 @@ def test_bogus_announcement_does_not_create_holder(target: Target) -> None:
 
 def test_replica_rejects_announcement_when_another_node_signed_it(target: Target) -> None:
     holder = Identity(target.friend.home.ensure_node_key_seed())
-    before = target.victim.metric("announcement_invalid_signatures")
+    before = target.victim.metric("invalid_signatures_announcement")
 
     async def relay() -> None:
         async with connect_as(make_identity(4), target.victim) as (pool, victim):
@@ -111,4 +111,4 @@ def test_replica_rejects_announcement_when_another_node_signed_it(target: Target
                 )
 
     trio.run(relay)
-    assert target.victim.metric("announcement_invalid_signatures") == before + 1
+    assert target.victim.metric("invalid_signatures_announcement") == before + 1

@@ -115,7 +115,11 @@ def test_udp_port_survives_malformed_datagrams(target: Target, what: str, is_sea
 
 
 def test_dropped_datagrams_are_counted(target: Target) -> None:
-    counted = ("datagram_decrypt_failures", "datagrams_malformed", "gossip_cluster_mismatches")
+    counted = (
+        "gossip_dropped_undecryptable",
+        "gossip_dropped_malformed",
+        "gossip_dropped_other_cluster",
+    )
     before = {name: target.victim.metric(name) for name in counted}
     sealing, receiver = make_cipher(OUTSIDER), key_of(target.victim)
     send_datagrams(

@@ -143,10 +143,12 @@ def member_incarnations(node: Node) -> dict[tuple[str, ...], int]:
 
 
 def send_datagram_to_port(node: Node, port: int, datagram: bytes) -> None:
-    before = node.metric("datagram_decrypt_failures")
+    before = node.metric("gossip_dropped_undecryptable")
     with open_udp_socket() as sender:
         sender.sendto(datagram, ("127.0.0.1", port))
-    wait_until(lambda: node.metric("datagram_decrypt_failures") > before, "the datagram is judged")
+    wait_until(
+        lambda: node.metric("gossip_dropped_undecryptable") > before, "the datagram is judged"
+    )
 
 
 @pytest.mark.parametrize("others", [None, FakeCluster("another")], ids=["none", "another"])
@@ -197,17 +199,17 @@ def test_unauthenticated_datagrams_are_dropped_and_counted(recorded: RecordedClu
     cluster_id = recorded.cluster.cluster_id
     record = member_record(OUTSIDER, Address("127.0.0.1", 9), cluster_id=cluster_id)
     plain = encode_gossip(OUTSIDER, record, cluster_id=cluster_id)
-    before = recorded.one.metric("datagram_decrypt_failures")
+    before = recorded.one.metric("gossip_dropped_undecryptable")
     for_another = make_cipher(OUTSIDER).encrypt_datagram(plain, key_of(recorded.two))
     bent = bytearray(recorded.tap.datagrams[0])
     bent[-1] ^= 1
     send_datagrams(recorded.one, plain, for_another, bytes(bent), b"", b"x" * 80)
-    assert recorded.one.metric("datagram_decrypt_failures") == before + 5
-    refused = recorded.one.metric("members_unauthorized")
+    assert recorded.one.metric("gossip_dropped_undecryptable") == before + 5
+    refused = recorded.one.metric("gossip_dropped_unauthorized")
     send_datagrams(
         recorded.one, make_cipher(OUTSIDER).encrypt_datagram(plain, key_of(recorded.one))
     )
-    assert recorded.one.metric("members_unauthorized") == refused + 1
+    assert recorded.one.metric("gossip_dropped_unauthorized") == refused + 1
     recorded.one.expect_members(2)
 
 

@@ -72,4 +72,4 @@ async def test_pool_closes_connection_when_its_role_came_from_retired_key() -> N
         )
         trust.verify_claims(THIEF.node_id, admission)
         honest.pool.close_unauthorized()
-        assert honest.metrics.value("connections_revoked") == 1
+        assert honest.metrics.value("connections_dropped", reason="revoked") == 1

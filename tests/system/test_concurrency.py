@@ -40,7 +40,7 @@ async def test_supervise_restarts_with_exponential_backoff(
     delays = [later - earlier for earlier, later in pairwise(started_at)]
     assert delays == [1, 2, 4, 8, 16, 32, MAX_RESTART_DELAY_S, MAX_RESTART_DELAY_S]
     assert started_at[0] == start
-    assert metrics.value("background_errors") == 8
+    assert metrics.value("background_system_errors") == 8
 
 
 def test_log_errors_does_not_count_not_permitted_as_bug(

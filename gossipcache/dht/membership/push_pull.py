@@ -208,7 +208,7 @@ class PushPull:
                 self._drop_own_address_from_seeds(target)
         except GossipcacheError as error:
             if not isinstance(target, Address):
-                self._metrics.count("member_sync_failures")
+                self._metrics.member_sync_failures.inc()
             self._record_join_failure(seed or target, error)
             was_reached = False
         finally:
@@ -245,7 +245,7 @@ class PushPull:
                 if response.until and response.until <= start:
                     raise ProtocolError("push/pull range cursor did not advance")
                 start = response.until or None
-            self._metrics.count("member_syncs")
+            self._metrics.member_sync_successes.inc()
             return
         raise TimedOut(f"push/pull timed out after {SYNC_TOTAL_TIMEOUT_S:g} s")
 

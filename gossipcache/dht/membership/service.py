@@ -115,12 +115,11 @@ class DatagramTransport:
         if self.datagrams is None or key is None:
             return
         data = self._security.encrypt_datagram(encode_unchecked(message), key)
-        self._metrics.count("datagrams_sent")
-        self._metrics.count("datagram_sent_bytes", len(data))
+        self._metrics.datagram_sent_bytes.inc(len(data))
         try:
             self.datagrams.send_to(data, address)
         except OSError:
-            self._metrics.count("datagram_errors")
+            self._metrics.datagram_errors.inc()
 
     async def receive(self, datagrams: DatagramSocket) -> tuple[Datagram, Address]:
         """Return the next membership message and its source, dispatching others to handlers.
@@ -134,7 +133,7 @@ class DatagramTransport:
             except DatagramRefused:
                 raise
             except OSError:
-                self._metrics.count("datagram_errors")
+                self._metrics.datagram_errors.inc()
                 await trio.sleep(_RECEIVE_RETRY_DELAY_S)
                 continue
             message = self._decode_datagram(data, source)
@@ -145,7 +144,7 @@ class DatagramTransport:
             handler(message)
 
     def _decode_datagram(self, data: bytes, source: Address) -> Any:
-        self._metrics.count("datagrams_received")
+        self._metrics.datagrams_received.inc()
         try:
             if len(data) > _MAX_INCOMING_DATAGRAM_BYTES:
                 raise ProtocolError("datagram is too large")
@@ -154,9 +153,9 @@ class DatagramTransport:
             if isinstance(message, Gossip) and message.sender != derive_node_id(key):
                 raise IntegrityError("datagram sender does not match its key")
         except IntegrityError:
-            self._metrics.count("datagram_decrypt_failures")
+            self._metrics.datagram_decrypt_failures.inc()
         except ProtocolError:
-            self._metrics.count("datagrams_malformed")
+            self._metrics.datagrams_malformed.inc()
         else:
             self._sender_keys[source] = key
             self._sender_keys.move_to_end(source)

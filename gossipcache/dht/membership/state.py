@@ -130,7 +130,7 @@ class MembershipState:
         try:
             member = self._verifier.authorize(member)
         except NotPermitted:
-            self._metrics.count("members_unauthorized")
+            self._metrics.members_unauthorized.inc()
             return
         if current is None:
             self._add_member(member, now, rebroadcast)
@@ -195,10 +195,9 @@ class MembershipState:
         if self._max_foreign_incarnation >= me.incarnation:
             incarnation = next_boot_incarnation(self._max_foreign_incarnation)
         if incarnation > MAX_INCARNATION:
-            self._metrics.count("gossip_incarnations_exhausted")
             return
         self._next_refutation_at = now + GOSSIP_PERIOD_INTERVALS * self._config.probe_interval_s
-        self._metrics.count("gossip_refutations")
+        self._metrics.gossip_refutations.inc()
         self._publish_own_record(incarnation, me.phase)
 
     def find_refuting_records(self, accusations: Iterable[Accusation]) -> tuple[Signed, ...]:
@@ -294,7 +293,6 @@ class MembershipState:
 
     def _remove_revoked(self, current: Member) -> None:
         node = current.node_id
-        self._metrics.count("members_revoked")
         self._timers.cancel(("suspicion", node))
         self._timers.cancel(("forget", node))
         self.queue.discard(node)
@@ -331,7 +329,7 @@ class MembershipState:
             >= _MAX_MEMBER_FRACTION_PER_INVITE * max_members
         )
         if is_invite_full or len(self.table) >= max_members:
-            self._metrics.count("members_over_limit")
+            self._metrics.members_over_limit.inc()
             return
         self._store_member(member)
         self.table.add_probe_target(member.node_id)

@@ -150,7 +150,7 @@ class SwimCore:
         """Handle a decrypted and decoded datagram."""
         sender = NodeId(message.sender)
         if message.cluster_id != self._cluster_id:
-            self._metrics.count("gossip_cluster_mismatches")
+            self._metrics.gossip_cluster_mismatches.inc()
             return []
         if sender == self.table.me.node_id:
             return []
@@ -443,7 +443,7 @@ class SwimCore:
         )
         for item in items:
             if is_throttled:
-                self._metrics.count("gossip_rate_limited")
+                self._metrics.gossip_rate_limited.inc()
                 return
             count_before = self._verifier.verify_count
             try:
@@ -453,7 +453,7 @@ class SwimCore:
                     self.state.apply_accusation(item, now)
                 cost = self._verifier.verify_count - count_before
             except (IntegrityError, ProtocolError):
-                self._metrics.count("gossip_invalid_signatures")
+                self._metrics.gossip_invalid_signatures.inc()
                 cost = INVALID_SIGNATURE_COST
             if cost and sender is not None:
                 self._verify_limiter.charge(self._get_rate_limit_key(sender), cost, now)

@@ -170,7 +170,6 @@ class RecordClient:
         self._config = config
         self._me = me
         self._rpc = rpc
-        self._metrics = metrics
         self._dependencies = dependencies
         self._server: RecordServer | None = None
         """None while this node acts as a peer."""
@@ -354,7 +353,6 @@ class RecordClient:
                     if value is not None
                 }
                 if degraded := [task_id for task_id in batch if task_id in response.degraded]:
-                    self._metrics.count("degraded_reads", len(degraded))
                     records |= await self._peek_records(degraded)
                 for task_id, record in records.items():
                     unexpired = _hide_expired(record, response.wall_s)

@@ -315,7 +315,7 @@ class RecordServer:
                     wall_s = estimate_remote_time(self._env, response.wall_s, sent_at)
                     self._clock_samples[node] = trio.current_time(), wall_s
             except (GossipcacheError, OSError):
-                self._metrics.count("scheduler_requests_failed")
+                pass  # The caller notices that the response is missing.
             finally:
                 outstanding -= 1
                 finished.set()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from dataclasses import dataclass, field
 from pathlib import PurePath
 
@@ -13,6 +14,8 @@ from gossipcache.system.concurrency import log_errors
 from gossipcache.system.env import Env
 from gossipcache.system.journal import Journal
 from gossipcache.system.metrics import Metrics
+
+_log = logging.getLogger(__name__)
 
 
 def format_journal_name(cluster_id: bytes) -> str:
@@ -42,8 +45,8 @@ class WriteAheadLog:
         """Load the journal into the acceptor, starting with an empty one if it is corrupt."""
         try:
             await self._env.workers.run(self._load_journal)
-        except IntegrityError:
-            self._metrics.count("record_journal_corruptions")
+        except IntegrityError as error:
+            _log.warning("starting with an empty record journal: %s", error.message)
             await self._env.workers.run(self._load_journal)
 
     def _load_journal(self) -> None:
@@ -86,7 +89,7 @@ class WriteAheadLog:
                 changes = [(change.key, change.value) for change in batch.changes]
                 await self._env.workers.run(lambda: journal.write(changes))
             except (OSError, GossipcacheError) as error:
-                self._metrics.count("record_journal_failures")
+                self._metrics.record_journal_failures.inc()
                 # Later changes may depend on the failed ones, so they must be rolled back too.
                 later, self._open_batch = self._open_batch, _CommitBatch()
                 batch.error = later.error = error

@@ -76,7 +76,6 @@ class EnrollmentServer:
             try:
                 response = await self._handle_request(request)
             except GossipcacheError as error:
-                self._services.metrics.count("enrollments_rejected")
                 is_busy = isinstance(error, Busy | NotReady | TimedOut)
                 response = HandshakeRefusal(
                     code="busy" if is_busy else "not_permitted", message=error.message[:256]
@@ -132,7 +131,6 @@ class EnrollmentServer:
         credentials = await self._services.env.workers.run(
             lambda: authority.issue_credentials(signed.key, claims, signed_keys, signed_policy)
         )
-        self._services.metrics.count("enrollments_accepted")
         fields = {"admitted": signed.signer, "invite": token.invite, "trusted": is_trusted}
         log_event(self._services, "node admitted", **fields)
         return EnrollmentResponse(

@@ -49,23 +49,29 @@ async def handle_status_request(
 ) -> StatusResponse:
     """Respond with this node's status."""
     records, conflicts = services.records, list_recent_conflicts(services)
+    metrics = services.metrics
     return StatusResponse(
         version=__version__,
         store_bytes=services.store.index.used_bytes,
         quota_bytes=services.store.quota.limit_bytes,
         disk_free_bytes=await measure_free_disk_bytes(services),
-        send_rates=services.metrics.sent.list_rates(),
-        receive_rates=services.metrics.received.list_rates(),
+        send_rates=metrics.sent.list_rates(),
+        receive_rates=metrics.received.list_rates(),
         conflicts=tuple(conflicts[-MAX_LISTED_CONFLICTS:]),
         conflict_count=len(conflicts),
         epoch=records.epoch_counter,
         is_degraded=records.is_degraded,
         offline=tuple(records.list_offline_members()[:MAX_OFFLINE_SCHEDULERS]),
         mirror=MirrorCounts(
-            *(services.metrics.sum(f"mirror_{name}") for name in MirrorCounts.__struct_fields__)
+            hits=metrics.value("mirror_downloads", result="hit"),
+            misses=metrics.value("mirror_downloads", result="miss"),
+            sent_bytes=metrics.value("mirror_sent_bytes"),
+            peer_bytes=metrics.value("mirror_sent_bytes", source="peer"),
+            origin_bytes=metrics.value("mirror_origin_bytes"),
         ),
         patches=PatchCounts(
-            *(services.metrics.sum(f"patch_{name}") for name in PatchCounts.__struct_fields__)
+            received_bytes=metrics.value("patch_received_bytes"),
+            rebuilt_bytes=metrics.value("patch_rebuilt_bytes"),
         ),
     )
 

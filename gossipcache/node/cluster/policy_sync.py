@@ -139,7 +139,6 @@ class PolicyService:
             with suppress(UsageError):
                 merged = merge_policies(self.trust.policy, before)
                 self.trust.apply_update(signing_keys, sign_policy(merged, authority.signing_key))
-        self._metrics.count("policy_updates")
         self._on_change()
         self._broadcast_needed.notify()
         self._schedule_save()
@@ -198,7 +197,7 @@ class PolicyService:
         try:
             self.apply_update(message.signing_keys, message.policy)
         except (IntegrityError, ProtocolError):
-            self._metrics.count("policy_invalid_signatures")
+            self._metrics.policy_invalid_signatures.inc()
 
     # Persistence
 

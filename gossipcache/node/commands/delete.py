@@ -193,7 +193,6 @@ async def _restore_lost_tombstones(services: NodeContext) -> None:
             tombstone = _create_tombstone(services, current)
         with suppress(GossipcacheError):
             await services.records.delete(tombstone, timeout_s=RECORD_TIMEOUT_S)
-            services.metrics.count("deletions_restored")
 
 
 async def _delete_local_copy(services: NodeContext, request: DeleteRequest) -> DeleteResult:

@@ -175,7 +175,7 @@ class TaskReader:
     def _record_time_to_first_byte(self) -> None:
         if self._started_at is not None:
             elapsed_s, self._started_at = trio.current_time() - self._started_at, None
-            self._services.metrics.observe("first_byte_seconds", elapsed_s)
+            self._services.metrics.first_byte_seconds.observe(elapsed_s)
 
     def _split_range(self, start: int, stop: int) -> Iterable[bytes | TaskByteRange]:
         if start >= stop:

@@ -156,7 +156,6 @@ async def _delete_unchanged(services: NodeContext, tasks: list[ListedTask]) -> l
             await delete(services, request)
         except (Conflict, NotPermitted, TaskNotFound):
             return
-        services.metrics.count("members_swept")
         deleted.append(task.digest)
 
     await map_concurrent(tasks, delete_task, limit=MAX_CONCURRENT_MEMBERS)

@@ -75,7 +75,7 @@ async def _keep_conflict(services: NodeContext, reference: Reference) -> None:
         raise NotReady("no scheduler is online")
     name, tag = format_task_name(old.cid, old.tag), _build_copy_manifest(signed).tag
     _log.warning("%s has changed elsewhere; this node's version is kept under tag %s", name, tag)
-    services.metrics.count("write_conflicts")
+    services.metrics.write_conflicts.inc()
     services.recent_conflicts.append((trio.current_time(), TaskName(old.cid, tag)))
 
 

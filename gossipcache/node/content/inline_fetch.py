@@ -199,10 +199,9 @@ def _verify_entry(
     hasher = hashlib.sha256(data) if scheme == "sha256" else blake3(data)
     tree = match_content(manifest.blob, data)
     if tree is None or f"{scheme}:{hasher.hexdigest()}" != manifest.digest:
-        services.metrics.count("inline_files_rejected")
+        services.metrics.inline_files_rejected.inc()
         return None
-    services.metrics.count("inline_files_received")
-    services.metrics.count("inline_received_bytes", len(data))
+    services.metrics.inline_received_bytes.inc(len(data))
     services.metrics.received.add(len(data))
     return InlineContent(data, NewBlob(manifest.blob, tree, data, (manifest.digest,)), source)
 
@@ -226,9 +225,8 @@ async def handle_inline_request(
             page_bytes = sum(reference.size for reference in stored)
             await limits.throttle(limits.upload.create_limiter(), page_bytes)
             found = await services.env.workers.run(lambda: read_small_blobs(services, stored))
-        metrics.count("inline_files_sent", len(found))
         size = sum(map(len, found.values()))
-        metrics.count("inline_sent_bytes", size)
+        metrics.inline_sent_bytes.inc(size)
         metrics.sent.add(size)
 
     def build_entry(key: bytes, reference: Reference | None) -> InlineContentEntry:
@@ -270,5 +268,5 @@ def read_small_blobs(services: NodeContext, references: Iterable[Reference]) -> 
         try:
             found[blob_id] = services.store.read_small(blob_id)
         except (GossipcacheError, OSError):
-            services.metrics.count("piece_read_errors")
+            services.metrics.piece_read_errors.inc()
     return found

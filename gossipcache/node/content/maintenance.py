@@ -227,7 +227,7 @@ async def _scrub(services: NodeContext, blob: Blob) -> None:
             "cannot verify stored file", extra={"fields": fields | {"cause": corrupt.message}}
         )
     elif corrupt:
-        services.metrics.count("pieces_corrupt", len(corrupt))
+        services.metrics.pieces_corrupt.inc(len(corrupt))
         _log.warning("stored file is corrupt", extra={"fields": fields | {"pieces": len(corrupt)}})
         if names and blob.state != "partial":
             await _repair(services, names[0])

@@ -143,5 +143,5 @@ async def _write_patch(
             leaves = plan.changed_leaves[number * share : (number + 1) * share]
             nursery.start_soon(encode, encoder, leaves)
     info, tree = await run(writer.finish)
-    services.metrics.count("patches_created")
+    services.metrics.patches_created.inc()
     return NewBlob(info, tree, staging)

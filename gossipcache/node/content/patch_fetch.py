@@ -91,7 +91,7 @@ async def fetch_patches(
             ):
                 await map_concurrent(missing, fetch, limit=len(route.patches))
         except* (GossipcacheError, OSError, trio.TooSlowError):
-            services.metrics.count("patch_failures", cause="unavailable")
+            services.metrics.patch_failures.labels("unavailable").inc()
         else:
             leases.enter_context(held.pop_all())
     return sum(received.values(), Counter[NodeId]())

@@ -531,7 +531,6 @@ class _PublishBatch:
         for item in items:
             item.record = _build_provisional_record(item)
         await reconciler.apply({item.task_id: item.record for item in items}, durability="required")
-        self._services.metrics.count("provisional_writes", len(items))
         unknown = {item.task_id: item for item in items}
         with trio.move_on_after(ANNOUNCE_TIMEOUT_S):
             while True:

@@ -411,7 +411,6 @@ class Reconciler:
             except TaskNotFound:  # It may have been deleted, so only this node keeps it.
                 self._unconfirmed.pop(task_id, None)
             except GossipcacheError:
-                self._metrics.count("record_replays_failed")
                 return
             else:
                 if (kept := record.manifest) and kept.hash != item.manifest_hash:
@@ -426,8 +425,8 @@ class Reconciler:
                     await self._records.replay(current.signed, BATCH_TIMEOUT_S)
                 except QuorumLost:
                     degraded.append(task_id)
-                except GossipcacheError:  # The replica reports it again.
-                    self._metrics.count("record_replays_failed")
+                except GossipcacheError:
+                    pass  # The replica reports it again.
             self._unknown.pop(task_id, None)
 
         while True:

@@ -307,7 +307,7 @@ async def copy_repair_loop(services: NodeContext) -> None:
     """
     while True:
         seen = services.membership.version
-        services.metrics.set("tasks_under_replicated", await _repair_reported_tasks(services))
+        services.metrics.tasks_under_replicated.set(await _repair_reported_tasks(services))
         is_recent = services.membership.time_since_change_s < REPAIR_INTERVAL_S
         # After a failure, check again sooner, because the replicas hold back tasks for a while.
         with trio.move_on_after(MEMBERSHIP_SETTLE_S if is_recent else REPAIR_INTERVAL_S):
@@ -334,8 +334,6 @@ async def _repair_reported_tasks(services: NodeContext) -> int:
 async def _repair_copies(services: NodeContext, task_ids: Sequence[TaskId]) -> list[CopyGoal]:
     index = services.store.index
     copies = await services.announcer.find_copies(task_ids, RPC_TIMEOUT_S, only_counted=True)
-    if len(copies) < len(task_ids):
-        services.metrics.count("replication_check_failures")
     goals = []
     for task_id, holders in copies.items():
         current = index.find_current(task_id)

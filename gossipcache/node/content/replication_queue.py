@@ -341,7 +341,7 @@ class ReplicationQueue:
                 # A download that ran for another caller has not made the reference pending.
                 await self._add_references([job])
         except (GossipcacheError, OSError) as error:
-            services.metrics.count("replication_failures")
+            services.metrics.replication_failures.inc()
             self._finish_job(job, normalize_error(error))
             return
         if time_slice.cancelled_caught:

@@ -96,8 +96,6 @@ async def _challenge_holders(
         for item, digest in zip(items, response.digests, strict=False):
             if digest == _hash_samples(nonce, node, samples[item.task_id]):
                 provers[item.task_id].append(node)
-            elif digest is not None:
-                services.metrics.count("storage_proof_failures")
         if all(len(nodes) >= required[task_id] for task_id, nodes in provers.items()):
             nursery.cancel_scope.cancel()
 

@@ -134,7 +134,7 @@ class MirrorCounts(CompactRecord, frozen=True):
 
 
 class PatchCounts(CompactRecord, frozen=True):
-    """The totals of a node's `patch_*_bytes` counters since it started."""
+    """The totals of a node's `patch_bytes` counter since it started."""
 
     received_bytes: Count = 0
     rebuilt_bytes: Count = 0

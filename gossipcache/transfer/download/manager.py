@@ -426,7 +426,6 @@ class _SharedDownload:
         except Exception as error:
             outcome = unwrap_single_error(error)
             if self._written is not None:
-                self._downloader.metrics.count("download_sync_failures")
                 fields = {"task": self._signed.task_id, "cause": str(outcome)}
                 _log.warning("failed to sync completed download", extra={"fields": fields})
         finally:

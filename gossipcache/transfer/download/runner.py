@@ -522,7 +522,7 @@ class _DownloadRunner:
                     partial(open_chain, self._downloader.store, self._signed, files)
                 )
             except (IntegrityError, OSError):
-                self._metrics.count("patch_failures", cause="invalid")
+                self._metrics.patch_failures.labels("invalid").inc()
                 return False
             if chain is None:
                 return False
@@ -538,9 +538,9 @@ class _DownloadRunner:
                     continue
                 index = find_first_piece(wanted or missing)
                 if not await self._workers.run(partial(self._rebuild_piece, chain, index)):
-                    self._metrics.count("patch_failures", cause="invalid")
+                    self._metrics.patch_failures.labels("invalid").inc()
                     return False
-                self._metrics.count("patch_rebuilt_bytes", self._blob.piece_length(index))
+                self._metrics.patch_rebuilt_bytes.inc(self._blob.piece_length(index))
                 self._stats.record_patched(index)
                 self._mark_present(index)
                 self._notify_progress()
@@ -689,7 +689,7 @@ class _DownloadRunner:
     def _disconnect_from_parent(self, node: NodeId, fault: str | None) -> None:
         self._connections.pop(node).close()
         if fault is not None:
-            self._metrics.count("parents_dropped")
+            self._metrics.parents_dropped.inc()
             self._stats.record_failure(node)
             self._parent_source.report_failure(node, fault)
 
@@ -712,7 +712,7 @@ class _DownloadRunner:
             self._fail(piece.error)
             return
         if not piece.is_valid:
-            self._metrics.count("pieces_rejected")
+            self._metrics.pieces_rejected.inc()
         self._dispatch_event(PieceReceived(request_id, piece.is_valid))
 
     def _record_pieces(self, received: RecordPiece) -> None:
@@ -722,11 +722,11 @@ class _DownloadRunner:
             if self._has_piece(index):
                 continue  # Already copied from a local blob.
             length = self._blob.piece_length(index)
-            self._metrics.count("pieces_received")
-            self._metrics.count("piece_received_bytes", length)
+            self._metrics.pieces_received.inc()
+            self._metrics.piece_received_bytes.inc(length)
             self._metrics.received.add(length)
             if self._signed.is_patch_view:
-                self._metrics.count("patch_received_bytes", length)
+                self._metrics.patch_received_bytes.inc(length)
             self._stats.record_received(received.parent, index, received.elapsed_s / received.count)
             self._mark_present(index)
         if is_first:

@@ -295,8 +295,7 @@ class UploadSession:
         if scope.cancelled_caught:
             raise NodeUnreachable("timed out sending a piece to a child")
         self._limits.slots.record_duration(trio.current_time() - started_at, count)
-        self._metrics.count("pieces_sent", len(pieces))
-        self._metrics.count("piece_sent_bytes", count)
+        self._metrics.piece_sent_bytes.inc(count)
         self._metrics.sent.add(count)
 
     async def _throttle(self, scope: trio.CancelScope, size_bytes: int) -> None:

@@ -69,15 +69,14 @@ class PieceServer:
 
     async def serve(self, channel: PieceChannel) -> None:
         """Serve a channel until it closes, disconnecting the child on a protocol error."""
-        self._metrics.count("piece_channels")
         try:
             await self._serve_or_refuse(channel)
         except* ProtocolError:
-            self._metrics.count("piece_protocol_errors")
+            self._metrics.piece_protocol_errors.inc()
         except* (trio.EndOfChannel, NodeUnreachable, TaskNotFound):
             pass
         except* (OSError, IntegrityError):
-            self._metrics.count("piece_read_errors")
+            self._metrics.piece_read_errors.inc()
         finally:
             await channel.aclose()
 
@@ -109,7 +108,6 @@ class PieceServer:
         oldest = next(iter(self._channels[busiest]))
         self._remove_channel(busiest, oldest)
         oldest.cancel()
-        self._metrics.count("piece_channels_evicted")
         return True
 
     def _remove_channel(self, child: NodeId, scope: trio.CancelScope) -> None:
@@ -120,7 +118,6 @@ class PieceServer:
 
     async def _refuse_as_busy(self, channel: PieceChannel) -> None:
         await _receive_open_request(channel)
-        self._metrics.count("piece_channels_refused")
         await channel.send(BlobRefused(code="busy"))
 
     async def _serve_blob(self, channel: PieceChannel, scope: trio.CancelScope) -> None:
@@ -130,7 +127,6 @@ class PieceServer:
             lease.enter_context(self._store.lease(blob_id))
             opened = await self._open_blob(blob_id, stack)
             if not isinstance(opened, ServedBlob):
-                self._metrics.count("piece_tasks_refused")
                 await channel.send(BlobRefused(code=opened))
                 return
             self._store.index.touch(blob_id, self._scheduler_time())
@@ -213,7 +209,7 @@ class PieceServer:
             is_disk = isinstance(cause, OSError) and not isinstance(cause, FileNotFoundError)
             return "unreadable" if is_disk else "damaged"
         except OSError:
-            self._metrics.count("piece_read_errors")
+            self._metrics.piece_read_errors.inc()
             return "unreadable"
         return stack.enter_context(closing(ServedBlob(store, self._live_pieces, tree, file, found)))
 

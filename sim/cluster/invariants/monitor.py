@@ -266,7 +266,7 @@ def _measure_gossip_rate(cluster: SimCluster, monitored: _MonitoredNode) -> floa
     """Return the node's average datagram send rate over the last complete window."""
     elapsed_s = cluster.clock.now - monitored.gossip_since
     if elapsed_s >= GOSSIP_RATE_WINDOW_S:
-        sent = int(monitored.instance.node.metrics.value("datagram_sent_bytes"))
+        sent = monitored.instance.node.metrics.value("datagram_sent_bytes")
         monitored.gossip_bytes_per_s = (sent - monitored.gossip_bytes) / elapsed_s
         monitored.gossip_bytes, monitored.gossip_since = sent, cluster.clock.now
         peak = "peak gossip bytes/s"

@@ -814,7 +814,6 @@ def test_node_survives_own_record_with_max_incarnation() -> None:
     cluster.apply_effects(
         2, core.handle_datagram(make_gossip(1, records=(last,)), SOURCE_ADDRESS, cluster.now)
     )
-    assert cluster.metrics.value("gossip_incarnations_exhausted") == 1
     assert core.me == before
 
 

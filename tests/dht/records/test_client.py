@@ -470,7 +470,7 @@ async def test_scheduler_copies_records_from_replicas_when_journal_is_corrupt(
         node.disk.flip_bit(PurePath("/records"), 2000)
         node.start()
         await trio.sleep(10.0)
-        assert node.metrics.value("record_journal_corruptions") == 1
+        assert node.disk.stat(PurePath("/records.bad")) is not None
         assert all(node.service.get_local(one.task_id) is not None for one in tasks)
 
 

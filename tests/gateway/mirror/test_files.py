@@ -8,9 +8,11 @@ from collections import Counter
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager
+from typing import get_args
 
 import pytest
 
+from gossipcache.gateway.mirror.metrics import ByteSource
 from gossipcache.testing import cluster
 from tests.fakes.origin import COMMIT, FakeHub
 from tests.gateway.conftest import LIMIT_S, GatewayClient
@@ -117,13 +119,14 @@ def test_mirror_counts_hits_and_bytes_by_source(gateways: list[GatewayClient]) -
     for gateway in (gateways[0], gateways[0], gateways[1], gateways[2]):
         gateway("GET", build_path("counted"))
     added = read_counters() - before
-    names = ("hits", "misses", "origin_bytes", "sent_bytes")
-    assert [added[f"mirror_{name}_hub"] for name in names] == [3, 1, SIZE, 4 * SIZE]
-    assert added["mirror_peer_bytes_hub"] in (SIZE, 2 * SIZE), "one node may have the second copy"
+    assert (added["mirror_downloads_hub_hit"], added["mirror_downloads_hub_miss"]) == (3, 1)
+    assert added["mirror_origin_bytes_hub"] == SIZE
+    sent = {source: added[f"mirror_sent_bytes_hub_{source}"] for source in get_args(ByteSource)}
+    assert sum(sent.values()) == 4 * SIZE
+    assert sent["peer"] in (SIZE, 2 * SIZE), "one node may have the second copy"
     members = gateways[0].node.client.call("GET", "/v1/overview")["members"]
-    assert (
-        sum(one["usage"]["mirror"]["hits"] for one in members) == read_counters()["mirror_hits_hub"]
-    )
+    hits = sum(one["usage"]["mirror"]["hits"] for one in members)
+    assert hits == read_counters()["mirror_downloads_hub_hit"]
 
 
 def test_mirror_completes_response_when_fetching_node_is_killed() -> None:

@@ -205,8 +205,8 @@ def test_concurrent_exports_share_download() -> None:
         async with trio.open_nursery() as nursery:
             for _ in range(3):
                 nursery.start_soon(world.export, "n1", "report")
-        sent = world.node("n0").metrics.value("pieces_sent")
-        assert sent == 50
+        sent = world.node("n0").metrics.value("piece_sent_bytes")
+        assert sent == 50 * PIECE_BYTES
 
     run_in_cluster(test)
 

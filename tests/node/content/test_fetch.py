@@ -126,8 +126,8 @@ def test_small_file_is_fetched_inline_and_announced() -> None:
         assert result.sources[0].node == node_id(world, "n0")
         assert count_bytes_by_source(result) == {node_id(world, "n0"): 4096}
         assert result.resumed_bytes == 0
-        assert get_metric(world, "n0", "inline_files_sent") == 1
-        assert get_metric(world, "n0", "piece_channels") == 0
+        assert get_metric(world, "n0", "inline_sent_bytes") == 4096
+        assert get_metric(world, "n0", "piece_sent_bytes") == 0
         found = await world.stat("n2", "task 0")
         assert {holder.name for holder in found.holders if holder.complete} == {"n0", "n1"}
 
@@ -144,7 +144,7 @@ def test_first_read_of_small_file_takes_one_round_trip() -> None:
                 assert await reader.read(0, reader.size) == make_small_content(number)
             took_s = trio.current_time() - started
         assert 0.1 <= took_s < 0.15
-        assert get_metric(world, "n0", "piece_channels") == 0
+        assert get_metric(world, "n0", "piece_sent_bytes") == 0
 
     run_in_cluster(test, nodes=2)
 
@@ -158,8 +158,8 @@ def test_content_up_to_inline_limit_is_fetched_inline(size: int) -> None:
             assert outcome.size == size
         assert read(world, "n1", "out 1") == make_small_content(1, size)
         distinct = {make_small_content(number, size) for number in range(2)}
-        assert get_metric(world, "n0", "inline_files_sent") == len(distinct)
-        assert get_metric(world, "n0", "piece_channels") == 0
+        assert get_metric(world, "n0", "inline_sent_bytes") == len(distinct) * size
+        assert get_metric(world, "n0", "piece_sent_bytes") == 0
 
     run_in_cluster(test)
 
@@ -168,8 +168,8 @@ def test_content_above_inline_limit_is_downloaded_in_pieces() -> None:
     async def test(world: SimCluster) -> None:
         await import_small(world, "n0", 1, MAX_INLINE_CONTENT_BYTES + 1)
         await export_one(world, "n1", 0)
-        assert get_metric(world, "n0", "inline_files_sent") == 0
-        assert get_metric(world, "n0", "piece_channels") > 0
+        assert get_metric(world, "n0", "inline_sent_bytes") == 0
+        assert get_metric(world, "n0", "piece_sent_bytes") > 0
 
     run_in_cluster(test)
 
@@ -185,8 +185,8 @@ def test_batch_export_fetches_inline_from_holder() -> None:
         assert [read(world, "n4", f"out {one}") for one in (0, 99, 199)] == [
             make_small_content(one) for one in (0, 99, 199)
         ]
-        assert get_metric(world, "n0", "inline_files_sent") == 200
-        assert get_metric(world, "n0", "piece_channels") == 0
+        assert get_metric(world, "n0", "inline_sent_bytes") == 200 * 4096
+        assert get_metric(world, "n0", "piece_sent_bytes") == 0
         announced = world.node("n4").services.announcer
         await trio.sleep(1.0)
         tasks = list(world.node("n4").services.store.index.iter_current())
@@ -235,7 +235,7 @@ def test_inline_content_for_another_blob_is_ignored() -> None:
         wrap_inline_handler(world, "n0", change_blob_id)
         await export_one(world, "n1", 0)
         assert get_metric(world, "n1", "inline_files_rejected") == 0
-        assert get_metric(world, "n0", "piece_channels") > 0
+        assert get_metric(world, "n0", "piece_sent_bytes") > 0
 
     run_in_cluster(test)
 
@@ -286,7 +286,7 @@ def test_inline_fetch_falls_back_to_another_holder() -> None:
         wrap_inline_handler(world, "n0", never_respond)
         for number in range(8):
             await export_one(world, "n1", number)
-        assert get_metric(world, "n1", "inline_files_received") == 8
+        assert get_metric(world, "n1", "inline_received_bytes") == 8 * 4096
 
     run_in_cluster(test)
 

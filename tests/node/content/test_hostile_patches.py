@@ -121,7 +121,7 @@ async def check_export(world: SimCluster, within_s: float = 1.0) -> None:
 
 
 def count_failures(world: SimCluster) -> int:
-    return world.node(VICTIM).services.metrics.sum("patch_failures")
+    return world.node(VICTIM).services.metrics.value("patch_failures")
 
 
 async def expect_empty_stores(world: SimCluster) -> None:

@@ -69,7 +69,7 @@ def test_small_content_is_replicated_inline() -> None:
             assert done.copies == 2
             async with world.node("n1").open_reader(TaskQuery("name"), local=True) as reader:
                 assert await reader.read(0, 9) == content
-        assert world.node("n0").metrics.snapshot().get("piece_channels", 0) == 0
+        assert world.node("n0").metrics.value("piece_sent_bytes") == 0
 
     run_in_cluster(test, nodes=2)
 
@@ -517,7 +517,8 @@ def test_gauge_counts_tasks_beyond_sample_when_no_node_can_take_copies(
         for number in range(10):
             await world.import_content("n0", f"part-{number}", 100, copies=2)
         await trio.sleep(70.0)
-        assert world.node("n0").metrics.gauges["tasks_under_replicated",] == 10
+        registry = world.node("n0").metrics.registry
+        assert registry.get_sample_value("gossipcache_tasks_under_replicated") == 10
 
     monkeypatch.setattr(holder_index, "UNDER_REPLICATED_SAMPLE_SIZE", 4)
     run_in_cluster(test, nodes=1)

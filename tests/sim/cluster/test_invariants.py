@@ -241,7 +241,7 @@ def test_stream_leak_is_reported() -> None:
 def test_excessive_gossip_is_reported() -> None:
     async def body(ctx: ScenarioContext) -> None:
         await ctx.cluster.start_cluster(ctx.nodes)
-        ctx.cluster.node("n0").metrics.count("datagram_sent_bytes", 10_000_000)
+        ctx.cluster.node("n0").metrics.datagram_sent_bytes.inc(10_000_000)
         await trio.sleep(11)
 
     assert any("gossip bytes/s" in violation for violation in run_test_scenario(body).violations)

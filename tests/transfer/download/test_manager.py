@@ -154,7 +154,7 @@ async def test_wait_for_piece_returns_before_download_completes(
 
 
 async def test_deletion_fails_all_consumers(
-    bench: ManagerHarness, autojump_clock: MockClock
+    bench: ManagerHarness, autojump_clock: MockClock, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with bench.downloads.join(REFERENCE) as one, bench.downloads.join(REFERENCE) as other:
         await trio.sleep(2.5)
@@ -162,7 +162,7 @@ async def test_deletion_fails_all_consumers(
         for handle in (one, other):
             with pytest.raises(TaskNotFound):
                 await handle.wait_for_piece(20)
-    assert bench.child.metrics.value("download_sync_failures") == 0
+    assert "failed to sync" not in caplog.text
 
 
 class BlockedSync:
@@ -234,7 +234,6 @@ async def test_failed_sync_raises_from_wait_durable(
         with pytest.raises(OSError):
             await handle.wait_durable()
     assert not bench.child.harness.blob().is_complete
-    assert bench.child.metrics.value("download_sync_failures") == 1
 
 
 async def test_deletion_during_sync_is_not_undone(

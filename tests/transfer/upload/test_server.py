@@ -197,7 +197,6 @@ async def test_server_refuses_unknown_blob(
     async with open_channel(parent) as channel:
         await channel.send(make_open_request(manifest_for(b"other", generation=2)))
         assert await channel.receive() == BlobRefused(code="not_found")
-    assert parent.metrics.value("piece_tasks_refused") == 2
 
 
 async def test_partial_holder_announces_and_serves_new_pieces_immediately(
