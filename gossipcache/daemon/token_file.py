@@ -75,7 +75,7 @@ def parse_token_file(text: str, name: str) -> tuple[Token, ...]:
         if permission is None or len(words) < 2 or not words[1].isascii():
             raise UsageError(
                 f"invalid {source}: expected a permission and a token",
-                "use `read TOKEN`, `write TOKEN` or `admin TOKEN`",
+                "use `read TOKEN` or `write TOKEN`",
             )
         secret, options = words[1], _parse_options(words[2:], source)
         if len(secret) < MIN_TOKEN_LENGTH:

@@ -1,9 +1,9 @@
 """Authenticate and authorize gateway requests.
 
-Without a token file, the gateway listens only on loopback and every local user may read and write.
-With one, every request needs a token, even on loopback. A missing or empty file is an error and
-never grants access. Cross-site browser requests are rejected in both modes, except for presigned S3
-URLs that a token has signed.
+Without a token file, the gateway listens only on loopback. Every local user may read, but only the
+node's user and root may write. With a token file, every request needs a token, even on loopback. A
+missing or empty file is an error and never grants access. Cross-site browser requests are rejected
+in both modes, except for presigned S3 URLs that a token has signed.
 """
 
 from __future__ import annotations
@@ -18,12 +18,13 @@ from typing import Literal, get_args
 
 from gossipcache.errors import NotPermitted, Unauthenticated
 from gossipcache.httpd.cross_site import check_host, check_same_origin
-from gossipcache.httpd.exchange import HttpRequest
+from gossipcache.httpd.exchange import Exchange, HttpRequest
 from gossipcache.model.ids import Address
 
-Permission = Literal["read", "write", "admin"]
-"""Each permission includes the preceding ones. `admin` allows changes to the node itself."""
+Permission = Literal["read", "write"]
+"""`write` includes `read`."""
 PERMISSIONS: tuple[Permission, ...] = get_args(Permission)
+_PROXY_HEADER_PREFIXES = ("forwarded", "via", "x-forwarded-", "x-real-ip")
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,7 +41,7 @@ class Token:
 
 
 ANONYMOUS = Token("write")
-"""The rights of every client of a gateway that has no token file."""
+"""The token of every client of a gateway that has no token file. See `check_may_write`."""
 
 current_token: ContextVar[Token] = ContextVar("token", default=ANONYMOUS)
 """The token of the request that is being handled."""
@@ -63,6 +64,23 @@ class AccessPolicy:
         if self.tokens is None:
             check_host(request, self._address)
         check_same_origin(request, allow_links=allow_links)
+
+    async def check_may_write(self, exchange: Exchange, token: Token) -> None:
+        """Raise `NotPermitted` unless the client, which has presented `token`, may write."""
+        if token.permission != "write":
+            raise NotPermitted(
+                "cannot write: the token grants only read access", "use a token with write access"
+            )
+        if self.tokens is not None:
+            return
+        hint = "restart the node with --gateway-tokens FILE, and use a token with write access"
+        # The socket table shows the user who runs a proxy, and not the proxy's client.
+        if any(name.startswith(_PROXY_HEADER_PREFIXES) for name in exchange.request.headers):
+            raise NotPermitted("cannot write through a proxy: the gateway has no tokens", hint)
+        if not await exchange.is_from_own_user_or_root():
+            raise NotPermitted(
+                "cannot write: without tokens, only the node's user and root may write", hint
+            )
 
     def find_request_token(self, request: HttpRequest) -> Token | None:
         """Return the token in the request's Authorization header, or None unless it is valid."""
@@ -101,15 +119,6 @@ def require_authenticated(token: Token | None) -> Token:
     if token is None:
         raise Unauthenticated("missing, invalid or expired token", "pass a token as the password")
     return token
-
-
-def check_permission(granted: Permission, needed: Permission) -> None:
-    """Raise `NotPermitted` if the granted permission does not include the required one."""
-    if PERMISSIONS.index(granted) < PERMISSIONS.index(needed):
-        raise NotPermitted(
-            f"permission denied: the token grants {granted} access, but {needed} is required",
-            f"use a token with {needed} access",
-        )
 
 
 def _parse_basic_password(credentials: str) -> str:

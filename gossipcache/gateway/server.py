@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 import trio
 
 from gossipcache.errors import GossipcacheError
-from gossipcache.gateway.auth import AccessPolicy, Token, check_permission, current_token
+from gossipcache.gateway.auth import AccessPolicy, Token, current_token
 from gossipcache.gateway.frontend import Frontend, FrontendContext
 from gossipcache.gateway.huggingface.api import HubFrontend
 from gossipcache.gateway.objects import ObjectStore
@@ -76,7 +76,8 @@ class Gateway:
         if self._load_tokens is not None:
             self._access.tokens = await self._load_tokens()
         token = await frontend.authenticate(exchange)
-        check_permission(token.permission, frontend.get_required_permission(request))
+        if frontend.get_required_permission(request) == "write":
+            await self._access.check_may_write(exchange, token)
         current_token.set(token)
         current_caller.set(Caller("gateway", token.label, exchange.client_host))
         with collect_warnings() as exchange.warnings:

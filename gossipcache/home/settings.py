@@ -215,7 +215,7 @@ def check_network_settings(settings: Settings, *, in_cluster: bool) -> None:
         return
     if settings["gateway.tokens"] is None:
         raise NotPermitted(
-            f"cannot serve --gateway on {gateway} without tokens: anyone could read and write",
+            f"cannot serve --gateway on {gateway} without tokens: anyone could read the cache",
             "pass a file of access tokens with --gateway-tokens",
         )
     if settings["gateway.cert"] is None and not settings["insecure_plaintext"]:

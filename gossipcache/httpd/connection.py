@@ -18,6 +18,8 @@ import trio
 
 from gossipcache.errors import Busy
 from gossipcache.httpd.body import BODY_BUFFER_BYTES, RawBodyReader
+from gossipcache.httpd.socket_table import find_socket_owner
+from gossipcache.model.ids import Address
 from gossipcache.system.concurrency import run_in_thread
 from gossipcache.system.fd_passing import FD_ANCILLARY_BYTES, pack_fds, unpack_fds
 
@@ -150,6 +152,7 @@ class ServerConnection:
         if not is_unix_socket:
             with suppress(OSError):  # The client has already reset the connection.
                 self.host = self._socket.getpeername()[0]
+        self._client_uid: int | None = None
         self._stream: trio.abc.Stream = stream
         self.scheme = "http"
         if tls is not None:
@@ -173,6 +176,18 @@ class ServerConnection:
         """Whether the client requests the rest of the current response again if we abort it."""
         self._unsent: list[memoryview] = []
         """Bytes left over from a cancelled `send`. They go out first, to keep the framing valid."""
+
+    async def find_client_uid(self) -> int | None:
+        """Return the uid of a TCP client, or None unless it is a connected local process."""
+        if self._client_uid is None:
+            with suppress(OSError):  # The client has reset the connection.
+                client = Address(*self._socket.getpeername()[:2])
+                server = Address(*self._socket.getsockname()[:2])
+                uid = await run_in_thread(partial(find_socket_owner, client, server))
+                # After a reset, another user's connection can have the same addresses.
+                self._socket.getpeername()
+                self._client_uid = uid
+        return self._client_uid
 
     async def acquire_slot(self) -> None:
         """Mark the connection as authenticated and acquire a slot for it, or raise `Busy`."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import os
 import re
 from collections.abc import AsyncGenerator, Callable, Collection, Sequence
 from contextlib import aclosing
@@ -16,6 +17,7 @@ import trio
 
 from gossipcache.errors import GossipcacheError, UsageError
 from gossipcache.httpd.connection import Headers, ServerConnection, build_response_head, close_fds
+from gossipcache.httpd.socket_table import ROOT_UID
 from gossipcache.model.warnings import WARNING_HEADER
 from gossipcache.system.filesystem import Buffer
 
@@ -101,6 +103,10 @@ class Exchange:
     def client_host(self) -> str:
         """The IP address of a TCP client."""
         return self._connection.host
+
+    async def is_from_own_user_or_root(self) -> bool:
+        """Return whether a TCP client is known to run as the same user as we do, or as root."""
+        return await self._connection.find_client_uid() in (os.geteuid(), ROOT_UID)
 
     def take_fd(self) -> int | None:
         """Return the file descriptor sent with the request, if any. The caller must close it."""

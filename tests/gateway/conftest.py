@@ -19,11 +19,10 @@ from tests.forkserver import ForkedProcess
 LIMIT_S = 30.0
 READ_TOKEN = "token-for-reading"
 WRITE_TOKEN = "token-for-writing"
-ADMIN_TOKEN = "token-for-the-admin"
 
 
 def write_token_file(path: Path) -> None:
-    path.write_text(f"read {READ_TOKEN}\nwrite {WRITE_TOKEN}\nadmin {ADMIN_TOKEN}\n")
+    path.write_text(f"read {READ_TOKEN}\nwrite {WRITE_TOKEN}\n")
     path.chmod(0o640)
 
 

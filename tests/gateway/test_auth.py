@@ -15,13 +15,13 @@ from gossipcache.httpd.exchange import HttpRequest
 from gossipcache.model.ids import Address
 from gossipcache.testing import cluster
 from tests.gateway.conftest import (
-    ADMIN_TOKEN,
     LIMIT_S,
     READ_TOKEN,
     WRITE_TOKEN,
     GatewayClient,
     write_token_file,
 )
+from tests.gateway.huggingface.test_api import import_model
 
 
 def bearer(token: str) -> dict[str, str]:
@@ -40,7 +40,7 @@ def test_token_permissions_are_enforced(token_gateway: GatewayClient) -> None:
     assert token_gateway("PUT", "/cache/x", b"data", {"Authorization": "Basic ?"}).status == 401
     assert token_gateway("PUT", "/cache/x", b"data", bearer(READ_TOKEN)).status == 403
     assert token_gateway("PUT", "/cache/x", b"data", bearer(WRITE_TOKEN)).status == 201
-    assert token_gateway("PUT", "/cache/x", b"data", basic_auth(ADMIN_TOKEN)).status == 201
+    assert token_gateway("PUT", "/cache/x", b"data", basic_auth(WRITE_TOKEN)).status == 201
     assert token_gateway("GET", "/cache/x").status == 401
     assert token_gateway("GET", "/cache/x", headers=basic_auth(READ_TOKEN)).body == b"data"
     assert token_gateway("DELETE", "/cache/x", headers=bearer(READ_TOKEN)).status == 403
@@ -74,10 +74,11 @@ def test_every_listener_refuses_cross_site_requests() -> None:
         {"Sec-Fetch-Site": "cross-site"} | frame,
     ]
     paths = {
-        "gateway": ["/cache/", "/s3/", "/v2/", "/ui/", "/api/whoami-v2"],
+        "gateway": ["/cache/", "/s3/", "/v2/", "/ui/", "/api/models/me/model"],
         "metrics": ["/metrics"],
     }
     with cluster(nodes=1, settings=settings) as (node,):
+        import_model(node, "me/model", {"config.json": b"{}"})
         for listener, listener_paths in paths.items():
             door = GatewayClient(node, listener)
             for path in listener_paths:

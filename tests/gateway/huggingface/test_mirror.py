@@ -136,6 +136,9 @@ class Recorder:
     async def authenticate(self, verify: Callable[[], object], **_options: object) -> object:
         return verify()
 
+    async def is_from_own_user_or_root(self) -> bool:
+        return True
+
     async def read_body(self, _limit_bytes: int = 0) -> bytes:
         return self.request_body
 
