@@ -5,7 +5,7 @@ do not reformat it. An invite token (`gc1-...`) has these fields, with sizes in 
 
     root hash   SHA-256 of the root certificate, truncated (16)
     key hash    SHA-256 of the public signing key, truncated (12)
-    claims      invite ID (5), roles (1), expiry in Unix minutes or 0 (4), uses or 0 (2), MAC (16)
+    claims      invite ID (5), role (1), expiry in Unix minutes or 0 (4), uses or 0 (2), MAC (16)
     addresses   for each: length, plus 128 for a host name (1), host, port (2)
     checksum    SHA-256 of the above, truncated, to detect typos (3)
 
@@ -25,15 +25,13 @@ import ipaddress
 import struct
 from collections.abc import Iterable
 from dataclasses import dataclass
+from enum import IntEnum
 
 from gossipcache.errors import NotPermitted, UsageError
 from gossipcache.model.ids import INVITE_ID_BYTES, Address
 from gossipcache.protocol.signing import Identity, PublicKey
 
 INVITE_PREFIX, TRANSFER_CODE_PREFIX = "gc1", "gs1"
-ROLE_PEER, ROLE_SCHEDULER, ROLE_AUTO_SCHEDULER, ROLE_CONFINED = 1, 2, 4, 8
-"""Role flags. `ROLE_AUTO_SCHEDULER` grants the scheduler role, which the node exercises only while
-the cluster has fewer than `WANTED_SCHEDULERS`. See `Admission` for `ROLE_CONFINED`."""
 WANTED_SCHEDULERS = 5
 MAX_INVITE_USES = 1000
 ROOT_HASH_BYTES, KEY_HASH_BYTES = 16, 12
@@ -45,12 +43,22 @@ MAX_TOKEN_ADDRESSES = 3
 _HOSTNAME_FLAG = 0x80
 
 
+class InviteRole(IntEnum):
+    """What the nodes that join with an invite become."""
+
+    PEER = 1
+    """Untrusted. They may write only the prefixes that the policy grants to the invite."""
+    SCHEDULER = 2
+    AUTO = 3
+    """Trusted, and schedulers while the cluster has fewer than `WANTED_SCHEDULERS`."""
+
+
 @dataclass(frozen=True, slots=True)
 class InviteClaims:
     """What an invite token grants."""
 
     invite: bytes
-    roles: int
+    role: InviteRole
     expires_at: float | None = None
     """A Unix timestamp, which the token rounds up to a minute."""
     max_uses: int | None = None
@@ -74,7 +82,7 @@ def sign_invite_claims(signing_key: Identity, claims: InviteClaims) -> bytes:
     """Pack an invite's claims and append a MAC."""
     expires_at = claims.expires_at
     minutes = 0 if expires_at is None else min(max(1, -int(-expires_at // 60)), 2**32 - 1)
-    fields = _CLAIMS_STRUCT.pack(claims.invite, claims.roles, minutes, claims.max_uses or 0)
+    fields = _CLAIMS_STRUCT.pack(claims.invite, claims.role, minutes, claims.max_uses or 0)
     return fields + _compute_mac(signing_key, fields)
 
 
@@ -88,10 +96,10 @@ def verify_invite_claims(token: bytes, signing_key: Identity, now: float) -> Inv
         mac, _compute_mac(signing_key, fields)
     ):
         raise NotPermitted("invite token is no longer valid", _NEW_INVITE_HINT)
-    invite, roles, minutes, max_uses = _CLAIMS_STRUCT.unpack(fields)
+    invite, role, minutes, max_uses = _CLAIMS_STRUCT.unpack(fields)
     if minutes and now >= minutes * 60:
         raise NotPermitted("invite token has expired", _NEW_INVITE_HINT)
-    return InviteClaims(invite, roles, minutes * 60 or None, max_uses or None)
+    return InviteClaims(invite, InviteRole(role), minutes * 60 or None, max_uses or None)
 
 
 def _compute_mac(signing_key: Identity, fields: bytes) -> bytes:

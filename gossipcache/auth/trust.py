@@ -88,8 +88,6 @@ class NodeClaims:
     roles: frozenset[str]
     invite: bytes = b""
     signing_key: PublicKey = b""
-    is_confined: bool = False
-    """See `Admission`. Certificates do not carry this."""
 
 
 class TrustStore:
@@ -197,17 +195,17 @@ class TrustStore:
 
         `publisher` is None if the task does not exist.
         """
-        roles, claims = self._get_roles(node), self.cached_claims(node)
-        if "scheduler" in roles:
+        if self.is_trusted(node):
             return True
-        if not roles or claims is None or self.policy is None:
-            return False
-        return may_peer_write(
-            cid,
-            is_foreign=publisher not in (None, node),
-            confined_invite=claims.invite if claims.is_confined else None,
-            grants=self.policy.grants,
-        )
+        is_foreign = publisher not in (None, node)
+        return may_peer_write(cid, self.list_prefixes(node), is_foreign=is_foreign)
+
+    def list_prefixes(self, node: NodeId) -> tuple[str, ...]:
+        """Return the prefixes that the policy grants to the invite of an admitted node."""
+        claims = self.cached_claims(node)
+        if claims is None or self.policy is None or not self.is_admitted(node):
+            return ()
+        return tuple(grant.prefix for grant in self.policy.grants if grant.invite == claims.invite)
 
     def authorize_member(
         self, node: NodeId, claimed: frozenset[str], admission: bytes
@@ -224,18 +222,6 @@ class TrustStore:
         """Return the claims of the node's most recently verified admission, if any."""
         cached = self._admissions.get(node)
         return None if cached is None else cached[1]
-
-    def quota_group(self, node: NodeId) -> bytes | None:
-        """Return the key of the quota that `node` counts against, or None if it is exempt.
-
-        Peers that joined with the same invite share a quota. Trusted members are exempt.
-        """
-        if not self.cluster.requires_admission:
-            return None
-        claims = self.cached_claims(node)
-        if claims is None:
-            return b""  # Unknown nodes all share one quota.
-        return None if "scheduler" in claims.roles else claims.invite
 
     def has_current_admission(self, node: NodeId) -> bool:
         """Return whether the node's admission was signed with the current signing key."""
@@ -268,13 +254,7 @@ class TrustStore:
 
 
 def _claims_from_admission(admission: Admission, key: PublicKey) -> NodeClaims:
-    return NodeClaims(
-        NodeId(admission.node_id),
-        frozenset(admission.roles),
-        admission.invite,
-        key,
-        admission.is_confined,
-    )
+    return NodeClaims(NodeId(admission.node_id), frozenset(admission.roles), admission.invite, key)
 
 
 # Certificates
@@ -290,12 +270,10 @@ class CertificateAuthority:
     signing_key: Identity
     signing_certificate: str
 
-    def admit(
-        self, key: PublicKey, roles: Iterable[Role], invite: bytes, *, is_confined: bool = False
-    ) -> tuple[str, bytes]:
+    def admit(self, key: PublicKey, roles: Iterable[Role], invite: bytes) -> tuple[str, bytes]:
         """Issue a certificate chain (PEM) and an admission for the public key `key`."""
         sorted_roles, node = tuple(sorted(roles)), derive_node_id(key)
-        admission = Admission(self.cluster.cluster_id, node, sorted_roles, invite, is_confined)
+        admission = Admission(self.cluster.cluster_id, node, sorted_roles, invite)
         leaf = _issue_certificate(
             key, self.signing_key, self.signing_key.public_key, roles=sorted_roles, invite=invite
         )
@@ -306,7 +284,7 @@ class CertificateAuthority:
     ) -> IssuedCredentials:
         """Admit the public key `key` with `claims`. A trusted member also gets the signing key."""
         roles = tuple(sorted(role for role in ALL_ROLES if role in claims.roles))
-        chain, admission = self.admit(key, roles, claims.invite, is_confined=claims.is_confined)
+        chain, admission = self.admit(key, roles, claims.invite)
         is_trusted = "scheduler" in roles
         return IssuedCredentials(
             chain=chain,

@@ -5,7 +5,7 @@ from __future__ import annotations
 import shlex
 import sys
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -38,15 +38,15 @@ from gossipcache.model.ids import (
     selector_matches_node,
 )
 from gossipcache.model.units import (
-    format_count,
+    format_age,
     format_truncated_list,
     parse_duration_with_unit,
 )
 
-DEFAULT_INVITE_TTL = "30d"
+TRUSTED_INVITE_TTL_S = 3600.0
+PEER_INVITE_TTL_S = 30 * 86_400.0
+TRUST_NOTICE = "may write every name, admit machines and change the cluster's settings"
 MAX_LISTED_NODES = 20
-MIN_RECOMMENDED_SCHEDULERS = 3
-"""Equal to the number of record replicas. With fewer, a single failure breaks the quorum."""
 SOLE_COPY_SEARCH_TIMEOUT_S = 5.0
 """How long to search for files that a revocation would make unavailable."""
 _RECOVERY_HINT = "use the recovery file that was written when the cluster was created"
@@ -54,32 +54,31 @@ _RECOVERY_HINT = "use the recovery file that was written when the cluster was cr
 
 @click.command(
     "invite",
-    epilog=format_examples("cluster invite --ttl 30d", "cluster invite --write models/ --uses 8"),
+    epilog=format_examples("cluster invite", "cluster invite --write models/ --uses 8"),
 )
-@click.option("--role", type=click.Choice(("peer", "scheduler", "auto")), default="peer",
-              help="Role of the new nodes. Schedulers store metadata and admit nodes; a cluster"
-              " needs 3 to 15. With 'auto', nodes are trusted like schedulers, and act as one"
-              " whenever the cluster has fewer than five.",
-              show_default=True)  # fmt: skip
-@click.option("--ttl", default=DEFAULT_INVITE_TTL, metavar="DURATION",
-              help="Lifetime of the token, or 'none'.", show_default=True)  # fmt: skip
+@click.option("--role", type=click.Choice(("auto", "scheduler")),
+              help="With 'auto', the default, a trusted machine acts as a scheduler whenever the"
+              " cluster has fewer than five. With 'scheduler', it always does.")  # fmt: skip
+@click.option("--ttl", metavar="DURATION",
+              help="Lifetime of the token, or 'none' (default: 1h, or 30d with --write or"
+              " --read-only).")  # fmt: skip
 @click.option("--address", "addresses", multiple=True, metavar="HOST:PORT",
               help="Address or DNS name that new nodes contact (default: the current schedulers)."
               " Can be repeated.")  # fmt: skip
 @click.option("--uses", type=click.IntRange(min=1), metavar="N",
               help="Admit at most N machines (default: any number).")  # fmt: skip
 @click.option("--write", "prefixes", multiple=True, metavar="PREFIX",
-              help="Let the peers write every name that starts with PREFIX, and no others. Can be"
-              " repeated.")  # fmt: skip
-@click.option("--read-only", is_flag=True, help="Do not let the peers write any name.")
+              help="Let the machines write every name that starts with PREFIX, and no others."
+              " Can be repeated.")  # fmt: skip
+@click.option("--read-only", is_flag=True, help="Do not let the machines write any name.")
 @click.option("-O", "--output", "target", metavar="FILE",
               help="Write the token to FILE, with mode 0600.")  # fmt: skip
 @global_options
 @pass_options
 def invite_command(
     options: GlobalOptions,
-    role: str,
-    ttl: str,
+    role: str | None,
+    ttl: str | None,
     addresses: tuple[str, ...],
     uses: int | None,
     prefixes: tuple[str, ...],
@@ -88,21 +87,23 @@ def invite_command(
 ) -> None:
     """Create an invite token for adding machines.
 
-    By default, the machines are peers, which may create names and change those that they published.
+    The machines are trusted, so protect the token like root. --write and --read-only are narrower.
     Expiry does not affect nodes that have already joined.
     """
     if prefixes and read_only:
         raise click.UsageError("--write and --read-only cannot be combined")
-    ttl_s = 0.0 if ttl == "none" else parse_duration_with_unit(ttl)
-    client = ControlClient(options.home)
-    body: dict[str, object] = {"ttl_s": ttl_s, "addresses": addresses}
-    if role != "auto":
-        body["role"] = role
+    is_trusted = not (prefixes or read_only)
+    if role is not None and not is_trusted:
+        raise click.UsageError("--role cannot be combined with --write or --read-only")
+    if ttl is None:
+        ttl_s = TRUSTED_INVITE_TTL_S if is_trusted else PEER_INVITE_TTL_S
+    else:
+        ttl_s = 0.0 if ttl == "none" else parse_duration_with_unit(ttl)
+    default_role = "auto" if is_trusted else "peer"
+    body = {"role": role or default_role, "ttl_s": ttl_s, "addresses": addresses, "write": prefixes}
     if uses is not None:
         body["uses"] = uses
-    if prefixes or read_only:
-        body["write"] = prefixes
-    invite = client.call("POST", "/v1/invites", body=body)
+    invite = ControlClient(options.home).call("POST", "/v1/invites", body=body)
     if target is not None:
         write_private_file(Path(target).absolute(), invite["code"].encode() + b"\n")
         join_line = shlex.join(("gossipcache", "join", target))
@@ -111,20 +112,25 @@ def invite_command(
     options.print_result({**invite, "join": join_line}, lambda: [join_line])
     if not options.is_json:
         # This goes to stderr, so that stdout can be piped into `gossipcache join -`.
+        rights = _describe_rights(is_trusted, prefixes)
+        options.notify(f"a machine that joins {_describe_lifetime(ttl_s)} {rights}")
         options.print_hint(f"run 'gossipcache cluster revoke {invite['invite']}' to revoke it")
-    if role == "peer":
-        _warn_if_few_schedulers(options, client)
 
 
-def _warn_if_few_schedulers(options: GlobalOptions, client: ControlClient) -> None:
-    members = client.call("GET", "/v1/members")["members"]
-    count = sum("scheduler" in node["roles"] and node["state"] == "alive" for node in members)
-    if count < MIN_RECOMMENDED_SCHEDULERS:
-        options.warn(
-            f"the cluster has only {format_count(count, 'live scheduler')}; at least"
-            f" {MIN_RECOMMENDED_SCHEDULERS} are needed to tolerate a failure",
-            "run 'gossipcache cluster invite --role auto' to add trusted machines as schedulers",
-        )
+def _describe_rights(is_trusted: bool, prefixes: Sequence[str]) -> str:
+    if is_trusted:
+        return f"is trusted: it {TRUST_NOTICE}"
+    if not prefixes:
+        return "can read every file, and write none"
+    return f"can read every file, and write names that start with {' or '.join(prefixes)}"
+
+
+def _describe_lifetime(ttl_s: float) -> str:
+    if not ttl_s:
+        return "at any time"
+    if ttl_s == TRUSTED_INVITE_TTL_S:
+        return "within an hour"
+    return f"within {format_age(ttl_s)}"
 
 
 @click.command("revoke", epilog=format_examples("cluster revoke build-7"))
@@ -235,10 +241,10 @@ def _warn_about_sole_copies(
               help="Trust this member too. Can be repeated.")  # fmt: skip
 @click.option("--without", multiple=True, metavar="NODE", help="Exclude NODE. Can be repeated.")
 @click.option("--keep-grants", is_flag=True, help="Keep the prefixes that invites may write.")
-@click.option("--readmit-revoked", is_flag=True, help="Readmit recently revoked members as peers.")
+@click.option("--readmit-revoked", is_flag=True, help="Readmit recently revoked members.")
 @click.option("--discard-records", is_flag=True,
-              help="Rebuild the records from the files that members hold, in case a scheduler has"
-              " corrupted them. Their history is lost.")  # fmt: skip
+              help="Rebuild the records from the files that trusted members hold, in case a"
+              " scheduler has corrupted them. Their history is lost.")  # fmt: skip
 @click.option("-y", "--yes", is_flag=True, help="Do not prompt for confirmation.")
 @global_options
 @pass_options
@@ -255,8 +261,8 @@ def recover_command(
     """Replace the cluster's signing key using the recovery FILE.
 
     Run this on any member if a trusted machine was stolen, or if none is left. This node becomes
-    trusted, and the other online members become peers. Offline members must join again, and keep
-    their files. All invite tokens, revocations and cluster settings are discarded.
+    trusted, and the other online members become read-only. Offline members must join again, and
+    keep their files. All invite tokens, revocations and cluster settings are discarded.
 
     An attacker may have admitted machines of their own, so exclude any that you do not recognize.
     Members choose their own names, so --trust takes the ID that 'gossipcache node status' shows on
@@ -294,7 +300,8 @@ def recover_command(
     body = {"root_key": root_key, "trust": trusted, "without": without, "keep_grants": keep_grants,
             "readmit_revoked": readmit_revoked, "discard_records": discard_records}  # fmt: skip
     result = client.call("POST", "/v1/recovery", body=body)
-    fields = [(key, _format_names(result[key])) for key in ("trusted", "peers") if result[key]]
+    labels = {"trusted": "trusted", "peers": "untrusted" if keep_grants else "read-only"}
+    fields = [(label, _format_names(result[key])) for key, label in labels.items() if result[key]]
     options.print_result(
         result,
         lambda: [

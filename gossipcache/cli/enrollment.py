@@ -13,6 +13,7 @@ from typing import Any
 import click
 
 from gossipcache.auth.credentials import Credentials
+from gossipcache.cli.access import TRUST_NOTICE, TRUSTED_INVITE_TTL_S
 from gossipcache.cli.node import (
     check_restartable,
     drain_and_stop,
@@ -54,9 +55,7 @@ from gossipcache.model.units import (
 )
 
 MEMBERS_TIMEOUT_S = 10.0
-INITIAL_INVITE_TTL_S = 3600.0
 DEFAULT_PORT = 7101
-_TRUST_NOTICE = "may write every name, admit machines and change the cluster's settings"
 
 listen_option = click.option(
     "--listen",
@@ -113,7 +112,7 @@ def init_command(
         if not home.credentials_path.exists():
             recovery.unlink()
         raise
-    body = {"ttl_s": INITIAL_INVITE_TTL_S}
+    body = {"ttl_s": TRUSTED_INVITE_TTL_S}
     invite = ControlClient(home).call("POST", "/v1/invites", body=body)
     result = {
         "cluster_id": credentials.cluster_id.hex(),
@@ -127,7 +126,7 @@ def init_command(
         lambda: [
             f"created a cluster; this node is listening on {ready['listen']}",
             f"wrote the recovery key to {recovery}; move it to a safe place off this machine",
-            f"a trusted machine {_TRUST_NOTICE}",
+            f"a trusted machine {TRUST_NOTICE}",
             "to add one, run this command on it within an hour:",
             f"  {result['join']}",
         ],
@@ -204,7 +203,7 @@ def join_command(
                  f" this node is listening on {ready['listen']}"],
     )  # fmt: skip
     if credentials.is_trusted:
-        options.notify(f"as a trusted member, it {_TRUST_NOTICE}")
+        options.notify(f"as a trusted member, it {TRUST_NOTICE}")
     for problem in result["problems"]:
         options.warn(problem["message"], problem["hint"])
 

@@ -20,9 +20,8 @@ from typing import Any, TypeVar
 
 from gossipcache.auth.credentials import Credentials
 from gossipcache.auth.invites import (
-    ROLE_AUTO_SCHEDULER,
-    ROLE_PEER,
     InviteClaims,
+    InviteRole,
     InviteToken,
     hash_signing_key,
     sign_invite_claims,
@@ -185,7 +184,7 @@ def join_with_secret(home: Home, secret_path: Path, seeds: Iterable[Address]) ->
     home.prepare()
     signing_key = Identity(signing_seed)
     own = create_cluster(root_seed, signing_seed, Identity(home.ensure_node_key_seed()))
-    claims = InviteClaims(FOUNDER_INVITE_ID, ROLE_PEER | ROLE_AUTO_SCHEDULER)
+    claims = InviteClaims(FOUNDER_INVITE_ID, InviteRole.AUTO)
     invite = InviteToken(
         hash_root_certificate(own.root),
         hash_signing_key(signing_key.public_key),
@@ -236,7 +235,7 @@ def can_keep_credentials(issued: Credentials, current: Credentials, node: NodeId
         return False
     if current.is_trusted:
         return not (current.is_volunteer and issued.is_trusted and not issued.is_volunteer)
-    return old.invite == new.invite or not (issued.is_trusted or old.is_confined or new.is_confined)
+    return old.invite == new.invite
 
 
 def _resolve_addresses(addresses: Iterable[Address]) -> Iterator[Address]:

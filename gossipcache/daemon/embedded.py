@@ -80,8 +80,7 @@ async def running_node(
         requested, granted = ",".join(config.roles), ",".join(credentials.roles)
         raise NotPermitted(
             f"cannot start as {requested}: the cluster admitted this node only as {granted}",
-            f"pass --role {granted}, or join again with a token from"
-            f" 'gossipcache cluster invite --role {requested}'",
+            f"pass --role {granted}, or join again with a token from 'gossipcache cluster invite'",
         )
     if config.listen is not None:
         if settings["forget_members"]:

@@ -22,6 +22,7 @@ from urllib.parse import quote
 import trio
 from msgspec.structs import replace
 
+from gossipcache.auth.invites import InviteRole
 from gossipcache.daemon.params import (
     ClaimParams,
     ContentParams,
@@ -221,8 +222,9 @@ async def change_policy(call: ApiCall, params: PolicyParams) -> object:
 
 async def create_invite(call: ApiCall, params: InviteParams) -> object:
     addresses = [parse_address(text) for text in params.addresses]
+    role = InviteRole[params.role.upper()]
     return await call.node.create_invite(
-        params.role, params.ttl_s, addresses, max_uses=params.uses, prefixes=params.write
+        role, params.ttl_s, addresses, max_uses=params.uses, prefixes=params.write
     )
 
 

@@ -19,7 +19,6 @@ from typing import Any, Literal, NamedTuple, TypeVar, get_args, get_type_hints
 import msgspec
 
 from gossipcache.errors import NotPermitted, UsageError
-from gossipcache.model.config import Role
 from gossipcache.model.ids import INTERNAL_PREFIX, is_hex_digest
 from gossipcache.model.timeouts import LONG_POLL_TIMEOUT_S
 from gossipcache.model.units import parse_rate, validate_rate
@@ -55,12 +54,12 @@ class PolicyParams(NamedTuple):
 class InviteParams(NamedTuple):
     """Parameters for creating an invite token."""
 
-    role: Role | None = None
+    role: Literal["auto", "scheduler", "peer"] = "auto"
     ttl_s: float | None = None
     addresses: tuple[str, ...] = ()
     uses: int | None = None
-    write: tuple[str, ...] | None = None
-    """The only prefixes that the peers may write. If empty, they are read-only."""
+    write: tuple[str, ...] = ()
+    """The prefixes that peers may write. Without any, they are read-only."""
 
 
 class DrainParams(NamedTuple):

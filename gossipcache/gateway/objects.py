@@ -62,7 +62,7 @@ HOLDER_PROBE_DELAY_S = 3.0
 """How long a read waits for its first byte before we check that any holder is reachable."""
 MAX_RESPONSE_DELAY_S = 4.0
 """How long we may leave a client without a response. Hub clients time out after 10 s."""
-BUCKET_MARKER_PREFIX = f"{INTERNAL_PREFIX}s3/buckets/"
+BUCKET_MARKER_PREFIX = f"{AUXILIARY_PREFIX}s3-buckets/"
 """An empty task with this prefix records an S3 bucket that was created explicitly."""
 UPLOAD_PREFIX = f"{AUXILIARY_PREFIX}s3-uploads/"
 """Followed by the path of an S3 multipart upload. The tag is the upload id."""

@@ -26,6 +26,8 @@ INTERNAL_PREFIX = ".gossipcache/"
 """Cids with this prefix are reserved for gateways. Users cannot write them, and `ls` hides them."""
 AUXILIARY_PREFIX = f"{INTERNAL_PREFIX}for/"
 """Followed by `KIND/NAME`: a task that belongs to another name, and has the same permissions."""
+CLAIM_PREFIX = f"{INTERNAL_PREFIX}claims/"
+"""Short-lived tasks by which a node says what it is working on."""
 INVITE_USE_PREFIX = f"{INTERNAL_PREFIX}invites/"
 """Followed by an invite ID: the nodes that an invite with limited uses has admitted."""
 MAX_CID_BYTES = 1280

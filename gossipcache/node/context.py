@@ -366,24 +366,20 @@ def check_node_permission(
         return
     claims = trust.cached_claims(me)
     assert claims is not None
-    assert trust.policy is not None
     trust.authorize(claims)  # A revoked node gets that as the reason.
-    prefixes = [
-        repr(grant.prefix) for grant in trust.policy.grants if grant.invite == claims.invite
-    ]
+    prefixes = " or ".join(map(repr, trust.list_prefixes(me)))
+    hint = (
+        "run the command on a trusted member, or join again with a token from"
+        f" 'gossipcache cluster invite --write {shlex.quote(task.cid)}'"
+    )
     if publisher is not None and trust.may_write(me, task.cid, None):
-        cause = f"its publisher is {services.get_member_name(publisher)}, and this node is a peer"
-    elif not claims.is_confined:
-        cause = "its prefix is reserved for the peers of another invite"
+        cause = f"{services.get_member_name(publisher)} published it, and this node is not trusted"
+        hint = "run the command on that machine, or on a trusted member"
     elif prefixes:
-        cause = f"this node may only write names that start with {' or '.join(prefixes)}"
+        cause = f"this node may only write names that start with {prefixes}"
     else:
         cause = "this node is read-only"
-    raise NotPermitted(
-        f"cannot {action} {format_task_name(task.cid, task.tag)}: {cause}",
-        "run the command on a trusted member, or join again with a token from"
-        f" 'gossipcache cluster invite --write {shlex.quote(task.cid)}'",
-    )
+    raise NotPermitted(f"cannot {action} {format_task_name(task.cid, task.tag)}: {cause}", hint)
 
 
 def format_task_name(cid: str, tag: str) -> str:

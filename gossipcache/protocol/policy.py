@@ -39,14 +39,16 @@ EncodedAdmission = Annotated[bytes, Meta(max_length=MAX_ADMISSION_BYTES)]
 
 
 class Admission(CompactRecord, frozen=True):
-    """A grant of `roles` to the node `node_id`, which joined using `invite`."""
+    """A grant of `roles` to the node `node_id`, which joined using `invite`.
+
+    A node with the scheduler role is trusted. Any other may write only the prefixes that the policy
+    grants to its invite.
+    """
 
     cluster_id: ClusterIdBytes
     node_id: NodeIdBytes
     roles: Annotated[tuple[Role, ...], Meta(min_length=1, max_length=2)]
     invite: InviteId
-    is_confined: bool = False
-    """Whether the node may write only the prefixes that the policy grants to its invite."""
 
 
 class SignedAdmission(CompactRecord, frozen=True):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import PurePath
@@ -10,9 +10,10 @@ from typing import TypeVar
 
 import trio
 
+from gossipcache.auth.trust import FOUNDER_INVITE_ID
 from gossipcache.dht.membership.member import Member
 from gossipcache.model.config import ALL_ROLES, NodeConfig, Role, TransferConfig
-from gossipcache.model.ids import Address
+from gossipcache.model.ids import INVITE_ID_BYTES, Address
 from gossipcache.protocol.signing import SEED_BYTES, Identity
 from gossipcache.system.filesystem import DiskFile
 from sim.cluster.client import SimNode
@@ -101,6 +102,7 @@ class Fleet:
         *,
         roles: frozenset[Role] = ALL_ROLES,
         admitted: Iterable[Role] | None = ALL_ROLES,
+        prefixes: Sequence[str] = (),
         authority: SimAuthority | None = None,
         **overrides: object,
     ) -> SimMachine:
@@ -109,6 +111,7 @@ class Fleet:
         Args:
             roles: The roles that the node is configured with.
             admitted: The roles that its admission grants, or None for no admission.
+            prefixes: What it may write if it is not admitted as a scheduler.
             authority: The issuer of its credentials. Defaults to this cluster's authority.
             **overrides: Fields to set in its `NodeConfig`.
         """
@@ -124,12 +127,17 @@ class Fleet:
         )
         rng = self.streams.get(f"node/{name}")
         identity = Identity(rng.randbytes(SEED_BYTES))
+        authority = authority or self.authority
+        invite = FOUNDER_INVITE_ID
+        if prefixes:
+            invite = identity.node_id[:INVITE_ID_BYTES]
+            authority.grant(invite, *prefixes)
         machine = SimMachine(
             name=name,
             ip=ip,
             config=replace(config, **overrides),  # type: ignore[arg-type]
             identity=identity,
-            credentials=(authority or self.authority).issue_credentials(identity, admitted),
+            credentials=authority.issue_credentials(identity, admitted, invite),
             rng=rng,
             wall_clock=WallClock(self.clock),
             disk=self._create_disk(name),

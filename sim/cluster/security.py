@@ -27,6 +27,8 @@ from gossipcache.protocol.messages.rpc import ConnectionPurpose
 from gossipcache.protocol.policy import (
     Admission,
     SigningKeys,
+    WriteGrant,
+    amend_policy,
     create_initial_policy,
     sign_admission,
     sign_policy,
@@ -58,27 +60,29 @@ class SimAuthority:
         self._keys = sign_signing_keys(
             SigningKeys(cluster_id=cluster_id, number=1, keys=keys), self.root_key
         )
-        self._policy = sign_policy(create_initial_policy(cluster_id), self._signing_key)
+        self._policy = create_initial_policy(cluster_id)
+
+    def grant(self, invite: bytes, *prefixes: str) -> None:
+        """Add write grants to the policy of the credentials that are issued from now on."""
+        grants = [WriteGrant(invite, prefix) for prefix in prefixes]
+        self._policy = amend_policy(self._policy, grants=grants)
 
     def issue_credentials(
         self,
         node: Identity,
         roles: Iterable[Role] | None = ALL_ROLES,
         invite: bytes = bytes(INVITE_ID_BYTES),
-        *,
-        is_confined: bool = False,
     ) -> Credentials:
         """Issue credentials that grant `roles`, or that lack an admission if `roles` is None."""
         sorted_roles, admission = tuple(sorted(roles or ALL_ROLES)), b""
         if roles is not None:
-            admitted = Admission(
-                self.cluster.cluster_id, node.node_id, sorted_roles, invite, is_confined
-            )
+            admitted = Admission(self.cluster.cluster_id, node.node_id, sorted_roles, invite)
             admission = sign_admission(admitted, self._signing_key)
         is_scheduler = roles is not None and "scheduler" in sorted_roles
+        policy = sign_policy(self._policy, self._signing_key)
         return Credentials(
             self.cluster.cluster_id, self.cluster.root_key, "", "", admission, encode(self._keys),
-            encode(self._policy), sorted_roles, self._signing_key.seed if is_scheduler else b"",
+            encode(policy), sorted_roles, self._signing_key.seed if is_scheduler else b"",
         )  # fmt: skip
 
 

@@ -95,7 +95,7 @@ async def malicious_member(ctx: ScenarioContext) -> None:
     rng = cluster.streams.get("malice")
     roles: tuple[Role, ...] = rng.choice((("peer",), ("peer", "scheduler")))
     honest = [cluster.add_machine() for _ in range(ctx.nodes - 1)]
-    attacker = cluster.add_machine(admitted=roles)
+    attacker = cluster.add_machine(admitted=roles, prefixes=["attacker/"])
     attacker.claim_all_roles()
     await cluster.start_all(cluster.machines)
     await cluster.wait_converged(ctx.nodes)

@@ -29,7 +29,6 @@ from sim.scenarios.helpers.partitions import (
     write_on_side,
 )
 
-PEER_INVITE = b"jobs!"
 DETECTION_TIMEOUT_S = 60.0
 RECOVERY_TIMEOUT_S = 90.0
 SETTLE_S = 6.0
@@ -50,11 +49,7 @@ class _FaultRun:
         self.rng = cluster.streams.get("cluster-faults")
         count = self.rng.choice((2, 2, 3, 3, min(ctx.nodes, WANTED_SCHEDULERS)))
         self._trusted = [cluster.add_machine().name for _ in range(count)]
-        peer = cluster.add_machine(admitted=("peer",))
-        peer.credentials = cluster.authority.issue_credentials(
-            peer.identity, ("peer",), PEER_INVITE, is_confined=True
-        )
-        self._peer = peer.name
+        self._peer = cluster.add_machine(admitted=("peer",), prefixes=["jobs/"]).name
         self._writes: list[dict[str, list[str]]] = []
         self._may_change_epoch = False
 
@@ -65,8 +60,6 @@ class _FaultRun:
         await self._wait_until_alone(self._trusted)
         await self._wait_recovered()
         cluster.oracle.is_linearizable = False
-        grants = [WriteGrant(PEER_INVITE, "jobs/")]
-        await cluster.run_on_node("n0", lambda n: n.services.policy.amend_policy(grants=grants))
         self._base = await cluster.import_content("n0", "counter", FILE_BYTES)
         for cid in ("model", "deleted"):
             await cluster.import_content(self.rng.choice(self._trusted), cid, FILE_BYTES)
@@ -130,16 +123,19 @@ class _FaultRun:
         await self._write(self._trusted, has_peer=True)
         members = [*self._trusted, self._peer]
         victims = rng.sample(members, rng.randint(0, len(members)))
+        peer_invite = cluster.node(self._peer).services.membership.me.invite
         changes = {
             "revoked_nodes": [cluster.machines[name].identity.node_id for name in victims],
-            "grants": [WriteGrant(PEER_INVITE, "forbidden")],
+            "grants": [WriteGrant(peer_invite, "forbidden")],
         }
         await cluster.run_on_node(thief, lambda n: n.services.policy.amend_policy(**changes))
         await trio.sleep(rng.uniform(0.0, 8.0))
         is_ring_stolen = set(victims) >= set(self._trusted)
         self._trusted = rng.sample(members, rng.randint(1, len(members)))
-        if is_ring_stolen and self._peer not in self._trusted:
-            self._trusted.append(self._peer)  # Without its grant, it could not restore its file.
+        if is_ring_stolen:
+            self._trusted = (
+                members  # A read-only member could not restore the records of its files.
+            )
         first, *others = self._trusted
         await cluster.run_on_node(
             first,

@@ -7,9 +7,8 @@ from collections.abc import Sequence
 import pytest
 
 from gossipcache.auth.invites import (
-    ROLE_PEER,
-    ROLE_SCHEDULER,
     InviteClaims,
+    InviteRole,
     InviteToken,
     format_invite_token,
     parse_invite_token,
@@ -24,7 +23,7 @@ KEY = Identity(b"k" * 32)
 NOW = 1_800_000_000.0
 INVITE = b"12345"
 ADDRESSES = (Address("10.0.0.1", 7101), Address("2001:db8::1", 1), Address("host", 65535))
-CLAIMS = InviteClaims(INVITE, ROLE_PEER, NOW + 86400, max_uses=8)
+CLAIMS = InviteClaims(INVITE, InviteRole.PEER, NOW + 86400, max_uses=8)
 TOKEN = sign_invite_claims(KEY, CLAIMS)
 
 
@@ -81,8 +80,8 @@ def test_invite_claims_are_valid_until_expiry() -> None:
     assert verify_invite_claims(TOKEN, KEY, NOW + 86399) == CLAIMS
     with pytest.raises(NotPermitted, match="expired"):
         verify_invite_claims(TOKEN, KEY, NOW + 86461)
-    non_expiring = sign_invite_claims(KEY, InviteClaims(INVITE, ROLE_SCHEDULER))
-    assert verify_invite_claims(non_expiring, KEY, 2**33).roles == ROLE_SCHEDULER
+    non_expiring = sign_invite_claims(KEY, InviteClaims(INVITE, InviteRole.SCHEDULER))
+    assert verify_invite_claims(non_expiring, KEY, 2**33).role == InviteRole.SCHEDULER
 
 
 def test_verify_invite_claims_rejects_tampered_token() -> None:

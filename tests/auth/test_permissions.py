@@ -5,30 +5,28 @@ from __future__ import annotations
 import pytest
 
 from gossipcache.auth.permissions import may_peer_write
-from gossipcache.model.ids import AUXILIARY_PREFIX, INTERNAL_PREFIX, INVITE_USE_PREFIX
-from gossipcache.protocol.policy import WriteGrant
+from gossipcache.gateway.mirror.names import MIRROR_PREFIX
+from gossipcache.model.ids import AUXILIARY_PREFIX, CLAIM_PREFIX, INVITE_USE_PREFIX
 
-INVITES = {"peer": None, "trainer": b"train", "reader": b"read-"}
-GRANTS = (WriteGrant(b"train", "models/"), WriteGrant(b"other", "data/"), WriteGrant(b"other", "s"))
+PREFIXES = ("models/", "sha256:", ".")
 
 
 @pytest.mark.parametrize(
-    ("cid", "creators", "replacers"),
+    ("cid", "may_create", "may_change_foreign"),
     [
-        ("notes", {"peer"}, set()),
-        ("models/a", {"trainer"}, {"trainer"}),
-        ("data/a", set(), set()),
-        (f"sha256:{'0' * 64}", {"peer", "trainer"}, set()),
-        (f"{AUXILIARY_PREFIX}s3-parts/models/a/1", {"trainer"}, {"trainer"}),
-        (f"{AUXILIARY_PREFIX}s3-parts/notes/1", {"peer"}, set()),
-        (f"{INTERNAL_PREFIX}claims/1", {"peer", "trainer"}, set()),
-        (f"{INVITE_USE_PREFIX}0123456789", set(), set()),
+        ("notes", False, False),
+        ("models/a", True, True),
+        (f"sha256:{'0' * 64}", True, False),
+        (f"{CLAIM_PREFIX}1", True, False),
+        (f"{AUXILIARY_PREFIX}s3-parts/models/a/1", True, True),
+        (f"{AUXILIARY_PREFIX}s3-parts/notes/1", False, False),
+        (f"{MIRROR_PREFIX}1", False, False),
+        (f"{INVITE_USE_PREFIX}0123456789", False, False),
     ],
 )
-def test_may_peer_write_follows_grants(cid: str, creators: set[str], replacers: set[str]) -> None:
-    for is_foreign, expected in ((False, creators), (True, replacers)):
-        assert expected == {
-            name
-            for name, invite in INVITES.items()
-            if may_peer_write(cid, is_foreign=is_foreign, confined_invite=invite, grants=GRANTS)
-        }
+def test_may_peer_write_follows_prefixes(
+    cid: str, may_create: bool, may_change_foreign: bool
+) -> None:
+    assert may_peer_write(cid, PREFIXES, is_foreign=False) == may_create
+    assert may_peer_write(cid, PREFIXES, is_foreign=True) == may_change_foreign
+    assert not may_peer_write(cid, (), is_foreign=False)

@@ -106,15 +106,17 @@ def test_apply_update_accepts_only_newer_validly_signed_policy(trust: TrustStore
     assert trust.policy == second
 
 
-def test_may_write_requires_trust_when_another_node_is_publisher(trust: TrustStore) -> None:
+def test_may_write_requires_trust_or_grant(trust: TrustStore) -> None:
     peer, trusted, unknown = (Identity(bytes([number]) * 32) for number in (7, 8, 9))
     trust.verify_claims(peer.node_id, admission(node=peer))
     trust.verify_claims(trusted.node_id, admission(node=trusted, roles=("peer", "scheduler")))
     assert trust.may_write(trusted.node_id, "model", peer.node_id)
-    assert trust.may_write(peer.node_id, "model", peer.node_id)
-    assert not trust.may_write(peer.node_id, "model", trusted.node_id)
+    assert not trust.may_write(peer.node_id, "model", None)
+    policy = amend_policy(INITIAL_POLICY, grants=[WriteGrant(INVITE, "model")])
+    trust.apply_update(SIGNED_KEYS, signed(policy))
+    assert trust.may_write(peer.node_id, "model", trusted.node_id)
     assert not trust.may_write(unknown.node_id, "model", None)
-    trust.apply_update(SIGNED_KEYS, signed(amend_policy(INITIAL_POLICY, revoked_invites=[INVITE])))
+    trust.apply_update(SIGNED_KEYS, signed(amend_policy(policy, revoked_invites=[INVITE])))
     assert not any(trust.may_write(node.node_id, "model", None) for node in (peer, trusted))
 
 

@@ -7,7 +7,12 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from gossipcache.auth.invites import SIGNED_CLAIMS_BYTES, InviteToken, format_invite_token
+from gossipcache.auth.invites import (
+    SIGNED_CLAIMS_BYTES,
+    InviteRole,
+    InviteToken,
+    format_invite_token,
+)
 from gossipcache.cli.options import read_token_argument
 from gossipcache.home.directory import Home, write_private_file
 from gossipcache.model.ids import Address
@@ -70,15 +75,27 @@ def test_invite_output_is_accepted_by_join(run: RunCli, daemon: FakeDaemon, tmp_
     assert run("cluster", "invite", "-O", str(path)).out == f"gossipcache join '{path}'\n"
 
 
-def test_invite_warns_when_cluster_has_few_schedulers(
-    run: RunCli, daemon: FakeDaemon, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize(
+    ("options", "expected"),
+    [
+        ("", (InviteRole.AUTO, 3600.0)),
+        ("--role scheduler --ttl none", (InviteRole.SCHEDULER, None)),
+        ("--read-only", (InviteRole.PEER, 30 * 86_400.0)),
+        ("--write jobs/", (InviteRole.PEER, 30 * 86_400.0, "jobs/")),
+    ],
+)
+def test_invite_is_trusted_and_short_unless_it_is_narrowed(
+    run: RunCli, daemon: FakeDaemon, options: str, expected: tuple[object, ...]
 ) -> None:
-    (item,) = daemon.node.members()
-    scheduler = replace(item, roles=("peer", "scheduler"))
-    for count, role, is_warned in ((1, "peer", True), (1, "auto", False), (3, "peer", False)):
-        monkeypatch.setattr(daemon.node, "members", lambda count=count: (scheduler,) * count)
-        result = run("cluster", "invite", "--role", role)
-        assert ("only 1 live scheduler" in result.err) == is_warned
+    result = run("cluster", "invite", *options.split())
+    assert daemon.node.admin_calls == [expected]
+    assert ("is trusted" in result.err) == (expected[0] != InviteRole.PEER)
+
+
+@pytest.mark.parametrize("options", ["--role peer", "--role auto --read-only"])
+def test_invite_exits_2_when_role_is_invalid(run: RunCli, daemon: FakeDaemon, options: str) -> None:
+    assert run("cluster", "invite", *options.split()).code == 2
+    assert not daemon.node.admin_calls
 
 
 def test_revoke_prints_revoked_name(run: RunCli, daemon: FakeDaemon) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import string
 import time
 from pathlib import Path
 from typing import Any
@@ -13,6 +14,8 @@ from bench.netns import Machine, create_network
 from tests.e2e.cluster import random_file, wait_until
 
 pytestmark = [pytest.mark.soak, pytest.mark.usefixtures("forked_commands")]
+
+PEER_INVITE = ("cluster", "invite", *(f"--write={letter}" for letter in string.ascii_lowercase))
 
 
 def run_json(machine: Machine, *arguments: str, exit_code: int = 0) -> Any:
@@ -62,7 +65,7 @@ def test_peers_reach_scheduler_when_each_shares_another_network_with_it(tmp_path
             network.link(scheduler, peer, f"eth{number}", f"192.168.{number}")
         scheduler.gossipcache("cluster", "init")
         for peer in peers:
-            peer.gossipcache("join", run_json(scheduler, "cluster", "invite")["code"])
+            peer.gossipcache("join", run_json(scheduler, *PEER_INVITE)["code"])
         for peer in peers:
             peer.gossipcache("node", "restart")
             check_transfer(scheduler, peer, f"for-{peer.name}")
@@ -97,7 +100,7 @@ def test_peer_finds_moved_scheduler_by_name_in_invite(tmp_path: Path, restart: b
         hosts.write_text(f"{scheduler.address} cache\n")
         peer.run("mount", "--bind", hosts, "/etc/hosts")
         scheduler.gossipcache("cluster", "init")
-        invite = run_json(scheduler, "cluster", "invite", "--address", "cache:7101")
+        invite = run_json(scheduler, *PEER_INVITE, "--address", "cache:7101")
         peer.gossipcache("join", invite["code"])
         scheduler.gossipcache("node", "stop")
         if restart:
@@ -138,7 +141,7 @@ def test_peers_exchange_files_when_both_are_behind_firewalls(tmp_path: Path) -> 
         scheduler.gossipcache("cluster", "init")
         for peer in (one, two):
             network.block_traffic(None, peer, port=7101)
-            peer.gossipcache("join", run_json(scheduler, "cluster", "invite")["code"])
+            peer.gossipcache("join", run_json(scheduler, *PEER_INVITE)["code"])
         check_transfer(one, two, "large", 20_000_000)
         check_transfer(two, one, "small", 1000)
         (one.directory / "tree").mkdir()

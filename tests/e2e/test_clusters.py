@@ -214,7 +214,7 @@ def test_scheduler_keeps_signing_key_when_joining_own_cluster(tmp_path: Path) ->
         # A peer invite does not demote a stopped scheduler either.
         code = run_on_loopback(founder, "cluster", "invite", "--role", "scheduler")["code"]
         run_on_loopback(other, "join", code)
-        for_peers = run_on_loopback(founder, "cluster", "invite")["code"]
+        for_peers = run_on_loopback(founder, "cluster", "invite", "--read-only")["code"]
         assert has_signing_key(other)
         run_on_loopback(other, "node", "stop")
         assert run_on_loopback(other, "join", for_peers)["members"] == 2
@@ -324,7 +324,7 @@ def test_failed_join_reports_cause(tmp_path: Path) -> None:
     with create_network(tmp_path, 3) as network:
         one, two, three = network.machines
         one.gossipcache("cluster", "init")
-        invite = run(one, "cluster", "invite", "--ttl", "none")
+        invite = run(one, "cluster", "invite", "--write", "gone", "--ttl", "none")
         two.gossipcache("join", invite["code"])
         run(one, "cluster", "revoke", invite["invite"])
         assert "revoked" in run(three, "join", invite["code"], exit_code=10)
@@ -348,13 +348,13 @@ def test_failed_join_reports_cause(tmp_path: Path) -> None:
         assert not (two.directory / "x").exists()
 
 
-@pytest.mark.parametrize("role", ["peer", "scheduler"])
-def test_only_schedulers_can_invite(tmp_path: Path, role: str) -> None:
+@pytest.mark.parametrize("option", ["--read-only", "--role=scheduler"])
+def test_only_schedulers_can_invite(tmp_path: Path, option: str) -> None:
     with create_network(tmp_path, 3) as network:
         one, two, three = network.machines
         one.gossipcache("cluster", "init")
-        two.gossipcache("join", run(one, "cluster", "invite", "--role", role)["code"])
-        if role == "peer":
+        two.gossipcache("join", run(one, "cluster", "invite", option)["code"])
+        if option == "--read-only":
             run(two, "cluster", "invite", exit_code=10)
             return
         code = run(two, "cluster", "invite")["code"]
@@ -393,6 +393,7 @@ def test_recover_does_not_interrupt_export(tmp_path: Path) -> None:
 
         assert "no longer valid" in run(stolen, "join", created["code"], exit_code=10)
         run(two, "cluster", "invite", exit_code=10)
+        run(two, "import", "-i", "new", "copy", exit_code=10)
         code = run(three, "cluster", "invite", "--role", "scheduler")["code"]
         assert "revoked" in run(stolen, "join", code, exit_code=10)
         # The new key and the revocation survive restarts.

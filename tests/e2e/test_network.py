@@ -105,7 +105,7 @@ def test_peer_serves_files_behind_inbound_firewall(tmp_path: Path) -> None:
     with create_network(tmp_path, 3) as network:
         one, two, hidden = network.machines
         one.gossipcache("cluster", "init")
-        invite = one.gossipcache("--json", "cluster", "invite", "--role", "peer")
+        invite = one.gossipcache("--json", "cluster", "invite", "--write=small", "--write=large")
         code = json.loads(invite.stdout)["code"]
         two.gossipcache("join", code)
         network.block_traffic(None, hidden, port=7101)
@@ -125,7 +125,7 @@ def test_node_is_rediscovered_after_address_change(tmp_path: Path, moving: int) 
     with create_network(tmp_path, 3) as network:
         one, two, three = network.machines
         one.gossipcache("cluster", "init")
-        invite = one.gossipcache("--json", "cluster", "invite", "--role", "peer")
+        invite = one.gossipcache("--json", "cluster", "invite", "--write", "file")
         for machine in (two, three):
             machine.gossipcache("join", json.loads(invite.stdout)["code"])
         mover = network.machines[moving]

@@ -10,6 +10,7 @@ from typing import Literal
 import trio
 from msgspec.structs import replace
 
+from gossipcache.auth.invites import InviteRole
 from gossipcache.errors import (
     Conflict,
     GossipcacheError,
@@ -447,15 +448,15 @@ class FakeNode(Node):
 
     async def create_invite(
         self,
-        role: str | None,
+        role: InviteRole,
         ttl_s: float | None,
         addresses: Sequence[Address] = (),
         *,
         max_uses: int | None = None,
-        prefixes: Sequence[str] | None = None,
+        prefixes: Sequence[str] = (),
     ) -> InviteInfo:
-        self.admin_calls.append((role, ttl_s, *addresses))
-        return InviteInfo("gc1-code", "00" * 5, role or "auto", None)
+        self.admin_calls.append((role, ttl_s, *addresses, *prefixes))
+        return InviteInfo("gc1-code", "00" * 5, role.name.lower(), None)
 
     async def revoke(self, name: str, *, with_nodes: bool = False) -> ClusterInfo:
         self.admin_calls.append((name, with_nodes))

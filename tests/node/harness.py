@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from pathlib import PurePath
 
 import trio
@@ -44,12 +44,13 @@ def run_in_cluster(
     test: Callable[[SimCluster], Awaitable[None]],
     nodes: int = 3,
     peers: int = 0,
+    prefixes: Sequence[str] = (),
     **changes: object,
 ) -> None:
     """Run `test` in a converged cluster of nodes named `n0`, `n1` and so on.
 
-    `nodes` trusted members come first, followed by `peers` peers. `changes` override the
-    configuration of the trusted members.
+    `nodes` trusted members come first, followed by `peers` peers that may write `prefixes`.
+    `changes` override the configuration of the trusted members.
     """
 
     async def main(clock: SimClock, streams: RandomStreams) -> None:
@@ -58,7 +59,7 @@ def run_in_cluster(
             try:
                 await world.start_cluster(nodes, **changes)
                 for _ in range(peers):
-                    await world.start(world.add_machine(admitted=("peer",)).name)
+                    await world.start(world.add_machine(admitted=("peer",), prefixes=prefixes).name)
                     await world.wait_converged(len(world.machines))
                 await test(world)
             finally:

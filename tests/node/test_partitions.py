@@ -220,7 +220,7 @@ def test_write_survives_when_publisher_loses_power_and_its_epoch_loses() -> None
         for peer in ("n2", "n3"):
             assert await read_content(world, "n0", f"from {peer}") == peer.encode()
 
-    run_in_cluster(test, nodes=2, peers=2)
+    run_in_cluster(test, nodes=2, peers=2, prefixes=["from "])
 
 
 def test_forget_is_refused_when_member_is_online_or_others_are_offline() -> None:

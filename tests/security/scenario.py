@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 
@@ -35,9 +35,11 @@ class AttackScenario:
             await self.world.start(name)
         await self.wait_for_ring(self.honest)
 
-    def add_member(self, roles: tuple[Role, ...] | None = ("peer", "scheduler")) -> SimMachine:
+    def add_member(
+        self, roles: tuple[Role, ...] | None = ("peer", "scheduler"), prefixes: Sequence[str] = ()
+    ) -> SimMachine:
         """Add a machine that claims both roles but was admitted with `roles` (None: not at all)."""
-        machine = self.world.add_machine(admitted=roles)
+        machine = self.world.add_machine(admitted=roles, prefixes=prefixes)
         machine.claim_all_roles()
         return machine
 

@@ -8,6 +8,7 @@ import pytest
 import trio
 from msgspec import structs
 
+from gossipcache.auth.invites import InviteRole
 from gossipcache.errors import NotFound, NotPermitted
 from gossipcache.protocol.messages.enrollment import (
     PolicyUpdate,
@@ -192,7 +193,9 @@ def test_peer_cannot_change_policy_or_invite() -> None:
                 peer.name, lambda node: node.change_cluster_policy(admission="closed")
             )
         with pytest.raises(NotPermitted):
-            await cluster.world.run_on_node(peer.name, lambda node: node.create_invite(None, None))
+            await cluster.world.run_on_node(
+                peer.name, lambda node: node.create_invite(InviteRole.AUTO, None)
+            )
 
     run_scenario(test)
 

@@ -16,10 +16,12 @@ from gossipcache.protocol.messages.records import (
     RecordOffer,
 )
 from gossipcache.protocol.messages.replication import ConflictCopyRequest, ConflictCopyResponse
+from gossipcache.protocol.policy import WriteGrant
 from tests.node.harness import SimCluster, list_references, read_content
 from tests.security.scenario import SIZE, AttackScenario, run_scenario
 from tests.security.test_write_permissions import (
     READER,
+    WRITER,
     start_cluster,
     start_peer,
 )
@@ -37,11 +39,12 @@ def list_conflict_copies(world: SimCluster) -> list[SignedManifest]:
 async def degrade_record(cluster: AttackScenario) -> tuple[str, str, list[str]]:
     """Publish `release` on a trusted node, and kill two of its three record replicas.
 
-    Returns the publisher, an ordinary peer, and the killed schedulers.
+    Returns the publisher, a peer that may write `bait`, and the killed schedulers.
     """
     world = cluster.world
     await cluster.start(5)
-    peer = await start_peer(cluster, None)
+    await cluster.amend_policy("n0", grants=[WriteGrant(WRITER, "bait")])
+    peer = await start_peer(cluster, WRITER)
     owner, replicas, _ = await world.find_record_replicas("n0", "release")
     await world.import_content(owner, "release", SIZE, content=b"g" * SIZE, pin=True)
     await world.import_content(peer.name, "bait", SIZE, content=b"e" * SIZE)
@@ -98,7 +101,8 @@ def test_conflict_copy_is_not_signed_by_scheduler_when_peer_has_no_conflict() ->
     async def test(cluster: AttackScenario) -> None:
         world = cluster.world
         await cluster.start(3)
-        peer = await start_peer(cluster, None)
+        await cluster.amend_policy("n0", grants=[WriteGrant(WRITER, "bait")])
+        peer = await start_peer(cluster, WRITER)
         await world.import_content(peer.name, "bait", SIZE)
         own = get_manifest(world, peer.name, "bait").manifest
         manifest = replace(own, generation=own.generation + 1)

@@ -44,7 +44,7 @@ async def start_with_attacker(
 ) -> SimMachine:
     """Start three honest schedulers and a malicious member, and return the latter."""
     await cluster.start(3)
-    attacker = cluster.add_member(roles)
+    attacker = cluster.add_member(roles, ["attacker/"])
     await cluster.world.start(attacker.name)
     await cluster.world.expect_eventually(
         "the liar is a member", lambda: cluster.states(attacker.name) == {"alive"}, within_s=30.0

@@ -32,13 +32,14 @@ from gossipcache.protocol.messages.paxos import (
     RingExchangeRequest,
     RingExchangeResponse,
 )
-from gossipcache.protocol.policy import create_initial_policy, sign_policy
+from gossipcache.protocol.policy import WriteGrant, create_initial_policy, sign_policy
 from gossipcache.protocol.signing import Identity
 from tests.fakes.authority import FakeCluster
 from tests.node.cluster.test_recovery import recover
 from tests.security.scenario import SIZE, AttackScenario, run_scenario
 from tests.security.test_write_permissions import (
     READER,
+    WRITER,
     start_peer,
 )
 
@@ -74,7 +75,8 @@ def test_members_stay_admitted_when_peer_floods_admission_cache(
 
     async def test(cluster: AttackScenario) -> None:
         await cluster.start(3)
-        peer, writer = await start_peer(cluster, READER), await start_peer(cluster, None)
+        await cluster.amend_policy("n0", grants=[WriteGrant(WRITER, "notes")])
+        peer, writer = await start_peer(cluster, READER), await start_peer(cluster, WRITER)
         await push_fake_members(cluster, peer.name, 51)
         if operation == "import":
             await cluster.world.import_content(writer.name, "notes", SIZE)
@@ -117,7 +119,7 @@ def test_recover_reports_member_as_peer_when_it_keeps_credentials_and_refuses(
     async def test(cluster: AttackScenario) -> None:
         world = cluster.world
         await cluster.start(3)
-        await start_peer(cluster, None)
+        await start_peer(cluster, READER)
         result = await recover(world, "n0", without=["n2"])
         assert "n3" in [node.name for node in result.peers]
 
@@ -147,7 +149,7 @@ def test_recover_keeps_members_when_thief_has_filled_member_table(
     async def test(cluster: AttackScenario) -> None:
         world = cluster.world
         await cluster.start(3)
-        await start_peer(cluster, None)
+        await start_peer(cluster, READER)
         thief, victims = world.node("n2").services.policy, map(cluster.node_id, ("n1", "n3"))
         await world.run_on_node("n2", lambda _node: thief.amend_policy(revoked_nodes=victims))
         await trio.sleep(10.0)
@@ -205,7 +207,7 @@ def test_recover_keeps_revoked_member_out_when_repeated_after_crash() -> None:
     async def test(cluster: AttackScenario) -> None:
         world = cluster.world
         await cluster.start(3)
-        peer = await start_peer(cluster, None)
+        peer = await start_peer(cluster, READER)
         await world.run_on_node("n0", lambda node: node.revoke(peer.name))
         await trio.sleep(5.0)
         await world.kill("n2")  # The recovery waits for it.

@@ -39,7 +39,7 @@ def test_scheduler_refuses_renewal_when_it_reduces_ttl_or_copies(
     async def test(cluster: AttackScenario) -> None:
         world = cluster.world
         await cluster.start(3)
-        peer = cluster.add_member(("peer",))
+        peer = cluster.add_member(("peer",), [CID])
         await world.start(peer.name)
         await world.wait_converged(4)
         await world.import_content("n0", CID, SIZE, ttl_s=5.0)

@@ -25,10 +25,10 @@ QUOTA = StoreConfig(quota_bytes=16 * SIZE)
 
 
 async def start_with_peers(cluster: AttackScenario, count: int) -> tuple[str, list[str]]:
-    """Start a scheduler with capacity for 16 tasks, and `count` peers from one invite."""
+    """Start a scheduler with capacity for 16 tasks, and `count` peers with a few prefixes."""
     await cluster.start(3)
     small = cluster.world.add_machine(store=QUOTA).name
-    peers = [cluster.add_member(("peer",)).name for _ in range(count)]
+    peers = [cluster.add_member(("peer",), ["alias", "team/"]).name for _ in range(count)]
     await cluster.world.start_all([small, *peers])
     await cluster.world.wait_converged(4 + count)
     return small, peers

@@ -7,6 +7,7 @@ import trio
 from msgspec.structs import replace
 
 from gossipcache.errors import NotPermitted, TaskNotFound
+from gossipcache.gateway.mirror.names import MIRROR_PREFIX
 from gossipcache.model.ids import derive_task_id
 from gossipcache.protocol.manifest import SignedManifest, renew_manifest, sign_manifest
 from gossipcache.protocol.messages.membership import SyncPush
@@ -28,13 +29,10 @@ WRITER, READER = b"write", b"read-"
 THROWAWAY_KEY = Identity(b"t" * 32)
 
 
-async def start_peer(cluster: AttackScenario, confined_invite: bytes | None) -> SimMachine:
+async def start_peer(cluster: AttackScenario, invite: bytes) -> SimMachine:
     world = cluster.world
     machine = world.add_machine(admitted=("peer",))
-    if confined_invite is not None:
-        machine.credentials = world.authority.issue_credentials(
-            machine.identity, ("peer",), confined_invite, is_confined=True
-        )
+    machine.credentials = world.authority.issue_credentials(machine.identity, ("peer",), invite)
     await world.start(machine.name)
     await world.wait_converged(len(world.running_names()))
     return machine
@@ -100,10 +98,10 @@ def test_confined_peer_replaces_names_under_its_prefix_when_job_has_moved() -> N
 @pytest.mark.parametrize("is_replay", [False, True])
 @pytest.mark.parametrize(
     ("invite", "cids"),
-    [(None, ["models/a", "models/b"]), (WRITER, ["notes"]), (READER, ["models/a", "notes"])],
+    [(WRITER, ["notes", f"{MIRROR_PREFIX}1"]), (READER, ["models/a", "notes"])],
 )
 def test_scheduler_refuses_write_when_peer_lacks_permission(
-    invite: bytes | None, cids: list[str], is_replay: bool
+    invite: bytes, cids: list[str], is_replay: bool
 ) -> None:
     async def test(cluster: AttackScenario) -> None:
         genuine, peer = await start_cluster(cluster), await start_peer(cluster, invite)
@@ -185,12 +183,12 @@ def test_permissions_stay_when_old_member_record_is_replayed() -> None:
         old_record = world.node(peer.name).services.membership.me.record
         await world.kill(peer.name)
         world.wipe_disk(peer.name)
-        peer.credentials = world.authority.issue_credentials(peer.identity, ("peer",))
+        peer.credentials = world.authority.issue_credentials(peer.identity, ("peer",), WRITER)
         await world.start(peer.name)
         await trio.sleep(10.0)
         push = SyncPush(records=(old_record,), accusations=())
         await cluster.notify(attacker.name, push, [*cluster.honest, peer.name])
         await trio.sleep(1.0)
-        await world.import_content(peer.name, "notes", SIZE)
+        await world.import_content(peer.name, "models/b", SIZE)
 
     run_scenario(test)

@@ -76,12 +76,12 @@ def may_replay(
 ) -> bool:
     """Return whether a holder, `sender`, may make `signed` the current manifest instead of `live`.
 
-    The signer's permissions apply. If the signer is no longer a member, its manifest may only fill
-    a vacant name, under the sender's permissions.
+    The signer's permissions apply. If the signer has lost them, or is no longer a member, its
+    manifest may only fill a vacant name, under the sender's permissions.
     """
-    cid, signer = signed.manifest.cid, signed.publisher
-    if permissions.is_admitted(signer):
-        return permissions.may_write(signer, cid, None if live is None else live.publisher)
+    cid, publisher = signed.manifest.cid, None if live is None else live.publisher
+    if permissions.may_write(signed.publisher, cid, publisher):
+        return True
     return live is None and permissions.may_write(sender, cid, None)
 
 

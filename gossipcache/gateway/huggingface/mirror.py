@@ -30,7 +30,7 @@ from gossipcache.gateway.huggingface.commits import (
 )
 from gossipcache.gateway.huggingface.upstream import UpstreamHub
 from gossipcache.gateway.mirror.files import MirroredFile, OriginChecksum
-from gossipcache.gateway.mirror.names import MirrorKey, build_shared_name
+from gossipcache.gateway.mirror.names import MirrorKey, build_mirror_name
 from gossipcache.gateway.mirror.responses import ResponseCache
 from gossipcache.gateway.mirror.sender import FileSender
 from gossipcache.gateway.objects import MAX_RESPONSE_DELAY_S
@@ -145,9 +145,7 @@ class HubMirror:
                 return None if cached is None else cached[0]
 
             fetch = partial(self._fetch_revision, origin, repository, revision, token)
-            job = partial(
-                run_once, self._node.services, build_shared_name(key), find, fetch, peer_timeout_s=0
-            )
+            job = partial(run_once, self._node.services, build_mirror_name(key), find, fetch)
             commit = await self._lookups.start((*key, token), job).wait()
         else:
             commit, signed = cached

@@ -9,14 +9,10 @@ from functools import cached_property
 from gossipcache.errors import IntegrityError
 from gossipcache.gateway.frontend import FrontendContext
 from gossipcache.gateway.hashing import Hasher, update_hash
-from gossipcache.gateway.mirror.names import MirrorKey, build_shared_name
+from gossipcache.gateway.mirror.names import MirrorKey, build_mirror_name
 from gossipcache.model.ids import TaskId, derive_task_id
 from gossipcache.requests import MAX_BATCHED_FILE_BYTES, TaskQuery
 from gossipcache.system.filesystem import Buffer
-
-PEER_GRACE_PERIOD_S = 60.0
-MIN_PEER_RATE_BYTES_S = 2**20
-"""We stop waiting for a peer that fetches or serves a file more slowly than this."""
 
 
 @dataclass(frozen=True)
@@ -25,8 +21,6 @@ class OriginChecksum:
 
     create_hasher: Callable[[], Hasher]
     expected: bytes
-    is_cryptographic: bool = True
-    """Whether a malicious peer is unable to find other content that matches."""
 
 
 @dataclass(frozen=True)
@@ -45,25 +39,16 @@ class MirroredFile:
     """Fetches a half-open range from the origin."""
 
     @cached_property
-    def shared_name(self) -> TaskQuery:
-        return build_shared_name(self.key)
+    def name(self) -> TaskQuery:
+        return build_mirror_name(self.key)
 
     @property
     def task_id(self) -> TaskId:
-        return derive_task_id(self.shared_name.cid, "")
+        return derive_task_id(self.name.cid, "")
 
     @property
     def is_spooled(self) -> bool:
         return self.size > MAX_BATCHED_FILE_BYTES
-
-    @property
-    def is_verifiable(self) -> bool:
-        """Whether a peer's copy can be used."""
-        return self.checksum is not None and self.checksum.is_cryptographic
-
-    @property
-    def peer_timeout_s(self) -> float:
-        return PEER_GRACE_PERIOD_S + self.size / MIN_PEER_RATE_BYTES_S
 
 
 class FileVerifier:

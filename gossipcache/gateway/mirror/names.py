@@ -1,14 +1,12 @@
 """The names of mirrored content.
 
-They are internal, so clients reach them only through a mirror, which first checks their access. A
-name without a tag is shared by all gateways. A peer uses its node id as the tag for what the others
-could not verify.
+They are internal, so clients reach them only through a mirror, which first checks their access.
+Only trusted members may write them, and the gateways of all members read them.
 """
 
 from __future__ import annotations
 
 import hashlib
-from contextlib import suppress
 
 import msgspec
 
@@ -24,26 +22,17 @@ MirrorKey = tuple[str, ...]
 """Identifies a file or a response. Only its hash is stored, so it may contain a secret."""
 
 
-def build_shared_name(key: MirrorKey) -> TaskQuery:
+def build_mirror_name(key: MirrorKey) -> TaskQuery:
     return TaskQuery(MIRROR_PREFIX + hashlib.sha256(msgspec.json.encode(key)).hexdigest())
 
 
-def build_private_name(context: FrontendContext, key: MirrorKey) -> TaskQuery:
-    return build_shared_name(key)._replace(tag=context.node.node_id.hex())
-
-
-def is_trusted_by_others(context: FrontendContext) -> bool:
-    """Return whether other gateways accept what this node publishes without verifying it."""
-    return context.node.services.policy.trust.is_trusted(context.node.node_id)
-
-
-async def find_entries(context: FrontendContext, key: MirrorKey) -> list[SignedManifest]:
-    """Return what any node has published under the shared name and under our private one."""
-    names = [build_shared_name(key)]
-    if not is_trusted_by_others(context):
-        names.append(build_private_name(context, key))
-    found = []
-    for name in names:
-        with suppress(TimedOut):  # A mirror works without a quorum.
-            found.append(await context.objects.find(name))
-    return [signed for signed in found if signed is not None]
+async def find_entry(context: FrontendContext, key: MirrorKey) -> SignedManifest | None:
+    """Return what a trusted member has published for `key`."""
+    try:
+        signed = await context.objects.find(build_mirror_name(key))
+    except TimedOut:
+        return None  # A mirror works without a quorum.
+    # A recovery may have demoted the publisher since.
+    if signed is None or not context.node.services.is_trusted(signed.publisher):
+        return None
+    return signed

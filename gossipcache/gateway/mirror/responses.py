@@ -1,6 +1,6 @@
 """Cache what an origin says about a name, for when the origin is down.
 
-Such a response cannot be verified, so a gateway accepts it only from itself or a trusted node.
+Such a response cannot be verified, so a gateway accepts it only from a trusted member.
 """
 
 from __future__ import annotations
@@ -14,13 +14,7 @@ import trio
 
 from gossipcache.errors import Busy, GossipcacheError, NodeUnreachable, NotFound, NotPermitted
 from gossipcache.gateway.frontend import FrontendContext
-from gossipcache.gateway.mirror.names import (
-    MirrorKey,
-    build_private_name,
-    build_shared_name,
-    find_entries,
-    is_trusted_by_others,
-)
+from gossipcache.gateway.mirror.names import MirrorKey, build_mirror_name, find_entry
 from gossipcache.gateway.mirror.origin import MAX_DOCUMENT_BYTES
 from gossipcache.gateway.objects import CACHE_TTL_S, MAX_RESPONSE_DELAY_S
 from gossipcache.httpd.exchange import parse_uint
@@ -97,11 +91,8 @@ class ResponseCache:
         return known
 
     async def find(self, key: MirrorKey) -> SignedManifest | None:
-        """Return the manifest of the latest trusted response."""
-        is_trusted = self._context.node.services.is_trusted
-        found = await find_entries(self._context, key)
-        trusted = [signed for signed in found if is_trusted(signed.publisher)]
-        return max(trusted, key=_get_received_at, default=None)
+        """Return the manifest of the latest response."""
+        return await find_entry(self._context, key)
 
     async def read(self, signed: SignedManifest) -> bytes:
         """Return a response, or b"" if it has been evicted or its holders are offline."""
@@ -111,21 +102,18 @@ class ResponseCache:
         return b""
 
     async def store(self, key: MirrorKey, response: bytes) -> None:
-        """Cache a response if possible, and share it with all gateways if they trust this node."""
-        context = self._context
-        is_shared = is_trusted_by_others(context)
-        name = build_shared_name(key) if is_shared else build_private_name(context, key)
+        """Cache a response for all gateways, if possible."""
         request = ImportRequest(
             None,
-            name.cid,
-            name.tag,
+            build_mirror_name(key).cid,
+            "",
             CACHE_TTL_S,
             replace=True,
             retention="cache",
             metadata=((RECEIVED_AT_KEY, str(int(self._get_cluster_time() * 1000))),),
         )
-        with suppress(GossipcacheError):  # For example, a peer has taken the name.
-            await context.objects.put(request, response)
+        with suppress(GossipcacheError):  # For example, this node is not trusted.
+            await self._context.objects.put(request, response)
 
     async def renew(self, key: MirrorKey, signed: SignedManifest) -> None:
         """Reset the age of a cached response."""

@@ -1,9 +1,9 @@
 """Serve a mirrored file, even while it is still arriving.
 
 The first request for a file starts its fetch. Until that has finished, responses follow the spool
-of the fetching node, unless it is a peer, and then continue from the store. A complete response is
-hashed on the way, and its last chunk is withheld unless the checksum matches. A range that the
-spool does not reach in time is requested from the origin.
+of the fetching node, and then continue from the store. A complete response is hashed on the way,
+and its last chunk is withheld unless the checksum matches. A range that the spool does not reach in
+time is requested from the origin.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from gossipcache.gateway.frontend import FrontendContext
 from gossipcache.gateway.mirror.fetcher import FetchResult, FileFetcher
 from gossipcache.gateway.mirror.files import FileVerifier, MirroredFile
 from gossipcache.gateway.mirror.metrics import ByteSource, MirrorMetrics, OriginKind
-from gossipcache.gateway.mirror.names import MirrorKey
+from gossipcache.gateway.mirror.names import MirrorKey, find_entry
 from gossipcache.gateway.objects import (
     MAX_RESPONSE_DELAY_S,
     SANDBOX_HEADER,
@@ -126,7 +126,8 @@ class _RangeCopier:
         self._is_miss = False
 
     async def run(self) -> None:
-        if (signed := await self._fetcher.find_trusted_copy(self._file)) is not None:
+        signed = await find_entry(self._sender.context, self._file.key)
+        if signed is not None:
             is_local = self._services.store.index.has_complete_blob(signed.blob_id)
             try:
                 await self._copy_from_store(signed, "local" if is_local else "peer")
@@ -179,7 +180,7 @@ class _RangeCopier:
 
         async def read() -> tuple[bytes, ByteSource]:
             while True:
-                node = find_claimant(services, file.shared_name)
+                node = find_claimant(services, file.name)
                 if node is None or not services.is_trusted(node):
                     await trio.sleep(CLAIMANT_POLL_INTERVAL_S)
                 elif data := await read_spool(

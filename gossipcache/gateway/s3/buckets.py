@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 from contextlib import suppress
 
-from gossipcache.errors import NoSpace, PreconditionFailed
+from gossipcache.errors import NoSpace, NotPermitted, PreconditionFailed
 from gossipcache.gateway.auth import current_token
 from gossipcache.gateway.frontend import FrontendContext
 from gossipcache.gateway.objects import BUCKET_MARKER_PREFIX
@@ -56,7 +56,7 @@ class BucketStore:
         """Delete an empty bucket and its multipart uploads."""
         if await self._paths.has_entries(f"{bucket}/"):
             raise S3Error(409, "BucketNotEmpty", f"bucket {bucket} is not empty")
-        marker = TaskQuery(BUCKET_MARKER_PREFIX + bucket)
+        marker = TaskQuery(_build_marker_cid(bucket))
         if not await self._objects.delete(DeleteRequest(marker)) and not _is_confined_to(bucket):
             raise _make_no_such_bucket_error(bucket)
         await delete_uploads(self._objects, f"{bucket}/")
@@ -74,16 +74,17 @@ class BucketStore:
         if await self._has_marker(bucket):
             return
         if await self._paths.has_entries(f"{bucket}/"):
-            # A node whose store is full must still be able to delete objects.
-            with suppress(NoSpace):
+            # A node whose store is full must still be able to delete objects. So must one
+            # that may write only a part of the bucket.
+            with suppress(NoSpace, NotPermitted):
                 await self._put_marker(bucket)
 
     async def _has_marker(self, bucket: str) -> bool:
-        marker = TaskQuery(BUCKET_MARKER_PREFIX + bucket)
+        marker = TaskQuery(_build_marker_cid(bucket))
         return _is_confined_to(bucket) or await self._objects.find(marker) is not None
 
     async def _put_marker(self, bucket: str) -> None:
-        marker = ImportRequest(None, BUCKET_MARKER_PREFIX + bucket, if_digest="none")
+        marker = ImportRequest(None, _build_marker_cid(bucket), if_digest="none")
         with suppress(PreconditionFailed):  # A concurrent request has created it.
             await self._objects.put(marker, b"")
 
@@ -137,7 +138,8 @@ class BucketHandlers:
             if entry.is_directory
         }
         async for task in self._objects.iter_tasks(BUCKET_MARKER_PREFIX):
-            buckets[task.cid.removeprefix(BUCKET_MARKER_PREFIX)] = PathInfo.from_task(task)
+            name = task.cid.removeprefix(BUCKET_MARKER_PREFIX).removesuffix("/")
+            buckets[name] = PathInfo.from_task(task)
         granted = current_token.get().prefix
         for name in self._mirrored:
             if _is_confined_to(name) or f"{name}/".startswith(granted):
@@ -201,6 +203,11 @@ class BucketHandlers:
         owner = OWNER_XML if is_v1 or query.get("fetch-owner") == "true" else ""
         rows = [format_entry(encode(one.path.removeprefix(base)), one, owner) for one in entries]
         await send_document(request.exchange, "ListBucketResult", fields, *rows)
+
+
+def _build_marker_cid(bucket: str) -> str:
+    # The slash gives the marker the permissions of the bucket's objects.
+    return f"{BUCKET_MARKER_PREFIX}{bucket}/"
 
 
 def _is_confined_to(bucket: str) -> bool:

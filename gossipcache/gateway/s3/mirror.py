@@ -133,9 +133,7 @@ class BucketMirror(OriginClient):
         checksum = None
         if version.checksum is not None:
             name, digest = version.checksum
-            checksum = OriginChecksum(
-                CHECKSUM_FACTORIES[name], digest, is_cryptographic="crc" not in name
-            )
+            checksum = OriginChecksum(CHECKSUM_FACTORIES[name], digest)
         file = MirroredFile(
             ("s3-file", self.address, path, version.etag, str(version.size)),
             version.size,

@@ -8,11 +8,8 @@ from typing import Literal
 
 from gossipcache.auth.invites import (
     MAX_TOKEN_ADDRESSES,
-    ROLE_AUTO_SCHEDULER,
-    ROLE_CONFINED,
-    ROLE_PEER,
-    ROLE_SCHEDULER,
     InviteClaims,
+    InviteRole,
     InviteToken,
     format_invite_token,
     hash_signing_key,
@@ -20,18 +17,11 @@ from gossipcache.auth.invites import (
 )
 from gossipcache.auth.trust import hash_root_certificate
 from gossipcache.errors import NotFound, NotPermitted, UsageError
-from gossipcache.model.config import Role
 from gossipcache.model.ids import INVITE_ID_BYTES, Address, NodeId, is_invite_id, parse_node_id
 from gossipcache.model.results import ClusterInfo, GrantInfo, InviteInfo, NamedNode
 from gossipcache.node.audit import log_event
 from gossipcache.node.context import NodeContext
 from gossipcache.protocol.policy import MAX_PREFIX_BYTES, WriteGrant
-
-_ROLE_FLAGS: dict[Role | None, int] = {
-    "peer": ROLE_PEER,
-    "scheduler": ROLE_PEER | ROLE_SCHEDULER,
-    None: ROLE_PEER | ROLE_AUTO_SCHEDULER,
-}
 
 
 def describe_cluster(services: NodeContext) -> ClusterInfo:
@@ -72,22 +62,22 @@ async def change_policy(
 
 async def create_invite(
     services: NodeContext,
-    role: Role | None,
+    role: InviteRole,
     ttl_s: float | None,
     addresses: Sequence[Address] = (),
     *,
     max_uses: int | None = None,
-    prefixes: Sequence[str] | None = None,
+    prefixes: Sequence[str] = (),
 ) -> InviteInfo:
     """Create an invite token.
 
     Args:
         services: The node, which must be trusted.
-        role: The role of joining nodes. If None, they are volunteers (see `standby`).
+        role: What the joining nodes become.
         ttl_s: The token's lifetime, or None if it never expires.
         addresses: Where joining nodes should connect. Defaults to the current schedulers.
         max_uses: How many nodes may join, up to `MAX_INVITE_USES`, or None for any number.
-        prefixes: The only prefixes that the peers may write. If empty, they are read-only.
+        prefixes: The prefixes that peers may write. Without any, they are read-only.
 
     Raises:
         NotPermitted: This node is not trusted.
@@ -98,12 +88,11 @@ async def create_invite(
             f"too many addresses: an invite token holds at most {MAX_TOKEN_ADDRESSES}",
             "use a DNS name that resolves to all of them",
         )
-    if prefixes is not None:
-        _check_confinable(role, prefixes)
+    _check_prefixes(role, prefixes)
     authority = services.policy.authority
     claims = InviteClaims(
         invite=services.env.entropy(INVITE_ID_BYTES),
-        roles=_ROLE_FLAGS[role] | (0 if prefixes is None else ROLE_CONFINED),
+        role=role,
         expires_at=None if ttl_s is None else services.env.wall_time() + ttl_s,
         max_uses=max_uses,
     )
@@ -118,18 +107,19 @@ async def create_invite(
     if prefixes:
         grants = [WriteGrant(claims.invite, prefix) for prefix in prefixes]
         await services.policy.amend_policy(grants=grants)
-    limits = {"uses": max_uses, "write": None if prefixes is None else ",".join(prefixes)}
-    fields = {key: value for key, value in limits.items() if value is not None}
-    log_event(services, "invite created", invite=claims.invite, role=role or "auto", **fields)
+    limits = {"uses": max_uses, "write": ",".join(prefixes)}
+    fields = {key: value for key, value in limits.items() if value}
+    role_name = role.name.lower()
+    log_event(services, "invite created", invite=claims.invite, role=role_name, **fields)
     expiry = None if claims.expires_at is None else int(claims.expires_at)
-    return InviteInfo(code, claims.invite.hex(), role or "auto", expiry)
+    return InviteInfo(code, claims.invite.hex(), role_name, expiry)
 
 
-def _check_confinable(role: Role | None, prefixes: Sequence[str]) -> None:
-    if role != "peer":
+def _check_prefixes(role: InviteRole, prefixes: Sequence[str]) -> None:
+    if prefixes and role != InviteRole.PEER:
         raise UsageError(
             "cannot confine this invite: trusted members may write every name",
-            "omit --role to invite peers",
+            "omit --role",
         )
     for prefix in prefixes:
         if not (prefix.isprintable() and 0 < len(prefix.encode()) <= MAX_PREFIX_BYTES):

@@ -7,11 +7,9 @@ from typing import Any
 import trio
 
 from gossipcache.auth.invites import (
-    ROLE_AUTO_SCHEDULER,
-    ROLE_CONFINED,
-    ROLE_SCHEDULER,
     WANTED_SCHEDULERS,
     InviteClaims,
+    InviteRole,
     verify_invite_claims,
 )
 from gossipcache.auth.trust import NodeClaims, hash_root_certificate
@@ -116,15 +114,13 @@ class EnrollmentServer:
             raise Busy("too many nodes are joining with this invite token")
         limiter.consume(1.0, trio.current_time())
         await record_invite_use(self._services, token, signed.signer)
-        is_volunteer = bool(token.roles & ROLE_AUTO_SCHEDULER)
-        is_trusted = is_volunteer or bool(token.roles & ROLE_SCHEDULER)
+        is_volunteer = token.role == InviteRole.AUTO
+        is_trusted = token.role != InviteRole.PEER
         is_standby = is_volunteer and not self._is_scheduler_needed(signed.signer)
         if is_trusted and not is_standby:
             self._pending_schedulers[signed.signer] = trio.current_time()
         roles = ALL_ROLES if is_trusted else frozenset(("peer",))
-        claims = NodeClaims(
-            signed.signer, roles, token.invite, is_confined=bool(token.roles & ROLE_CONFINED)
-        )
+        claims = NodeClaims(signed.signer, roles, token.invite)
         signed_keys, signed_policy = trust.signed_keys, trust.signed_policy
         assert signed_keys is not None
         assert signed_policy is not None

@@ -56,7 +56,6 @@ from gossipcache.protocol.policy import (
     Policy,
     amend_policy,
     create_initial_policy,
-    decode_unverified_admission,
     sign_policy,
 )
 from gossipcache.protocol.signing import SEED_BYTES, Identity
@@ -86,7 +85,7 @@ async def recover_cluster(
     readmit_revoked: bool = False,
     discard_records: bool = False,
 ) -> RecoveryResult:
-    """Make this node trusted under a new signing key, and the other members peers.
+    """Make this node trusted under a new signing key, and the other members read-only.
 
     The recovery continues if the caller is cancelled, because the old key is valid until it ends.
 
@@ -95,7 +94,8 @@ async def recover_cluster(
         root_seed: The content of the recovery file.
         trusted: The names or IDs of other members to trust.
         without: The names or IDs of members to exclude.
-        keep_grants: Whether the new policy keeps the write grants.
+        keep_grants: Whether the new policy keeps the write grants, so that the members
+            of those invites can still write their prefixes.
         readmit_revoked: Whether to readmit the members that this node has seen revoked.
         discard_records: Whether to rebuild the records from the holders' references, in case a
             scheduler has corrupted them.
@@ -259,13 +259,8 @@ class _Recovery:
         is_trusted = member.node_id in self._plan.trusted and (
             member.node_id == self._services.node_id or not is_early
         )
-        old = decode_unverified_admission(member.admission)
-        claims = NodeClaims(
-            member.node_id,
-            ALL_ROLES if is_trusted else frozenset(("peer",)),
-            member.invite,
-            is_confined=not is_trusted and (old is None or old.is_confined),
-        )
+        roles = ALL_ROLES if is_trusted else frozenset(("peer",))
+        claims = NodeClaims(member.node_id, roles, member.invite)
         issue = self._authority.issue_credentials
         return await self._services.env.workers.run(
             partial(issue, member.public_key, claims, self._keys, self._policy)

@@ -87,7 +87,7 @@ async def handle_conflict_copy_request(
     signed = verify_manifest(request.manifest, services.cluster.cluster_id)
     if trust.cached_claims(signed.publisher) is None:
         raise NotReady("the scheduler does not know the publisher")
-    if not trust.is_trusted(signed.publisher):  # Our signature would exempt it from the quotas.
+    if not trust.is_trusted(signed.publisher):  # We would sign it as a trusted member.
         raise NotPermitted("this node may not write the name, and the publisher is not trusted")
     if request.renewal is not None and trust.is_trusted(request.renewal.signer):
         signed = verify_renewal(signed, request.renewal)

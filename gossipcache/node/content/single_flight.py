@@ -9,7 +9,6 @@ A claim only saves work. Without a quorum, or if a peer obstructs it, the job ru
 
 from __future__ import annotations
 
-import math
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from functools import partial
@@ -30,7 +29,7 @@ from gossipcache.errors import (
     QuorumLost,
     TimedOut,
 )
-from gossipcache.model.ids import INTERNAL_PREFIX, NodeId, derive_task_id
+from gossipcache.model.ids import CLAIM_PREFIX, NodeId, derive_task_id
 from gossipcache.model.results import ImportResult
 from gossipcache.model.timeouts import LOOKUP_TIMEOUT_S
 from gossipcache.node.commands.delete import delete_manifest
@@ -41,7 +40,6 @@ from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.requests import DeleteRequest, ImportRequest, Metadata, TaskQuery
 from gossipcache.system.concurrency import Future
 
-CLAIM_PREFIX = f"{INTERNAL_PREFIX}claims/"
 CLAIM_TTL_S = 7 * 86_400.0
 PROCESS_KEY = "process"
 POLL_INTERVAL_S = 1.0
@@ -63,7 +61,6 @@ async def run_once(
     find: Callable[[], Awaitable[T | None]],
     create: Callable[[], Awaitable[T]],
     *,
-    peer_timeout_s: float = math.inf,
     limiter: trio.CapacityLimiter | None = None,
 ) -> T:
     """Return what `find` finds. While it finds nothing, one caller in the cluster runs `create`.
@@ -71,18 +68,17 @@ async def run_once(
     If `create` fails or is cancelled, only its caller is affected, and the next one tries.
 
     Args:
-        name: The task that `create` publishes.
-        peer_timeout_s: How long to wait for untrusted nodes. Those that may not write `name` are
-            never waited for.
+        name: The task that `create` publishes. Nodes that may not write it are never waited for.
         limiter: Is held while `create` runs, so that a busy node leaves the job to others.
     """
     flight = services.flights.setdefault(derive_task_id(name.cid, name.tag), Flight())
-    claims, lost_races = _ClaimChain(services, name, peer_timeout_s), 0
+    claims, lost_races = _ClaimChain(services, name), 0
     async with flight.lock:
         while (found := await find()) is None:
             slot = await claims.find_last()
             if slot is not None and slot.claimant is not None:
                 flight.claimant = slot.claimant
+                lost_races = 0
                 await claims.wait_for_change(slot)
                 continue
             async with AsyncExitStack() as stack:
@@ -93,8 +89,9 @@ async def run_once(
                     if slot is not None:
                         await stack.enter_async_context(claims.hold(slot))
                 except Conflict:
+                    # A peer could keep winning with claims that we do not honor.
                     lost_races += 1
-                    if lost_races < MAX_LOST_RACES or not claims.is_overdue:
+                    if lost_races < MAX_LOST_RACES:
                         continue
                 except (NoSpace, NotPermitted, QuorumLost):
                     pass
@@ -134,16 +131,10 @@ class _ClaimSlot(NamedTuple):
 class _ClaimChain:
     """One caller's view of the claims on a name."""
 
-    def __init__(self, services: NodeContext, name: TaskQuery, peer_timeout_s: float) -> None:
+    def __init__(self, services: NodeContext, name: TaskQuery) -> None:
         self._services = services
         self._name = name
-        self._peer_deadline = trio.current_time() + peer_timeout_s
         self._suspect_since: dict[bytes, float] = {}
-
-    @property
-    def is_overdue(self) -> bool:
-        """Whether we have stopped waiting for untrusted nodes."""
-        return trio.current_time() >= self._peer_deadline
 
     async def find_last(self) -> _ClaimSlot | None:
         """Skip the abandoned claims. Return None if there are too many, or there is no quorum."""
@@ -168,9 +159,8 @@ class _ClaimChain:
 
     def _is_honored(self, claim: SignedManifest) -> bool:
         services, node = self._services, claim.publisher
-        if not services.is_trusted(node) and (
-            self.is_overdue or not services.policy.trust.may_write(node, self._name.cid, None)
-        ):
+        is_own = node == services.node_id
+        if not (is_own or services.policy.trust.may_write(node, self._name.cid, None)):
             return False
         if (member := services.membership.get_member(node)) is not None:
             claimed = dict(claim.manifest.metadata).get(PROCESS_KEY, "")

@@ -12,11 +12,10 @@ from functools import partial
 from typing import Any, cast
 from urllib.parse import parse_qsl
 
-import msgspec
 import pytest
 import trio
 
-from gossipcache.errors import GossipcacheError, NodeUnreachable
+from gossipcache.errors import GossipcacheError, NodeUnreachable, NotPermitted
 from gossipcache.gateway.huggingface import api, mirror
 from gossipcache.gateway.huggingface.commits import (
     Commit,
@@ -26,8 +25,7 @@ from gossipcache.gateway.huggingface.commits import (
     compute_git_blob_id,
 )
 from gossipcache.gateway.huggingface.mirror import build_file_key, build_revision_key
-from gossipcache.gateway.mirror import files as mirror_files
-from gossipcache.gateway.mirror.names import build_shared_name
+from gossipcache.gateway.mirror.names import build_mirror_name
 from gossipcache.gateway.server import Gateway
 from gossipcache.httpd.connection import Headers
 from gossipcache.httpd.exchange import Exchange, HttpRequest
@@ -66,11 +64,11 @@ def describe(path: str) -> RepoFile:
 
 
 def build_file_name(path: str) -> TaskQuery:
-    return build_shared_name(build_file_key(describe(path)))
+    return build_mirror_name(build_file_key(describe(path)))
 
 
 def build_revision_name(revision: str) -> TaskQuery:
-    return build_shared_name(build_revision_key(Repository("models", CID), revision))
+    return build_mirror_name(build_revision_key(Repository("models", CID), revision))
 
 
 class FakeOrigin:
@@ -232,14 +230,18 @@ def run_mirror(monkeypatch: pytest.MonkeyPatch) -> ScenarioRunner:
     origin = FakeOrigin()
     monkeypatch.setattr(api, "UpstreamHub", lambda _address: origin)
     monkeypatch.setattr(mirror, "REVISION_CACHE_TTL_S", ORIGIN_AGE_S)
-    monkeypatch.setattr(mirror_files, "PEER_GRACE_PERIOD_S", 5.0)
 
     def run(test: Callable[[MirrorScenario], Awaitable[None]]) -> None:
         async def main(cluster: AttackScenario) -> None:
             world, config = cluster.world, GatewayConfig(hub_origin=origin.address)
             peer: frozenset[Role] = frozenset(["peer"])
             for roles in (ALL_ROLES, ALL_ROLES, peer, peer):
-                machine = world.add_machine(admitted=tuple(roles), roles=roles, gateway=config)
+                machine = world.add_machine(
+                    admitted=tuple(roles),
+                    prefixes=["lab/", "team/", "oci/", "."],
+                    roles=roles,
+                    gateway=config,
+                )
                 await world.start(machine.name)
             cluster.honest = [SCHEDULER, OTHER_SCHEDULER]
             await world.wait_converged(4)
@@ -253,43 +255,14 @@ def run_mirror(monkeypatch: pytest.MonkeyPatch) -> ScenarioRunner:
 
 @on_each_gateway
 @pytest.mark.parametrize("path", FILES)
-def test_mirror_serves_origin_when_peer_maps_hash_to_other_content(
+def test_mirror_serves_origin_when_peer_tries_to_publish_entry(
     run_mirror: ScenarioRunner, gateway: str, path: str
 ) -> None:
     async def test(scenario: MirrorScenario) -> None:
         forged = bytes(len(FILES[path]))
-        await scenario.put(ATTACKER, forged, build_file_name(path).cid)
+        with pytest.raises(NotPermitted):
+            await scenario.put(ATTACKER, forged, build_file_name(path).cid)
         assert await scenario.download(gateway, path) == FILES[path]
-
-    run_mirror(test)
-
-
-@pytest.mark.parametrize("size", [0, len(FILES["model.bin"])])
-@pytest.mark.parametrize("stop", [10, len(FILES["model.bin"])])
-def test_mirror_serves_origin_when_peer_publishes_false_manifest(
-    run_mirror: ScenarioRunner, size: int, stop: int
-) -> None:
-    async def test(scenario: MirrorScenario) -> None:
-        attacker, cid = scenario.cluster.world.machines[ATTACKER], sha256(FILES["model.bin"])
-        name = build_file_name("model.bin")
-        lie = forge_manifest(attacker, bytes(size), cid=name.cid, digest=cid)
-        await write_record(scenario.cluster, attacker, lie)
-        await store_on_attacker(scenario.cluster, attacker, lie, bytes(size))
-        target = f"/lab/model/resolve/{COMMIT}/model.bin"
-        response = await scenario.request(PEER, target, {"range": f"bytes=0-{stop - 1}"})
-        assert (response.status, response.data) == (206, FILES["model.bin"][:stop])
-
-    run_mirror(test)
-
-
-def test_mirror_serves_origin_when_peer_publishes_genuine_file_as_index(
-    run_mirror: ScenarioRunner, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setitem(FILES, "config.json", b"{}")
-
-    async def test(scenario: MirrorScenario) -> None:
-        await scenario.put(ATTACKER, b"{}", build_file_name("config.json").cid, indexed_size=1)
-        assert await scenario.download(PEER, "config.json") == b"{}"
 
     run_mirror(test)
 
@@ -307,7 +280,8 @@ def test_mirror_ignores_revisions_of_peer(run_mirror: ScenarioRunner, gateway: s
         assert [(ref["name"], ref["targetCommit"]) for ref in refs["branches"]] == [
             ("main", COMMIT)
         ]
-        assert await scenario.download(gateway, "model.py", "main") == FILES["model.py"]
+        for node in (gateway, SCHEDULER):
+            assert await scenario.download(node, "model.py", "main") == FILES["model.py"]
 
         scenario.origin.is_up = False
         await trio.sleep(ORIGIN_AGE_S + 1)
@@ -317,49 +291,24 @@ def test_mirror_ignores_revisions_of_peer(run_mirror: ScenarioRunner, gateway: s
     run_mirror(test)
 
 
-def test_mirror_serves_origin_when_peer_takes_name_of_gateway(run_mirror: ScenarioRunner) -> None:
-    async def test(scenario: MirrorScenario) -> None:
-        node_id = scenario.cluster.node_id(PEER).hex()
-        listing = msgspec.json.encode(
-            Commit({"model.py": RepoFile(len(FORGED), sha256(FORGED))}, COMMIT)
-        )
-        for tag in ("", node_id):
-            await scenario.put(ATTACKER, listing, build_revision_name("main").cid, tag)
-            await scenario.put(
-                ATTACKER, b"true", build_shared_name(("hub-absent", CID, "")).cid, tag
-            )
-            await scenario.put(ATTACKER, FORGED, build_file_name("model.py").cid, tag)
-        await scenario.import_model(ATTACKER, CID, "main")
-        assert await scenario.download(PEER, "model.py", "main") == FILES["model.py"]
-
-    run_mirror(test)
-
-
-@pytest.mark.parametrize("obstacle", ["claim", "garbage"])
-def test_mirror_serves_origin_when_peer_occupies_names(
-    run_mirror: ScenarioRunner, obstacle: str
-) -> None:
+def test_mirror_serves_origin_when_peer_claims_names(run_mirror: ScenarioRunner) -> None:
     async def test(scenario: MirrorScenario) -> None:
         services = scenario.cluster.world.node(ATTACKER).services
         claim = ((PROCESS_KEY, str(get_process_id(services.membership.me))),)
         for name in (build_revision_name(COMMIT), build_file_name("model.py")):
-            if obstacle == "claim":
-                await scenario.put(ATTACKER, b"", build_claim_name(name).cid, metadata=claim)
-            else:
-                await scenario.put(ATTACKER, b"garbage", name.cid)
+            await scenario.put(ATTACKER, b"", build_claim_name(name).cid, metadata=claim)
         assert await scenario.download(SCHEDULER, "model.py") == FILES["model.py"]
 
     run_mirror(test)
 
 
-def test_mirror_shares_files_of_peers_and_listings_of_schedulers(
+def test_mirror_caches_only_what_trusted_member_fetches(
     run_mirror: ScenarioRunner,
 ) -> None:
     async def test(scenario: MirrorScenario) -> None:
         for gateway in (ATTACKER, SCHEDULER, PEER):
-            for path, data in FILES.items():
-                assert await scenario.download(gateway, path) == data
-        assert scenario.origin.requests == {"lab/model": 2, "model.bin": 1, "model.py": 1}
+            assert await scenario.download(gateway, "model.bin") == FILES["model.bin"]
+        assert scenario.origin.requests == {"lab/model": 2, "model.bin": 2}
 
     run_mirror(test)
 
@@ -395,8 +344,10 @@ def test_mirror_follows_branch_when_clock_of_scheduler_is_ahead(run_mirror: Scen
     run_mirror(test)
 
 
-@pytest.mark.parametrize("gateway", [SCHEDULER, OTHER_SCHEDULER, PEER])
-def test_mirror_follows_branch_on_every_gateway(run_mirror: ScenarioRunner, gateway: str) -> None:
+@pytest.mark.parametrize(("gateway", "lookups"), [(SCHEDULER, 2), (OTHER_SCHEDULER, 2), (PEER, 3)])
+def test_mirror_follows_branch_on_every_gateway(
+    run_mirror: ScenarioRunner, gateway: str, lookups: int
+) -> None:
     async def test(scenario: MirrorScenario) -> None:
         await scenario.download(SCHEDULER, "model.py", "main")
         scenario.origin.head = "c1" * 20
@@ -404,7 +355,7 @@ def test_mirror_follows_branch_on_every_gateway(run_mirror: ScenarioRunner, gate
         for _ in range(2):
             response = await scenario.request(gateway, "/api/models/lab/model")
             assert json.loads(response.data)["sha"] == scenario.origin.head
-        assert scenario.origin.requests["lab/model"] == 2
+        assert scenario.origin.requests["lab/model"] == lookups
 
     run_mirror(test)
 
@@ -484,8 +435,9 @@ def test_import_of_peer_is_served_when_origin_lacks_repository(run_mirror: Scena
     async def test(scenario: MirrorScenario) -> None:
         await scenario.import_model(ATTACKER, "team/own", "main")
         for scenario.origin.is_up in (True, False):
-            response = await scenario.request(PEER, "/team/own/resolve/main/model.py")
-            assert response.data == FORGED
+            for gateway in (SCHEDULER, PEER):
+                response = await scenario.request(gateway, "/team/own/resolve/main/model.py")
+                assert response.data == FORGED
             await trio.sleep(ORIGIN_AGE_S + 1)
 
     run_mirror(test)

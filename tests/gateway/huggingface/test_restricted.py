@@ -13,7 +13,7 @@ import pytest
 
 from gossipcache.gateway.huggingface.commits import RepoFile, Repository
 from gossipcache.gateway.huggingface.mirror import build_file_key
-from gossipcache.gateway.mirror.names import build_shared_name
+from gossipcache.gateway.mirror.names import build_mirror_name
 from gossipcache.testing import cluster
 from tests.fakes.origin import COMMIT, HUB_TOKEN, FakeHub, OriginResponse
 from tests.gateway.conftest import (
@@ -123,7 +123,7 @@ def test_restricted_file_is_unreachable_through_other_front_ends(
     gateway, digest = gateways[0], hashlib.sha256(FILES["model.bin"]).hexdigest()
     assert get(gateway, "/me/gated/resolve/main/model.bin", HUB_TOKEN).status == 200
     file = RepoFile(len(FILES["model.bin"]), f"sha256:{digest}")
-    cid = build_shared_name(build_file_key(file, Repository("models", "me/gated"))).cid
+    cid = build_mirror_name(build_file_key(file, Repository("models", "me/gated"))).cid
     assert gateway.node.exists(cid)
     for path in (
         f"/cache/cas/{digest}",

@@ -12,10 +12,8 @@ import trio
 from trio.testing import MockClock
 
 from gossipcache.auth.invites import (
-    ROLE_AUTO_SCHEDULER,
-    ROLE_PEER,
-    ROLE_SCHEDULER,
     InviteClaims,
+    InviteRole,
     sign_invite_claims,
 )
 from gossipcache.auth.trust import hash_root_certificate, load_trust_store
@@ -86,7 +84,7 @@ async def send_request(server: EnrollmentServer, message: Message) -> Any:
 
 
 def make_request(
-    roles: int = ROLE_PEER,
+    roles: InviteRole = InviteRole.PEER,
     *,
     invite: bytes = b"12345",
     ends_at: float | None = None,
@@ -108,14 +106,14 @@ async def test_root_certificate_requires_no_authentication() -> None:
 @pytest.mark.parametrize(
     ("roles", "schedulers", "given"),
     [
-        (ROLE_PEER, 1, ("peer",)),
-        (ROLE_PEER | ROLE_SCHEDULER, 99, ("peer", "scheduler")),
-        (ROLE_PEER | ROLE_AUTO_SCHEDULER, 4, ("peer", "scheduler")),
-        (ROLE_PEER | ROLE_AUTO_SCHEDULER, 5, ("peer", "scheduler")),
+        (InviteRole.PEER, 1, ("peer",)),
+        (InviteRole.SCHEDULER, 99, ("peer", "scheduler")),
+        (InviteRole.AUTO, 4, ("peer", "scheduler")),
+        (InviteRole.AUTO, 5, ("peer", "scheduler")),
     ],
 )
 async def test_roles_depend_on_invite_and_scheduler_count(
-    roles: int, schedulers: int, given: tuple[str, ...]
+    roles: InviteRole, schedulers: int, given: tuple[str, ...]
 ) -> None:
     response = await send_request(make_server(schedulers), make_request(roles))
     assert response.credentials.roles == given
@@ -125,7 +123,7 @@ async def test_roles_depend_on_invite_and_scheduler_count(
 
 
 async def test_pending_enrollments_count_toward_scheduler_limit() -> None:
-    server, roles = make_server(1), ROLE_PEER | ROLE_AUTO_SCHEDULER
+    server, roles = make_server(1), InviteRole.AUTO
     keys = [Identity(b"key %d" % number + bytes(27)) for number in range(8)]
     responses = [await send_request(server, make_request(roles, identity=key)) for key in keys]
     assert [response.is_standby for response in responses] == [False] * 4 + [True] * 4
@@ -135,7 +133,7 @@ async def test_pending_enrollments_count_toward_scheduler_limit() -> None:
 
 async def test_scheduler_slots_are_reused_after_pending_ttl(autojump_clock: MockClock) -> None:
     """Simulate a cloud cluster whose machines are replaced over time."""
-    server, roles = make_server(1), ROLE_PEER | ROLE_AUTO_SCHEDULER
+    server, roles = make_server(1), InviteRole.AUTO
     for turn in range(3):
         keys = [Identity(b"key %d %d" % (turn, number) + bytes(25)) for number in range(5)]
         responses = [await send_request(server, make_request(roles, identity=key)) for key in keys]
@@ -188,7 +186,7 @@ async def test_refused_attempts_do_not_consume_rate_limit(
 
 async def use_invite(world: SimCluster, number: int) -> object:
     """Take one of an invite's three uses for joining node `number`, and return any error."""
-    claims, node = InviteClaims(b"12345", ROLE_PEER, max_uses=3), NodeId(bytes([number]) * 16)
+    claims, node = InviteClaims(b"12345", InviteRole.PEER, max_uses=3), NodeId(bytes([number]) * 16)
     name = world.running_names()[number % len(world.running_names())]
     return await world.run_on_node(
         name, lambda it: result_or_error(partial(record_invite_use, it.services, claims, node))

@@ -42,7 +42,7 @@ def test_members_forget_node_when_it_leaves() -> None:
         assert {member.name for member in world.node("n1").members()} == {"n0", "n1"}
         assert all(copy.dropped for copy in (await world.delete("n1", "from-n3")).copies)
 
-    run_in_cluster(test, peers=1)
+    run_in_cluster(test, peers=1, prefixes=["from-"])
 
 
 def test_forget_request_is_refused_when_peer_names_another_node() -> None:

@@ -35,15 +35,20 @@ def list_members(world: SimCluster, name: str) -> dict[str, bool]:
 
 
 async def assert_cluster_works(world: SimCluster, expected: dict[str, bool]) -> None:
-    """Assert that exactly these nodes are members, and that each can write with a quorum."""
+    """Assert that exactly these nodes are members, and that only the trusted ones can write."""
     await trio.sleep(10.0)
     for name, is_trusted in expected.items():
         assert list_members(world, name) == expected
         credentials = world.node(name).services.policy.credentials
         assert credentials is not None
         assert bool(credentials.signing_seed) == is_trusted
+        if not is_trusted:
+            with pytest.raises(NotPermitted):
+                await world.import_content(name, f"from-{name}", SIZE)
+            continue
         assert not (await world.import_content(name, f"from-{name}", SIZE)).warnings
-        await world.export(next(iter(expected)), f"from-{name}")
+        for reader in expected:
+            await world.export(reader, f"from-{name}")
         await world.delete(name, f"from-{name}")
 
 
@@ -84,15 +89,23 @@ def test_recover_keeps_records_when_schedulers_become_peers(dead: list[str]) -> 
 def test_recover_works_on_peer_when_all_schedulers_are_gone() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "model", SIZE)
-        await world.export("n4", "model")
+        await world.export("n3", "model")
+        await world.import_content("n0", "other", SIZE)
+        await world.export("n4", "other")
         old_epoch = world.node("n4").services.records.epoch
         for name in ("n0", "n1", "n2"):
             await world.kill(name)
         result = await recover(world, "n3")
         assert {node.name for node in result.offline} == {"n0", "n1", "n2"}
-        await world.export("n3", "model")
+        await world.export("n4", "model")
         await assert_cluster_works(world, {"n3": True, "n4": False})
         assert world.node("n3").services.records.epoch > old_epoch
+        # A read-only member keeps its files, but can restore their records only once it is trusted.
+        await recover(world, "n3", trusted=["n4"])
+        await world.stop("n4")
+        await world.start("n4")
+        await trio.sleep(10.0)
+        await world.export("n3", "other")
 
     run_in_cluster(test, peers=2)
 

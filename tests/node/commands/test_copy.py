@@ -188,10 +188,10 @@ def test_copy_rejects_invalid_destination_and_foreign_move() -> None:
         with pytest.raises(UsageError):
             await copy(world, "n0", f"sha256:{'0' * 64}")
         with pytest.raises(NotPermitted):
-            await copy(world, "n1", move=True)
-        assert not (await copy(world, "n1")).already_present
+            await copy(world, "n1", "jobs/copy", move=True)
+        assert not (await copy(world, "n1", "jobs/copy")).already_present
 
-    run_in_cluster(test, nodes=1, peers=1)
+    run_in_cluster(test, nodes=1, peers=1, prefixes=["jobs/"])
 
 
 def test_move_keeps_ttl_whereas_copy_drops_it() -> None:

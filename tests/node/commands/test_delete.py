@@ -207,10 +207,10 @@ def test_restarted_holder_checks_record_before_exporting() -> None:
     run_in_cluster(test, nodes=4)
 
 
-def test_delete_is_rejected_when_peer_is_not_publisher() -> None:
+def test_delete_is_rejected_when_peer_is_read_only() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
-        with pytest.raises(NotPermitted, match=r"publisher.*n0"):
+        with pytest.raises(NotPermitted):
             await world.delete("n1", "report")
         assert await world.stat("n1", "report")
         await world.delete("n0", "report")

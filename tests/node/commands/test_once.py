@@ -10,7 +10,7 @@ from functools import partial
 import pytest
 import trio
 
-from gossipcache.errors import NotPermitted, TimedOut
+from gossipcache.errors import TimedOut
 from gossipcache.model.results import ImportResult, Progress
 from gossipcache.model.warnings import PROVISIONAL_WRITE_WARNING
 from gossipcache.requests import ImportRequest, TaskQuery
@@ -64,7 +64,7 @@ def test_create_once_elects_one_successor_when_claim_of_dead_peer_remains() -> N
             await world.kill("n3")
         assert len(callers.creators) == 2
 
-    run_in_cluster(test, peers=4)
+    run_in_cluster(test, peers=4, prefixes=[NAME.cid])
 
 
 def test_create_once_names_claimant_when_it_waits_and_times_out() -> None:
@@ -99,13 +99,11 @@ def test_create_once_replaces_name_when_its_only_holder_is_dead() -> None:
         await callers.call("n3")
         await world.kill("n3")
         await world.wait_converged(4)
-        with pytest.raises(NotPermitted):
-            await callers.call("n4")
         await callers.call("n0")
         assert callers.creators == ["n3", "n0"]
         assert await read_content(world, "n4", NAME.cid, tag=NAME.tag) == b"n0"
 
-    run_in_cluster(test, peers=2)
+    run_in_cluster(test, peers=2, prefixes=[NAME.cid])
 
 
 def test_create_once_creates_name_when_all_other_members_are_dead() -> None:

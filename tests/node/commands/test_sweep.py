@@ -74,7 +74,7 @@ async def list_members(world: SimCluster) -> set[str]:
 
 
 async def start_peer(world: SimCluster) -> str:
-    name = world.add_machine(admitted=tuple(PEER), roles=PEER).name
+    name = world.add_machine(admitted=tuple(PEER), prefixes=["image"], roles=PEER).name
     await world.start(name)
     await world.wait_converged(len(world.machines))
     return name

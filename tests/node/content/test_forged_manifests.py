@@ -40,7 +40,7 @@ def run_with_peers(test: Callable[[AttackScenario, SimMachine], Awaitable[None]]
 
     async def main(cluster: AttackScenario) -> None:
         attacker = await start_with_attacker(cluster, ("peer",))
-        assert cluster.add_member(("peer",)).name == PEER
+        assert cluster.add_member(("peer",), ["copy"]).name == PEER
         await cluster.world.start(PEER)
         await cluster.world.wait_converged(5)
         await test(cluster, attacker)
@@ -176,13 +176,13 @@ def test_copy_does_not_replace_genuine_content_when_source_only_claims_its_diges
     async def test(cluster: AttackScenario, attacker: SimMachine) -> None:
         world, request = cluster.world, ImportRequest(None, CID)
         await world.run_on_node("n0", lambda node: node.import_file(request, BytesFile(CONTENT)))
-        forged = forge_manifest(attacker, OTHER_CONTENT, cid="bait", generation=LATER)
+        forged = forge_manifest(attacker, OTHER_CONTENT, cid="attacker/bait", generation=LATER)
         await write_record(cluster, attacker, forged)
         await store_on_attacker(cluster, attacker, forged, OTHER_CONTENT)
         await world.run_on_node(
             "n0", lambda node: fetch_blob(node.services, make_reference(forged))
         )
-        copy = CopyRequest(TaskQuery("bait"), CID, replace=True)
+        copy = CopyRequest(TaskQuery("attacker/bait"), CID, replace=True)
         with pytest.raises(IntegrityError):
             await world.run_on_node("n0", lambda node: node.copy(copy))
         assert await read_content(world, PEER, CID) == CONTENT
