@@ -198,7 +198,6 @@ class NodeServices:
                 on_reset=lambda: self._scheduler.reset(),
                 get_epoch_floor=lambda: get_epoch_floor(trust.recovery_count),
                 permissions=trust,
-                get_quota_invite=trust.quota_group,
                 get_holders=lambda task_id, blob_id: self._scheduler.list_copies(
                     task_id, BlobId(blob_id)
                 ),

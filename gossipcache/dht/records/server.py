@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import dataclasses
 import logging
-from collections import Counter
 from collections.abc import (
     AsyncIterator,
     Callable,
@@ -116,12 +115,9 @@ REPORT_BATCH_SIZE = 256
 REPAIR_INTERVAL_S = 1.0
 MAX_REPAIR_QUEUE_SIZE = 10_000
 MAX_RECORDS = 4_000_000
-"""Above this many records, only nodes that have used less than a fair share may create more."""
-MAX_RECORDS_PER_PEER = 1_000_000
-MAX_RECORDS_PER_INVITE = 3_000_000
-"""The quota shared by all peers that joined with one invite, so new keys cannot bypass it."""
-GUARANTEED_RECORDS_PER_PEER = 300
-"""The number of records that a peer may create even if its invite's quota is exhausted."""
+"""The number of records on a scheduler above which no more are created."""
+MAX_RECORDS_FOR_PEERS = 3_000_000
+"""The same for writes by untrusted members, so that they cannot lock out the trusted ones."""
 PURGE_INTERVAL_S = 3600.0
 CLOCK_SAMPLE_TTL_S = 2.0
 CLOCK_TOLERANCE_S = 5.0
@@ -161,8 +157,6 @@ class RecordDependencies:
     get_epoch_floor: Callable[[], int]
     """Returns a value that the epoch of a newly founded ring must exceed."""
     permissions: WritePermissions
-    get_quota_invite: Callable[[NodeId], bytes | None]
-    """Returns the invite that a peer's records are charged to, or None for a scheduler."""
     on_invalid_signatures: Callable[[NodeId, int], None]
     """Called with a node and the number of invalid signatures that it sent."""
     get_holders: Callable[[TaskId, bytes], Sequence[NodeId]]
@@ -205,10 +199,6 @@ class RecordServer:
         self._nursery: trio.Nursery | None = None
         self._write_locks: WeakValueDictionary[Hashable, trio.Lock] = WeakValueDictionary()
         """Keyed by task ID, and by (sender, task ID). See `_lock_records`."""
-        self._created_by_node: Counter[NodeId] = Counter()
-        """How many records each node has tried to create in the current quota window."""
-        self._created_by_invite: Counter[bytes] = Counter()
-        self._quota_window_start = 0.0
         self._repair_queue: dict[TaskId, None] = {}
         """The records that some replica missed or rejected, in FIFO order."""
         self._watches: WeakValueDictionary[TaskId, trio.Event] = WeakValueDictionary()
@@ -463,10 +453,6 @@ class RecordServer:
         now = trio.current_time()
         if now >= self._last_purge_at + PURGE_INTERVAL_S:
             self._last_purge_at = now
-            if now >= self._quota_window_start + TOMBSTONE_RETENTION_S:
-                self._quota_window_start = now
-                self._created_by_node.clear()
-                self._created_by_invite.clear()
             cutoff_s = self._env.wall_time() - TOMBSTONE_RETENTION_S
             keys = find_purgeable(self.acceptor, self._index.list_ended(cutoff_s), cutoff_s)
             for start in range(0, len(keys), MAX_TASKS_PER_MESSAGE):
@@ -693,8 +679,8 @@ class RecordServer:
             for key, change in changes.items()
             if key not in outcomes
         }
-        if not self._try_charge_quota(writes, sender):
-            outcomes |= dict.fromkeys(writes, _make_record_quota_error())
+        if not self._has_room_for(writes, sender):
+            outcomes |= dict.fromkeys(writes, _make_record_limit_error())
             writes.clear()
         async with self._lock_records(writes, sender):
             written = await self._proposer.write(writes)
@@ -714,33 +700,13 @@ class RecordServer:
         if invalid_count := sum(isinstance(error, IntegrityError) for error in results.values()):
             self._dependencies.on_invalid_signatures(sender, invalid_count)
 
-    def _try_charge_quota(self, keys: Collection[TaskId], sender: NodeId) -> bool:
-        """Count new records against the quota of `sender`, and return whether they are allowed.
-
-        Failed writes count too, because their promises take up space. Writes from this node itself
-        are always allowed.
-        """
-        known = self.acceptor.registers
-        new = sum(key not in known for key in keys)
-        is_member = self._dependencies.is_alive(sender)
-        invite = self._dependencies.get_quota_invite(sender)
-        if is_member:
-            self._created_by_node[sender] += new
-            if invite is not None:
-                self._created_by_invite[invite] += new
-        if not new or sender == self._me:
-            return True
-        # Writes are spread evenly, so we store about three records for each one that we coordinate.
-        replicas = min(RECORD_REPLICAS, len(self.acceptor.ring.members))
-        node_total = self._created_by_node[sender] * replicas
-        if invite is not None and node_total > GUARANTEED_RECORDS_PER_PEER:
-            invite_total = self._created_by_invite[invite] * replicas
-            if node_total > MAX_RECORDS_PER_PEER or invite_total > MAX_RECORDS_PER_INVITE:
-                return False
-        if len(known) + new <= MAX_RECORDS:
-            return True
-        # Only members get a fair share, because a non-member could create any number of keys.
-        return is_member and node_total <= MAX_RECORDS // len(self._created_by_node)
+    def _has_room_for(self, keys: Collection[TaskId], sender: NodeId) -> bool:
+        """Return whether `sender` may add those of `keys` that we have no record of."""
+        registers = self.acceptor.registers
+        new_count = sum(key not in registers for key in keys)
+        is_trusted = self._dependencies.permissions.is_trusted(sender)
+        limit = MAX_RECORDS if is_trusted else MAX_RECORDS_FOR_PEERS
+        return not new_count or len(registers) + new_count <= limit
 
     def _verify_manifests(
         self, changes: Mapping[TaskId, RecordChange]
@@ -848,9 +814,9 @@ def _find_unaccepted_keys(message: PaxosAcceptRequest, response: Message | None)
     ]
 
 
-def _make_record_quota_error() -> NoSpace:
+def _make_record_limit_error() -> NoSpace:
     return NoSpace(
-        "this node has reached its limit on the number of entries",
+        "cannot create the name: a scheduler has reached its limit on the number of names",
         "import the files together as a directory, which needs only one record",
     )
 

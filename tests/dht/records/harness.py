@@ -75,7 +75,6 @@ class Node:
             ),
             is_first_join=lambda: False,
             on_reset=lambda: None,
-            get_quota_invite=cluster.invites.get,
             get_epoch_floor=lambda: 0,
             permissions=cluster,
             on_invalid_signatures=lambda node, count: cluster.invalid_signatures.update(
@@ -169,8 +168,7 @@ class Cluster:
         """Whether any node may replace or delete tasks that another node published."""
         self.invalid_signatures: Counter[NodeId] = Counter()
         """The number of invalid signatures received from each node."""
-        self.invites: dict[NodeId, bytes] = {}
-        """The invite that each peer joined with."""
+        self.untrusted: set[NodeId] = set()
         self.live: list[NodeId] = []
         self.forgotten: set[NodeId] = set()
         self.nodes: list[Node] = []
@@ -193,7 +191,7 @@ class Cluster:
         return True
 
     def is_trusted(self, node: NodeId) -> bool:
-        return node not in self.invites
+        return node not in self.untrusted
 
     def may_write(self, node: NodeId, cid: str, publisher: NodeId | None) -> bool:
         return self.anyone_may_write or publisher in (None, node)

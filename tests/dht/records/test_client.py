@@ -164,7 +164,7 @@ async def test_invited_peer_cannot_disprove_manifest_of_another_node(
     async with open_cluster(3) as cluster:
         honest = await cluster.nodes[0].publish("model")
         attacker, scheduler = cluster.add(is_scheduler=False), cluster.nodes[1]
-        cluster.invites[attacker.node_id] = b"invite"
+        cluster.untrusted.add(attacker.node_id)
         for node, is_taken in ((attacker, False), (scheduler, True)):
             other = manifest_for(
                 b"other",

@@ -116,61 +116,19 @@ async def test_huge_version_cannot_block_name(autojump_clock: MockClock) -> None
         assert await attacker.read("nightly") == published.manifest.digest
 
 
-async def test_one_node_cannot_exhaust_record_capacity(
+async def test_peer_cannot_exhaust_record_capacity(
     autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(server, "MAX_RECORDS", 20)
+    monkeypatch.setattr(server, "MAX_RECORDS_FOR_PEERS", 20)
     async with open_cluster(3) as cluster:
         honest, attacker = (cluster.add(is_scheduler=False) for _ in range(2))
+        cluster.untrusted.add(attacker.node_id)
         for number in range(30):
             with suppress(NoSpace):
                 await attacker.publish(f"junk {number}")
         with pytest.raises(NoSpace):
             await attacker.publish("more")
         await honest.publish("model")
-
-
-async def test_record_quotas_apply_per_peer_and_per_invite(
-    autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(server, "GUARANTEED_RECORDS_PER_PEER", 6)
-    monkeypatch.setattr(server, "MAX_RECORDS_PER_PEER", 15)
-    monkeypatch.setattr(server, "MAX_RECORDS_PER_INVITE", 30)
-    async with open_cluster(1) as cluster:
-        honest, neighbour, *attackers = (cluster.add(is_scheduler=False) for _ in range(7))
-        cluster.invites |= {attacker.node_id: b"liars" for attacker in (*attackers, neighbour)}
-        cluster.invites[honest.node_id] = b"other"
-        made = [0] * len(attackers)
-        for index, attacker in enumerate(attackers):
-            with suppress(NoSpace):
-                for _ in range(20):
-                    await attacker.publish(f"junk {index} {made[index]}")
-                    made[index] += 1
-        assert made == [15, 14, 6, 6, 6]
-        for number in range(15):
-            await honest.publish(f"model {number}")
-        for number in range(6):
-            await neighbour.publish(f"mine {number}")
-
-
-async def test_record_quota_resets_after_retention_period(
-    autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(server, "GUARANTEED_RECORDS_PER_PEER", 2)
-    monkeypatch.setattr(server, "MAX_RECORDS_PER_PEER", 5)
-    monkeypatch.setattr(server, "MAX_RECORDS_PER_INVITE", 5)
-    monkeypatch.setattr(server, "TOMBSTONE_RETENTION_S", 600.0)
-    monkeypatch.setattr(server, "PURGE_INTERVAL_S", 60.0)
-    async with open_cluster(1) as cluster:
-        peer = cluster.add(is_scheduler=False)
-        cluster.invites[peer.node_id] = b"invite"
-        for number in range(5):
-            await peer.publish(f"task {number}")
-        with pytest.raises(NoSpace):
-            await peer.publish("one more")
-        await trio.sleep(700.0)
-        for number in range(5):
-            await peer.publish(f"later {number}")
 
 
 async def test_only_publisher_can_request_more_than_three_copies(
