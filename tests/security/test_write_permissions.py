@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from gossipcache.errors import NotPermitted, TaskNotFound
 from gossipcache.gateway.mirror.names import MIRROR_PREFIX
 from gossipcache.model.ids import derive_task_id
+from gossipcache.protocol.index import compute_sha256_cid
 from gossipcache.protocol.manifest import SignedManifest, renew_manifest, sign_manifest
 from gossipcache.protocol.messages.membership import SyncPush
 from gossipcache.protocol.messages.records import (
@@ -27,6 +28,8 @@ from tests.security.scenario import SIZE, AttackScenario, run_scenario
 
 WRITER, READER = b"write", b"read-"
 THROWAWAY_KEY = Identity(b"t" * 32)
+LAYER = b"l" * SIZE
+LAYER_CID = compute_sha256_cid(LAYER)
 
 
 async def start_peer(cluster: AttackScenario, invite: bytes) -> SimMachine:
@@ -190,5 +193,21 @@ def test_permissions_stay_when_old_member_record_is_replayed() -> None:
         await cluster.notify(attacker.name, push, [*cluster.honest, peer.name])
         await trio.sleep(1.0)
         await world.import_content(peer.name, "models/b", SIZE)
+
+    run_scenario(test)
+
+
+def test_import_of_peer_leaves_digest_name_of_another_member_unchanged() -> None:
+    async def test(cluster: AttackScenario) -> None:
+        world = cluster.world
+        await start_cluster(cluster)
+        peer = await start_peer(cluster, WRITER)
+        await world.import_content("n0", LAYER_CID, SIZE, content=LAYER, ttl_s=100.0)
+        await world.import_content(peer.name, LAYER_CID, SIZE, content=LAYER, ttl_s=10.0, copies=2)
+        with pytest.raises(NotPermitted):
+            await world.import_content(peer.name, LAYER_CID, SIZE, content=LAYER)
+        await trio.sleep(110.0)
+        with pytest.raises(TaskNotFound):
+            await world.stat("n1", LAYER_CID)
 
     run_scenario(test)

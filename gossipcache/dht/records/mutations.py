@@ -51,8 +51,6 @@ MAX_CLOCK_SKEW_MS = 300_000
 """How far a publisher's clock may run ahead. If it lags by more than this, the record is given a
 higher version than the manifest."""
 TOMBSTONE_RETENTION_S = 30 * 24 * 3600.0
-MAX_COPIES_BY_NON_PUBLISHER = 3
-"""The maximum copy count that a node other than the publisher may request."""
 _DECODED_RECORD_CACHE_SIZE = 256
 """Enough for two full requests. Every write adds an entry of about 8 KB, and nothing invalidates
 the entries of older versions."""
@@ -83,6 +81,22 @@ def may_replay(
     if permissions.may_write(signed.publisher, cid, publisher):
         return True
     return live is None and permissions.may_write(sender, cid, None)
+
+
+def apply_permitted_renewal(
+    permissions: WritePermissions, signed: SignedManifest, renewal: Signed | None
+) -> SignedManifest:
+    """Apply a renewal that a holder has sent, unless its signer may not change the task.
+
+    Raises `IntegrityError` or `ProtocolError` if the renewal is invalid.
+    """
+    if renewal is None:
+        return signed
+    renewed = verify_renewal(signed, renewal)
+    is_own = renewal.signer == signed.publisher
+    if is_own or permissions.may_write(renewal.signer, signed.manifest.cid, signed.publisher):
+        return renewed
+    return signed
 
 
 def decode_manifest(value: RecordValue) -> SignedManifest | None:
@@ -275,12 +289,8 @@ class RecordMutation:
             raise ClockSkew("the publisher's clock is ahead of the scheduler's")
         # Keep the version recent, because `find_missed_writes` only looks at recent ones.
         version = max(version, int(self.now_s * 1000) - MAX_CLOCK_SKEW_MS)
-        renewal = None
-        if change.renewal is not None:
-            # Keep the renewal, or the replayed task would revert to its original, shorter TTL.
-            renewed = verify_renewal(self.manifest, change.renewal)
-            if self._may_request_copies(change.renewal.signer, self.manifest, renewed):
-                renewal = change.renewal
+        # Keep the renewal, or the replayed task would revert to its original, shorter TTL.
+        renewal = apply_permitted_renewal(self.permissions, self.manifest, change.renewal).renewal
         # A digest names only one content, so whatever it replaces was forged.
         previous = decode_live_manifest(value, self.now_s)
         if previous is not None and previous.manifest.is_content_addressed:
@@ -292,12 +302,6 @@ class RecordMutation:
             previous=None if previous is None else previous.signed,
             previous_renewal=None if previous is None else previous.renewal,
         )
-
-    def _may_request_copies(
-        self, node: NodeId, current: SignedManifest, renewed: SignedManifest
-    ) -> bool:
-        limit = max(current.manifest.copies, MAX_COPIES_BY_NON_PUBLISHER)
-        return renewed.manifest.copies <= limit or self._may_change(node, current)
 
     def _may_change(self, node: NodeId, current: SignedManifest) -> bool:
         return self.permissions.may_write(node, current.manifest.cid, current.publisher)
@@ -356,10 +360,11 @@ class RecordMutation:
         renewed = verify_renewal(current, self.change.renewal)
         if not self.permissions.may_write(self.sender, current.manifest.cid, None):
             raise NotPermitted("this node may not write this name")
-        if not self._may_request_copies(self.sender, current, renewed):
-            raise NotPermitted(
-                f"only the publisher may request more than {MAX_COPIES_BY_NON_PUBLISHER} copies"
-            )
+        if not self._may_change(self.sender, current):
+            if renewed.manifest != current.manifest:
+                raise NotPermitted("another node has published this name")
+            # A peer that reuses a layer needs only a new version, which keeps sweeps away.
+            return replace(value, version=version)
         # A record holds a single renewal, so the new one must subsume the old.
         merged = renewed.manifest
         requested = renewal.expires_at, renewal.copies, renewal.retention

@@ -40,6 +40,7 @@ from gossipcache.dht.records.mutations import (
     RecordMutation,
     TaskRecord,
     WritePermissions,
+    apply_permitted_renewal,
     decode_manifest,
     decode_record,
     find_purgeable,
@@ -64,7 +65,7 @@ from gossipcache.model.ids import NodeId, TaskId
 from gossipcache.model.timeouts import LONG_POLL_TIMEOUT_S
 from gossipcache.net.interface import Peer, RpcTransport
 from gossipcache.protocol.codec import Message, encode_unchecked, take_response_page
-from gossipcache.protocol.manifest import SignedManifest, verify_manifest, verify_renewal
+from gossipcache.protocol.manifest import SignedManifest, verify_manifest
 from gossipcache.protocol.messages.diagnostics import (
     MAX_CHANGED_TASKS,
     ChangedTask,
@@ -526,7 +527,7 @@ class RecordServer:
 
     def _verify_offer(self, offer: RecordOffer) -> SignedManifest:
         signed = verify_manifest(offer.manifest, self._cluster_id)
-        return signed if offer.renewal is None else verify_renewal(signed, offer.renewal)
+        return apply_permitted_renewal(self._dependencies.permissions, signed, offer.renewal)
 
     def _accept_offer(self, signed: SignedManifest, epoch: int, sender: NodeId) -> bool:
         """Apply the rules for a write to the newest version that we know."""

@@ -349,7 +349,8 @@ class RegistryFrontend(Frontend):
                 if is_head:
                     # The client may skip its upload, so the blob must be genuine and must stay.
                     await self.objects.verify(reader)
-                    with suppress(TimedOut):  # A pull works without a quorum.
+                    # A pull works without a quorum, and on a read-only member.
+                    with suppress(NotPermitted, TimedOut):
                         if await renew_member(self.node.services, digest) is None:
                             raise TaskNotFound("it has just been deleted")
                 await self.objects.send(exchange, reader, f'"{digest}"', headers)

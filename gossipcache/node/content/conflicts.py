@@ -12,13 +12,14 @@ import logging
 import trio
 from msgspec.structs import replace
 
+from gossipcache.dht.records.mutations import apply_permitted_renewal
 from gossipcache.errors import GossipcacheError, NotPermitted, NotReady
 from gossipcache.model.ids import INTERNAL_PREFIX, derive_task_id
 from gossipcache.model.timeouts import RPC_TIMEOUT_S
 from gossipcache.net.interface import Peer
 from gossipcache.node.content.publish import PUBLISH_TIMEOUT_S, Publication, publish
 from gossipcache.node.context import NodeContext, ProgressTracker, format_task_name
-from gossipcache.protocol.manifest import Manifest, SignedManifest, verify_manifest, verify_renewal
+from gossipcache.protocol.manifest import Manifest, SignedManifest, verify_manifest
 from gossipcache.protocol.messages.records import MAX_HISTORY_ENTRIES, TaskName
 from gossipcache.protocol.messages.replication import ConflictCopyRequest, ConflictCopyResponse
 from gossipcache.transfer.store.rows import Reference
@@ -89,8 +90,7 @@ async def handle_conflict_copy_request(
         raise NotReady("the scheduler does not know the publisher")
     if not trust.is_trusted(signed.publisher):  # We would sign it as a trusted member.
         raise NotPermitted("this node may not write the name, and the publisher is not trusted")
-    if request.renewal is not None and trust.is_trusted(request.renewal.signer):
-        signed = verify_renewal(signed, request.renewal)
+    signed = apply_permitted_renewal(trust, signed, request.renewal)
     copy_id = derive_task_id(signed.manifest.cid, _build_copy_manifest(signed).tag)
     record = await services.records.read(signed.task_id, timeout_s=RPC_TIMEOUT_S)
     copy = await services.records.read(copy_id, timeout_s=RPC_TIMEOUT_S)

@@ -583,8 +583,9 @@ class _PublishBatch:
                     wanted.retention,
                     force=is_move,
                 )
-                if renewed is current:
+                if renewed is current or self._is_renewal_dispensable(item):
                     return
+                check_node_permission(services, wanted, current.publisher, "extend")
                 try:
                     record = await services.records.renew(renewed, PUBLISH_TIMEOUT_S)
                 except Conflict:
@@ -601,6 +602,16 @@ class _PublishBatch:
                 )
                 item.goal.signed = renewed
                 return
+
+    def _is_renewal_dispensable(self, item: Publication) -> bool:
+        """Return whether a peer can do without a renewal of another member's digest name."""
+        services, current, wanted = self._services, item.goal.signed, item.manifest
+        if services.policy.trust.may_write(services.node_id, wanted.cid, current.publisher):
+            return False
+        if wanted.retention == "cache":
+            return True  # It could be evicted at any time anyway.
+        # We make the requested copies ourselves. Only their repair depends on the record.
+        return current.manifest.outlasts(replace(wanted, copies=1))
 
     # Step 4
 

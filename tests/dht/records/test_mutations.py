@@ -29,9 +29,12 @@ from gossipcache.protocol.messages.records import (
     WriteRecordsRequest,
     WriteRecordsResponse,
 )
+from gossipcache.requests import Retention
 from tests.dht.records.harness import Node, make_write, open_cluster
 from tests.fakes.env import START_S
 from tests.fakes.manifests import make_signed_manifest, manifest_for
+
+EXPIRES_AT = int(START_S) + 3600
 
 
 async def test_change_without_manifest_is_rejected(autojump_clock: MockClock) -> None:
@@ -131,17 +134,23 @@ async def test_peer_cannot_exhaust_record_capacity(
         await honest.publish("model")
 
 
-async def test_only_publisher_can_request_more_than_three_copies(
-    autojump_clock: MockClock,
+@pytest.mark.parametrize(
+    ("expires_at", "copies", "retention"),
+    [(None, 1, "cache"), (EXPIRES_AT, 2, "cache"), (EXPIRES_AT, 1, "keep")],
+)
+async def test_renewal_is_refused_when_peer_raises_guarantee_of_another_node(
+    autojump_clock: MockClock, expires_at: int | None, copies: int, retention: Retention
 ) -> None:
     async with open_cluster(3) as cluster:
         cluster.anyone_may_write = False
-        publisher, attacker = cluster.nodes[0], cluster.add(is_scheduler=False)
-        current = await publisher.publish("model")
-        with pytest.raises(NotPermitted, match="more than 3 copies"):
-            await attacker.service.renew(renew_manifest(current, None, 4, attacker.identity), 5.0)
-        await attacker.service.renew(renew_manifest(current, None, 3, attacker.identity), 5.0)
-        await publisher.service.renew(renew_manifest(current, None, 4, publisher.identity), 5.0)
+        publisher, peer = cluster.nodes[0], cluster.add(is_scheduler=False)
+        current = await publisher.publish("model", expires_at=EXPIRES_AT, retention="cache")
+        raised = renew_manifest(current, expires_at, copies, peer.identity, retention)
+        with pytest.raises(NotPermitted):
+            await peer.service.renew(raised, 5.0)
+        unchanged = renew_manifest(current, EXPIRES_AT, 1, peer.identity, force=True)
+        assert (await peer.service.renew(unchanged, 5.0)).version > current.manifest.generation
+        assert await peer.service.read_manifest(current.task_id, timeout_s=5.0) == current
 
 
 async def test_publish_enforces_condition(autojump_clock: MockClock) -> None:
