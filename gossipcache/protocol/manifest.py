@@ -309,7 +309,7 @@ def renew_manifest(
         retention: The weakest acceptable retention.
         force: Sign a renewal even if nothing changes, to give the record a new version.
     """
-    raised = _raise_guarantees(current.manifest, expires_at, copies, retention)
+    raised = raise_guarantees(current.manifest, expires_at, copies, retention)
     if raised == current.manifest and not force:
         return current
     renewal = Renewal(
@@ -332,15 +332,16 @@ def apply_renewal(manifest: SignedManifest, renewal: Signed) -> SignedManifest:
     decoded = decode(renewal.payload, Renewal, MAX_RENEWAL_BYTES)
     if decoded.manifest_hash != manifest.hash:
         raise IntegrityError("renewal belongs to another manifest")
-    renewed = _raise_guarantees(
+    renewed = raise_guarantees(
         manifest.manifest, decoded.expires_at, decoded.copies, decoded.retention
     )
     return SignedManifest(manifest.signed, renewed, renewal)
 
 
-def _raise_guarantees(
+def raise_guarantees(
     manifest: Manifest, expires_at: int | None, copies: int, retention: Retention
 ) -> Manifest:
+    """Return `manifest` with at least this expiry, number of copies and retention."""
     if manifest.expires_at is None or expires_at is None:
         expires_at = None
     else:

@@ -6,7 +6,7 @@ import pytest
 import trio
 from msgspec.structs import replace
 
-from gossipcache.errors import NotPermitted, TaskNotFound
+from gossipcache.errors import Conflict, NotPermitted, TaskNotFound
 from gossipcache.gateway.mirror.names import MIRROR_PREFIX
 from gossipcache.model.ids import derive_task_id
 from gossipcache.protocol.index import compute_sha256_cid
@@ -209,5 +209,33 @@ def test_import_of_peer_leaves_digest_name_of_another_member_unchanged() -> None
         await trio.sleep(110.0)
         with pytest.raises(TaskNotFound):
             await world.stat("n1", LAYER_CID)
+
+    run_scenario(test)
+
+
+def test_trusted_member_becomes_publisher_when_it_imports_content_of_peer() -> None:
+    async def test(cluster: AttackScenario) -> None:
+        world = cluster.world
+        await start_cluster(cluster)
+        peer = await start_peer(cluster, WRITER)
+        for cid in (LAYER_CID, "models/b"):
+            await world.import_content(peer.name, cid, SIZE, content=LAYER)
+            await world.import_content("n1", cid, SIZE, content=LAYER, ttl_s=10.0)
+            await world.import_content("n2", cid, SIZE, content=LAYER, ttl_s=10.0)
+            found = await world.stat("n0", cid)
+            assert (world.name_of(found.publisher), found.expires_at) == ("n1", None)
+        with pytest.raises(NotPermitted):
+            await world.delete(peer.name, LAYER_CID)
+
+    run_scenario(test)
+
+
+def test_trusted_member_needs_replace_when_content_of_peer_differs() -> None:
+    async def test(cluster: AttackScenario) -> None:
+        await start_cluster(cluster)
+        peer = await start_peer(cluster, WRITER)
+        await cluster.world.import_content(peer.name, "models/b", SIZE)
+        with pytest.raises(Conflict):
+            await cluster.world.import_content("n0", "models/b", SIZE + 1)
 
     run_scenario(test)

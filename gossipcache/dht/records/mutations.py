@@ -83,6 +83,16 @@ def may_replay(
     return live is None and permissions.may_write(sender, cid, None)
 
 
+def is_takeover(permissions: WritePermissions, writer: NodeId, live: SignedManifest | None) -> bool:
+    """Return whether `writer` becomes the publisher of `live` even if it writes the same content.
+
+    An untrusted publisher could otherwise delete what a trusted member has come to rely on.
+    """
+    if live is None or not permissions.is_trusted(writer):
+        return False
+    return not permissions.is_trusted(live.publisher)
+
+
 def apply_permitted_renewal(
     permissions: WritePermissions, signed: SignedManifest, renewal: Signed | None
 ) -> SignedManifest:
@@ -341,7 +351,8 @@ class RecordMutation:
 
     def _should_publish(self, value: RecordValue | None, manifest: SignedManifest) -> bool:
         live = decode_live_manifest(value, self.now_s)
-        if not check_condition(self.change.condition, live, manifest.manifest):
+        is_change = check_condition(self.change.condition, live, manifest.manifest)
+        if not (is_change or is_takeover(self.permissions, self.sender, live)):
             return False
         if manifest.publisher != self.sender:
             raise NotPermitted("the manifest was signed by another node")

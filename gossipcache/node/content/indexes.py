@@ -6,8 +6,9 @@ from contextlib import closing, suppress
 from functools import partial
 
 import trio
+from msgspec.structs import replace
 
-from gossipcache.dht.records.mutations import TaskRecord
+from gossipcache.dht.records.mutations import TaskRecord, is_takeover
 from gossipcache.errors import (
     Conflict,
     GossipcacheError,
@@ -21,7 +22,8 @@ from gossipcache.model.ids import derive_task_id
 from gossipcache.model.timeouts import LOOKUP_TIMEOUT_S
 from gossipcache.node.content.fetch import fetch_blob, read_with_failover, resolve
 from gossipcache.node.content.inline_fetch import InlineContent
-from gossipcache.node.context import NodeContext
+from gossipcache.node.content.publish import Publication, publish
+from gossipcache.node.context import NodeContext, ProgressTracker
 from gossipcache.protocol.index import (
     Index,
     InvalidIndex,
@@ -175,6 +177,8 @@ async def renew_members(services: NodeContext, document: bytes) -> int:
         record = await renew_member(services, digest)
         if record is None or record.manifest is None:
             raise MissingMember(digest)
+        if is_takeover(services.policy.trust, services.node_id, record.manifest):
+            await _take_over_member(services, record.manifest)
         return record.manifest.manifest.size
 
     members = await list_members(services, index)
@@ -182,6 +186,19 @@ async def renew_members(services: NodeContext, document: bytes) -> int:
     # An earlier push may have stored the index itself under its digest.
     await renew_member(services, compute_sha256_cid(document))
     return sum(sizes)
+
+
+async def _take_over_member(services: NodeContext, signed: SignedManifest) -> None:
+    """Become the publisher of a peer's member, which the peer could otherwise delete.
+
+    A client does not upload a member that exists, so we verify and sign the stored one.
+    """
+    reference, _ = await resolve(services, select_blob(signed))
+    await fetch_blob(services, reference, needs_digest=True)
+    item = Publication(manifest=replace(signed.manifest, patches=()), content=signed, condition="")
+    await publish(services, [item], ProgressTracker())
+    if item.error is not None:
+        raise item.error
 
 
 async def retain_members(services: NodeContext, reference: Reference) -> int:

@@ -25,7 +25,7 @@ import trio
 from msgspec.structs import replace
 
 from gossipcache.dht.records.client import ManifestWrite
-from gossipcache.dht.records.mutations import TaskRecord, check_condition
+from gossipcache.dht.records.mutations import TaskRecord, check_condition, is_takeover
 from gossipcache.dht.records.proposer import make_quorum_lost_error, make_quorum_timeout_error
 from gossipcache.errors import (
     Conflict,
@@ -61,6 +61,7 @@ from gossipcache.node.context import (
 from gossipcache.protocol.manifest import (
     Manifest,
     SignedManifest,
+    raise_guarantees,
     renew_manifest,
     sign_manifest,
     sign_manifests,
@@ -341,12 +342,21 @@ class _PublishBatch:
                         services, item.manifest, live, item.condition
                     )
                 if live is not None and item.is_redundant:
+                    self._take_over_if_untrusted(item, live)
+                if live is not None and item.is_redundant:
                     item.goal = CopyGoal(live, item.manifest.copies)
                 else:
                     unsigned[item] = item.manifest
         manifests = sign_manifests(list(unsigned.values()), services.identity)
         for item, signed in zip(unsigned, manifests, strict=True):
             item.goal = CopyGoal(signed, item.manifest.copies)
+
+    def _take_over_if_untrusted(self, item: Publication, live: SignedManifest) -> None:
+        """Sign the content of a peer as our own, and keep the guarantees that it has."""
+        if is_takeover(self._services.policy.trust, self._services.node_id, live):
+            old = live.manifest
+            item.manifest = raise_guarantees(item.manifest, old.expires_at, 1, old.retention)
+            item.is_redundant = False
 
     async def _read_records(self) -> None:
         task_ids = [item.task_id for item in self._items]

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 import trio
 
-from gossipcache.errors import Busy, NoSpace, NotFound
+from gossipcache.errors import Busy, NoSpace, NotFound, NotPermitted
 from gossipcache.gateway import objects
 from gossipcache.model.config import Role
 from gossipcache.node.commands import sweep
@@ -355,3 +355,15 @@ def test_command_on_index_covers_its_members(command: str) -> None:
         assert kept == (set() if command == "push" else {"image", *members})
 
     run_in_cluster(test)
+
+
+def test_peer_cannot_delete_its_layer_when_trusted_image_lists_it() -> None:
+    async def test(world: SimCluster) -> None:
+        peer = await start_peer(world)
+        digest = await put_member(world, peer, b"base")
+        await world.run_on_node("n0", partial(publish, cid="app", document=encode_image(b"base")))
+        with pytest.raises(NotPermitted):
+            await world.delete(peer, digest)
+        assert await list_members(world) == {digest}
+
+    run_in_cluster(test, nodes=1)
