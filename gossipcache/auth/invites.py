@@ -34,6 +34,7 @@ from gossipcache.protocol.signing import Identity, PublicKey
 INVITE_PREFIX, TRANSFER_CODE_PREFIX = "gc1", "gs1"
 WANTED_SCHEDULERS = 5
 MAX_INVITE_USES = 1000
+INVITE_NONCE_BYTES = INVITE_ID_BYTES - 1
 ROOT_HASH_BYTES, KEY_HASH_BYTES = 16, 12
 TRANSFER_SECRET_BYTES = 16
 _CLAIMS_STRUCT = struct.Struct(f">{INVITE_ID_BYTES}sBIH")
@@ -105,6 +106,16 @@ def verify_invite_claims(token: bytes, signing_key: Identity, now: float) -> Inv
 def _compute_mac(signing_key: Identity, fields: bytes) -> bytes:
     key = hashlib.blake2b(signing_key.seed, person=b"gossipcache-inv", digest_size=32).digest()
     return hmac.digest(key, fields, "sha256")[:_MAC_BYTES]
+
+
+def create_invite_id(signing_key: Identity, nonce: bytes, *, is_trusted: bool) -> bytes:
+    """Return an invite ID whose last byte is a check digit, made from `INVITE_NONCE_BYTES`.
+
+    The cluster keeps no list of invites. The check digit lets a trusted member tell a mistyped ID
+    from an unused one, and tell whether the nodes that used it have the signing key.
+    """
+    check = _compute_mac(signing_key, nonce)[0] ^ is_trusted
+    return nonce + bytes([check])
 
 
 def hash_signing_key(key: PublicKey) -> bytes:

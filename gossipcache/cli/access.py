@@ -33,7 +33,6 @@ from gossipcache.home.directory import (
     write_private_file,
 )
 from gossipcache.model.ids import (
-    is_invite_id,
     parse_node_id,
     selector_matches_node,
 )
@@ -144,8 +143,8 @@ def revoke_command(options: GlobalOptions, name: str, with_nodes: bool, yes: boo
 
     Warns about files that would become unavailable and, on a terminal, prompts for confirmation.
 
-    The cluster keeps no list of invites or former members, so any well-formed ID is accepted, with
-    a warning if it matches no member.
+    A trusted machine cannot be revoked, and neither can an ID that this node knows nothing about.
+    Use 'gossipcache cluster recover' for those.
     """
     client = ControlClient(options.home)
     members = client.call("GET", "/v1/members")["members"]
@@ -162,7 +161,6 @@ def revoke_command(options: GlobalOptions, name: str, with_nodes: bool, yes: boo
     body = {"name": name, "with_nodes": with_nodes}
     result = client.call("POST", "/v1/revocations", body=body)
     options.print_result(result, lambda: [f"revoked {name}"])
-    _warn_if_unknown_id(options, name, members)
     for node in members:
         is_open = node["invite"] not in result["closed_invites"]
         if is_open and selector_matches_node(name, node["id"], node["name"]):
@@ -179,24 +177,6 @@ def _offer_to_close_invite(
         client.call("POST", "/v1/revocations", body={"name": invite})
     else:
         options.warn(risk, f"run 'gossipcache cluster revoke {invite}' to close the invite")
-
-
-def _warn_if_unknown_id(options: GlobalOptions, name: str, members: list[dict[str, Any]]) -> None:
-    """Warn if `name` is an invite or node ID that matches no member, because it may be a typo."""
-    if is_invite_id(name) and not any(node["invite"] == name for node in members):
-        options.warn(
-            f"cannot verify that invite {name} exists: no known member joined with it, and the"
-            " cluster keeps no list of invites",
-            "compare the ID with the one that 'gossipcache cluster invite' printed; if it is"
-            " mistyped, the token is still valid",
-        )
-    elif parse_node_id(name) and not any(
-        selector_matches_node(name, node["id"]) for node in members
-    ):
-        options.warn(
-            f"cannot verify that node {name} exists: no known member has this ID",
-            "check the ID for typos; 'gossipcache members' lists nodes seen in the last day",
-        )
 
 
 def _matches_any_selector(selectors: Iterable[str], node_id_hex: str, name: str) -> bool:

@@ -104,26 +104,6 @@ def test_revoke_prints_revoked_name(run: RunCli, daemon: FakeDaemon) -> None:
     assert result.out == "revoked build-7\n"
 
 
-@pytest.mark.parametrize("options", [(), ("--with-nodes",)])
-@pytest.mark.parametrize(
-    ("name", "is_warned"),
-    [("0123456789", False), ("0123456780", True), (NODE_ID, False), ("f0" * 16, True)],
-)
-def test_revoke_warns_when_id_matches_no_member(
-    run: RunCli,
-    daemon: FakeDaemon,
-    monkeypatch: pytest.MonkeyPatch,
-    name: str,
-    is_warned: bool,
-    options: tuple[str, ...],
-) -> None:
-    invited = [replace(member, invite="0123456789") for member in daemon.node.members()]
-    monkeypatch.setattr(daemon.node, "members", lambda: tuple(invited))
-    result = run("cluster", "revoke", name, *options)
-    assert (result.code, daemon.node.admin_calls) == (0, [(name, bool(options))])
-    assert ("warning: cannot verify" in result.err) == is_warned
-
-
 def test_revoke_prompts_when_node_has_sole_copies(
     run: RunCli, daemon: FakeDaemon, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -9,7 +9,7 @@ from typing import Any, cast
 
 import pytest
 
-from gossipcache.errors import NotPermitted
+from gossipcache.errors import NotFound, NotPermitted
 from tests.e2e.cluster import Node, create_cluster, random_file, wait_until
 from tests.e2e.test_clusters import run_on_loopback as run
 from tests.gateway.conftest import GatewayClient
@@ -126,3 +126,20 @@ def test_node_runs_standalone_and_can_rejoin_when_it_has_left(
     run(node, "join", token)
     wait_until(lambda: founder.run("stat", "-i", "alone").returncode == 0, "it is republished")
     run(founder, "cluster", "leave", "--force")
+
+
+def test_revoke_with_nodes_is_refused_when_trusted_machine_was_forgotten(
+    create_node: Callable[[], Node], founder: Node
+) -> None:
+    trusted = run(founder, "cluster", "invite")
+    unused = run(founder, "cluster", "invite", "--read-only")
+    stolen = create_node()
+    node_id = run(stolen, "join", trusted["code"])["node"]
+    run(stolen, "node", "stop")
+    forget = ("cluster", "forget", node_id, "--yes")
+    wait_until(lambda: founder.run(*forget).returncode == 0, "it is forgotten")
+    run(founder, "node", "restart")
+    run(founder, "cluster", "revoke", node_id, exit_code=NotFound.exit_code)
+    run(founder, "cluster", "revoke", trusted["invite"], "--with-nodes", exit_code=REFUSED)
+    run(founder, "cluster", "revoke", trusted["invite"])
+    run(founder, "cluster", "revoke", unused["invite"], "--with-nodes")

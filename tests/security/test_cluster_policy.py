@@ -8,7 +8,7 @@ import pytest
 import trio
 from msgspec import structs
 
-from gossipcache.auth.invites import InviteRole
+from gossipcache.auth.invites import InviteRole, create_invite_id
 from gossipcache.errors import NotFound, NotPermitted
 from gossipcache.protocol.messages.enrollment import (
     PolicyUpdate,
@@ -73,31 +73,32 @@ def test_revoking_invite_removes_its_nodes() -> None:
     run_scenario(test)
 
 
-def test_unlisted_node_can_be_revoked_by_id() -> None:
+def test_forgotten_peer_can_be_revoked_by_id() -> None:
     async def test(cluster: AttackScenario) -> None:
+        world = cluster.world
         await cluster.start(3)
-        # Never started, like a machine that has been off for days.
         stolen = cluster.add_member(("peer",))
-        with pytest.raises(NotFound, match="no member or invite"):
-            await cluster.world.run_on_node("n0", lambda node: node.revoke(stolen.name))
-        await cluster.world.run_on_node(
-            "n0", lambda node: node.revoke(stolen.identity.node_id.hex())
-        )
-        await cluster.world.start(stolen.name)
+        await world.start(stolen.name)
+        await world.wait_converged(4)
+        await world.kill(stolen.name)
+        await trio.sleep(30.0)
+        await world.run_on_node("n0", lambda node: node.forget([stolen.name]))
+        await world.run_on_node("n0", lambda node: node.revoke(stolen.identity.node_id.hex()))
+        await trio.sleep(5.0)
+        await world.start(stolen.name)
         await trio.sleep(30.0)
         assert cluster.states(stolen.name) == {"unknown"}
 
     run_scenario(test)
 
 
-@pytest.mark.parametrize("is_listed", [True, False])
-def test_revoke_selects_node_by_id_when_another_uses_that_id_as_name(is_listed: bool) -> None:
+def test_revoke_selects_node_by_id_when_another_uses_that_id_as_name() -> None:
     async def test(cluster: AttackScenario) -> None:
         await cluster.start(1)
         target = cluster.add_member(("peer",))
         target_id = target.identity.node_id.hex()
         decoy = cluster.world.add_machine(admitted=("peer",), name=target_id)
-        running = [decoy.name, target.name] if is_listed else [decoy.name]
+        running = [decoy.name, target.name]
         for name in running:
             await cluster.world.start(name)
         await cluster.world.wait_converged(1 + len(running))
@@ -145,17 +146,18 @@ def test_invite_revocation_propagates_when_policies_have_same_number() -> None:
     async def test(cluster: AttackScenario) -> None:
         world = cluster.world
         await cluster.start(3)
+        key = world.node("n2").services.policy.authority.signing_key
+        leaked = [
+            create_invite_id(key, nonce, is_trusted=False).hex() for nonce in (b"one!", b"two!")
+        ]
         await FaultInjector(world).inject(Partition(island=("n0",), for_s=60.0))
         await trio.sleep(30.0)
-        await world.run_on_node("n0", lambda node: node.revoke(b"leak1".hex()))
-        await world.run_on_node("n1", lambda node: node.revoke(b"leak2".hex()))
+        await world.run_on_node("n0", lambda node: node.revoke(leaked[0]))
+        await world.run_on_node("n1", lambda node: node.revoke(leaked[1]))
         await trio.sleep(90.0)
         assert world.has_converged()
         for name in cluster.honest:
-            assert world.node(name).cluster_policy().closed_invites == (
-                b"leak1".hex(),
-                b"leak2".hex(),
-            )
+            assert world.node(name).cluster_policy().closed_invites == tuple(sorted(leaked))
 
     run_scenario(test)
 
@@ -209,3 +211,15 @@ async def start_with_peer(cluster: AttackScenario) -> SimMachine:
         "the peer is a member", lambda: cluster.states(peer.name) == {"alive"}, within_s=30.0
     )
     return peer
+
+
+@pytest.mark.parametrize("name", ["f0" * 16, "0123456789"], ids=["node", "invite"])
+def test_revoke_is_refused_when_id_is_unknown(name: str) -> None:
+    async def test(cluster: AttackScenario) -> None:
+        await cluster.start(2)
+        with pytest.raises(NotFound) as raised:
+            await cluster.world.run_on_node("n0", lambda node: node.revoke(name))
+        assert "cluster recover" in raised.value.hint
+        assert cluster.policy_numbers() == {1}
+
+    run_scenario(test)

@@ -7,17 +7,19 @@ from collections.abc import Sequence
 from typing import Literal
 
 from gossipcache.auth.invites import (
+    INVITE_NONCE_BYTES,
     MAX_TOKEN_ADDRESSES,
     InviteClaims,
     InviteRole,
     InviteToken,
+    create_invite_id,
     format_invite_token,
     hash_signing_key,
     sign_invite_claims,
 )
 from gossipcache.auth.trust import hash_root_certificate
 from gossipcache.errors import NotFound, NotPermitted, UsageError
-from gossipcache.model.ids import INVITE_ID_BYTES, Address, NodeId, is_invite_id, parse_node_id
+from gossipcache.model.ids import Address, NodeId, is_invite_id, parse_node_id
 from gossipcache.model.results import ClusterInfo, GrantInfo, InviteInfo, NamedNode
 from gossipcache.node.audit import log_event
 from gossipcache.node.context import NodeContext
@@ -90,8 +92,9 @@ async def create_invite(
         )
     _check_prefixes(role, prefixes)
     authority = services.policy.authority
+    nonce = services.env.entropy(INVITE_NONCE_BYTES)
     claims = InviteClaims(
-        invite=services.env.entropy(INVITE_ID_BYTES),
+        invite=create_invite_id(authority.signing_key, nonce, is_trusted=role != InviteRole.PEER),
         role=role,
         expires_at=None if ttl_s is None else services.env.wall_time() + ttl_s,
         max_uses=max_uses,
@@ -166,13 +169,46 @@ def resolve_node_id(services: NodeContext, name: str) -> NodeId:
     return nodes[0]
 
 
-def _check_revocable(services: NodeContext, node: NodeId, name: str) -> None:
-    """Raise `NotPermitted` if `node` is trusted."""
-    if services.policy.trust.is_trusted(node):
+def _check_node_revocable(services: NodeContext, node: NodeId, name: str) -> None:
+    """Raise an error unless `node` is known not to be trusted."""
+    trust = services.policy.trust
+    recover = f"run 'gossipcache cluster recover FILE --without {name}' with the recovery file"
+    if trust.is_trusted(node):
         raise NotPermitted(
             f"cannot revoke {name}: it is trusted, so it holds the signing key"
             " and could readmit itself",
-            f"run 'gossipcache cluster recover FILE --without {name}' with the recovery file",
+            recover,
+        )
+    if not trust.is_distrusted(node):
+        raise NotFound(
+            f"cannot revoke {name}: no known member has this ID, so it may hold the signing key",
+            f"check the ID, or {recover}",
+        )
+
+
+def _check_invite_revocable(services: NodeContext, invite: bytes, *, with_nodes: bool) -> None:
+    """Raise an error if `invite` is unknown, or if trusted nodes would be revoked with it."""
+    name, key = invite.hex(), services.policy.authority.signing_key
+    nonce = invite[:INVITE_NONCE_BYTES]
+    recover = "run 'gossipcache cluster recover FILE' with the recovery file"
+    if invite == create_invite_id(key, nonce, is_trusted=True):
+        if with_nodes:
+            raise NotPermitted(
+                f"cannot revoke the nodes of invite {name}: they are trusted, so they hold the"
+                " signing key and could readmit themselves",
+                f"omit --with-nodes to close only the invite, or {recover}",
+            )
+        return
+    if invite == create_invite_id(key, nonce, is_trusted=False):
+        return
+    # An invite from before a recovery is known only through its members and grants.
+    grants = describe_cluster(services).grants
+    is_granted = any(grant.invite == name for grant in grants)
+    is_used = any(member.invite == invite for member in services.membership.members())
+    if not (is_granted or is_used):
+        raise NotFound(
+            f"cannot revoke {name}: this cluster has no invite with this ID",
+            f"compare it with the ID that 'gossipcache cluster invite' printed, or {recover}",
         )
 
 
@@ -181,11 +217,10 @@ async def revoke_invite_or_node(
 ) -> ClusterInfo:
     """Revoke the invite with ID `name`, or the node with that name or ID.
 
-    With `with_nodes`, revoking an invite also revokes every node that joined with it. Any
-    well-formed ID is accepted, because invites are not recorded and offline members are reaped.
+    With `with_nodes`, revoking an invite also revokes every node that joined with it.
 
     Raises:
-        NotFound: `name` is neither an ID nor the name of exactly one member.
+        NotFound: `name` is neither a known ID nor the name of exactly one member.
         NotPermitted: A trusted member would be revoked.
     """
     policy_service, members = services.policy, services.membership.members()
@@ -194,15 +229,17 @@ async def revoke_invite_or_node(
         field = "revoked_invites" if with_nodes else "closed_invites"
         # A node could be named like an invite ID to evade revocation, so revoke both.
         named = [member for member in members if member.name == name]
+        if not named:
+            _check_invite_revocable(services, bytes.fromhex(name), with_nodes=with_nodes)
         invited = [member for member in members if with_nodes and member.invite.hex() == name]
         for member in (*named, *invited):
-            _check_revocable(services, member.node_id, member.name)
+            _check_node_revocable(services, member.node_id, member.name)
         nodes = [member.node_id for member in named]
         await policy_service.amend_policy(**{field: [bytes.fromhex(name)]}, revoked_nodes=nodes)
         log_event(services, "invite revoked", invite=name, with_nodes=with_nodes)
     else:
         node = resolve_node_id(services, name)
-        _check_revocable(services, node, name)
+        _check_node_revocable(services, node, name)
         await policy_service.amend_policy(revoked_nodes=[node])
         log_event(services, "node revoked", revoked=node, name=name)
     return describe_cluster(services)
