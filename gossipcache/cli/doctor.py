@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import os
 import secrets
 import shutil
@@ -28,7 +29,7 @@ from gossipcache.cli.options import (
 from gossipcache.cli.output import format_record_health, insert_home_flag
 from gossipcache.client.api import ControlClient, task_url_path
 from gossipcache.client.autostart import read_settings
-from gossipcache.errors import GossipcacheError, IntegrityError, from_os_error
+from gossipcache.errors import GossipcacheError, IntegrityError, NotPermitted, from_os_error
 from gossipcache.home.directory import Home
 from gossipcache.home.settings import check_network_settings
 from gossipcache.model.ids import parse_address
@@ -84,7 +85,7 @@ def doctor_command(options: GlobalOptions, cid: str | None, tag: str, bundle: Pa
 
 @dataclass(frozen=True, slots=True)
 class DoctorFinding:
-    """The outcome of one check, with a hint if it failed."""
+    """The outcome of one check, with a hint if it failed. A pass with a hint is a warning."""
 
     check: str
     ok: bool
@@ -98,8 +99,8 @@ def format_report(findings: Sequence[DoctorFinding]) -> Iterator[str]:
     passes_by_kind = Counter(finding.check.split()[0] for finding in findings if finding.ok)
     for finding in findings:
         kind = finding.check.split()[0]
-        if not finding.ok:
-            yield f"FAIL {finding.check}: {finding.detail}"
+        if finding.hint or not finding.ok:
+            yield f"{'warn' if finding.ok else 'FAIL'} {finding.check}: {finding.detail}"
             if finding.hint:
                 yield f"     hint: {finding.hint}"
         elif passes_by_kind[kind] <= MAX_LISTED_PASSING_CHECKS:
@@ -132,6 +133,7 @@ def _run_offline_checks(home: Home) -> Iterator[DoctorFinding]:
     yield _run_check("home", partial(_check_home, home))
     yield _run_check("settings", partial(_check_settings, home))
     yield _run_check("key", partial(_check_node_key, home))
+    yield from _check_recovery_key(home)
     yield _run_check("disk", partial(_check_disk, home))
     for seed in _read_configured_seeds(home):
         yield _run_check(f"seed {seed}", partial(_check_tcp_connection, seed))
@@ -171,6 +173,16 @@ def _check_settings(home: Home) -> str:
 def _check_node_key(home: Home) -> str:
     home.ensure_node_key_seed()
     return f"{home.key_path}, mode 0600"
+
+
+def _check_recovery_key(home: Home) -> Iterator[DoctorFinding]:
+    if os.path.exists(home.recovery_link_path):
+        yield DoctorFinding(
+            "recovery key",
+            True,
+            f"{home.recovery_link_path.resolve()} is still on this machine",
+            "move it to a safe place; whoever steals it can take over the cluster for good",
+        )
 
 
 def _check_disk(home: Home) -> str:
@@ -343,13 +355,17 @@ def _check_tcp_connection(text: str, *alternates: str) -> str:
 
 def _check_import_and_export(client: ControlClient) -> str:
     sample = secrets.token_bytes(TEST_FILE_BYTES)
-    cid = f"gossipcache-doctor-{secrets.token_hex(8)}"
+    # Any member that may write at all may write a digest name.
+    cid = f"sha256:{hashlib.sha256(sample).hexdigest()}"
     query: dict[str, object] = {
         "cid": cid,
         "ttl_s": TEST_FILE_TTL_S,
         "timeout_s": ROUND_TRIP_TIMEOUT_S,
     }
-    client.upload("/v1/tasks", query=query, parts=[sample])
+    try:
+        client.upload("/v1/tasks", query=query, parts=[sample])
+    except NotPermitted as error:
+        return f"skipped ({error.message})"
     try:
         limits: dict[str, object] = {"timeout_s": ROUND_TRIP_TIMEOUT_S}
         if b"".join(client.stream_content(task_url_path(cid, "content"), query=limits)) != sample:

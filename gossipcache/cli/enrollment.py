@@ -6,6 +6,7 @@ import os
 import socket
 import sys
 import time
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -112,6 +113,9 @@ def init_command(
         if not home.credentials_path.exists():
             recovery.unlink()
         raise
+    with suppress(OSError):  # It only lets `doctor` remind the user.
+        home.recovery_link_path.unlink(missing_ok=True)
+        home.recovery_link_path.symlink_to(recovery)
     body = {"ttl_s": TRUSTED_INVITE_TTL_S}
     invite = ControlClient(home).call("POST", "/v1/invites", body=body)
     result = {

@@ -97,6 +97,8 @@ class Home:
         self.config_path = self.path / "config.toml"
         self.key_path = self.path / "node.key"
         self.credentials_path = self.path / CREDENTIALS_FILE_NAME
+        self.recovery_link_path = self.path / "recovery.link"
+        """A symlink to where `cluster init` wrote the recovery key."""
         self.log_path = self.path / "node.log"
         self.checkouts_path = self.path / "files"
         self.checkouts_link_path = self.path / "files.link"

@@ -143,3 +143,22 @@ def test_revoke_with_nodes_is_refused_when_trusted_machine_was_forgotten(
     run(founder, "cluster", "revoke", trusted["invite"], "--with-nodes", exit_code=REFUSED)
     run(founder, "cluster", "revoke", trusted["invite"])
     run(founder, "cluster", "revoke", unused["invite"], "--with-nodes")
+
+
+def test_doctor_warns_until_recovery_key_has_been_moved(
+    create_node: Callable[[], Node], tmp_path: Path
+) -> None:
+    node, key = create_node(), tmp_path / "key"
+    run(node, "cluster", "init", "--recovery-file", str(key))
+    assert "recovery key" in [item["check"] for item in run(node, "doctor")["checks"]]
+    key.unlink()
+    assert "recovery key" not in [item["check"] for item in run(node, "doctor")["checks"]]
+
+
+@pytest.mark.parametrize("option", ["--read-only", "--write=jobs/"])
+def test_doctor_passes_when_node_is_not_trusted(
+    create_node: Callable[[], Node], founder: Node, option: str
+) -> None:
+    node = create_node()
+    run(node, "join", invite(founder, option))
+    run(node, "doctor")
