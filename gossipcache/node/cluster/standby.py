@@ -3,18 +3,25 @@
 A member that joined with a `--role auto` invite is a *volunteer*. It holds a scheduler's
 certificate and the signing key, but stays on *standby*, acting as a peer, while the cluster has
 enough schedulers. Volunteers take turns in the order of their IDs, so they need no coordination.
+
+A machine that ran two schedulers would take the quorum of some records with it. So a volunteer
+shares a machine with another scheduler only if the cluster has too few machines to avoid that.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from math import inf
 
 import trio
 
 from gossipcache.auth.invites import WANTED_SCHEDULERS
+from gossipcache.dht.membership.machines import count_machines, group_by_machine, is_same_machine
+from gossipcache.dht.membership.member import Member
 from gossipcache.dht.membership.swim import PEER_ISOLATION_INTERVALS
+from gossipcache.dht.ring import RECORD_REPLICAS
 from gossipcache.model.config import ALL_ROLES
+from gossipcache.model.ids import NodeId
 from gossipcache.node.context import NodeContext
 
 ROLE_CHANGE_DELAY_S = 30.0
@@ -56,26 +63,55 @@ async def toggle_standby(services: NodeContext) -> None:
 
 async def _wait_until_needed(services: NodeContext) -> None:
     """Wait until the cluster has lacked schedulers for so long that it is this node's turn."""
-    membership, trust = services.membership, services.policy.trust
+    membership = services.membership
 
     def get_delay_s() -> float:
-        missing_count, delay_s = (
-            WANTED_SCHEDULERS - len(membership.schedulers()),
-            ROLE_CHANGE_DELAY_S,
-        )
-        if membership.is_isolated:  # Only a scheduler could have told us that they are dead.
-            missing_count = WANTED_SCHEDULERS
-            delay_s -= PEER_ISOLATION_INTERVALS * services.config.swim.probe_interval_s
-        if missing_count <= 0 or services.drain_lock.locked():
+        if services.drain_lock.locked():
             return inf
-        rank = sum(
-            member.is_live and not member.is_scheduler and trust.is_trusted(member.node_id)
-            for member in membership.members()
-            if member.node_id < services.node_id
-        )
-        return delay_s + DELAY_PER_RANK_S * max(0, rank + 1 - missing_count)
+        delay_s = ROLE_CHANGE_DELAY_S
+        schedulers = list(filter(None, map(membership.get_member, membership.schedulers())))
+        if membership.is_isolated:  # Only a scheduler could have told us that they are dead.
+            schedulers = []
+            delay_s -= PEER_ISOLATION_INTERVALS * services.config.swim.probe_interval_s
+        rank = _rank_for_promotion(services, schedulers)
+        return inf if rank is None else delay_s + DELAY_PER_RANK_S * rank
 
     await _wait_for_turn(get_delay_s)
+
+
+def _rank_for_promotion(services: NodeContext, schedulers: Sequence[Member]) -> int | None:
+    """Return how many turns this volunteer waits, or None if it is not needed."""
+    me, machine_count = services.membership.me, count_machines(schedulers)
+    is_colocated = any(is_same_machine(me, scheduler) for scheduler in schedulers)
+    if is_colocated:
+        missing_count = RECORD_REPLICAS - len(schedulers)
+    else:
+        missing_count = WANTED_SCHEDULERS - machine_count
+    if missing_count <= 0:
+        return None
+    members = services.membership.members()
+    trusted = [member for member in members if services.is_trusted(member.node_id)]
+    earlier = [
+        member
+        for member in trusted
+        if member.is_live and not member.is_scheduler and member.node_id < me.node_id
+    ]
+    if is_colocated:
+        # Offline machines count, because their places on the ring are kept for them.
+        if count_machines(trusted) >= RECORD_REPLICAS:
+            return None
+        return max(0, len(earlier) + 1 - missing_count)
+    earlier_machine_count = count_machines([*schedulers, *earlier]) - machine_count
+    earlier_neighbor_count = sum(is_same_machine(me, member) for member in earlier)
+    return max(0, earlier_machine_count + 1 - missing_count) + earlier_neighbor_count
+
+
+def _list_colocated_surplus(schedulers: Sequence[Member]) -> list[NodeId]:
+    """Return the schedulers that share a machine with another, unless the ring needs them all."""
+    if len(schedulers) <= RECORD_REPLICAS:
+        return []
+    shared = [machine for machine in group_by_machine(schedulers) if len(machine) > 1]
+    return [member.node_id for machine in shared for member in machine]
 
 
 async def _step_down_when_surplus(services: NodeContext) -> None:
@@ -86,13 +122,23 @@ async def _step_down_when_surplus(services: NodeContext) -> None:
     def get_delay_s() -> float:
         nonlocal active
         previous, active = active, membership.ring().members
-        if len(active) <= WANTED_SCHEDULERS or services.drain_lock.locked():
+        if services.drain_lock.locked() or not services.records.is_stable:
             return inf
-        rank = sum(node > services.node_id for node in active)
-        # The last five wait for the others to finish stepping down, or too few would remain.
-        if active != previous and len(active) - rank <= WANTED_SCHEDULERS:
+        schedulers = list(filter(None, map(membership.get_member, active)))
+        colocated = _list_colocated_surplus(schedulers)
+        if services.node_id in colocated:
+            rank = sum(node > services.node_id for node in colocated)
+            # Once another has stepped down, this node may be the last one on its machine.
+            may_be_needed = True
+        elif count_machines(schedulers) > WANTED_SCHEDULERS:
+            rank = sum(node > services.node_id for node in active)
+            # The last five wait for the others to finish stepping down, or too few would remain.
+            may_be_needed = len(active) - rank <= WANTED_SCHEDULERS
+        else:
             return inf
-        return ROLE_CHANGE_DELAY_S + DELAY_PER_RANK_S * rank if services.records.is_stable else inf
+        if may_be_needed and active != previous:
+            return inf
+        return ROLE_CHANGE_DELAY_S + DELAY_PER_RANK_S * rank
 
     while True:
         await _wait_for_turn(get_delay_s)

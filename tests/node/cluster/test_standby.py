@@ -65,6 +65,45 @@ def test_volunteer_steps_down_when_scheduler_returns() -> None:
     run_in_cluster(test, nodes=5)
 
 
+async def start_colocated(
+    world: SimCluster, host: str, count: int, *, is_standby: bool
+) -> list[str]:
+    machines = world.add_colocated(host, count)
+    for machine in machines:
+        machine.credentials = machine.credentials._replace(is_volunteer=True, is_standby=is_standby)
+    names = [machine.name for machine in machines]
+    await world.start_all(names)
+    return names
+
+
+@pytest.mark.parametrize("is_standby", [False, True])
+def test_quorum_survives_machine_that_runs_several_nodes(is_standby: bool) -> None:
+    async def test(world: SimCluster) -> None:
+        colocated = await start_colocated(world, "gpu1", 3, is_standby=is_standby)
+        await trio.sleep(2 * SETTLE_S)
+        assert len(list_schedulers(world)) == 3
+        for name in colocated:
+            await world.kill(name)
+        for number in range(10):
+            assert not (await world.import_content("n0", f"part-{number}", 100)).warnings
+
+    run_in_cluster(test, nodes=2)
+
+
+def test_volunteer_on_new_machine_replaces_colocated_scheduler() -> None:
+    async def test(world: SimCluster) -> None:
+        await start_colocated(world, "gpu1", 4, is_standby=True)
+        await trio.sleep(2 * SETTLE_S)
+        assert len(list_schedulers(world)) == 3, "two machines still get a full ring"
+        volunteer = await add_volunteer(world)
+        await trio.sleep(2 * SETTLE_S)
+        schedulers = list_schedulers(world)
+        assert len(schedulers) == 3
+        assert {"n0", volunteer} < set(schedulers)
+
+    run_in_cluster(test, nodes=1)
+
+
 def test_volunteers_serve_degraded_when_all_schedulers_die_at_once() -> None:
     async def test(world: SimCluster) -> None:
         world.oracle.is_linearizable = False
