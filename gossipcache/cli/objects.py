@@ -660,6 +660,9 @@ def _format_node(node: dict[str, Any]) -> str:
 
 
 def _format_export_result(result: dict[str, Any]) -> Iterator[str]:
+    if result.get("private"):  # From `once`, which has downloaded nothing.
+        yield f"saved a private result to {result['path']}"
+        return
     seconds, network_bytes = result["seconds"], result["network_bytes"]
     if network_bytes and result["resumed_bytes"]:
         # We omit the rate, because it would read as that of the network.

@@ -6,6 +6,7 @@ import os
 import subprocess
 from functools import partial
 from pathlib import Path, PurePath
+from typing import Any
 
 import click
 
@@ -26,7 +27,7 @@ from gossipcache.cli.options import (
 )
 from gossipcache.cli.output import format_task_name
 from gossipcache.client.exports import check_destination, export, get_umask, is_regular_destination
-from gossipcache.client.once import get_or_create
+from gossipcache.client.once import get_or_create, save_private_result
 from gossipcache.errors import GossipcacheError, UsageError
 from gossipcache.home.directory import absolute_path
 from gossipcache.requests import ExportRequest, ImportRequest, TaskQuery
@@ -66,13 +67,16 @@ def once_command(
 ) -> None:
     """Download a file, or create it once for the whole cluster.
 
-    If no reachable node has NAME, one caller in the cluster runs COMMAND, which must write a file
+    If no member has NAME, one caller in the cluster runs COMMAND, which must write a file
     or directory to the path in $GOSSIPCACHE_OUTPUT. That is imported, and all callers export it to
     PATH. The path is under $TMPDIR (default: /var/tmp). COMMAND's stdout goes to stderr.
 
     If COMMAND fails, nothing is imported, the exit code is 1, and the next caller runs its own
     COMMAND. The same happens if the caller or its node dies. --timeout limits the wait for other
     callers and the download, but not COMMAND.
+
+    If NAME is unavailable, but a member that is offline may have it, NAME is not replaced. COMMAND
+    then runs for this caller alone, and its result is saved to PATH with a warning.
 
     Without a quorum of schedulers, each node runs COMMAND and imports the result provisionally.
     """
@@ -96,12 +100,21 @@ def once_command(
         bar.close()  # It would garble the command's output.
         _run_command(command, output)
 
+    def keep_private(output: Path, warning: str) -> dict[str, Any]:
+        if request.requires_directory and not output.is_dir():
+            raise UsageError(
+                f"cannot write to {target}: the result is a file", "omit the final '/'"
+            )
+        save_private_result(output, path, overwrite=overwrite)
+        return {"path": path, "warnings": [warning], "private": True}
+
     with options.create_progress_bar("once") as bar:
         result, imported = get_or_create(
             client,
             ImportRequest(None, cid, tag, ttl_s, copies),
             create,
             partial(export, client, request, bar),
+            keep_private,
             timeout_s=timeout_s,
             on_progress=bar,
             may_retry=not is_stream,  # It would be appended to what we have already written.
@@ -109,7 +122,8 @@ def once_command(
     if imported is not None:
         print_import_warnings(options, imported, ttl_s)
         options.notify(f"created and imported {format_task_name(imported)}")
-    print_export_result(options, result | {"created": imported is not None}, target)
+    result = {"created": imported is not None, "private": False} | result
+    print_export_result(options, result, target)
 
 
 def _run_command(command: tuple[str, ...], output: Path) -> None:

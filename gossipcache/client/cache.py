@@ -41,7 +41,7 @@ from gossipcache.client.checkout_cache import CheckoutCache, look_up_tasks
 from gossipcache.client.exports import export
 from gossipcache.client.file import TaskFile, TaskWriter, read_range
 from gossipcache.client.http import ConnectionPool, warning_handler
-from gossipcache.client.once import get_or_create
+from gossipcache.client.once import get_or_create, move_output
 from gossipcache.client.prefix_delete import plan_deletion, run_deletion
 from gossipcache.errors import TaskNotFound, UsageError, WrongType
 from gossipcache.home.directory import resolve_home
@@ -341,9 +341,13 @@ class Cache:
 
             path = cache.get_or_create("data/train", lambda path: urlretrieve(url, path))
 
-        If no reachable node has the entry, one caller runs `create` and the others wait. Their
+        If no member has the entry, one caller runs `create` and the others wait. Their
         `Progress.waits_for` names its node. If `create` raises, nothing is imported, the exception
         propagates, and the next caller tries. The same happens if a caller or its node dies.
+
+        If the entry is unavailable, but a member that is offline may have it, it is not replaced.
+        `create` then runs for this caller alone, with a warning, and the checkout is private. Like
+        any checkout that the node does not store, it expires after an hour.
 
         Without a quorum of schedulers, each node runs `create` and imports provisionally.
 
@@ -359,11 +363,23 @@ class Cache:
         """
         if not callable(create):
             raise WrongType(f"invalid create: {create!r}", "pass the name, a function and the tag")
+        client = self._ensure_node()
+
+        def keep_private(output: Path, warning: str) -> Path:
+            warning_handler.get()(warning)
+            # A random digest keeps `get` from ever returning this checkout.
+            task = TaskQuery(cid, tag, f"private:{os.urandom(16).hex()}")
+            size_bytes = sum(path.lstat().st_size for path in (output, *output.rglob("*")))
+            move, look_up = partial(move_output, output), partial(look_up_tasks, client)
+            checkouts = CheckoutCache(self._checkout_root)
+            return checkouts.get_or_create(task, size_bytes, move, look_up, timeout_s)
+
         path, imported = get_or_create(
-            self._ensure_node(),
+            client,
             ImportRequest(None, cid, tag, ttl_s, copies),
             create,
             partial(self.get, cid, tag, timeout_s=timeout_s, progress=progress),
+            keep_private,
             timeout_s=timeout_s,
             on_progress=_wrap_progress_callback(progress),
         )

@@ -2,18 +2,33 @@
 
 from __future__ import annotations
 
+import os
+import shutil
+import tarfile
 import tempfile
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, BinaryIO, TypeVar
 
-from gossipcache.client.api import ControlClient, RawProgressCallback
-from gossipcache.client.exports import get_scratch_directory
-from gossipcache.errors import Conflict, GossipcacheError, NodeUnreachable, QuorumLost, TaskNotFound
+from gossipcache.client.api import ControlClient, RawProgressCallback, task_url_path
+from gossipcache.client.exports import check_destination, get_scratch_directory, open_output_stream
+from gossipcache.errors import (
+    Conflict,
+    GossipcacheError,
+    IntegrityError,
+    NodeUnreachable,
+    QuorumLost,
+    TaskNotFound,
+    UsageError,
+    from_os_error,
+)
 from gossipcache.requests import ImportRequest, TaskQuery
 
 MAX_ATTEMPTS = 3
+NO_QUORUM_WARNING = (
+    "no quorum of schedulers is reachable, so this result is private and was not imported"
+)
 
 R = TypeVar("R")
 
@@ -23,6 +38,7 @@ def get_or_create(
     request: ImportRequest,
     create: Callable[[Path], object],
     download: Callable[[], R],
+    keep_private: Callable[[Path, str], R],
     *,
     timeout_s: float | None,
     on_progress: RawProgressCallback | None,
@@ -32,8 +48,12 @@ def get_or_create(
 
     With `may_retry`, start over if the content becomes unavailable during the download.
 
+    If the name must not be replaced although its content is unavailable, nothing is imported.
+    Instead, `keep_private` is given the output of `create` to move, and a warning.
+
     Returns:
-        The result of `download`, and the `ImportResult` fields if this caller created the name.
+        The result of `download` or `keep_private`, and the `ImportResult` fields if this caller
+        created the name.
     """
     assert request.cid is not None
     name, imported, attempts = TaskQuery(request.cid, request.tag), None, 0
@@ -41,7 +61,14 @@ def get_or_create(
         with client.open_claim(name, timeout_s, on_progress) as claim:
             if not claim["exists"]:
                 request = request._replace(if_digest=claim["if_digest"])
-                imported = _create_and_import(client, request, create, on_progress)
+                with _create_output(name, create) as path:
+                    try:
+                        imported = _import_output(client, request._replace(path=path), on_progress)
+                    except QuorumLost:
+                        return keep_private(path, NO_QUORUM_WARNING), None
+        if claim.get("warning"):
+            with _create_output(name, create) as path:
+                return keep_private(path, claim["warning"]), None
         attempts += 1
         try:
             return download(), imported
@@ -50,26 +77,99 @@ def get_or_create(
                 raise
 
 
-def _create_and_import(
-    client: ControlClient,
-    request: ImportRequest,
-    create: Callable[[Path], object],
-    on_progress: RawProgressCallback | None,
-) -> dict[str, Any] | None:
+@contextmanager
+def _create_output(name: TaskQuery, create: Callable[[Path], object]) -> Iterator[Path]:
     parent = get_scratch_directory()
     with tempfile.TemporaryDirectory(prefix="gossipcache-once-", dir=parent) as directory:
         path = Path(directory, "output")
         create(path)
         if not path.exists():
             raise GossipcacheError(
-                f"cannot create {request.cid!r}: nothing was written to the output path",
+                f"cannot create {name.cid!r}: nothing was written to the output path",
                 "write a file or directory to the path that is passed ($GOSSIPCACHE_OUTPUT)",
             )
-        request = request._replace(path=path)
-        with suppress(Conflict):  # Another version was imported meanwhile, and all must use it.
-            with suppress(QuorumLost):
-                return client.import_path(request, on_progress)
-            # A conditional write cannot be provisional.
-            request = request._replace(replace=request.if_digest is not None, if_digest=None)
-            return client.import_path(request, on_progress)
+        yield path
+
+
+def _import_output(
+    client: ControlClient, request: ImportRequest, on_progress: RawProgressCallback | None
+) -> dict[str, Any] | None:
+    """Import `request.path`, unless the name has become available, in which case all must use it.
+
+    Raises `QuorumLost` if the name has to be replaced, because that cannot be provisional.
+    """
+    # The condition alone would miss that the lost content was imported again meanwhile.
+    if request.if_digest is not None and _is_available(client, request):
+        return None
+    with suppress(Conflict):
+        return client.import_path(request, on_progress)
     return None
+
+
+def _is_available(client: ControlClient, request: ImportRequest) -> bool:
+    assert request.cid is not None
+    try:
+        client.call("GET", task_url_path(request.cid), query={"tag": request.tag})
+    except (IntegrityError, NodeUnreachable, TaskNotFound):
+        return False
+    return True
+
+
+def save_private_result(output: Path, target: str, *, overwrite: bool) -> None:
+    """Move `output` to `target`, or write it there if that is a stream, as `export` would."""
+    try:
+        stream = open_output_stream(target, overwrite=overwrite)
+        if stream is not None:
+            with open(stream, "wb") as file:
+                _write_to_stream(output, file)
+            return
+        check_destination(target, overwrite=overwrite)
+        is_existing_directory = os.path.isdir(target)
+        if is_existing_directory and not output.is_dir():
+            raise UsageError(
+                f"cannot write to {target}: it is a directory", "name the file to write"
+            )
+        if is_existing_directory and os.listdir(target) and not overwrite:
+            raise Conflict(f"{target} is not empty", "add --overwrite, or choose a different path")
+        # Staging on the target's file system makes each file appear at once.
+        parent = target if is_existing_directory else os.path.dirname(target)
+        with tempfile.TemporaryDirectory(prefix=".gossipcache-once-", dir=parent) as directory:
+            staged = Path(directory, "output")
+            move_output(output, staged)
+            if is_existing_directory:
+                _merge_directory(staged, Path(target))
+            else:
+                staged.replace(target)
+    except BrokenPipeError:
+        raise
+    except OSError as error:
+        raise from_os_error(error) from error
+
+
+def move_output(output: Path, target: Path) -> None:
+    """Move `output` to the new path `target`. If it is a symlink, copy what it points to."""
+    if not output.is_symlink():
+        shutil.move(output, target)
+    elif output.is_dir():
+        shutil.copytree(output, target, symlinks=True)
+    else:
+        shutil.copy(output, target)
+
+
+def _write_to_stream(output: Path, file: BinaryIO) -> None:
+    if output.is_dir():
+        with tarfile.open(fileobj=file, mode="w|") as archive:
+            for entry in sorted(output.iterdir()):
+                archive.add(entry, entry.name)
+    else:
+        with output.open("rb") as source:
+            shutil.copyfileobj(source, file)
+
+
+def _merge_directory(source: Path, target: Path) -> None:
+    for entry in source.iterdir():
+        destination = target / entry.name
+        if all(path.is_dir() and not path.is_symlink() for path in (entry, destination)):
+            _merge_directory(entry, destination)
+        else:
+            entry.replace(destination)

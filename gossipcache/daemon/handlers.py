@@ -349,8 +349,10 @@ async def claim_task(call: ApiCall, params: ClaimParams) -> None:
         await trio.sleep_forever()
 
     wait = partial(call.node.create_once, params.task, hold_claim, timeout_s=params.timeout_s)
-    await _run_with_progress_stream(call.exchange, lambda progress: wait(progress=progress))
-    await _finish_with_result(call.exchange, {"exists": True})
+    warning = await _run_with_progress_stream(
+        call.exchange, lambda progress: wait(progress=progress)
+    )
+    await _finish_with_result(call.exchange, {"exists": True, "warning": warning})
 
 
 async def list_files(call: ApiCall, params: ListFilesParams) -> object:

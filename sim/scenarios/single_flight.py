@@ -11,7 +11,7 @@ from gossipcache.requests import ImportRequest, TaskQuery
 from gossipcache.system.filesystem import BytesFile
 from sim.cluster.client import SimNode
 from sim.cluster.machine import NodeKilled
-from sim.faults import Kill
+from sim.faults import Kill, Restart
 from sim.harness.scenario import ScenarioContext, scenario
 
 CID = "dataset"
@@ -67,3 +67,30 @@ async def single_flight(ctx: ScenarioContext) -> None:
         await ctx.faults.inject(Kill(node=creators[1]))
     if len(creators) != 3:
         cluster.report_violation(f"expected three creators: {creators}")
+
+
+@scenario("once-during-reboot", nodes=3, light=True)
+async def once_during_reboot(ctx: ScenarioContext) -> None:
+    """Restart the only holder of a name while others call `once`; nobody may replace the name."""
+    cluster, rng = ctx.cluster, ctx.cluster.streams.get("scenario")
+    await cluster.start_cluster(ctx.nodes)
+    holder, *callers = cluster.running_names()
+    await cluster.import_content(holder, CID, 1000)
+
+    async def create(_if_digest: str | None) -> None:
+        cluster.report_violation("a caller was allowed to replace the name")
+
+    async def keep_calling(name: str) -> None:
+        while True:
+            await trio.sleep(rng.uniform(0.0, 2.0))
+            await cluster.run_on_node(name, lambda node: node.create_once(TaskQuery(CID), create))
+
+    await ctx.faults.inject(Kill(node=holder))
+    async with trio.open_nursery() as nursery:
+        for name in callers:
+            nursery.start_soon(keep_calling, name)
+        await trio.sleep(rng.uniform(1.0, 40.0))
+        await ctx.faults.inject(Restart(node=holder))
+        await trio.sleep(10.0)
+        nursery.cancel_scope.cancel()
+    await cluster.export(callers[0], CID)

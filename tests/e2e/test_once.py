@@ -114,6 +114,46 @@ def test_once_does_not_restart_stream_when_holder_dies(tmp_path: Path) -> None:
     assert source.read_bytes().startswith(output.read_bytes())
 
 
+def test_once_gives_private_result_when_holder_is_offline(tmp_path: Path) -> None:
+    file, directory = tmp_path / "file", tmp_path / "directory"
+    write_file = 'printf rebuilt > "$GOSSIPCACHE_OUTPUT"'
+    write_tree = 'mkdir -p "$GOSSIPCACHE_OUTPUT/sub"; printf new > "$GOSSIPCACHE_OUTPUT/sub/new"'
+    (directory / "sub").mkdir(parents=True)
+    (directory / "sub/old").touch()
+    with create_cluster(tmp_path / "nodes") as cluster:
+        caller, holder = cluster.start(2)
+        with Cache(holder.home.path) as cache:
+            cache.import_bytes(b"released", "artifact")
+        assert holder.run("node", "stop").returncode == 0
+        holder.kill()  # Reaps the process.
+
+        result = json.loads(caller.run(*build_once("artifact", file, write_file)).stdout)
+        assert (result["created"], result["private"], len(result["warnings"])) == (False, True, 1)
+        assert file.read_text() == "rebuilt"
+        once = ["once", "-i", "artifact", "--overwrite", "-O"]
+        assert caller.run(*once, "-", "--", "sh", "-c", write_file).stdout == "rebuilt"
+        assert caller.run(*once, str(directory), "--", "sh", "-c", write_tree).returncode == 0
+        assert sorted(path.name for path in directory.rglob("*")) == ["new", "old", "sub"]
+        with Cache(caller.home.path) as cache:
+            checkout = cache.get_or_create("artifact", lambda path: path.write_text("mine"))
+            assert checkout.read_text() == "mine"
+            holder.spawn(caller.address)
+            holder.await_ready()
+            caller.expect_members(2)
+            assert cache.get("artifact").read_text() == "released"
+
+
+def test_get_or_create_keeps_lost_content_when_it_is_imported_again(nodes: list[Node]) -> None:
+    def create(path: Path) -> None:
+        cache.import_bytes(b"first", "restored")
+        path.write_bytes(b"second")
+
+    with Cache(nodes[0].home.path) as cache:
+        cache.import_bytes(b"first", "restored")
+        assert nodes[0].run("delete", "restored", "--local", "--force", "--yes").returncode == 0
+        assert cache.get_or_create("restored", create).read_bytes() == b"first"
+
+
 def test_get_or_create_returns_imported_version_when_name_appears_meanwhile(
     nodes: list[Node],
 ) -> None:

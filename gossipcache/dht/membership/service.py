@@ -424,12 +424,19 @@ class MembershipService:
         """Return the Unix time at which we saw the member die or leave, or None if we have not."""
         return self._down_since.get(node_id)
 
+    def list_unseen(self) -> list[NodeId]:
+        """Return the members from before our restart that we have not heard of since.
+
+        They are missing from `members`, because gossip does not tell us who was already down.
+        """
+        saved = () if self._core is None else self._core.unseen_saved_members
+        return [member.node_id for member in saved]
+
     def list_recently_down(self, stop_period_s: float, crash_period_s: float) -> list[NodeId]:
         """Return the members that have recently stopped or crashed, even if they are back."""
         now = trio.current_time()
-        # Gossip does not tell us of members that went down while we were down ourselves.
-        for saved in () if self._core is None else self._core.unseen_saved_members:
-            self._outages.setdefault(saved.node_id, (now, False))
+        for node in self.list_unseen():
+            self._outages.setdefault(node, (now, False))
         return [
             node
             for node, (at, is_crash) in self._outages.items()

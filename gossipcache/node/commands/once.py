@@ -3,18 +3,23 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Awaitable, Callable
+import shlex
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Literal
 
 import trio
 
 from gossipcache.errors import IntegrityError, NodeUnreachable, QuorumLost, TaskNotFound, TimedOut
+from gossipcache.model.ids import NodeId
 from gossipcache.model.results import Progress, ProgressCallback
+from gossipcache.model.units import format_truncated_list
 from gossipcache.node.commands.stat import stat
+from gossipcache.node.content.availability import find_possible_holders
 from gossipcache.node.content.fetch import resolve
 from gossipcache.node.content.single_flight import find_claimant, run_once
 from gossipcache.node.context import (
+    MAX_NAMES_IN_MESSAGE,
     PROGRESS_REPORT_INTERVAL_S,
     NodeContext,
     check_node_permission,
@@ -32,17 +37,22 @@ async def create_once(
     *,
     timeout_s: float | None = None,
     progress: ProgressCallback | None = None,
-) -> None:
+) -> str | None:
     """Return once `name` can be downloaded, after calling `create` if it is this caller's turn.
 
-    `create(digest)` must import the name. If it exists but no reachable node has its content,
+    `create(digest)` must import the name. If it exists but no member has its content any more,
     `digest` identifies the version to replace.
+
+    Returns:
+        None, or a warning if only members that are out of reach may have the content. The name is
+        then left alone, and the caller should create a private result.
 
     Raises:
         NotPermitted: Nobody has or is creating the name, and this node may not write it.
         TimedOut: Another caller was still creating it after `timeout_s`.
     """
     unavailable: SignedManifest | None = None
+    possible_holders: list[NodeId] = []
     waiting, waits_for = trio.CancelScope(), ""
 
     async def find() -> Literal[True] | None:
@@ -61,7 +71,12 @@ async def create_once(
         return True
 
     async def run_create() -> Literal[True]:
+        nonlocal possible_holders
         waiting.cancel()
+        if unavailable is not None:
+            possible_holders = await find_possible_holders(services, unavailable)
+        if possible_holders:
+            return True  # Release the claim, because each caller needs a result of its own.
         if unavailable is None:
             check_node_permission(services, name, None, "create")
         else:
@@ -85,9 +100,22 @@ async def create_once(
         await run_with_background(
             report_until_timeout, partial(run_once, services, name, find, run_create)
         )
-        return
+        return _format_warning(services, name, possible_holders) if possible_holders else None
     raise TimedOut(
         f"cannot get {format_task_name(name.cid, name.tag)}: timed out after {timeout_s:g} s"
         f" waiting for {waits_for or 'the schedulers'}",
         "try again with a longer timeout",
     )
+
+
+def _format_warning(services: NodeContext, name: TaskQuery, holders: Sequence[NodeId]) -> str:
+    names = [services.get_member_name(node) for node in holders]
+    warning = (
+        f"{format_task_name(name.cid, name.tag)} is unavailable, but may still be on"
+        f" {format_truncated_list(names, MAX_NAMES_IN_MESSAGE)}, so this result is private and was"
+        " not imported"
+    )
+    if any(map(services.membership.is_alive, holders)):
+        return warning
+    arguments = shlex.join(names[:MAX_NAMES_IN_MESSAGE])
+    return f"{warning}; if gone for good, run 'gossipcache cluster forget {arguments}'"

@@ -20,8 +20,8 @@ from gossipcache.errors import (
     TaskNotFound,
     TimedOut,
 )
-from gossipcache.model.ids import NodeId, TaskId, derive_task_id, is_hex_digest
-from gossipcache.model.timeouts import RECORD_TIMEOUT_S, RPC_RETRY_INTERVAL_S
+from gossipcache.model.ids import BlobId, NodeId, TaskId, derive_task_id, is_hex_digest
+from gossipcache.model.timeouts import RECORD_TIMEOUT_S, RPC_RETRY_INTERVAL_S, RPC_TIMEOUT_S
 from gossipcache.model.units import format_count, format_time
 from gossipcache.net.interface import Peer
 from gossipcache.node.cluster.health_checks import measure_clock_skew
@@ -84,7 +84,16 @@ async def handle_availability_request(
         tags=services.records.list_local_tags(request.cid)[:MAX_LISTED_TAGS],
         expired_at=expires_at if expires_at <= now else 0,
         offline=tuple(offline),
+        is_publisher_forgotten=bool(signed and services.membership.is_forgotten(signed.publisher)),
+        has_blob=bool(request.blob_id and _has_blob(services, task_id, BlobId(request.blob_id))),
     )
+
+
+def _has_blob(services: NodeContext, task_id: TaskId, blob_id: BlobId) -> bool:
+    index = services.store.index
+    blob = index.find_blob(blob_id)
+    # A blob that still has to be verified counts, because it is probably intact.
+    return blob is not None and blob.state != "partial" and index.is_referenced(blob_id, task_id)
 
 
 async def query_availability(services: NodeContext, cid: str, tag: str) -> AvailabilityResponse:
@@ -101,6 +110,7 @@ async def query_availability(services: NodeContext, cid: str, tag: str) -> Avail
         tags=tuple(sorted({tag for response in responses for tag in response.tags})),
         expired_at=max((response.expired_at for response in responses), default=0),
         offline=tuple(offline.values()),
+        is_publisher_forgotten=any(response.is_publisher_forgotten for response in responses),
     )
 
 
@@ -232,6 +242,47 @@ async def check_not_evicted(services: NodeContext, signed: SignedManifest) -> No
                 query = TaskQuery(manifest.cid, manifest.tag)
                 raise not_found_error(query, "it has been evicted", "store it again")
             await trio.sleep(RPC_RETRY_INTERVAL_S)
+
+
+async def find_possible_holders(services: NodeContext, signed: SignedManifest) -> list[NodeId]:
+    """Return members that have, or may have, content that cannot be downloaded at the moment.
+
+    The result is empty only if each candidate has denied having it, or is gone for good.
+    """
+    membership = services.membership
+    candidates = [
+        node
+        for node in sorted(await _list_holder_candidates(services, signed))
+        if not (membership.is_forgotten(node) or services.policy.trust.is_node_revoked(node))
+    ]
+    offline = [node for node in candidates if not membership.is_alive(node)]
+    if offline:
+        return offline
+    request = AvailabilityRequest(
+        task_id=signed.task_id, cid=signed.manifest.cid, blob_id=signed.blob_id
+    )
+    responses = await services.request_all(candidates, request, AvailabilityResponse, RPC_TIMEOUT_S)
+    return [node for node in candidates if node not in responses or responses[node].has_blob]
+
+
+async def _list_holder_candidates(services: NodeContext, signed: SignedManifest) -> set[NodeId]:
+    manifest = signed.manifest
+    known = await query_availability(services, manifest.cid, manifest.tag)
+    candidates = {NodeId(copy.node_id) for copy in known.offline}
+    announced = await services.announcer.find_holders(
+        signed.task_id, HOLDER_LOOKUP_TIMEOUT_S, signed.blob_id
+    )
+    candidates.update(holder.node_id for holder in announced.online if holder.complete)
+    candidates.add(signed.publisher)
+    # A replica that has restarted no longer knows the offline holders, and any trusted member may
+    # have been given a copy. Content with the retention "cache" has no copy that must survive.
+    if manifest.retention != "cache":
+        members = (member.node_id for member in services.membership.members())
+        candidates.update(filter(services.is_trusted, members))
+        candidates.update(services.membership.list_unseen())
+    if known.is_publisher_forgotten and not services.membership.is_alive(signed.publisher):
+        candidates.remove(signed.publisher)
+    return candidates
 
 
 @dataclass(frozen=True, slots=True)

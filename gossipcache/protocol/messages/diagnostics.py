@@ -32,7 +32,7 @@ from msgspec import Meta
 
 from gossipcache.model.ids import MAX_CID_BYTES, MAX_TAG_BYTES
 from gossipcache.protocol.codec import CompactRecord, Message
-from gossipcache.protocol.manifest import Count, NodeIdBytes, TaskIdBytes
+from gossipcache.protocol.manifest import BlobIdBytes, Count, NodeIdBytes, TaskIdBytes
 from gossipcache.protocol.messages.records import MAX_HISTORY_ENTRIES, RecordRevision, TaskName
 from gossipcache.protocol.messages.schedule import ParentIds
 
@@ -87,10 +87,15 @@ Tag = Annotated[str, Meta(max_length=MAX_TAG_BYTES)]
 
 
 class AvailabilityRequest(Message, frozen=True, kw_only=True, tag="ask_cause"):
-    """A request to a replica for details of a task that is unavailable or about to be deleted."""
+    """A request for details of a task that is unavailable or about to be deleted.
+
+    It is sent to the task's replicas. Before `once` replaces a name, it is also sent to the nodes
+    that may hold `blob_id`.
+    """
 
     task_id: TaskIdBytes
     cid: Annotated[str, Meta(max_length=MAX_CID_BYTES)]
+    blob_id: BlobIdBytes | None = None
 
 
 class OfflineCopy(CompactRecord, frozen=True):
@@ -104,13 +109,17 @@ class OfflineCopy(CompactRecord, frozen=True):
 
 
 class AvailabilityResponse(Message, frozen=True, kw_only=True, tag="known_cause"):
-    """A replica's information about why a task may be unavailable."""
+    """A node's information about why a task may be unavailable."""
 
     tags: Annotated[tuple[Tag, ...], Meta(max_length=MAX_LISTED_TAGS)] = ()
     """The tags of live tasks with the same cid. An empty string represents the untagged task."""
     expired_at: Count = 0
     """The Unix time at which the task expired, or 0 if it has not."""
     offline: Annotated[tuple[OfflineCopy, ...], Meta(max_length=MAX_OFFLINE_COPIES)] = ()
+    is_publisher_forgotten: bool = False
+    """A node that has joined or restarted since `cluster forget` cannot know this by itself."""
+    has_blob: bool = False
+    """Whether the responder has all of the requested blob under this task."""
 
 
 MAX_LISTED_CONFLICTS = 10

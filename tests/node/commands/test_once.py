@@ -13,7 +13,7 @@ import trio
 from gossipcache.errors import TimedOut
 from gossipcache.model.results import ImportResult, Progress
 from gossipcache.model.warnings import PROVISIONAL_WRITE_WARNING
-from gossipcache.requests import ImportRequest, TaskQuery
+from gossipcache.requests import DeleteRequest, ImportRequest, TaskQuery
 from sim.cluster.client import SimNode
 from sim.cluster.machine import NodeKilled
 from tests.node.harness import SimCluster, read_content, run_in_cluster
@@ -28,6 +28,8 @@ class Callers:
     world: SimCluster
     creators: list[str] = field(default_factory=list)
     results: list[ImportResult] = field(default_factory=list)
+    private: list[str] = field(default_factory=list)
+    """The callers that were told to create a private result."""
 
     async def call(
         self,
@@ -45,12 +47,19 @@ class Callers:
                 self.results.append(await node.import_bytes(request, name.encode()))
 
         with suppress(NodeKilled):
-            await self.world.run_on_node(
+            warning = await self.world.run_on_node(
                 name,
                 lambda node: node.create_once(
                     NAME, partial(create, node), timeout_s=timeout_s, progress=progress
                 ),
             )
+            if warning is not None:
+                self.private.append(name)
+
+
+async def delete_local_copy(world: SimCluster, name: str) -> None:
+    request = DeleteRequest(NAME, local=True, force=True)
+    await world.run_on_node(name, lambda node: node.delete(request))
 
 
 def test_create_once_elects_one_successor_when_claim_of_dead_peer_remains() -> None:
@@ -93,17 +102,74 @@ def test_create_once_publishes_provisionally_when_quorum_is_lost() -> None:
     run_in_cluster(test)
 
 
-def test_create_once_replaces_name_when_its_only_holder_is_dead() -> None:
+@pytest.mark.parametrize("nodes", [2, 3])
+@pytest.mark.parametrize("is_crash", [False, True])
+def test_create_once_keeps_name_when_its_holder_is_offline(nodes: int, is_crash: bool) -> None:
+    async def test(world: SimCluster) -> None:
+        callers = Callers(world)
+        await callers.call("n1")
+        await (world.kill if is_crash else world.stop)("n1")
+        for _ in range(2):  # Before and after it has been declared dead.
+            await callers.call("n0")
+            await trio.sleep(30)
+        await world.start("n1")
+        await callers.call("n0")
+        assert callers.creators == ["n1"]
+        assert callers.private[:2] == ["n0", "n0"]
+        assert await read_content(world, "n0", NAME.cid, tag=NAME.tag) == b"n1"
+
+    run_in_cluster(test, nodes=nodes)
+
+
+def test_create_once_keeps_name_when_others_restart_while_holder_is_offline() -> None:
+    async def test(world: SimCluster) -> None:
+        holder = world.add_machine(roles=frozenset({"peer"})).name
+        await world.start(holder)
+        await world.wait_converged(4)
+        callers = Callers(world)
+        await callers.call("n0")
+        await read_content(world, holder, NAME.cid, tag=NAME.tag)
+        await delete_local_copy(world, "n0")
+        await world.stop(holder)
+        for name in ("n1", "n2", "n0"):
+            await world.stop(name)
+            await world.start(name)
+            await trio.sleep(10)
+        await callers.call("n1")
+        assert (callers.creators, callers.private) == (["n0"], ["n1"])
+
+    run_in_cluster(test)
+
+
+def test_create_once_replaces_name_when_its_holder_is_forgotten() -> None:
     async def test(world: SimCluster) -> None:
         callers = Callers(world)
         await callers.call("n3")
         await world.kill("n3")
-        await world.wait_converged(4)
-        await callers.call("n0")
-        assert callers.creators == ["n3", "n0"]
-        assert await read_content(world, "n4", NAME.cid, tag=NAME.tag) == b"n0"
+        await world.wait_converged(3)
+        await world.run_on_node("n0", lambda node: node.forget(["n3"]))
+        newcomer = world.add_machine().name
+        await world.start(newcomer)
+        await callers.call(newcomer)
+        assert (callers.creators, callers.private) == (["n3", newcomer], [])
+        assert await read_content(world, "n1", NAME.cid, tag=NAME.tag) == newcomer.encode()
 
-    run_in_cluster(test, peers=2, prefixes=[NAME.cid])
+    run_in_cluster(test, nodes=4)
+
+
+@pytest.mark.parametrize("is_other_offline", [False, True])
+def test_create_once_replaces_name_when_its_content_was_evicted(is_other_offline: bool) -> None:
+    async def test(world: SimCluster) -> None:
+        await world.import_content("n1", NAME.cid, 100, tag=NAME.tag, retention="cache")
+        await delete_local_copy(world, "n1")
+        if is_other_offline:
+            await world.stop("n2")
+        callers = Callers(world)
+        await callers.call("n0")
+        assert (callers.creators, callers.private) == (["n0"], [])
+        assert await read_content(world, "n1", NAME.cid, tag=NAME.tag) == b"n0"
+
+    run_in_cluster(test)
 
 
 def test_create_once_creates_name_when_all_other_members_are_dead() -> None:

@@ -39,7 +39,8 @@ QUICK_SCENARIOS = {
     "delete-dead-holder", "import-cut-off", "old-view", "partition-forget", "partition-writes",
     "rival-imports", "cluster-faults",
     # Names and versions
-    "replace-kill", "replace-storm", "shared-blob", "single-flight", "sweep-storm",
+    "replace-kill", "replace-storm", "shared-blob", "single-flight",
+    "once-during-reboot", "sweep-storm",
     # Patches
     "patch-broadcast-slow", "patch-lost-holders", "patch-skipped-versions",
     # Membership
