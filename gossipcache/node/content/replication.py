@@ -18,6 +18,7 @@ from math import inf
 
 import trio
 
+from gossipcache.dht.membership.machines import is_same_machine
 from gossipcache.errors import (
     Busy,
     Conflict,
@@ -184,16 +185,21 @@ def _choose_nodes(
     holder_zones = map(services.membership.zone_of, (*goal.counted_holders, *preferred))
     others = () if mode == "link" else rank_nodes(goal.signed.task_id, untried, holder_zones)
     candidates: Iterator[NodeId] = chain(preferred, others)
+    if goal.is_handoff:
+        candidates = (node for node in candidates if not _is_on_our_machine(services, node))
     if mode != "push" and not goal.accepts_any_holder:
         occupied = goal.counted_holders
-        if goal.is_handoff:
-            occupied.append(services.node_id)
         machines = services.membership.iter_trusted_machines(chain(occupied, candidates))
         candidates = (node for node in machines if node not in occupied)
     chosen = list(islice(candidates, goal.missing_count))
     if mode == "link" and not chosen and not goal.holders:
         return preferred[:1]  # The new name needs a holder, even one that does not count.
     return chosen
+
+
+def _is_on_our_machine(services: NodeContext, node: NodeId) -> bool:
+    member = services.membership.get_member(node)
+    return member is not None and is_same_machine(member, services.membership.me)
 
 
 def rank_nodes(

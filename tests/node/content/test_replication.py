@@ -13,7 +13,7 @@ from gossipcache.errors import NoSpace, TimedOut
 from gossipcache.model.config import StoreConfig, TransferConfig
 from gossipcache.model.ids import NodeId, TaskId, derive_task_id
 from gossipcache.model.results import BatchItemResult, ImportResult, Progress
-from gossipcache.node.content.replication import rank_nodes
+from gossipcache.node.content.replication import CopyGoal, ensure_copies, rank_nodes
 from gossipcache.requests import TaskQuery
 from gossipcache.schedule import holder_index
 from sim.cluster.client import SimNode
@@ -24,6 +24,7 @@ from tests.node.content.helpers import (
 from tests.node.harness import (
     PIECE_BYTES,
     SimCluster,
+    list_references,
     make_delete_request,
     make_import_request,
     run_in_cluster,
@@ -119,6 +120,21 @@ def test_import_counts_nodes_of_one_machine_once() -> None:
     run_in_cluster(test, nodes=1)
 
 
+def test_handoff_skips_own_machine_when_node_is_untrusted() -> None:
+    async def test(world: SimCluster) -> None:
+        neighbor, reader = world.add_colocated("gpu1", 2)
+        reader.credentials = world.authority.issue_credentials(reader.identity, ("peer",))
+        await world.start_all([neighbor.name, reader.name])
+        await world.wait_converged(3)
+        await world.import_content(neighbor.name, "report", SIZE)
+        signed = list_references(world, neighbor.name)[0].signed
+        goal = CopyGoal(signed, 1, preferred=[neighbor.identity.node_id], is_handoff=True)
+        await world.run_on_node(reader.name, lambda node: ensure_copies(node.services, [goal]))
+        assert goal.holders == [world.machines["n0"].identity.node_id]
+
+    run_in_cluster(test, nodes=1)
+
+
 def test_import_and_repair_ignore_copies_on_untrusted_members() -> None:
     async def test(world: SimCluster) -> None:
         result = await world.import_content("n0", "report", SIZE, copies=2)
@@ -144,7 +160,7 @@ def test_own_copy_counts_only_when_one_is_required(
         await trio.sleep(90)
         assert list_holders(world) == holders
 
-    run_in_cluster(test, nodes=2 + is_linked, peers=not is_linked)
+    run_in_cluster(test, nodes=2 + is_linked, peers=not is_linked, prefixes=["report"])
 
 
 def test_linked_original_is_not_counted_by_other_importers_or_repair() -> None:
