@@ -362,9 +362,10 @@ force_drain_option = click.option(
 def drain_command(options: GlobalOptions, force: bool) -> None:
     """Copy files to other nodes, then stop the node.
 
-    Each file is copied until other nodes hold as many copies as were requested at import, or until
-    every live node has one. If some files cannot be copied, the command lists them and exits with
-    code 9. The node keeps running if the command fails or is interrupted.
+    Each file is copied until other trusted machines hold as many copies as were requested at
+    import. If too few of them stay, each gets a copy, and the command warns. If some files cannot
+    be copied, the command lists them and exits with code 9. The node keeps running if the command
+    fails or is interrupted. Several nodes can be drained at the same time.
 
     The last scheduler cannot be drained while other members remain (exit code 10).
     """
@@ -378,6 +379,8 @@ def drain_and_stop(options: GlobalOptions, *, force: bool, leave: bool = False) 
     home.check_node_can_be_stopped()
     with options.create_progress_bar("draining") as bar:
         result = ControlClient(home).run_operation("/v1/drain", body=body, on_progress=bar)
+    for warning in result["warnings"]:
+        options.warn(warning)
     _wait_for_exit_or_kill(home)
     return result
 

@@ -121,7 +121,8 @@ def unpin_command(options: GlobalOptions, task: TaskQuery) -> None:
 def gc_command(options: GlobalOptions, dry_run: bool) -> None:
     """Remove unused files to free disk space.
 
-    The last copy of a file in the cluster is removed only if it has expired or been replaced.
+    A file that was imported on this node, or the last copy of one, is removed only if it has
+    expired or been replaced.
     Image layers are removed if no image lists them and no push has used them for an hour.
     Checkouts returned by Cache.get() are removed once their content has left the cache, even if a
     program is using them.

@@ -92,7 +92,7 @@ class StoreConfig:
     """The maximum size of the store. Defaults to 80% of the free disk space at its creation."""
     min_free: SizeOrPercentage = "5%"
     """How much disk space to keep free by evicting redundant copies, as a size or a percentage.
-    The last copy of a file is never evicted, and new files are still accepted if they fit."""
+    Imported files and last copies are never evicted, and new files are accepted if they fit."""
     idle_ttl_s: Duration | None = None
     """Files that have not been used for this long may be evicted. Disabled by default."""
     gc_interval_s: Interval = 60.0

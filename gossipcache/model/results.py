@@ -656,6 +656,7 @@ class DrainResult(Struct, frozen=True):
     tasks: int
     copied: int
     copied_bytes: int
+    warnings: tuple[str, ...] = ()
 
 
 class PushedCopy(Struct, frozen=True):

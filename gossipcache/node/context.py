@@ -119,6 +119,8 @@ class NodeContext:
     sweep_for_space: Callable[[], Awaitable[None]]
     """Calls `commands.sweep`, which eviction cannot import, because a sweep downloads indexes."""
     eviction_lock: trio.Lock = field(default_factory=trio.Lock)
+    evicting_blobs: list[BlobId] = field(default_factory=list)
+    """The blobs that this node has marked, and so does not confirm (see `confirmations`)."""
     unreadable_indexes_since: dict[NodeId, float] = field(default_factory=dict)
     """The Trio time since which sweeps have failed to read an index of each of these publishers."""
     index_members: dict[TaskId, frozenset[TaskId]] = field(default_factory=dict)
@@ -127,8 +129,6 @@ class NodeContext:
     """Serializes batches of small files, because concurrent ones would contend for the GIL."""
     drain_lock: trio.Lock = field(default_factory=trio.Lock)
     """Acquired when a drain starts, and released only if it fails."""
-    is_stopping: bool = False
-    """Whether `drain_before_stop` has started. Other nodes must then not rely on our copies."""
     recovery: Future[RecoveryResult] | None = None
     """The latest `cluster recover` on this node."""
     eviction_retry_at: float = -inf
@@ -167,6 +167,11 @@ class NodeContext:
     @property
     def node_id(self) -> NodeId:
         return self.identity.node_id
+
+    @property
+    def is_draining(self) -> bool:
+        """Whether this node is about to leave, so that others must not rely on its copies."""
+        return self.drain_lock.locked()
 
     def publish_lock(self, task_id: TaskId) -> trio.Lock:
         """Return the lock that serializes publishing a task on this node."""

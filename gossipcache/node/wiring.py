@@ -43,6 +43,7 @@ from gossipcache.node.commands.follow import SubscriptionManager
 from gossipcache.node.commands.sweep import sweep_for_space, sweep_loop
 from gossipcache.node.content.availability import diagnose_stall, handle_availability_request
 from gossipcache.node.content.batcher import Batcher
+from gossipcache.node.content.confirmations import handle_confirm_copies
 from gossipcache.node.content.conflicts import (
     conflict_loop,
     handle_conflict_copy_request,
@@ -57,7 +58,6 @@ from gossipcache.node.content.reconciler import Reconciler
 from gossipcache.node.content.replication import copy_repair_loop
 from gossipcache.node.content.replication_queue import ReplicationQueue
 from gossipcache.node.content.spool import handle_spool_read
-from gossipcache.node.content.storage_proofs import handle_storage_proof
 from gossipcache.node.context import NodeContext
 from gossipcache.protocol.messages.diagnostics import (
     AvailabilityRequest,
@@ -69,7 +69,7 @@ from gossipcache.protocol.messages.diagnostics import (
 )
 from gossipcache.protocol.messages.enrollment import ReadmitRequest, RecoveryDatagram
 from gossipcache.protocol.messages.records import ForgetRequest
-from gossipcache.protocol.messages.replication import ConflictCopyRequest, StorageProofRequest
+from gossipcache.protocol.messages.replication import ConfirmCopiesRequest, ConflictCopyRequest
 from gossipcache.protocol.messages.transfer import (
     DownloadRateRequest,
     InlineContentRequest,
@@ -300,7 +300,7 @@ class NodeServices:
     def _register_handlers(self) -> None:
         services, scheduler = self.services, self._scheduler
         register = services.transport.register_handler
-        register(StorageProofRequest, partial(handle_storage_proof, services))
+        register(ConfirmCopiesRequest, partial(handle_confirm_copies, services))
         register(ConflictCopyRequest, partial(handle_conflict_copy_request, services))
         register(ForgetRequest, partial(handle_forget_request, services))
         register(ReadmitRequest, partial(handle_readmit_request, services))
@@ -469,9 +469,6 @@ class NodeServices:
             for node, old in before.items():
                 if (new := self._last_live_members.get(node)) is None:
                     self._scheduler.on_member_down(node)
-                    # A member that was declared dead may still be running, and use its grants.
-                    if (member := self._membership.get_member(node)) and member.state == "left":
-                        self._scheduler.revoke_evictions(node)
                 elif new is not old:
                     hosts = [address.host for address in new.addresses]
                     if old.address.host not in hosts:

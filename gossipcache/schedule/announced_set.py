@@ -62,9 +62,8 @@ class AnnouncedSet:
 
 
 def _hash_entry(entry: AnnouncedTask) -> int:
-    numbers = struct.pack(
-        ">QII??", entry.version, entry.pieces, entry.piece_count, entry.is_current, entry.is_linked
-    )
+    flags = entry.is_current, entry.is_linked, entry.is_original
+    numbers = struct.pack(">QII???", entry.version, entry.pieces, entry.piece_count, *flags)
     data = b"".join((entry.task_id, entry.blob_id, numbers, *entry.other_blobs))
     return int.from_bytes(
         hashlib.blake2b(data, digest_size=ANNOUNCED_SET_DIGEST_BYTES).digest(), "big"

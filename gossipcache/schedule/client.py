@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import (
     AsyncIterator,
     Awaitable,
@@ -22,10 +21,8 @@ import trio
 from gossipcache.errors import GossipcacheError, NodeUnreachable, TaskNotFound, TimedOut
 from gossipcache.model.ids import BlobId, NodeId, TaskId
 from gossipcache.net.interface import Peer, RpcTransport
-from gossipcache.protocol.codec import take_response_page
 from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.protocol.messages.schedule import (
-    ENCODED_ID_BYTES,
     MIN_COPIES_LIMIT,
     AnnounceBatch,
     AnnouncedTask,
@@ -33,9 +30,6 @@ from gossipcache.protocol.messages.schedule import (
     AssignParents,
     CopiesRequest,
     CopiesResponse,
-    Eviction,
-    EvictRequest,
-    EvictResponse,
     HeartbeatResponse,
     HoldersRequest,
     HoldersResponse,
@@ -299,47 +293,6 @@ class SchedulerClient:
         ranked = [row[0] for row in rows if row] + sorted(node for row in rows for node in row)
         alive = [node for node in map(NodeId, dict.fromkeys(ranked)) if self._is_alive(node)]
         return sorted(alive[: max(MIN_COPIES_LIMIT, *map(len, rows))])
-
-    async def request_evictions(
-        self, others: Mapping[TaskId, Sequence[NodeId]], timeout_s: float
-    ) -> list[TaskId]:
-        """Return the tasks whose copy we may evict within the next 30 seconds.
-
-        A majority of a task's replicas must confirm that all of its `others` have a copy and hold
-        no eviction grant themselves. A replica that does not respond counts as a refusal, and so
-        does an empty list of `others`.
-        """
-        replicas = {task_id: self._get_replicas(task_id) for task_id in others if others[task_id]}
-        votes, grants = Counter[TaskId](), Counter[TaskId]()
-        without_quorum, not_granted = set(replicas), set(replicas)
-
-        async def query_batch(replica: NodeId, batch: Sequence[TaskId]) -> int:
-            page = take_response_page(
-                batch, lambda task_id: 4 + ENCODED_ID_BYTES * (1 + len(others[task_id]))
-            )
-            request = EvictRequest(
-                evictions=tuple(Eviction(task_id, tuple(others[task_id])) for task_id in page)
-            )
-            response = await self._transport.request(replica, request, EvictResponse, timeout_s)
-            granted = set(response.granted)
-            for task_id in page:
-                votes[task_id] += 1
-                grants[task_id] += task_id in granted
-                if votes[task_id] > len(replicas[task_id]) // 2:
-                    without_quorum.discard(task_id)
-                if grants[task_id] > len(replicas[task_id]) // 2:
-                    not_granted.discard(task_id)
-            return len(page)
-
-        def get_wait_s() -> float:
-            if without_quorum:
-                return inf
-            return SLOW_REPLICA_WAIT_S if not_granted else SLOW_REPLICA_QUORUM_WAIT_S
-
-        # One deadline for all batches, so that the first grants are still valid when we return.
-        with trio.move_on_after(timeout_s):
-            await self._query_in_batches(replicas, query_batch, get_wait_s)
-        return [task_id for task_id in replicas if task_id not in not_granted]
 
     async def _query_in_batches(
         self,

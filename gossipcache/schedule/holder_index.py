@@ -26,8 +26,6 @@ LEASE_TTL_S = 30.0
 MAX_TASKS_PER_PEER = 2_000_000
 MAX_TOTAL_ENTRIES = 4_000_000
 """Soft limit on entries from all nodes. Above it, each node is limited to an equal quota."""
-EVICTION_GRANT_TTL_S = 30.0
-"""How long a holder's permission to evict its copy remains valid."""
 MAX_TASKS_WITH_OFFLINE_HOLDERS = 100_000
 MAX_OFFLINE_HOLDERS_PER_TASK = 8
 """Prevents a member with many keys from exhausting our memory."""
@@ -57,7 +55,7 @@ class _HolderLease:
     unsent_changes: list[TaskId] = field(default_factory=list)
     """The rest of a snapshot of `changed` that heartbeats are paging through."""
     spare: dict[TaskId, None] = field(default_factory=dict)
-    """Tasks with more copies than required, of which this node has one."""
+    """Tasks with more copies than required, of which this node has downloaded one."""
     under_replicated: dict[TaskId, _Shortage] = field(default_factory=dict)
     """Tasks with fewer copies than required, for which this node should request more."""
 
@@ -81,8 +79,6 @@ class HolderIndex:
         in one step would block the event loop."""
         self._entry_count = 0
         """Total number of (node, task) entries."""
-        self._eviction_grants: OrderedDict[tuple[TaskId, NodeId], float] = OrderedDict()
-        """The expiry time of each eviction grant, in ascending order."""
         self._offline_holders: OrderedDict[TaskId, tuple[tuple[NodeId, bytes], ...]] = OrderedDict()
         """For each task, the nodes that had a copy when they went offline, and its blob ID."""
 
@@ -211,35 +207,6 @@ class HolderIndex:
         if shortage.due_at is None:
             shortage.due_at = now + self._cluster.repair_grace_period_s
         return now < shortage.due_at
-
-    def grant_eviction(
-        self, task_id: TaskId, sender: NodeId, now: float, others: Collection[NodeId]
-    ) -> bool:
-        """Allow `sender` to evict its copy if all of `others` have one.
-
-        Nodes that hold a grant themselves do not count, so two holders can never rely on each
-        other.
-        """
-        while self._eviction_grants and next(iter(self._eviction_grants.values())) <= now:
-            self._eviction_grants.popitem(last=False)
-        current = self._cluster.get_manifest(task_id)
-        if current is None:
-            return False
-        remaining = {
-            node_id
-            for node_id in self.list_copies(task_id, current.blob_id)
-            if node_id != sender and (task_id, node_id) not in self._eviction_grants
-        }
-        granted = remaining.issuperset(others)
-        if granted:
-            self._eviction_grants[task_id, sender] = now + EVICTION_GRANT_TTL_S
-            self._eviction_grants.move_to_end((task_id, sender))
-        return granted
-
-    def revoke_evictions(self, node_id: NodeId) -> None:
-        """Revoke the grants of a node that has stopped, so that its copies count if it restarts."""
-        for key in [key for key in self._eviction_grants if key[1] == node_id]:
-            del self._eviction_grants[key]
 
     def mark_offline(self, node_id: NodeId) -> None:
         """Remove a node's entries, and remember which copies it had."""
@@ -388,7 +355,9 @@ class HolderIndex:
             if missing_count:
                 repairer = self._choose_repairer(current, copies)
         for lease in holders:
-            _set_flag(lease.spare, task_id, surplus > 0 and lease.node_id in copies)
+            # Originals would crowd a publisher's few downloads out of its sample.
+            is_download = lease.node_id in copies and not lease.announced[task_id].is_original
+            _set_flag(lease.spare, task_id, surplus > 0 and is_download)
             if lease.node_id == repairer:
                 lease.under_replicated.setdefault(
                     task_id, _Shortage()

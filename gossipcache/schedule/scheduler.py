@@ -31,8 +31,6 @@ from gossipcache.protocol.messages.schedule import (
     AssignParents,
     CopiesRequest,
     CopiesResponse,
-    EvictRequest,
-    EvictResponse,
     HeartbeatRequest,
     HeartbeatResponse,
     HolderEntry,
@@ -183,7 +181,12 @@ class Scheduler:
         if only_counted:
             copies = self._holder_index.select_counted_copies(current, copies)
         limit = max(MIN_COPIES_LIMIT, current.manifest.copies + SURPLUS_COPIES_LISTED)
-        return tuple(copies[: min(limit, MAX_HOLDERS_PER_MESSAGE)])
+        limit = min(limit, MAX_HOLDERS_PER_MESSAGE)
+        if len(copies) > limit:
+            # A trusted member may count only trusted copies, so readers must not crowd them out.
+            trusted = islice(self._cluster.iter_trusted_machines(copies), limit)
+            copies = list(dict.fromkeys((copies[0], *trusted, *copies)))
+        return tuple(copies[:limit])
 
     def sample_tasks(
         self, message: SampleTasksRequest, sender: NodeId, now: float
@@ -230,25 +233,6 @@ class Scheduler:
 
     def list_offline_holders(self, task_id: TaskId) -> tuple[NodeId, ...]:
         return self._holder_index.list_offline_holders(task_id)
-
-    def grant_evictions(self, message: EvictRequest, sender: NodeId, now: float) -> EvictResponse:
-        """Decide which copies `sender` may evict; see `HolderIndex.grant_eviction`.
-
-        Raises `NotReady` if `sender` is not a live member.
-        """
-        self._cluster.require_live_member(sender)
-        granted = []
-        for eviction in message.evictions:
-            task_id = TaskId(eviction.task_id)
-            others = [NodeId(node_id) for node_id in eviction.others]
-            if self._is_replica(task_id) and self._holder_index.grant_eviction(
-                task_id, sender, now, others
-            ):
-                granted.append(task_id)
-        return EvictResponse(granted=tuple(granted))
-
-    def revoke_evictions(self, node_id: NodeId) -> None:
-        self._holder_index.revoke_evictions(node_id)
 
     def on_register(
         self, message: RegisterPeerRequest, sender: NodeId, now: float

@@ -19,8 +19,6 @@ from gossipcache.protocol.messages.schedule import (
     AnnounceResponse,
     CopiesRequest,
     CopiesResponse,
-    EvictRequest,
-    EvictResponse,
     HeartbeatRequest,
     HeartbeatResponse,
     HoldersRequest,
@@ -86,7 +84,6 @@ class SchedulerServer:
         transport.register_handler(HoldersRequest, self._on_holders_request)
         transport.register_handler(CopiesRequest, self._on_copies_request)
         transport.register_handler(SampleTasksRequest, self._on_sample_request)
-        transport.register_handler(EvictRequest, self._on_evict_request)
         transport.register_handler(RegisterPeerRequest, self._on_register)
         transport.register_handler(ReportPiecesRequest, self._on_report)
         transport.register_handler(LeaveTask, self._on_leave)
@@ -120,9 +117,6 @@ class SchedulerServer:
         """Remove a member that died or left, and reassign its children."""
         self._outbox += self._scheduler.on_member_down(node_id, trio.current_time())
         self._wakeup.notify()
-
-    def revoke_evictions(self, node_id: NodeId) -> None:
-        self._scheduler.revoke_evictions(node_id)
 
     def on_record_changed(self, task_id: TaskId) -> None:
         """Notify the holders and children of a task whose record was written."""
@@ -181,9 +175,6 @@ class SchedulerServer:
         self, peer: Peer, message: SampleTasksRequest
     ) -> SampleTasksResponse:
         return self._scheduler.sample_tasks(message, peer.node_id, trio.current_time())
-
-    async def _on_evict_request(self, peer: Peer, message: EvictRequest) -> EvictResponse:
-        return self._scheduler.grant_evictions(message, peer.node_id, trio.current_time())
 
     async def _on_register(self, peer: Peer, message: RegisterPeerRequest) -> SessionResponse:
         self._wakeup.notify()

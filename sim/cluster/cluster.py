@@ -356,6 +356,7 @@ class SimCluster(Fleet):
         """Run `delete` on the named node and record the outcome in the oracle."""
         request = DeleteRequest(task=TaskQuery(cid), **options)  # type: ignore[arg-type]
         if request.local:
+            self.oracle.model.local_deletions.add((name, (cid, "")))
             return await self._run_operation(name, "drop", cid, lambda node: node.delete(request))
         with self.oracle.track_mutation(self.oracle.begin_delete((cid, ""))) as delete:
             result = await self._run_operation(name, "delete", cid, lambda n: n.delete(request))

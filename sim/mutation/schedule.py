@@ -70,14 +70,6 @@ SCHEDULER_MUTANTS = (
         scenarios=("delete-dead-holder",),
     ),
     Mutant(
-        name="both-copies-released",
-        breaks="the last two holders of a task evict it concurrently",
-        module="gossipcache.schedule.holder_index",
-        old=" and (task_id, node_id) not in self._eviction_grants\n",
-        new="\n",
-        scenarios=("delete-last-copies",),
-    ),
-    Mutant(
         name="zones-ignored",
         breaks="a file crosses zone boundaries once per child",
         module="gossipcache.schedule.assignments",

@@ -36,8 +36,8 @@ VERSION_MUTANTS = (
         name="wanted-copy-evicted",
         breaks="eviction leaves one copy of a file that should have two",
         module="gossipcache.node.content.eviction",
-        old='("spare", reference.copies)',
-        new='("spare", 1)',
+        old='_Removal("spare", reference.copies)',
+        new='_Removal("spare", 1)',
         scenarios=("replace-storm",),
     ),
     Mutant(

@@ -211,13 +211,16 @@ async def corrupt_index(ctx: ScenarioContext) -> None:
 
 @scenario("quota-of-the-last-copy")
 async def quota_keeps_last_copy(ctx: ScenarioContext) -> None:
-    """Put a node far over quota; it must evict only tasks that have another copy."""
+    """Put a node far over quota; it must evict only downloads that have another copy."""
     cluster = ctx.cluster
     await cluster.start_cluster(ctx.nodes)
     full = list(cluster.machines)[-1]
     for cid in ("alone", "shared"):
-        await cluster.import_content(full, cid, FILE_BYTES)
-    await cluster.export("n1", "shared")
+        await cluster.import_content("n1", cid, FILE_BYTES)
+        await cluster.export(full, cid, sync=True)
+    await cluster.delete("n1", "alone", local=True)
+    await cluster.import_content(full, "imported", FILE_BYTES)
+    await cluster.export("n1", "imported", sync=True)
     await ctx.faults.inject(Kill(node=full))
     machine = cluster.machines[full]
     machine.config = replace(machine.config, store=StoreConfig(quota_bytes=1, gc_interval_s=5.0))
@@ -225,12 +228,12 @@ async def quota_keeps_last_copy(ctx: ScenarioContext) -> None:
     await cluster.wait_converged(ctx.nodes)
     node = cluster.node(full)
     await cluster.expect_eventually(
-        "the replicated task is evicted", lambda: len(node.list_tasks()) <= 1, within_s=30.0
+        "the spare copy is evicted", lambda: len(node.list_tasks()) <= 2, within_s=30.0
     )
     await trio.sleep(20.0)
     # The periodic collection considers only the copies that the schedulers report as spare.
     await cluster.run_on_node(full, lambda node: node.gc())
-    for cid in ("alone", "shared"):
+    for cid in ("alone", "shared", "imported"):
         await cluster.export("n2", cid)
 
 

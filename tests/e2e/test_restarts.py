@@ -9,6 +9,7 @@ import socket
 import subprocess
 import sys
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -16,7 +17,7 @@ import pytest
 
 from gossipcache.client.api import ControlClient
 from gossipcache.home.directory import Home
-from tests.e2e.cluster import LIMIT_S, create_cluster, random_file, wait_until
+from tests.e2e.cluster import LIMIT_S, Node, create_cluster, random_file, wait_until
 from tests.forkserver import run_forked
 
 
@@ -169,3 +170,23 @@ def test_sigterm_hands_off_last_copy_when_drain_timeout_is_set(tmp_path: Path) -
         wait_until(lambda: not leaving.is_running, "the node exits")
         assert not staying.export("model", tmp_path / "copy")["warnings"]
         assert (tmp_path / "copy").read_bytes() == source.read_bytes()
+
+
+def test_concurrent_drains_leave_every_file_on_remaining_node(tmp_path: Path) -> None:
+    with create_cluster(tmp_path) as cluster:
+        staying, *leaving = (cluster.add() for _ in range(3))
+        sources = [random_file(tmp_path / f"source-{number}", 1000) for number in range(2)]
+        for node, source in zip(leaving, sources, strict=True):
+            node.expect_members(3)
+            node.import_file(source, source.name, copies=2)
+
+        def drain(node: Node) -> dict[str, Any]:
+            return node.client.run_operation("/v1/drain", body={})
+
+        with ThreadPoolExecutor() as pool:
+            results = list(pool.map(drain, leaving))
+        assert any(result["warnings"] for result in results), "only one copy can remain"
+        wait_until(lambda: not any(node.is_running for node in leaving), "the nodes exit")
+        for source in sources:
+            staying.export(source.name, tmp_path / f"{source.name}.out")
+            assert (tmp_path / f"{source.name}.out").read_bytes() == source.read_bytes()

@@ -500,68 +500,6 @@ async def test_dead_parent_is_removed_immediately(
             assert await swarm.next_parents() == ()
 
 
-async def test_eviction_of_last_complete_copy_is_denied(
-    nursery: trio.Nursery, autojump_clock: MockClock
-) -> None:
-    scenario = await start_scenario(nursery)
-    assert not await scenario.seed.request_evictions({TASK.task_id: [CHILD]}, 5.0)
-    scenario.child.announce(make_entry(TASK, 7))
-    await scenario.child.flush(TASK.task_id, 5.0)
-    assert not await scenario.seed.request_evictions({TASK.task_id: [CHILD]}, 5.0)
-
-
-async def test_eviction_is_granted_to_only_one_of_two_holders(
-    nursery: trio.Nursery, autojump_clock: MockClock
-) -> None:
-    scenario = await start_scenario(nursery)
-    scenario.child.announce(make_entry(TASK))
-    await scenario.child.flush(TASK.task_id, 5.0)
-    assert await scenario.seed.request_evictions({TASK.task_id: [CHILD]}, 5.0)
-    assert not await scenario.child.request_evictions({TASK.task_id: [SEED]}, 5.0)
-    scenario.seed.withdraw(TASK.task_id)
-    await trio.sleep(60)
-    assert not await scenario.child.request_evictions({TASK.task_id: [SEED]}, 5.0)
-
-
-async def test_eviction_cannot_rely_on_holder_with_grant(
-    nursery: trio.Nursery, autojump_clock: MockClock
-) -> None:
-    scenario = await start_scenario(nursery)
-    third = await scenario.cluster.start_node(nursery, 4)
-    for holder in (scenario.child, third):
-        holder.announce(make_entry(TASK))
-        await holder.flush(TASK.task_id, 5.0)
-    last = identity(4).node_id
-    assert await scenario.seed.request_evictions({TASK.task_id: [CHILD, last]}, 5.0)
-    assert not await scenario.child.request_evictions({TASK.task_id: [SEED, last]}, 5.0)
-    assert await scenario.child.request_evictions({TASK.task_id: [last]}, 5.0)
-
-
-async def test_eviction_requires_majority_of_replicas(
-    nursery: trio.Nursery, autojump_clock: MockClock
-) -> None:
-    scenario = await start_scenario(nursery)
-    scenario.child.announce(make_entry(TASK))
-    await scenario.child.flush(TASK.task_id, 5.0)
-    scenario.cluster.kill(101)
-    scenario.cluster.kill(102)
-    assert not await scenario.seed.request_evictions({TASK.task_id: [CHILD]}, 5.0)
-    scenario.cluster.board.revive(REPLICA_2)
-    await trio.sleep(31)
-    assert await scenario.seed.request_evictions({TASK.task_id: [CHILD]}, 5.0)
-
-
-async def test_eviction_requires_both_of_two_replicas(
-    nursery: trio.Nursery, autojump_clock: MockClock
-) -> None:
-    scenario = await start_scenario(nursery)
-    scenario.child.announce(make_entry(TASK))
-    scenario.cluster.set_ring(REPLICA_1, REPLICA_2)
-    await scenario.child.flush(TASK.task_id, 5.0)
-    scenario.cluster.kill(102)
-    assert not await scenario.seed.request_evictions({TASK.task_id: [CHILD]}, 5.0)
-
-
 async def test_change_backlog_drains_within_one_heartbeat_interval(
     nursery: trio.Nursery, autojump_clock: MockClock
 ) -> None:
@@ -594,8 +532,6 @@ async def test_batched_queries_cover_all_tasks_when_replica_hangs(
         copies = await scenario.seed.find_copies(task_ids, 5.0)
         assert copies == dict.fromkeys(task_ids, sorted((SEED, CHILD)))
         assert set() < set(await scenario.seed.sample_spare(5.0)) <= set(task_ids)
-        others = dict.fromkeys((TASK.task_id, *task_ids), (CHILD,))
-        assert await scenario.seed.request_evictions(others, 5.0) == task_ids
 
 
 async def test_find_copies_omits_task_when_no_replica_responds(

@@ -14,8 +14,6 @@ from gossipcache.protocol.messages.schedule import (
     AnnouncedTask,
     AnnounceResponse,
     CopiesRequest,
-    Eviction,
-    EvictRequest,
     HeartbeatRequest,
     HeartbeatResponse,
     HolderEntry,
@@ -42,7 +40,6 @@ from gossipcache.schedule.assignments import (
     STRAGGLER_EXTRA_PARENTS,
 )
 from gossipcache.schedule.holder_index import (
-    EVICTION_GRANT_TTL_S,
     LEASE_TTL_S,
     MAX_OFFLINE_HOLDERS_PER_TASK,
     RECOUNT_BATCH_SIZE,
@@ -122,12 +119,6 @@ def send_report(
     )
 
 
-def request_eviction(replica: SchedulerHarness, holder: Identity, other: Identity) -> bool:
-    """Return whether `holder` may evict its copy, given that `other` keeps one."""
-    request = EvictRequest(evictions=(Eviction(TASK.task_id, (other.node_id,)),))
-    return bool(replica.scheduler.grant_evictions(request, holder.node_id, replica.now).granted)
-
-
 def advance(replica: SchedulerHarness, seconds: float) -> list[PushAssignment]:
     """Advance the clock and return the assignments that were pushed."""
     pushes: list[PushAssignment] = []
@@ -199,7 +190,6 @@ class TestAnnouncements:
         replica.register(identity(4), TASK, *range(5), piece_count=5)
         replica.add_records(TASK)
         assert list_holders(replica) == [(SEED.node_id, 8)]
-        assert not request_eviction(replica, SEED, identity(3))
         assert identity(3).node_id not in replica.register(identity(5), TASK).parents
 
     def test_register_accepts_unknown_manifest_with_other_piece_count(
@@ -343,41 +333,6 @@ class TestLeases:
         advance(replica, LEASE_TTL_S - 1)
         assert list_holders(replica) == [(SEED.node_id, 8)]
 
-    def test_holder_counts_again_after_eviction_grant_expires(
-        self, replica: SchedulerHarness
-    ) -> None:
-        other = identity(3)
-        replica.announce(other, make_entry(TASK))
-        assert request_eviction(replica, SEED, other)
-        assert not request_eviction(replica, other, SEED)
-        replica.now += EVICTION_GRANT_TTL_S
-        assert request_eviction(replica, other, SEED)
-
-    def test_renewing_one_grant_does_not_delay_expiry_of_another(
-        self, replica: SchedulerHarness
-    ) -> None:
-        one, last = identity(3), identity(4)
-        for holder in (one, last):
-            replica.announce(holder, make_entry(TASK))
-        for at, holder, other in (
-            (0, SEED, last),
-            (1, one, last),
-            (20, SEED, last),
-            (EVICTION_GRANT_TTL_S + 1, last, one),
-        ):
-            replica.now = at
-            assert request_eviction(replica, holder, other)
-
-    def test_eviction_grant_outlives_earlier_grant(self, replica: SchedulerHarness) -> None:
-        one, last = identity(3), identity(4)
-        for holder in (one, last):
-            replica.announce(holder, make_entry(TASK))
-        assert request_eviction(replica, SEED, last)
-        replica.now = EVICTION_GRANT_TTL_S / 2
-        assert request_eviction(replica, one, last)
-        replica.now = EVICTION_GRANT_TTL_S
-        assert not request_eviction(replica, last, one), "the other holder still has a grant"
-
     def test_heartbeat_delivers_missed_deletion(self, replica: SchedulerHarness) -> None:
         replica.records[TASK.task_id] = FakeRecord(tombstone=make_signed_tombstone(TASK))
         replica.scheduler.on_record_changed(TASK.task_id)
@@ -417,8 +372,12 @@ class TestCopies:
     ) -> None:
         replica.announce(OTHER_SEED, entry)
         assert replica.scheduler.list_copies(TASK.task_id, TASK.blob_id) == [SEED.node_id]
-        assert not request_eviction(replica, SEED, OTHER_SEED)
         assert sample(replica, "spare", SEED) == ()
+
+    def test_original_is_not_spare(self, replica: SchedulerHarness) -> None:
+        replica.announce(OTHER_SEED, make_entry(TASK, is_original=True))
+        assert sample(replica, "spare", OTHER_SEED) == ()
+        assert sample(replica, "spare", SEED) == (TASK.task_id,)
 
     def test_task_is_spare_until_surplus_copy_is_withdrawn(self, replica: SchedulerHarness) -> None:
         replica.announce(OTHER_SEED, make_entry(TASK))
@@ -1188,7 +1147,6 @@ class TestSessions:
         for send in (
             lambda: replica.register(non_member, TASK),
             lambda: replica.announce(non_member, make_entry(TASK)),
-            lambda: request_eviction(replica, non_member, SEED),
         ):
             with pytest.raises(NotReady):
                 send()

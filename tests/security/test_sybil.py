@@ -5,15 +5,12 @@ from __future__ import annotations
 import pytest
 import trio
 
-from gossipcache.node.content.storage_proofs import release_copies
 from gossipcache.protocol.messages.schedule import ReportPiecesRequest
 from gossipcache.schedule import holder_index
 from gossipcache.schedule.assignments import PUBLISHER_FALLBACK_DELAY_S
 from tests.fakes.identities import identity
 from tests.fakes.manifests import make_signed_manifest
-from tests.node.content.helpers import (
-    get_current,
-)
+from tests.node.content.helpers import delete_local, get_current
 from tests.node.harness import SimCluster, run_in_cluster
 from tests.schedule.fixtures import SchedulerHarness, make_entry
 from tests.security.scenario import AttackScenario, run_scenario
@@ -78,15 +75,12 @@ def test_fake_announcements_do_not_allow_evicting_last_copy() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "model", 10_000)
         stored = get_current(world, "n0", "model")
-        required = {stored.task_id: 1}
         for key in ("n1", "n2"):
             announcer = world.node(key).services.announcer
             announcer.announce(make_entry(stored.signed))
             await announcer.flush(stored.task_id, 5.0)
-        assert not await world.run_on_node(
-            "n0", lambda node: release_copies(node.services, required)
-        )
+        assert not await delete_local(world, "n0", "model")
         await world.export("n2", "model", sync=True)
-        assert await world.run_on_node("n0", lambda node: release_copies(node.services, required))
+        assert await delete_local(world, "n0", "model")
 
     run_in_cluster(test)

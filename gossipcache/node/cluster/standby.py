@@ -66,7 +66,7 @@ async def _wait_until_needed(services: NodeContext) -> None:
     membership = services.membership
 
     def get_delay_s() -> float:
-        if services.drain_lock.locked():
+        if services.is_draining:
             return inf
         delay_s = ROLE_CHANGE_DELAY_S
         schedulers = list(filter(None, map(membership.get_member, membership.schedulers())))
@@ -122,7 +122,7 @@ async def _step_down_when_surplus(services: NodeContext) -> None:
     def get_delay_s() -> float:
         nonlocal active
         previous, active = active, membership.ring().members
-        if services.drain_lock.locked() or not services.records.is_stable:
+        if services.is_draining or not services.records.is_stable:
             return inf
         schedulers = list(filter(None, map(membership.get_member, active)))
         colocated = _list_colocated_surplus(schedulers)

@@ -9,18 +9,26 @@ import trio
 
 from gossipcache.dht.membership.member import INCARNATION_COUNTER_BITS
 from gossipcache.dht.records.mutations import TaskRecord
-from gossipcache.errors import GossipcacheError, NodeUnreachable, NotPermitted, TimedOut
-from gossipcache.model.ids import NodeId, TaskId
+from gossipcache.errors import (
+    GossipcacheError,
+    IntegrityError,
+    NodeUnreachable,
+    NotPermitted,
+    TimedOut,
+)
+from gossipcache.model.ids import BlobId, NodeId, TaskId
 from gossipcache.model.results import DeletedCopy, DeleteResult
 from gossipcache.model.timeouts import RECORD_TIMEOUT_S, RPC_RETRY_INTERVAL_S, RPC_TIMEOUT_S
 from gossipcache.node.audit import log_task_event
 from gossipcache.node.content.availability import query_availability
+from gossipcache.node.content.confirmations import drop_when_confirmed
 from gossipcache.node.content.fetch import get_local, read_manifest
 from gossipcache.node.content.replication import request_reconcile
-from gossipcache.node.content.storage_proofs import release_copies
 from gossipcache.node.context import NodeContext, check_node_permission
 from gossipcache.protocol.manifest import SignedManifest, SignedTombstone, sign_tombstone
 from gossipcache.requests import DeleteRequest
+from gossipcache.transfer.store.rows import Reference, RemovalReason
+from gossipcache.transfer.store.store import Store
 
 TOMBSTONE_CHECK_DELAYS_S = (2.0, 3.0, 5.0)
 MAX_TOMBSTONES_CHECKED = 10_000
@@ -197,21 +205,37 @@ async def _restore_lost_tombstones(services: NodeContext) -> None:
 
 async def _delete_local_copy(services: NodeContext, request: DeleteRequest) -> DeleteResult:
     current = get_local(services, request.task)
-    task_id, index = current.task_id, services.store.index
-    needs_release = index.has_complete_blob(current.blob_id) and not request.force
-    if needs_release and not await release_copies(services, {task_id: 1}, wait=True):
+    task_id = current.task_id
+
+    def plan_removal(item: Reference) -> Reference | RemovalReason:
+        # A concurrent import may have added a newer version, which the user has not named.
+        return item if item.is_pending or item.generation > current.generation else "deleted"
+
+    async def drop(_blob_ids: list[BlobId]) -> None:
+        await services.reconciler.update([task_id], plan_removal)
+
+    is_intact = partial(_is_intact, services.store, current.blob_id)
+    needs_confirmation = not request.force and await services.env.workers.run(is_intact)
+    required_counts = {current: 1 if needs_confirmation else 0}
+    if await drop_when_confirmed(services, required_counts, drop, wait=True):
         raise NotPermitted(
-            f"cannot delete {request.task.cid!r} locally: it is the last complete copy",
-            "copy it to another node first, or pass --force",
+            f"cannot delete {request.task.cid!r} locally: it is the last complete copy that the"
+            " cluster can rely on",
+            "copy it to another trusted machine with 'gossipcache push', or pass --force",
         )
-    # A concurrent import may have added a newer version, which the user has not named.
-    await services.reconciler.update(
-        [task_id],
-        lambda item: item if item.is_pending or item.generation > current.generation else "deleted",
-    )
     log_task_event(services, "delete local copy", current.signed.manifest)
     with suppress(TimedOut):
         await services.announcer.flush(task_id, RPC_TIMEOUT_S)
     return _build_delete_result(
         (_describe_deleted_copy(services, services.node_id),), record_copies=0
     )
+
+
+def _is_intact(store: Store, blob_id: BlobId) -> bool:
+    """Return whether our copy is complete. One that was touched from outside is verified first."""
+    with store.lease(blob_id):
+        try:
+            store.open(blob_id).close()
+        except (IntegrityError, OSError):
+            store.verify(blob_id)
+        return store.index.has_complete_blob(blob_id)

@@ -16,8 +16,13 @@ from gossipcache.model.results import DrainResult, UnreplicatedTask, Unreplicate
 from gossipcache.model.timeouts import RPC_TIMEOUT_S
 from gossipcache.model.units import format_truncated_list
 from gossipcache.node.cluster.forget import broadcast_forget
+from gossipcache.node.content.confirmations import (
+    CopyCheck,
+    ask_holders,
+    count_machines,
+    select_holders,
+)
 from gossipcache.node.content.replication import CopyGoal, ensure_copies, list_storage_nodes
-from gossipcache.node.content.storage_proofs import release_copies
 from gossipcache.node.context import (
     MAX_NAMES_IN_MESSAGE,
     NodeContext,
@@ -30,8 +35,9 @@ from gossipcache.system.concurrency import for_each_concurrent
 from gossipcache.transfer.store.rows import Reference
 
 MAX_CONCURRENT_BATCHES = 4
-MAX_REPLICATION_ATTEMPTS = 3
-"""Each attempt adds one more copy, in case another holder is trying to drop its copy too."""
+MAX_ATTEMPTS = 5
+"""A node that has just taken a copy may be evicting it, or may have started to drain too."""
+RETRY_DELAY_RANGE_S = (0.5, 1.5)
 ANNOUNCE_FLUSH_TIMEOUT_S = 5.0
 HANDOFF_TIMEOUT_S = 15.0
 MIN_HANDOFF_RECORDS_PER_S = 1000
@@ -46,7 +52,8 @@ async def drain(
 ) -> DrainResult:
     """Replicate this node's tasks to other nodes, so that it can leave without losing data.
 
-    Each task gets its configured number of copies, or one per node if there are fewer nodes.
+    Each task gets its configured number of copies. If fewer trusted machines stay, it gets one on
+    each of them, and the result has a warning.
 
     On success, the cluster no longer counts this node's copies and the node accepts no new ones;
     the caller should then stop it. On failure or cancellation, the node carries on as before.
@@ -90,8 +97,7 @@ async def drain_before_stop(services: NodeContext, timeout_s: float) -> None:
     Unlike `drain`, this leaves our copies announced, so that the others wait for a restart before
     they replace them. The node stops regardless of the result, so failures are only logged.
     """
-    services.is_stopping = True
-    work = _DrainOperation(services, ProgressTracker())
+    work = _DrainOperation(services, ProgressTracker(), may_return=True)
     with trio.move_on_after(timeout_s):
         await services.drain_lock.acquire()
         # Start the records immediately, because we may be killed before the copies are complete.
@@ -116,7 +122,7 @@ async def _leave_ring_before_stop(services: NodeContext) -> None:
     # Leave even if we are not on the ring yet, or it could add us while we copy files.
     while membership.me.is_scheduler:
         if len(membership.schedulers()) > 1 and await _try_leave_ring(services):
-            membership.mark_inactive()  # Without records, we would refuse all eviction grants.
+            membership.mark_inactive()  # Without records, we cannot list any holders.
             return
         if not any(
             member.is_live and not member.is_scheduler and trust.is_trusted(member.node_id)
@@ -177,8 +183,16 @@ def _make_last_scheduler_error() -> NotPermitted:
 
 
 class _DrainOperation:
-    def __init__(self, services: NodeContext, tracker: ProgressTracker) -> None:
+    """The copying part of a drain. Its caller holds `drain_lock`, which marks every blob.
+
+    If the node `may_return`, one other copy of each task suffices, and ours stay announced.
+    """
+
+    def __init__(
+        self, services: NodeContext, tracker: ProgressTracker, *, may_return: bool = False
+    ) -> None:
         self._services = services
+        self._may_return = may_return
         self._tracker = tracker
         self.released: dict[TaskId, int] = {}
         """The generation of each task that has enough other copies."""
@@ -186,6 +200,8 @@ class _DrainOperation:
         self._copied_bytes: dict[TaskId, int] = {}
         self._failures: dict[str, str] = {}
         """The display name of each task that could not be copied, and the cause."""
+        self._under_replicated: set[str] = set()
+        """The display names of the tasks that are left with fewer copies than they should have."""
 
     async def run(self) -> DrainResult:
         index = self._services.store.index
@@ -204,36 +220,56 @@ class _DrainOperation:
             if self._failures:
                 raise _make_no_destination_error(self._failures)
             await self._services.announcer.flush_all(self.released, ANNOUNCE_FLUSH_TIMEOUT_S)
-        copied = self._copied_bytes
-        return DrainResult(len(self.released), len(copied), sum(copied.values()))
+        copied_bytes = sum(self._copied_bytes.values())
+        return DrainResult(
+            len(self.released), len(self._copied_bytes), copied_bytes, self._list_warnings()
+        )
+
+    def _list_warnings(self) -> tuple[str, ...]:
+        if not self._under_replicated:
+            return ()
+        names = format_truncated_list(sorted(self._under_replicated), MAX_NAMES_IN_MESSAGE)
+        return (f"too few trusted machines remain for the requested number of copies of {names}",)
 
     async def _hand_off(self, references: Sequence[Reference]) -> None:
-        """Copy tasks to other nodes until the replicas let us drop our copies."""
+        """Copy tasks to other machines until enough of them confirm their copies."""
         services, causes = self._services, dict[TaskId, str]()
-        for extra_copies in range(MAX_REPLICATION_ATTEMPTS):
-            if not (references := await self._filter_current(references)):
+        for attempt in range(MAX_ATTEMPTS):
+            if attempt:
+                await trio.sleep(services.env.rng.uniform(*RETRY_DELAY_RANGE_S))
+            references = await self._filter_current(references)
+            goals = await self._replicate(references)
+            checks = list(map(self._create_check, references, goals))
+            await ask_holders(services, checks)
+            references = []
+            for check, goal in zip(checks, goals, strict=True):
+                if self._try_release(check):
+                    continue
+                references.append(check.reference)
+                causes[check.reference.task_id] = _explain_failure(services, goal)
+            if not references:
                 return
-            goals = await self._replicate(references, extra_copies)
-            required = {}
-            for item, goal in zip(references, goals, strict=True):
-                if len(goal.holders) < (count := _count_needed_copies(services, item)):
-                    causes[item.task_id] = goal.explain_shortage(services)
-                else:
-                    causes[item.task_id] = "other holders are dropping their copies too"
-                    required[item.task_id] = count
-            released = await release_copies(services, required, wait=True)
-            for item in references:
-                if item.task_id in released:
-                    if not services.is_stopping:
-                        services.announcer.withdraw(item.task_id)
-                    self.released[item.task_id] = item.generation
-                    self._record_progress(services.node_id, item.signed, item.size)
-            references = [item for item in references if item.task_id not in released]
-            if len(released) == len(required):
-                break
         for item in await self._filter_current(references):
-            manifest = item.signed.manifest
-            self._failures[format_task_name(manifest.cid, manifest.tag)] = causes[item.task_id]
+            self._failures[_format_name(item)] = causes[item.task_id]
+
+    def _create_check(self, reference: Reference, goal: CopyGoal) -> CopyCheck:
+        # A node that has refused a copy is asked too, because it may be draining.
+        nodes = dict.fromkeys((*goal.holders, *goal.preferred, *goal.failures))
+        return CopyCheck(reference, goal.count, select_holders(self._services, reference, nodes))
+
+    def _try_release(self, check: CopyCheck) -> bool:
+        """Give up our copy if enough machines have confirmed theirs, and return whether we did."""
+        services, reference = self._services, check.reference
+        if not check.is_confirmed(services):
+            staying_count = _count_staying_machines(services, check.list_nodes("draining"))
+            if count_machines(services, check.list_nodes("confirmed")) < max(1, staying_count):
+                return False
+            self._under_replicated.add(_format_name(reference))
+        if not self._may_return:
+            services.announcer.withdraw(reference.task_id)
+        self.released[reference.task_id] = reference.generation
+        self._record_progress(services.node_id, reference.signed, reference.size)
+        return True
 
     async def _filter_current(self, references: Sequence[Reference]) -> list[Reference]:
         """Drop the references that the records show to be replaced, deleted or expired."""
@@ -242,17 +278,16 @@ class _DrainOperation:
         latest = ((item, index.find_current(item.task_id)) for item in references)
         return [new for old, new in latest if new is not None and new.generation == old.generation]
 
-    async def _replicate(
-        self, references: Sequence[Reference], extra_copies: int
-    ) -> list[CopyGoal]:
+    async def _replicate(self, references: Sequence[Reference]) -> list[CopyGoal]:
         services = self._services
         task_ids = [item.task_id for item in references]
         known = await services.announcer.find_copies(task_ids, RPC_TIMEOUT_S)
         goals = [
             CopyGoal(
                 item.signed,
-                _count_needed_copies(services, item, extra_copies),
+                1 if self._may_return else item.copies,
                 preferred=known.get(item.task_id, ()),
+                is_handoff=True,
             )
             for item in references
         ]
@@ -268,10 +303,21 @@ class _DrainOperation:
         self._tracker.done_bytes += max(0, done_bytes - before)
 
 
-def _count_needed_copies(services: NodeContext, item: Reference, extra_copies: int = 0) -> int:
-    """Return how many other nodes must hold a task: at least 1, and at most all that can."""
-    copies = (1 if services.is_stopping else item.copies) + extra_copies
-    return max(1, min(copies, len(list_storage_nodes(services))))
+def _count_staying_machines(services: NodeContext, draining: Sequence[NodeId]) -> int:
+    """Return how many other machines could take a copy."""
+    trusted = filter(services.policy.trust.is_trusted, list_storage_nodes(services))
+    return count_machines(services, (node for node in trusted if node not in draining))
+
+
+def _explain_failure(services: NodeContext, goal: CopyGoal) -> str:
+    if goal.missing_count:
+        return goal.explain_shortage(services)
+    return "the other holders did not confirm their copies"
+
+
+def _format_name(reference: Reference) -> str:
+    manifest = reference.signed.manifest
+    return format_task_name(manifest.cid, manifest.tag)
 
 
 def _make_no_destination_error(failures: dict[str, str]) -> NoSpace:
@@ -279,8 +325,8 @@ def _make_no_destination_error(failures: dict[str, str]) -> NoSpace:
     causes = "; ".join(dict.fromkeys(failures.values()))
     return NoSpace(
         f"no other node can store {names} ({causes})",
-        "add a node or free up space on one, then try again; to stop without draining, run"
-        " 'gossipcache node stop'",
+        "add a trusted machine or free up space on one, then try again; to stop without"
+        " draining, run 'gossipcache node stop'",
     )
 
 

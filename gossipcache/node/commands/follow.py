@@ -208,7 +208,7 @@ class SubscriptionManager:
         if record is None or current is None:
             return
         is_cached = services.store.index.has_complete_blob(current.blob_id)
-        if services.drain_lock.locked() and not is_cached:
+        if services.is_draining and not is_cached:
             raise Busy("the node is being drained")
         reference = create_reference(current, record)
         download = await self._fetch_or_displace(reference)

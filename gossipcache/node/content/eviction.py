@@ -1,12 +1,13 @@
 """Free space in the store by evicting whole blobs.
 
-A blob can go only if each of its references can. We try these classes in order, and the least
-recently used blobs first within each:
+What a node imported stays until it is deleted, and what it downloaded is a cache. A blob can go
+only if each of its references can. We try these classes in order, and the least recently used
+blobs first within each:
 
     expired     The schedulers confirm that the TTL has passed.
     superseded  No name has the blob as its current content.
     incomplete  No download is fetching the missing pieces.
-    spare       The wanted number of copies exists elsewhere (see `storage_proofs`).
+    spare       Other machines confirm the wanted number of copies (see `confirmations`).
     cache       The retention is "cache", and one other copy exists.
     last cache  The retention is "cache".
 
@@ -22,7 +23,7 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import ExitStack, suppress
 from enum import IntEnum, auto
 from functools import partial
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
 import trio
 
@@ -30,7 +31,7 @@ from gossipcache.errors import NoSpace, TimedOut
 from gossipcache.model.ids import BlobId, TaskId
 from gossipcache.model.results import GcResult
 from gossipcache.model.timeouts import RPC_TIMEOUT_S
-from gossipcache.node.content.storage_proofs import release_copies
+from gossipcache.node.content.confirmations import drop_when_confirmed
 from gossipcache.node.context import NodeContext
 from gossipcache.protocol.manifest import Manifest
 from gossipcache.transfer.merkle import DigestTree
@@ -51,6 +52,14 @@ class _Class(IntEnum):
     SPARE = auto()
     CACHE = auto()
     LAST_CACHE = auto()
+
+
+class _Removal(NamedTuple):
+    """The terms on which a reference may be removed."""
+
+    reason: RemovalReason
+    required_copies: int = 0
+    """How many other machines must confirm a copy."""
 
 
 async def evict_for(services: NodeContext, size_bytes: int, *, is_wanted: bool = False) -> None:
@@ -280,8 +289,17 @@ class _Eviction:
             case _Class.SPARE if self._is_exhaustive:
                 task_ids = index.list_task_ids()
             case _Class.SPARE:
-                task_ids = await self._services.announcer.sample_spare(RPC_TIMEOUT_S)
+                task_ids = await self._sample_spare()
         return [item.blob_id for task_id in task_ids for item in index.get_references(task_id)]
+
+    async def _sample_spare(self) -> list[TaskId]:
+        task_ids = await self._services.announcer.sample_spare(RPC_TIMEOUT_S)
+        # The schedulers name an original only if its record has changed, so it may be obsolete.
+        references = filter(None, map(self._index.find_current, task_ids))
+        originals = [item.task_id for item in references if item.is_original]
+        if originals:
+            await self._services.reconciler.reconcile(originals, RPC_TIMEOUT_S)
+        return task_ids
 
     def _draw(self, keys: Iterable[K]) -> list[K]:
         items = list(keys)
@@ -318,85 +336,82 @@ class _Eviction:
 
     async def _evict_batch(self, blobs: Sequence[Blob], eviction_class: _Class) -> None:
         services, index = self._services, self._index
-        names = {
-            item.task_id: None for blob in blobs for item in index.list_referrers(blob.blob_id)
-        }
+        names = [item.task_id for blob in blobs for item in index.list_referrers(blob.blob_id)]
         # We may have missed a rollback, a renewal or a deletion.
-        records = await services.reconciler.reconcile(list(names), RPC_TIMEOUT_S)
-        plans = {
-            blob.blob_id: plan
-            for blob in filter(None, (index.find_blob(blob.blob_id) for blob in blobs))
-            if (plan := self._plan_removals(blob, eviction_class)) is not None
-            if not blob.is_complete or all(item.task_id in records for item, _, _ in plan)
+        records = await services.reconciler.reconcile(list(dict.fromkeys(names)), RPC_TIMEOUT_S)
+        plans: dict[BlobId, dict[Reference, _Removal]] = {}
+        for seen in blobs:
+            blob = index.find_blob(seen.blob_id)
+            if blob is None:
+                self._count_evicted(seen)
+                continue
+            plan = self._plan_removals(blob, eviction_class)
+            if plan and (not blob.is_complete or all(item.task_id in records for item in plan)):
+                plans[blob.blob_id] = plan
+
+        async def drop(blob_ids: list[BlobId]) -> None:
+            if not self._dry_run:
+                blob_ids = await self._remove_blobs({key: plans[key] for key in blob_ids})
+            for blob in blobs:
+                if blob.blob_id in blob_ids:
+                    self._count_evicted(blob)
+                    self.removed |= {item.task_id: None for item in plans[blob.blob_id]}
+
+        required_counts = {
+            item: removal.required_copies
+            for plan in plans.values()
+            for item, removal in plan.items()
         }
-        required = {
-            item.task_id: count for plan in plans.values() for item, _, count in plan if count
-        }
-        released = await self._release(required) if required else set()
-        approved = {
-            blob_id: [(item, reason) for item, reason, _ in plan]
-            for blob_id, plan in plans.items()
-            if all(not count or item.task_id in released for item, _, count in plan)
-        }
-        self.refused.update(blob_id for blob_id in plans if blob_id not in approved)
-        evicted = list(approved)
-        if approved and not self._dry_run:
-            with trio.CancelScope(shield=True):
-                evicted = await services.env.workers.run(partial(self._store.evict, approved))
-                services.reconciler.announce(
-                    [item.task_id for k in evicted for item, _ in approved[k]]
-                )
-        for blob in blobs:
-            if blob.blob_id in evicted or index.find_blob(blob.blob_id) is None:
-                self._count_evicted(blob)
-                self.removed |= {item.task_id: None for item, _ in approved.get(blob.blob_id, ())}
+        self.refused.update(await drop_when_confirmed(services, required_counts, drop))
         if not self._dry_run:
             await self.measure_disk()
 
-    async def _release(self, required: dict[TaskId, int]) -> set[TaskId]:
-        if not self._dry_run:
-            return await release_copies(self._services, required)
-        copies = await self._services.announcer.find_copies(list(required), RPC_TIMEOUT_S)
-        return {task_id for task_id, holders in copies.items() if len(holders) > required[task_id]}
+    async def _remove_blobs(self, plans: dict[BlobId, dict[Reference, _Removal]]) -> list[BlobId]:
+        """Remove the blobs that have not been leased or changed since, and return them."""
+        removals = {
+            blob_id: [(item, removal.reason) for item, removal in plan.items()]
+            for blob_id, plan in plans.items()
+        }
+        with trio.CancelScope(shield=True):  # Every removal must be announced.
+            evicted = await self._services.env.workers.run(partial(self._store.evict, removals))
+            task_ids = [item.task_id for blob_id in evicted for item in plans[blob_id]]
+            self._services.reconciler.announce(task_ids)
+        return evicted
 
     def _plan_removals(
         self, blob: Blob, eviction_class: _Class
-    ) -> list[tuple[Reference, RemovalReason, int]] | None:
-        """Return each reference with its removal reason and the other copies that it requires.
-
-        Returns None if the blob must stay. A suspect blob may be an intact last copy.
-        """
+    ) -> dict[Reference, _Removal] | None:
+        """Return the terms for removing each reference to a blob, or None if the blob must stay."""
         if self._index.is_leased(blob.blob_id) or blob.state == "written":
             return None
-        plan = []
+        plan = {}
         for item in self._index.list_referrers(blob.blob_id):
-            if (removal := self._plan_removal(blob, item, eviction_class)) is None:
+            removal = self._plan_removal(blob, item, eviction_class)
+            if removal is None:
                 return None
-            plan.append((item, *removal))
+            plan[item] = removal
         return plan
 
     def _plan_removal(
         self, blob: Blob, reference: Reference, eviction_class: _Class
-    ) -> tuple[RemovalReason, int] | None:
-        if reference.is_pinned or self._services.reconciler.is_followed(reference):
-            return None
-        if any(reference.task_id in members for members in self._retained):
-            return None
-        if reference.is_pending:
+    ) -> _Removal | None:
+        if self._must_stay(reference):
             return None
         if not reference.is_current:
-            return "superseded", 0
-        is_own_write = (
-            reference.is_provisional and reference.key == self._services.identity.public_key
-        )
-        if is_own_write and reference.retention != "cache":
-            return None
-        if reference != self._index.find_current(reference.task_id):
-            return None  # A grant would cover only the newer, unconfirmed content.
-        if blob.state == "suspect" or eviction_class < _Class.INCOMPLETE:
+            return _Removal("superseded")
+        if blob.state == "suspect":  # It may be an intact last copy.
             return None
         if blob.state == "partial":
-            return "incomplete", 0
+            return _Removal("incomplete") if eviction_class >= _Class.INCOMPLETE else None
         if reference.retention == "cache" and eviction_class >= _Class.CACHE:
-            return "cache", 0 if eviction_class >= _Class.LAST_CACHE else 1
-        return ("spare", reference.copies) if eviction_class >= _Class.SPARE else None
+            return _Removal("cache", 0 if eviction_class == _Class.LAST_CACHE else 1)
+        return _Removal("spare", reference.copies) if eviction_class >= _Class.SPARE else None
+
+    def _must_stay(self, reference: Reference) -> bool:
+        return (
+            reference.is_original
+            or reference.is_pinned
+            or reference.is_pending
+            or self._services.reconciler.is_followed(reference)
+            or any(reference.task_id in members for members in self._retained)
+        )

@@ -428,6 +428,7 @@ class _PublishBatch:
                 Reference.create(item.goal.signed, "unpublished", 0, services.records.epoch),
                 is_pending=True,
                 is_pinned=item.pin,
+                is_imported=self._is_imported(item.content),
             )
             for item in items
         ]
@@ -445,6 +446,12 @@ class _PublishBatch:
                     item.goal.add_holder(services, services.node_id, is_linked=is_linked)
                 elif isinstance(item.content, NewBlob):
                     item.error = errors[position]
+
+    def _is_imported(self, content: NewBlob | SignedManifest) -> bool:
+        if isinstance(content, NewBlob):
+            return True
+        source = self._services.store.index.find_reference(content.task_id, content.blob_id)
+        return source is not None and source.is_imported
 
     async def _store_remotely(self) -> None:
         for item in self._active:

@@ -518,6 +518,7 @@ class Reconciler:
             references[0].is_current,
             tuple(islice(complete, MAX_OTHER_BLOBS)),
             is_linked=blob.is_borrowed,
+            is_original=references[0].is_original,
         )
 
     async def update(

@@ -188,8 +188,7 @@ class ReplicationQueue:
         blob = index.find_blob(requested.blob_id)
         is_stored = blob is not None and blob.state == "complete"
         is_new = not index.is_referenced(requested.blob_id, requested.task_id)
-        is_unchanged = is_stored and not is_new and not job.reference.is_pending
-        if services.is_stopping or (services.drain_lock.locked() and not is_unchanged):
+        if services.is_draining:
             raise NotPermitted("the node is being drained")
         # A second name would make the store copy the user's file.
         stays_linked = blob is not None and blob.is_borrowed and not is_new
@@ -250,12 +249,16 @@ class ReplicationQueue:
     async def _add_references(self, jobs: Sequence[_Job]) -> None:
         """Finish the jobs whose blobs are already stored."""
         index = self._services.store.index
-        new = [
-            job
-            for job in jobs
-            if job.reference.is_pending
-            or not index.is_referenced(job.reference.blob_id, job.reference.task_id)
-        ]
+        # After `cp` or `mv` on another node, what we imported must stay under its new name too.
+        blob_ids = dict.fromkeys(job.reference.blob_id for job in jobs)
+        imported = set(filter(index.is_imported, blob_ids))
+        new = []
+        for job in jobs:
+            if job.reference.blob_id in imported:
+                job.reference = replace(job.reference, is_imported=True)
+            has_flags = job.reference.is_pending or job.reference.is_imported
+            if has_flags or not index.is_referenced(job.reference.blob_id, job.reference.task_id):
+                new.append(job)
         if new:
             errors = await store_references(self._services, [job.reference for job in new])
             for position, error in errors.items():

@@ -1,4 +1,4 @@
-"""Creating, verifying and reconciling copies of tasks, and draining a scheduler."""
+"""Creating, confirming and reconciling copies of tasks, and draining a scheduler."""
 
 from __future__ import annotations
 
@@ -10,9 +10,6 @@ from gossipcache.protocol.codec import CompactRecord, Message
 from gossipcache.protocol.manifest import Count, Digest, TaskIdBytes
 from gossipcache.protocol.messages.records import MAX_TASKS_PER_MESSAGE, ErrorCode, TaskIdBatch
 from gossipcache.protocol.signing import Signed
-
-NONCE_BYTES = 16
-
 
 MAX_FAILURE_MESSAGE_CHARS = 100
 
@@ -68,22 +65,25 @@ class ReplicateResponse(Message, frozen=True, kw_only=True, tag="replicated"):
     copies: Annotated[tuple[CopyProgress, ...], Meta(max_length=MAX_TASKS_PER_MESSAGE)]
 
 
-class StorageProofRequest(Message, frozen=True, kw_only=True, tag="prove_storage"):
-    """A challenge to prove possession of some tasks, sent before the sender evicts its copies."""
+CopyStatus = Literal["confirmed", "evicting", "draining", "missing"]
+
+
+class ConfirmCopiesRequest(Message, frozen=True, kw_only=True, tag="confirm_copies"):
+    """A question to another holder, sent after marking the copies that are to be dropped."""
 
     tasks: Annotated[tuple[tuple[TaskIdBytes, Digest], ...], Meta(max_length=MAX_TASKS_PER_MESSAGE)]
     """Each task id, with the hash of the manifest that must be current on the receiver."""
-    nonce: Annotated[bytes, Meta(min_length=NONCE_BYTES, max_length=NONCE_BYTES)]
-    """Selects 32 samples of 1 KiB from each blob, unless it is small enough to be hashed whole.
 
-    Sample `i` starts at the 64-bit BLAKE2b digest of the nonce and the byte `i`, modulo the size.
+
+class ConfirmCopiesResponse(Message, frozen=True, kw_only=True, tag="copies_confirmed"):
+    """The status of each copy, in request order.
+
+    A copy is `confirmed` if it is complete, durable, current under that manifest, and not a file
+    from `import --link`. It is `evicting` if the responder has marked it too. A responder that is
+    being drained answers `draining`, whether or not it has a copy.
     """
 
-
-class StorageProofResponse(Message, frozen=True, kw_only=True, tag="storage_proved"):
-    """For each task, the BLAKE2b-256 digest of the nonce, the responder's id and the samples."""
-
-    digests: Annotated[tuple[Digest | None, ...], Meta(max_length=MAX_TASKS_PER_MESSAGE)]
+    statuses: Annotated[tuple[CopyStatus, ...], Meta(max_length=MAX_TASKS_PER_MESSAGE)]
 
 
 class ConflictCopyRequest(Message, frozen=True, kw_only=True, tag="copy_conflict"):

@@ -10,8 +10,6 @@ version that the holder announced.
                               <-       AnnounceResponse
     HeartbeatRequest          ->
                               <-       HeartbeatResponse
-    EvictRequest              ->
-                              <-       EvictResponse
     SampleTasksRequest        ->
                               <-       SampleTasksResponse
 
@@ -91,6 +89,8 @@ class AnnouncedTask(CompactRecord, frozen=True, gc=False):
     """Further complete blobs, which are superseded or pending."""
     is_linked: bool = False
     """Whether the blob is a user's file from `import --link`, which that user may overwrite."""
+    is_original: bool = False
+    """Whether the holder imported the blob, and so never evicts it."""
 
     @property
     def complete(self) -> bool:
@@ -200,8 +200,8 @@ class CopiesResponse(Message, frozen=True, kw_only=True, tag="copies_reply"):
     """The copies of as many of the requested tasks as fit, in the order of the request."""
 
     copies: Annotated[tuple[HolderIds | None, ...], Meta(max_length=MAX_TASKS_PER_MESSAGE)]
-    """Each list starts with the publisher if it has a copy, and may be truncated. None means that
-    the responder is not a replica of that task."""
+    """Each list may be truncated, and starts with the publisher and the trusted machines. None
+    means that the responder is not a replica of that task."""
 
 
 SampleKind = Literal["spare", "under_replicated"]
@@ -210,9 +210,9 @@ SampleKind = Literal["spare", "under_replicated"]
 class SampleTasksRequest(Message, frozen=True, kw_only=True, tag="sample_tasks"):
     """A holder's request for a random sample of its own tasks.
 
-    `spare` selects tasks that have more copies than their record requires, or whose record has
-    changed. `under_replicated` selects tasks that have fewer copies and that this holder should
-    repair.
+    `spare` selects downloads that have more copies than their record requires, and tasks whose
+    record has changed. `under_replicated` selects tasks that have fewer copies and that this holder
+    should repair.
     """
 
     kind: SampleKind
@@ -224,33 +224,6 @@ class SampleTasksResponse(Message, frozen=True, kw_only=True, tag="sample_tasks_
     task_ids: TaskIds
     total: Count = 0
     """For `under_replicated`, the estimated number of tasks that the sample was drawn from."""
-
-
-class Eviction(CompactRecord, frozen=True):
-    """A copy that its holder wants to evict."""
-
-    task_id: TaskIdBytes
-    others: Annotated[
-        tuple[NodeIdBytes, ...], Meta(min_length=1, max_length=MAX_HOLDERS_PER_MESSAGE)
-    ]
-    """The nodes that will still have copies. Each has passed a `StorageProofRequest`."""
-
-
-class EvictRequest(Message, frozen=True, kw_only=True, tag="ask_release"):
-    """A holder's request to each replica for permission to evict its copies."""
-
-    evictions: Annotated[tuple[Eviction, ...], Meta(max_length=MAX_TASKS_PER_MESSAGE)]
-
-
-class EvictResponse(Message, frozen=True, kw_only=True, tag="release_reply"):
-    """A replica's votes on a batch of evictions.
-
-    An eviction is granted if every node in `others` has a copy and does not hold a grant itself. A
-    grant lasts 30 s. The holder needs grants from a majority of the task's replicas, so that two
-    holders cannot concurrently evict the last copies.
-    """
-
-    granted: TaskIds
 
 
 MAX_PIECE_RUNS = 4096

@@ -174,6 +174,10 @@ class StoreIndex:
         task_ids = self._list_referring_tasks(blob_id, None)
         return [item for task_id in task_ids if (item := self.find_reference(task_id, blob_id))]
 
+    def is_imported(self, blob_id: BlobId) -> bool:
+        """Return whether a blob was imported on this node, under a name that it still has."""
+        return any(item.is_imported for item in self.list_referrers(blob_id))
+
     def find_referrer(self, blob_id: BlobId) -> Reference | None:
         """Return any one reference to a blob."""
         task_ids = self._list_referring_tasks(blob_id, 1)

@@ -10,6 +10,11 @@ from gossipcache.errors import NoSpace
 from gossipcache.model.units import format_size, parse_size_or_percentage
 from gossipcache.system.filesystem import Disk
 
+_DELETE_HINT = (
+    "imported files stay until you delete them: pick one from 'gossipcache ls' and run"
+    " 'gossipcache delete NAME' (with --local, other machines keep it)"
+)
+
 
 class SpaceQuota:
     """The space that the store may still use, given its quota and the free disk space.
@@ -69,17 +74,18 @@ class SpaceQuota:
     def _check_space(self, size_bytes: int) -> None:
         if (excess_bytes := self.get_excess_bytes(size_bytes)) > 0:
             can_fit = size_bytes <= self.limit_bytes
-            delete = "delete unused files (see 'gossipcache ls'), or " if can_fit else ""
             suggested_gib = -(-(self.limit_bytes + excess_bytes) // 2**30)
+            raise_quota = f"run 'gossipcache node restart --quota {suggested_gib}GiB'"
             error = NoSpace(
                 f"cannot store {format_size(size_bytes)}: the cache would exceed its quota of"
                 f" {format_size(self.limit_bytes)} by {format_size(excess_bytes)}",
-                f"{delete}run 'gossipcache node restart --quota {suggested_gib}GiB'",
+                f"{_DELETE_HINT}, or {raise_quota}" if can_fit else raise_quota,
             )
         elif size_bytes > (free_bytes := self.measure_free_bytes()):
             error = NoSpace(
                 f"cannot store {format_size(size_bytes)}: only {format_size(free_bytes)} is free"
-                f" on the disk of {self._root}"
+                f" on the disk of {self._root}",
+                f"{_DELETE_HINT}, or free up disk space",
             )
         else:
             return

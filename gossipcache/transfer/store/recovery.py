@@ -128,6 +128,7 @@ def _rebuild_index(store: Store, now_s: float) -> None:
                 continue
             # The last entry wins, except that a new publish leaves an existing reference as it is.
             reference = Reference.create(signed, entry.state, 0)
+            reference = replace(reference, is_imported=entry.is_imported)
             key = reference.task_id, reference.blob_id
             if entry.state != "unpublished":
                 references[key] = reference

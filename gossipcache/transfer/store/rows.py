@@ -186,6 +186,8 @@ class Reference(Struct, frozen=True, kw_only=True, array_like=True, gc=False):
     is_pending: bool = False
     """Whether a publish is in progress. If so, the reference stays whatever the record says."""
     is_pinned: bool = False
+    is_imported: bool = False
+    """Whether the content was imported on this node, perhaps under a name that was then copied."""
 
     @classmethod
     def create(
@@ -234,6 +236,11 @@ class Reference(Struct, frozen=True, kw_only=True, array_like=True, gc=False):
         """Whether this is current only until it has been replayed to the record."""
         return self.is_current and not self.epoch
 
+    @property
+    def is_original(self) -> bool:
+        """Whether this is the current version of an import, which stays until it is deleted."""
+        return self.is_imported and self.is_current and self.retention != "cache"
+
     def is_expired(self, now_s: float) -> bool:
         return self.expires_at is not None and self.expires_at <= now_s
 
@@ -251,6 +258,7 @@ class Reference(Struct, frozen=True, kw_only=True, array_like=True, gc=False):
             Reference.create(signed, state, self.version, self.epoch),
             is_pending=self.is_pending,
             is_pinned=self.with_state(state).is_pinned,
+            is_imported=self.is_imported,
         )
 
     def with_state(self, state: ReferenceState) -> Reference:
@@ -283,6 +291,7 @@ def merge_reference(existing: Sequence[Reference], new: Reference) -> list[Refer
             epoch=new.epoch if is_update else old.epoch,
             is_pending=old.is_pending or new.is_pending,
             is_pinned=old.is_pinned or new.is_pinned,
+            is_imported=old.is_imported or new.is_imported,
         )
     return [new, *supersede_references(others, new)]
 

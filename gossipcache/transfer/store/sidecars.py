@@ -38,10 +38,18 @@ class SidecarEntry(msgspec.Struct, frozen=True, omit_defaults=True):
     state: ReferenceState = "current"
     pack_offset: int | None = None
     segments: tuple[Segment, ...] = ()
+    is_imported: bool = False
 
     @classmethod
     def from_reference(cls, item: Reference, location: Location) -> SidecarEntry:
-        return cls(b"", item.payload, item.key, item.signature, item.state, location.pack_offset)
+        return cls(
+            payload=item.payload,
+            key=item.key,
+            signature=item.signature,
+            state=item.state,
+            pack_offset=location.pack_offset,
+            is_imported=item.is_imported,
+        )
 
 
 class Sidecars:
@@ -110,7 +118,7 @@ class Sidecars:
         entries: defaultdict[int, list[SidecarEntry]] = defaultdict(list)
         for item in references:
             old = self._index.find_reference(item.task_id, item.blob_id)
-            if old is None or (old.payload, old.is_current) != (item.payload, item.is_current):
+            if old is None or _needs_new_entry(old, item):
                 location = self._index.get_blob(item.blob_id).location
                 entries[location.file_number].append(SidecarEntry.from_reference(item, location))
         for number, added in entries.items():
@@ -141,6 +149,14 @@ class Sidecars:
         except GossipcacheError:
             return False
         return any(item.payload == entry.payload for item in self._index.get_references(task_id))
+
+
+def _needs_new_entry(old: Reference, new: Reference) -> bool:
+    return (
+        old.payload != new.payload
+        or old.is_current != new.is_current
+        or old.is_imported != new.is_imported
+    )
 
 
 def _encode_entries(entries: Iterable[SidecarEntry]) -> bytes:

@@ -50,8 +50,8 @@ async def monitor_invariants(cluster: SimCluster) -> None:
     """Check safety invariants until cancelled.
 
     Membership state is monotonic, incarnations originate from their member, deleted tasks stay
-    deleted, wanted copies are never dropped, a store is consistent after every start, and resource
-    usage stays bounded.
+    deleted, imports and wanted copies are never dropped, a store is consistent after every start,
+    and resource usage stays bounded.
     """
     nodes: dict[NodeInstance, _MonitoredNode] = {}
     interval_s = LARGE_CLUSTER_CHECK_INTERVAL_S if cluster.members_only else CHECK_INTERVAL_S
@@ -192,7 +192,7 @@ async def _check_inherited_files(cluster: SimCluster, instance: NodeInstance) ->
 def _check_copies_kept(cluster: SimCluster, nodes: Iterable[_MonitoredNode]) -> None:
     """Check that no node drops a copy that the current version of an acknowledged name needs.
 
-    Copies on the disks of stopped nodes still count.
+    The importer's copy is always needed. Copies on the disks of stopped nodes still count.
     """
     last = {monitored.instance.process.name: monitored for monitored in nodes}
     dropped: list[tuple[str, Reference]] = []
@@ -205,10 +205,19 @@ def _check_copies_kept(cluster: SimCluster, nodes: Iterable[_MonitoredNode]) -> 
                 ]
             monitored.copies = now
     for name, item in dropped:
+        manifest, wanted = item.signed.manifest, _count_wanted_copies(cluster, item)
         left = sum((item.task_id, item.blob_id) in other.copies for other in last.values())
-        if left < _count_wanted_copies(cluster, item):
+        if (name, (manifest.cid, manifest.tag)) in cluster.oracle.model.local_deletions:
+            wanted = min(wanted, 1)
+        elif wanted and item.is_original and not _has_reference(last[name].instance.node, item):
+            cluster.report_violation(f"{name} dropped its import of {manifest.cid!r}")
+        if left < wanted:
             what = "a wanted copy" if left else "the last complete copy"
-            cluster.report_violation(f"{name} dropped {what} of {item.signed.manifest.cid!r}")
+            cluster.report_violation(f"{name} dropped {what} of {manifest.cid!r}")
+
+
+def _has_reference(node: SimNode, reference: Reference) -> bool:
+    return node.services.store.index.is_referenced(reference.blob_id, reference.task_id)
 
 
 def _count_wanted_copies(cluster: SimCluster, reference: Reference) -> int:

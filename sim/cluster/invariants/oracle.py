@@ -70,6 +70,8 @@ class ExpectedState:
     """Names that were published successfully, and that no deletion can have removed since."""
     deleted: dict[TaskKey, set[str]] = field(default_factory=dict)
     """Names that are certainly deleted, each with the machines that confirmed the deletion."""
+    local_deletions: set[tuple[str, TaskKey]] = field(default_factory=set)
+    """The machines on which a user has run `delete --local`, each with the name."""
 
 
 class Oracle:

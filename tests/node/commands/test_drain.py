@@ -73,7 +73,9 @@ def test_drain_preserves_requested_copy_count() -> None:
 def test_drain_accepts_fewer_copies_when_cluster_is_too_small() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE, copies=3)
-        assert (await world.run_on_node("n0", drain)).copied == 0
+        result = await world.run_on_node("n0", drain)
+        assert result.copied == 0
+        assert len(result.warnings) == 1
 
     run_in_cluster(test)
 
@@ -207,6 +209,21 @@ def test_concurrently_draining_nodes_do_not_rely_on_each_other() -> None:
             assert "n2" in list_holders(world, cid)
 
     run_in_cluster(test)
+
+
+@pytest.mark.parametrize("copies", [1, 2, 3])
+def test_concurrent_drains_succeed_when_one_machine_stays(copies: int) -> None:
+    async def test(world: SimCluster) -> None:
+        *leaving, staying = world.running_names()
+        for name in leaving:
+            await world.import_content(name, f"from {name}", SIZE, copies=copies)
+        async with trio.open_nursery() as nursery:
+            for name in leaving:
+                nursery.start_soon(world.run_on_node, name, drain)
+        for name in leaving:
+            assert staying in list_holders(world, f"from {name}")
+
+    run_in_cluster(test, nodes=4)
 
 
 def test_drain_copies_tasks_imported_while_draining() -> None:

@@ -6,11 +6,10 @@ import pytest
 import trio
 
 from gossipcache.model.config import StoreConfig
-from gossipcache.model.ids import derive_task_id
 from gossipcache.node.commands import drain
-from gossipcache.node.content.storage_proofs import release_copies
 from tests.node.cluster.test_standby import add_volunteer
 from tests.node.commands.test_drain import LONG, SIZE, SLOW, list_holders
+from tests.node.content.helpers import delete_local
 from tests.node.harness import SimCluster, run_in_cluster
 
 TIMEOUT_S = 300.0
@@ -79,7 +78,6 @@ def test_scale_down_does_not_rely_on_node_that_is_still_draining() -> None:
         await world.import_content("n0", "shared", SIZE)
         await world.export("n1", "shared", sync=True)
         await world.run_on_node("n0", lambda node: node.drain_before_stop(TIMEOUT_S))
-        await trio.sleep(2 * SETTLE_S)  # Until its eviction grant has expired.
         await terminate(world, "n1")
         await world.stop("n0")
         await expect_quorum(world, "shared")
@@ -91,11 +89,7 @@ def test_eviction_does_not_rely_on_node_that_is_still_draining() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "shared", SIZE)
         await world.run_on_node("n0", lambda node: node.drain_before_stop(TIMEOUT_S))
-        await trio.sleep(2 * SETTLE_S)  # Until its eviction grant has expired.
-        required = {derive_task_id("shared", ""): 1}
-        assert not await world.run_on_node(
-            "n1", lambda node: release_copies(node.services, required)
-        )
+        assert not await delete_local(world, "n1", "shared")
 
     run_in_cluster(test, nodes=2)
 

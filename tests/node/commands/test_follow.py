@@ -209,6 +209,7 @@ def test_gc_keeps_superseded_version_while_task_is_followed() -> None:
 
 def test_old_version_is_evicted_when_both_do_not_fit() -> None:
     async def test(world: SimCluster) -> None:
+        world.node("n0").services.store.set_quota(3 * SIZE)
         await follow(world, "n1")
         for number in range(3):
             moved = await import_latest(world, "n0", make_content(number))

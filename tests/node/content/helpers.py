@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from pathlib import PurePath
 
+from gossipcache.errors import NotPermitted
 from gossipcache.model.ids import derive_task_id
 from gossipcache.model.results import ImportResult
 from gossipcache.requests import CopyRequest
@@ -42,6 +43,15 @@ async def export_content(world: SimCluster, machine: str, cid: str = "latest") -
 
 async def copy_name(world: SimCluster, machine: str, source: str, cid: str) -> ImportResult:
     return await world.run_on_node(machine, lambda node: node.copy(CopyRequest(query(source), cid)))
+
+
+async def delete_local(world: SimCluster, machine: str, cid: str) -> bool:
+    """Run `delete --local`, and return whether another machine's copy allowed it."""
+    try:
+        await world.delete(machine, cid, local=True)
+    except NotPermitted:
+        return False
+    return True
 
 
 def list_complete(world: SimCluster, machine: str) -> list[str]:

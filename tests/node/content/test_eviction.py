@@ -13,11 +13,11 @@ from gossipcache.model.config import StoreConfig
 from gossipcache.model.results import BatchItemResult, ImportResult
 from gossipcache.node.commands.export import NOT_CACHED_WARNING
 from gossipcache.node.content import eviction
-from gossipcache.node.content.storage_proofs import release_copies
 from sim.cluster.client import SimNode
 from sim.storage.inodes import Defect
 from tests.node.content.helpers import (
     copy_name,
+    delete_local,
     export_content,
     get_content_path,
     get_current,
@@ -97,7 +97,9 @@ def test_batch_import_evicts_least_recently_used() -> None:
 
 def test_eviction_keeps_pinned_open_and_last_copies() -> None:
     async def test(world: SimCluster) -> None:
-        await world.import_content("n1", "last", SIZE)
+        await world.import_content("n0", "last", SIZE)
+        await world.export("n1", "last", sync=True)
+        assert await delete_local(world, "n0", "last")
         await world.import_content("n0", "spare", SIZE)
         for cid in ("pinned", "busy", "spare"):
             if cid != "spare":
@@ -175,21 +177,12 @@ def test_holder_that_missed_rollback_is_not_counted() -> None:
         await import_latest(world, "n0", make_content(0))
         await export_content(world, "n1")
         stale = world.node("n1").services.reconciler
-        task_id = get_current(world, "n1", "latest").task_id
-
-        async def can_release() -> bool:
-            required = {task_id: 1}
-            released = await world.run_on_node(
-                "n0", lambda node: release_copies(node.services, required, wait=True)
-            )
-            return task_id in released
-
         with patch.object(stale, "apply"):
             await import_latest(world, "n0", make_content(1))
             await world.run_on_node("n0", lambda node: node.rollback(query("latest")))
-            assert not await can_release()
+            assert not await delete_local(world, "n0", "latest")
         await trio.sleep(15.0)
-        assert await can_release()
+        assert await delete_local(world, "n0", "latest")
 
     run_in_cluster(test)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+from collections.abc import Sequence
 from unittest.mock import patch
 
 import pytest
@@ -10,10 +11,10 @@ import trio
 
 from gossipcache.errors import TaskNotFound, TimedOut
 from gossipcache.model.config import StoreConfig
-from gossipcache.model.ids import TaskId, derive_task_id
-from gossipcache.node.content import eviction
+from gossipcache.model.ids import derive_task_id
+from gossipcache.node.content import confirmations
+from gossipcache.node.content.confirmations import ask_holders
 from gossipcache.node.content.maintenance import _repair
-from gossipcache.node.content.storage_proofs import release_copies
 from gossipcache.node.context import NodeContext
 from tests.node.content.helpers import (
     export_content,
@@ -43,11 +44,11 @@ def test_list_tasks_is_sorted_by_name() -> None:
 
 def test_gc_removes_idle_tasks_except_pinned_and_last_copies() -> None:
     async def test(world: SimCluster) -> None:
-        await world.import_content("n0", "only", SIZE)
-        await world.import_content("n0", "spare", SIZE)
-        await world.import_content("n0", "pinned", SIZE, pin=True)
-        await world.export("n1", "spare")
-        await world.export("n1", "pinned")
+        for cid in ("only", "spare", "pinned"):
+            await world.import_content("n1", cid, SIZE)
+            await world.export("n0", cid, sync=True)
+        await world.node("n0").pin(query("pinned"), True)
+        await world.delete("n1", "only", local=True)
         await trio.sleep(20.0)
         would = await world.node("n0").gc(dry_run=True)
         assert len(world.node("n0").list_tasks()) == 3
@@ -67,16 +68,16 @@ def test_gc_keeps_content_replaced_during_collection() -> None:
         await export_content(world, "n1")
         await trio.sleep(20.0)
 
-        async def release_then_replace(
-            services: NodeContext, required: dict[TaskId, int]
-        ) -> set[TaskId]:
-            released = await release_copies(services, required)
-            assert released
-            await import_latest(world, "n0", make_content(1))
-            return released
+        async def ask_then_replace(
+            services: NodeContext, checks: Sequence[confirmations.CopyCheck]
+        ) -> None:
+            await ask_holders(services, checks)
+            assert [check.is_confirmed(services) for check in checks] == [True]
+            await import_latest(world, "n1", make_content(1))
 
-        with patch.object(eviction, "release_copies", release_then_replace):
-            await world.node("n0").gc(dry_run=False)
+        with patch.object(confirmations, "ask_holders", ask_then_replace):
+            await world.node("n1").gc(dry_run=False)
+        assert await export_content(world, "n1") == make_content(1)
         assert await export_content(world, "n2") == make_content(1)
 
     run_in_cluster(test, store=StoreConfig(idle_ttl_s=10.0, gc_interval_s=1e6))

@@ -39,8 +39,9 @@ def test_only_known_callers_remove_tasks() -> None:
     callers = find_callers(r"store\.(evict|update_references)$|reconciler\.update$")
     assert set(callers) == {
         "node.commands.delete:_delete_local_copy",
+        "node.commands.delete:drop",
         "node.commands.follow:_fetch_or_displace",
-        "node.content.eviction:_evict_batch",
+        "node.content.eviction:_remove_blobs",
         "node.content.fetch:verify_digest",
         "node.content.maintenance:pin",
         "node.content.migration:migrate_local_tasks",

@@ -466,12 +466,12 @@ def test_eviction_preserves_requested_copy_count() -> None:
         await world.import_content("n0", "report", SIZE, copies=2)
         (second,) = [name for name in list_holders(world) if name != "n0"]
         with pytest.raises(NoSpace):
-            await world.import_content("n0", "new", SIZE)
+            await world.import_content(second, "new", SIZE)
         (third,) = [name for name in world.running_names() if name not in ("n0", second)]
         await world.export(third, "report", sync=True)
-        await world.import_content("n0", "new", SIZE)
-        assert [task.cid for task in world.node("n0").list_tasks()] == ["new"]
-        for name in (second, third):
+        await world.import_content(second, "new", SIZE)
+        assert [task.cid for task in world.node(second).list_tasks()] == ["new"]
+        for name in ("n0", third):
             with pytest.raises(NoSpace):
                 await world.import_content(name, f"from {name}", SIZE)
 

@@ -31,7 +31,7 @@ QUICK_SCENARIOS = {
     "bit-rot", "forged-announcements", "lying-parent", "malicious-member",
     # Durability and the last copy
     "child-power-loss", "clock-month-off", "cluster-power-loss", "delete-last-copies", "disk-full",
-    "import-death", "moved-export", "shared-machine", "hung-disk",
+    "evictions-and-drains", "import-death", "moved-export", "shared-machine", "hung-disk",
     # Node failures
     "all-replicas-killed", "mass-restart", "owner-and-replica-death", "owner-death",
     "owner-death-during-export", "owner-hangs-under-load", "parent-death", "tree",
