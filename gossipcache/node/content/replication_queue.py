@@ -223,16 +223,27 @@ class ReplicationQueue:
         if live is None:
             return None
         if manifest.is_content_addressed and not live.manifest.is_equivalent(manifest):
-            # With another leaf size, even the genuine content would have another root.
-            is_comparable = manifest.leaf_size == services.config.transfer.leaf_size_bytes
-            blob = services.store.index.find_blob(live.blob_id)
-            is_proven = blob is not None and live.manifest.digest in blob.digests
-            is_newer = manifest.generation > live.manifest.generation
-            if trust.is_trusted(services.node_id) and is_comparable and is_newer and not is_proven:
+            if self._may_dispute(signed, live):
                 return live
         elif trust.may_write(signed.publisher, manifest.cid, live.publisher):
             return None
         raise NotPermitted("this node may not replace this entry")
+
+    def _may_dispute(self, signed: SignedManifest, live: SignedManifest) -> bool:
+        """Return whether `signed` replaces `live` if its content turns out to have the digest."""
+        services, trust = self._services, self._services.policy.trust
+        # With another leaf size, even the genuine content would have another root.
+        is_comparable = signed.manifest.leaf_size == services.config.transfer.leaf_size_bytes
+        is_newer = signed.manifest.generation > live.manifest.generation
+        if not (trust.is_trusted(services.node_id) and is_comparable and is_newer):
+            return False
+        if trust.is_trusted(signed.publisher):
+            return True
+        # The winner becomes the publisher, and can then delete the name.
+        if not trust.is_distrusted(live.publisher):
+            return False
+        blob = services.store.index.find_blob(live.blob_id)
+        return blob is None or live.manifest.digest not in blob.digests
 
     def _may_evict_for(self, job: _Job) -> bool:
         """Return whether a trusted member wants the copy."""

@@ -154,12 +154,23 @@ def make_corruption_error(subject: str) -> IntegrityError:
 
 def _verify_listed_files(file: DiskFile, manifest: Manifest, buffer: memoryview) -> None:
     listing = read_listing(file, manifest)
+    end = manifest.listing_size
     for entry, offset in listing.locate_files(manifest.listing_size, manifest.leaf_size):
+        _verify_padding(file, end, offset, buffer)
+        end = offset + entry.size
         hasher = blake3()
         for chunk in read_chunks(file, offset, entry.size, buffer):
             hasher.update(chunk)
         if hasher.digest() != entry.digest:
             raise IntegrityError(f"{entry.path!r} does not match the directory listing")
+    _verify_padding(file, end, manifest.size, buffer)
+
+
+def _verify_padding(file: DiskFile, start: int, stop: int, buffer: memoryview) -> None:
+    """Require zeros between files, or else many blobs would have the digest of one directory."""
+    for chunk in read_chunks(file, start, stop - start, buffer):
+        if bytes(chunk) != bytes(len(chunk)):
+            raise IntegrityError("the directory has data that its listing does not cover")
 
 
 def _allocate_buffer(info: BlobInfo) -> memoryview:
