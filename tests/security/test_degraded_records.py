@@ -130,3 +130,16 @@ def test_read_only_peer_cannot_restore_old_version_when_history_has_rolled_over(
         assert not [item.manifest.copies for item in list_conflict_copies(world)]
 
     run_scenario(test)
+
+
+def test_read_only_peer_cannot_restore_file_when_its_deletion_was_purged() -> None:
+    async def test(cluster: AttackScenario) -> None:
+        world = cluster.world
+        genuine, peer = await start_cluster(cluster), await start_peer(cluster, READER)
+        manifest = replace(genuine.manifest, cid="purged", task_id=derive_task_id("purged", ""))
+        signed = sign_manifest(manifest, world.machines["n0"].identity)
+        request = ConflictCopyRequest(manifest=signed.signed, renewal=None)
+        await cluster.request(peer.name, "n0", request, ConflictCopyResponse)
+        assert not list_conflict_copies(world)
+
+    run_scenario(test)

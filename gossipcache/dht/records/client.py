@@ -656,7 +656,8 @@ class RecordClient:
         raise AssertionError
 
     def _build_change(self, task_id: TaskId, **fields: Any) -> RecordChange:
-        write_id = self._env.rng.randbytes(WRITE_ID_BYTES)
+        # A write whose ID another member could predict and use first would count as done.
+        write_id = self._env.entropy(WRITE_ID_BYTES)
         return RecordChange(task_id=task_id, write_id=write_id, **fields)
 
     def next_version(self, last: int | None = None) -> int:

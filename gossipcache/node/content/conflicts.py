@@ -94,10 +94,11 @@ async def handle_conflict_copy_request(
     copy_id = derive_task_id(signed.manifest.cid, _build_copy_manifest(signed).tag)
     record = await services.records.read(signed.task_id, timeout_s=RPC_TIMEOUT_S)
     copy = await services.records.read(copy_id, timeout_s=RPC_TIMEOUT_S)
-    # Do not bring back what a writer has knowingly replaced or deleted.
-    if (record and record.has_revision(signed.manifest)) or (copy and copy.tombstone):
+    # Do not bring back what a writer has knowingly replaced or deleted. Without a record,
+    # nothing can have conflicted, but a deletion may have been purged.
+    if record is None or record.has_revision(signed.manifest) or (copy and copy.tombstone):
         return ConflictCopyResponse()
-    history = () if record is None else record.history
+    history = record.history
     if len(history) == MAX_HISTORY_ENTRIES and signed.manifest.generation < history[0].version:
         raise NotPermitted("this node may not write the name, and the version is too old")
     await _publish_copy(services, signed)
