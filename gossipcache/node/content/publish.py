@@ -482,6 +482,9 @@ class _PublishBatch:
                 source.task_id, RPC_TIMEOUT_S, source.blob_id
             )
             goal.preferred = [holder.node_id for holder in found.online if holder.complete]
+            if item.action == "move" and services.policy.trust.is_trusted(source.publisher):
+                # The copies under the old name will go, and those of peers are only a cache.
+                goal.preferred = list(filter(services.is_trusted, goal.preferred))
             # One slow holder must not outlast the pending references of the others.
             with trio.move_on_after(PENDING_TTL_S - PUBLISH_TIMEOUT_S):
                 # A name that has this blob already may have no copy left after a `mv`.

@@ -320,3 +320,16 @@ def test_pending_copy_is_removed_when_publisher_dies_before_writing_record() -> 
         assert await read_content(world, holder, "latest") == make_content(0)
 
     run_in_cluster(test)
+
+
+def test_move_is_refused_when_only_peer_with_copy_is_online() -> None:
+    async def test(world: SimCluster) -> None:
+        await world.import_content("n1", "latest", SIZE)
+        await world.export("n3", "latest")
+        await world.kill("n1")
+        await trio.sleep(30.0)
+        with pytest.raises(NodeUnreachable):
+            await copy(world, "n0", move=True)
+        assert await world.stat("n0", "latest")
+
+    run_in_cluster(test, peers=1)
