@@ -74,7 +74,9 @@ class Console(Frontend):
         request = exchange.request
         match request.path[1:]:
             case ("api", "permission"):
-                body = json.dumps({"permission": await self._find_permission(exchange)})
+                # The page hides the buttons that would fail.
+                may_write = await self.access.may_write(exchange, current_token.get())
+                body = json.dumps({"permission": "write" if may_write else "read"})
                 await exchange.respond(200, body.encode(), [JSON_HEADER])
             case ("api", first, *more) if (
                 first in ALLOWED_API_PATHS and tuple(more[1:]) in ALLOWED_TASK_PATHS
@@ -92,14 +94,6 @@ class Console(Frontend):
     async def send_error(self, exchange: Exchange, error: GossipcacheError) -> None:
         """Report `error` without WWW-Authenticate, which would open the browser's login dialog."""
         await self._api.send_error(exchange, error)
-
-    async def _find_permission(self, exchange: Exchange) -> Permission:
-        """Return what the client may do, so that the page can hide the buttons that would fail."""
-        try:
-            await self.access.check_may_write(exchange, current_token.get())
-        except NotPermitted:
-            return "read"
-        return "write"
 
     async def _send_asset(self, exchange: Exchange, name: str) -> None:
         content_type, data = self._assets.get("index.html" if name == "ui" else name, ("", b""))

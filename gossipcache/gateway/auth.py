@@ -82,6 +82,14 @@ class AccessPolicy:
                 "cannot write: without tokens, only the node's user and root may write", hint
             )
 
+    async def may_write(self, exchange: Exchange, token: Token) -> bool:
+        """Return whether `check_may_write` passes."""
+        try:
+            await self.check_may_write(exchange, token)
+        except NotPermitted:
+            return False
+        return True
+
     def find_request_token(self, request: HttpRequest) -> Token | None:
         """Return the token in the request's Authorization header, or None unless it is valid."""
         if self.tokens is None:

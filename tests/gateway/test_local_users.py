@@ -21,6 +21,7 @@ from gossipcache.httpd.exchange import Exchange
 from gossipcache.httpd.server import HttpServer
 from gossipcache.httpd.socket_table import find_socket_owner
 from gossipcache.model.ids import Address
+from gossipcache.protocol.index import compute_sha256_cid
 from tests.gateway.conftest import LIMIT_S, WRITE_TOKEN, GatewayClient
 from tests.gateway.test_auth import bearer
 
@@ -198,3 +199,13 @@ async def test_server_refuses_client_when_root_reuses_its_port(
     monkeypatch.setattr(connection, "find_socket_owner", reset_and_find_root)
     with socket.socket() as client:
         assert not await ask_server_about(client)
+
+
+@requires_root
+def test_head_leaves_blob_unchanged_when_client_is_other_user(gateway: GatewayClient) -> None:
+    digest = compute_sha256_cid(b"cached")
+    assert gateway("PUT", f"/cache/cas/{digest.partition(':')[2]}", b"cached").status == 201
+    history = f"/ui/api/tasks/{digest}/history"
+    before = json.loads(gateway("GET", history).body)["versions"]
+    assert request_as_other_user(gateway, "HEAD", f"/v2/app/blobs/{digest}")[0] == 200
+    assert json.loads(gateway("GET", history).body)["versions"] == before

@@ -29,6 +29,7 @@ from gossipcache.errors import (
     TimedOut,
     Unauthenticated,
 )
+from gossipcache.gateway.auth import current_token
 from gossipcache.gateway.frontend import (
     Frontend,
     FrontendContext,
@@ -349,14 +350,20 @@ class RegistryFrontend(Frontend):
                 if is_head:
                     # The client may skip its upload, so the blob must be genuine and must stay.
                     await self.objects.verify(reader)
-                    # A pull works without a quorum, and on a read-only member.
-                    with suppress(NotPermitted, TimedOut):
-                        if await renew_member(self.node.services, digest) is None:
-                            raise TaskNotFound("it has just been deleted")
+                    await self._renew_for_push(exchange, digest)
                 await self.objects.send(exchange, reader, f'"{digest}"', headers)
         except (IntegrityError, NodeUnreachable, TaskNotFound) as error:
             message = f"cannot find blob {digest}: {error.message}"
             raise RegistryError(404, "BLOB_UNKNOWN", message, "push it first") from error
+
+    async def _renew_for_push(self, exchange: Exchange, digest: str) -> None:
+        """Keep a blob for a client that may be pushing. A renewal is a write."""
+        if not await self.access.may_write(exchange, current_token.get()):
+            return
+        # A pull works without a quorum, and on a read-only member.
+        with suppress(NotPermitted, TimedOut):
+            if await renew_member(self.node.services, digest) is None:
+                raise TaskNotFound("it has just been deleted")
 
     async def _start_upload(self, exchange: Exchange, repository: str) -> None:
         query = exchange.request.query
