@@ -265,7 +265,9 @@ class ReplicationQueue:
         imported = set(filter(index.is_imported, blob_ids))
         new = []
         for job in jobs:
-            if job.reference.blob_id in imported:
+            # A peer could otherwise keep it here for good, by giving it a name of its own.
+            is_trusted = self._services.is_trusted(job.reference.signed.publisher)
+            if is_trusted and job.reference.blob_id in imported:
                 job.reference = replace(job.reference, is_imported=True)
             has_flags = job.reference.is_pending or job.reference.is_imported
             if has_flags or not index.is_referenced(job.reference.blob_id, job.reference.task_id):

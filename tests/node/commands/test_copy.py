@@ -22,7 +22,7 @@ from gossipcache.protocol.messages.replication import (
 from gossipcache.requests import CopyRequest
 from sim.cluster.machine import NodeKilled
 from tests.node.commands.test_replace import SIZE
-from tests.node.content.helpers import flip_bit, import_latest, make_content
+from tests.node.content.helpers import flip_bit, get_current, import_latest, make_content
 from tests.node.harness import (
     SimCluster,
     count_received_bytes,
@@ -333,3 +333,13 @@ def test_move_is_refused_when_only_peer_with_copy_is_online() -> None:
         assert await world.stat("n0", "latest")
 
     run_in_cluster(test, peers=1)
+
+
+def test_copy_by_peer_does_not_count_as_import_of_trusted_holder() -> None:
+    async def test(world: SimCluster) -> None:
+        await world.import_content("n0", "latest", SIZE)
+        await copy(world, "n1", "jobs/copy")
+        assert get_current(world, "n0", "latest").is_imported
+        assert not get_current(world, "n0", "jobs/copy").is_imported
+
+    run_in_cluster(test, nodes=1, peers=1, prefixes=["jobs/"])
