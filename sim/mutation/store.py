@@ -59,7 +59,7 @@ STORE_MUTANTS = (
         module="gossipcache.node.content.confirmations",
         old="if blob_id in evicting:",
         new="if False:",
-        scenarios=("evictions-and-drains", "delete-last-copies"),
+        scenarios=("evictions-and-drains",),
     ),
     Mutant(
         name="draining-machine-awaited",

@@ -38,7 +38,7 @@ VERSION_MUTANTS = (
         module="gossipcache.node.content.eviction",
         old='_Removal("spare", reference.copies)',
         new='_Removal("spare", 1)',
-        scenarios=("replace-storm",),
+        scenarios=("evictions-and-drains",),
     ),
     Mutant(
         name="linked-import-shared",

@@ -11,18 +11,21 @@ from gossipcache.errors import GossipcacheError
 from gossipcache.model.config import StoreConfig
 from sim.cluster.cluster import PIECE_BYTES, SimCluster
 from sim.harness.scenario import ScenarioContext, scenario
+from sim.network.fabric import LinkProfile
 
 FILE_BYTES = 2 * PIECE_BYTES + 3
 COPIES_BY_CID = {"single-a": 1, "single-b": 1, "double-a": 2, "double-b": 2, "triple": 3}
 IDLE_TTL_S = 1.0
 EAGER_STORE = StoreConfig(idle_ttl_s=IDLE_TTL_S, gc_interval_s=1e6)
 """`gc` tries to evict every copy, but runs only when the scenario asks for it."""
+DISTANT_LINKS = LinkProfile(latency_s=0.02)
+"""A request takes longer than a removal, so that holders ask each other before any drops a copy."""
 STAYING_COUNT = 2
 START_DELAYS_S = (0.0, 0.0, 0.001, 0.01, 0.1)
 """Most operations start together, so that their marks and requests overlap."""
 
 
-@scenario("evictions-and-drains", nodes=5)
+@scenario("evictions-and-drains", nodes=5, profile=DISTANT_LINKS)
 async def evictions_and_drains(ctx: ScenarioContext) -> None:
     """Evict on all nodes at once, then drain all but two of them while those two evict again.
 
