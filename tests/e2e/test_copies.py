@@ -33,7 +33,9 @@ def test_content_survives_node_crash_and_drain(tmp_path: Path) -> None:
             "the importer is declared dead, and can be forgotten",
         )
         done = holder.run("node", "drain")
-        assert (done.returncode, done.stderr) == (0, "")
+        assert done.returncode == 0
+        (warning,) = done.stderr.splitlines()
+        assert "'one'" in warning, "only one machine is left for its two copies"
         assert done.stdout.startswith("drained and stopped: copied ")
         wait_until(lambda: not holder.is_running, "the drained node ends")
         for source in (one, two):
