@@ -73,8 +73,8 @@ RECORD_MUTANTS = (
         name="volunteer-never-promoted",
         breaks="the cluster stops working when its schedulers are gone",
         module="gossipcache.node.cluster.standby",
-        old="if missing_count <= 0 or",
-        new="if True or",
+        old="if missing_count <= 0:",
+        new="if True:",
         scenarios=("cluster-faults",),
     ),
     Mutant(
