@@ -45,7 +45,7 @@ from gossipcache.protocol.messages.replication import (
 POLL_INTERVAL_S = 1.0
 """How long a node may delay its response while a copy is incomplete."""
 UNRESPONSIVE_TIMEOUT_S = 10.0
-"""How long to retry a request that fails, from when it was first sent."""
+"""How long to retry a request that fails."""
 STALL_TIMEOUT_S = 300.0
 """How long a node may fetch other copies first. One that fetches nothing says so much sooner."""
 REPAIR_INTERVAL_S = 60.0
@@ -250,13 +250,16 @@ async def request_copies(
         while positions:
             signed = tuple(manifests[at].signed for at in positions)
             request = ReplicateRequest(manifests=signed, mode=mode, wait=wait)
-            retry_until = min(retry_until, trio.current_time() + UNRESPONSIVE_TIMEOUT_S)
+            requested_at = trio.current_time()
             try:
                 response = await services.request_while_alive(node, request, ReplicateResponse)
                 if len(response.copies) != len(positions):
                     raise ProtocolError("invalid response: wrong number of copies")
             except GossipcacheError as error:
                 is_transient = wait and isinstance(error, Busy | NodeUnreachable | TimedOut)
+                # After a long timeout another node is the better bet, but a push has no other.
+                failing_since = trio.current_time() if mode == "push" else requested_at
+                retry_until = min(retry_until, failing_since + UNRESPONSIVE_TIMEOUT_S)
                 is_recent = trio.current_time() < retry_until
                 if not (is_transient and is_recent and services.membership.is_alive(node)):
                     failures.update(dict.fromkeys(positions, error))
