@@ -89,8 +89,8 @@ RECORD_MUTANTS = (
         name="replay-ignores-permissions",
         breaks="a confined peer writes any name by replaying or offering it",
         module="gossipcache.dht.records.mutations",
-        old="    if permissions.is_admitted(signer):\n        return permissions",
-        new="    if permissions.is_admitted(signer):\n        return True or permissions",
+        old="if permissions.may_write(signed.publisher, cid, publisher):",
+        new="if permissions.is_admitted(signed.publisher):",
         scenarios=("cluster-faults",),
     ),
     Mutant(

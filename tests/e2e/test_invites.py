@@ -48,6 +48,7 @@ def invite(node: Node, *options: str) -> str:
 
 
 def join_with_gateway(node: Node, token: str) -> GatewayClient:
+    run(node, "config", "set", "name", node.name)  # Nodes with one name count as one machine.
     run(node, "config", "set", "gateway.listen", "127.0.0.1:0")
     run(node, "join", token)
     return GatewayClient(cast(Any, SimpleNamespace(home=node.home.path)))

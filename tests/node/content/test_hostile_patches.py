@@ -109,7 +109,7 @@ def run_with_base(test: Callable[[SimCluster], Awaitable[None]], peers: int = 0)
         await world.export(VICTIM, "model")
         await test(world)
 
-    run_in_cluster(main, peers=peers)
+    run_in_cluster(main, peers=peers, prefixes=["other"])
 
 
 async def check_export(world: SimCluster, within_s: float = 1.0) -> None:
