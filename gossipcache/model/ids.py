@@ -93,6 +93,11 @@ def encode_task_name(cid: str, tag: str) -> tuple[bytes, bytes]:
     return name
 
 
+def format_task_name(cid: str, tag: str) -> str:
+    """Format a cid and tag for a message, for example `'model' (tag v1)`."""
+    return f"{cid!r}" + (f" (tag {tag})" if tag else "")
+
+
 def _blake2b(data: bytes, size: int) -> bytes:
     from hashlib import blake2b  # Imported lazily so that the CLI starts without loading OpenSSL.
 

@@ -21,6 +21,7 @@ _SECONDS_PER_UNIT = {"": 1.0, "ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0, "d"
 _QUANTITY_PATTERN = re.compile(r"([0-9]+(?:\.[0-9]+)?)\s*([A-Za-z]*)")
 MIN_RATE_BYTES_PER_S = 16 * 1024
 """The lowest rate limit, in bytes per second. Peers would treat a slower sender as stalled."""
+MAX_NAMES_IN_MESSAGE = 10
 _MAX_DURATION_S = 100 * 365 * 86400.0
 _MAX_TIMESTAMP_S = 253_402_214_400.0
 """9999-12-31, the last day that `datetime` can represent."""

@@ -6,7 +6,6 @@ import logging
 from contextvars import ContextVar
 from typing import NamedTuple
 
-from gossipcache.node.context import NodeContext
 from gossipcache.protocol.manifest import Manifest
 
 _log = logging.getLogger("gossipcache.audit")
@@ -27,13 +26,18 @@ _NODE_CALLER = Caller("node")
 current_caller: ContextVar[Caller] = ContextVar("caller", default=_NODE_CALLER)
 
 
-def log_event(services: NodeContext, event: str, **fields: object) -> None:
-    """Write an audit event attributed to `current_caller`."""
-    caller = {key: value for key, value in current_caller.get()._asdict().items() if value}
-    _log.info(event, extra={"fields": {"node": services.config.name, **caller, **fields}})
+class AuditLog:
+    """Writes one node's audit events. Several nodes may share a process, and so a logger."""
 
+    def __init__(self, node_name: str) -> None:
+        self._node_name = node_name
 
-def log_task_event(services: NodeContext, event: str, task: Manifest, **fields: object) -> None:
-    """Write an audit event that includes the name, size and digest of `task`."""
-    task_fields = {"cid": task.cid, "tag": task.tag, "size": task.size, "digest": task.digest}
-    log_event(services, event, **task_fields, **fields)
+    def log_event(self, event: str, **fields: object) -> None:
+        """Write an audit event attributed to `current_caller`."""
+        caller = {key: value for key, value in current_caller.get()._asdict().items() if value}
+        _log.info(event, extra={"fields": {"node": self._node_name, **caller, **fields}})
+
+    def log_task_event(self, event: str, task: Manifest, **fields: object) -> None:
+        """Write an audit event that includes the name, size and digest of `task`."""
+        task_fields = {"cid": task.cid, "tag": task.tag, "size": task.size, "digest": task.digest}
+        self.log_event(event, **task_fields, **fields)

@@ -23,7 +23,7 @@ from gossipcache.errors import (
     normalize_error,
 )
 from gossipcache.model.config import NodeConfig
-from gossipcache.model.ids import Address, TaskId, derive_task_id
+from gossipcache.model.ids import Address, TaskId, derive_task_id, format_task_name
 from gossipcache.model.results import (
     BatchItemResult,
     ClusterOverview,
@@ -38,7 +38,7 @@ from gossipcache.model.results import (
     RingResult,
     RingShare,
 )
-from gossipcache.model.units import format_count, format_truncated_list
+from gossipcache.model.units import MAX_NAMES_IN_MESSAGE, format_count, format_truncated_list
 from gossipcache.model.version import __version__
 from gossipcache.net.tls import TlsSecurity
 from gossipcache.node.cluster import admin, health_checks, overview
@@ -53,13 +53,8 @@ from gossipcache.node.commands.export_selection import export_selection
 from gossipcache.node.commands.follow import SubscriptionManager
 from gossipcache.node.commands.sweep import sweep_and_collect_garbage
 from gossipcache.node.content import fetch, maintenance
-from gossipcache.node.context import (
-    MAX_NAMES_IN_MESSAGE,
-    NodeContext,
-    format_task_name,
-    record_export_failure,
-    run_with_progress,
-)
+from gossipcache.node.context import NodeContext
+from gossipcache.node.progress import run_with_progress
 from gossipcache.node.warnings import collect_warnings
 from gossipcache.node.wiring import NodeServices, SecurityFactory
 from gossipcache.protocol.messages.membership import MemberState
@@ -301,7 +296,7 @@ class Node:
         work = partial(command, services, request, fallback_file)
         with (
             time_command(self.metrics, "export"),
-            record_export_failure(services, request.task),
+            services.export_failures.record(request.task),
             collect_warnings() as warnings,
         ):
             handle = await run_with_progress(progress, work)
@@ -435,12 +430,14 @@ class Node:
         services = self.services
         ring = services.membership.ring()
         replicas = (
-            () if task is None else services.get_record_replicas(derive_task_id(task.cid, task.tag))
+            ()
+            if task is None
+            else services.members.get_record_replicas(derive_task_id(task.cid, task.tag))
         )
         return RingResult(
             digest=ring.digest.hex(),
             schedulers=tuple(
-                RingShare(node.hex(), services.get_member_name(node), share)
+                RingShare(node.hex(), services.members.get_name(node), share)
                 for node, share in ring.compute_ownership().items()
             ),
             owner=replicas[0].hex() if replicas else None,

@@ -25,7 +25,7 @@ from gossipcache.model.ids import MAX_MEMBER_ADDRESSES, Address, BlobId, NodeId
 from gossipcache.net.connection import ConnectionLayers
 from gossipcache.net.interface import Peer
 from gossipcache.net.pool import ConnectionManager, LoopbackTransport
-from gossipcache.node.audit import log_event
+from gossipcache.node.audit import AuditLog
 from gossipcache.node.cluster.enrollment import EnrollmentServer
 from gossipcache.node.cluster.forget import auto_forget_loop, handle_forget_request
 from gossipcache.node.cluster.health_checks import (
@@ -49,6 +49,7 @@ from gossipcache.node.content.conflicts import (
     handle_conflict_copy_request,
     keep_conflicts,
 )
+from gossipcache.node.content.export_failures import ExportFailures
 from gossipcache.node.content.indexes import load_retained_members
 from gossipcache.node.content.inline_fetch import handle_inline_request
 from gossipcache.node.content.maintenance import cleanup_loop, gc_loop, scrub_loop
@@ -59,6 +60,7 @@ from gossipcache.node.content.replication import copy_repair_loop
 from gossipcache.node.content.replication_queue import ReplicationQueue
 from gossipcache.node.content.spool import handle_spool_read
 from gossipcache.node.context import NodeContext
+from gossipcache.node.members import Members
 from gossipcache.protocol.messages.diagnostics import (
     AvailabilityRequest,
     ClockRequest,
@@ -275,6 +277,9 @@ class NodeServices:
             metrics=metrics,
             transport=transport,
             membership=self._membership,
+            members=Members(env, identity.node_id, self._membership, trust, transport),
+            audit=AuditLog(config.name),
+            export_failures=ExportFailures(env),
             policy=policy,
             records=self._records,
             announcer=announcer,
@@ -489,8 +494,8 @@ class NodeServices:
                 nursery.cancel_scope.cancel()
             self._set_roles(choose_roles(services))
             is_promoted = "scheduler" in self._roles
-            log_event(
-                services, "promoted to scheduler" if is_promoted else "scheduler stepped down"
+            services.audit.log_event(
+                "promoted to scheduler" if is_promoted else "scheduler stepped down"
             )
 
     def _set_roles(self, roles: frozenset[str]) -> None:

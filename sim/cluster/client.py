@@ -19,6 +19,7 @@ from gossipcache.model.results import BatchItemResult, ExportResult, ImportResul
 from gossipcache.node.commands.export import ExportHandle
 from gossipcache.node.commands.import_ import Source
 from gossipcache.node.node import Node
+from gossipcache.node.progress import run_cancellable_in_thread
 from gossipcache.requests import MAX_BATCHED_FILE_BYTES, ExportRequest, FetchRequest, ImportRequest
 from gossipcache.system.concurrency import for_each_concurrent, result_or_error
 from gossipcache.system.filesystem import Buffer, Disk, FileStat
@@ -173,7 +174,7 @@ class SimNode(Node):
                     progress=progress,
                 )
 
-        method = await self.services.run_cancellable_in_thread(work)
+        method = await run_cancellable_in_thread(self.services.env, work)
         return result.to_export_result(str(request.path), trio.current_time() - started, method)
 
     async def export_files(

@@ -21,7 +21,6 @@ from gossipcache.gateway.mirror.names import MirrorKey, find_entry
 from gossipcache.gateway.objects import CACHE_TTL_S
 from gossipcache.node.content.indexes import select_blob
 from gossipcache.node.content.single_flight import run_once
-from gossipcache.node.context import check_node_permission
 from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.requests import ImportRequest
 from gossipcache.system.concurrency import Future, SharedJobs
@@ -84,7 +83,7 @@ class FileFetcher:
             return None if signed is None else FetchResult(signed, "peer")
 
         async def create() -> FetchResult:
-            check_node_permission(services, file.name, None, "create")
+            services.members.check_write_permission(file.name, None, "create")
             return FetchResult(await self._import(file), "origin")
 
         limiter = self._limiter if file.is_spooled else None

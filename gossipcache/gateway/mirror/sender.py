@@ -181,7 +181,7 @@ class _RangeCopier:
         async def read() -> tuple[bytes, ByteSource]:
             while True:
                 node = find_claimant(services, file.name)
-                if node is None or not services.is_trusted(node):
+                if node is None or not services.members.is_trusted(node):
                     await trio.sleep(CLAIMANT_POLL_INTERVAL_S)
                 elif data := await read_spool(
                     services, node, file.task_id, self._offset, self._stop

@@ -192,7 +192,7 @@ class RegistryFrontend(Frontend):
             if is_mirror:
                 # A 404 sends containerd to the mirrored registry, whose tag a peer must not shadow.
                 signed = await self.objects.find(query)
-                if signed is None or not self.node.services.is_trusted(signed.publisher):
+                if signed is None or not self.node.services.members.is_trusted(signed.publisher):
                     return None
                 query = query._replace(blob_id=signed.blob_id.hex())
             if (found := await self.objects.read(query, MAX_MANIFEST_BYTES)) is not None:

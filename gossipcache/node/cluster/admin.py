@@ -21,7 +21,6 @@ from gossipcache.auth.trust import hash_root_certificate
 from gossipcache.errors import NotFound, NotPermitted, UsageError
 from gossipcache.model.ids import Address, NodeId, is_invite_id, parse_node_id
 from gossipcache.model.results import ClusterInfo, GrantInfo, InviteInfo, NamedNode
-from gossipcache.node.audit import log_event
 from gossipcache.node.context import NodeContext
 from gossipcache.protocol.policy import MAX_PREFIX_BYTES, WriteGrant
 
@@ -58,7 +57,7 @@ async def change_policy(
     changes = {"encryption": encryption, "admission": admission, "forget_after_s": seconds}
     await services.policy.amend_policy(**changes)
     changed = {key: value for key, value in changes.items() if value is not None}
-    log_event(services, "cluster settings changed", **changed)
+    services.audit.log_event("cluster settings changed", **changed)
     return describe_cluster(services)
 
 
@@ -113,7 +112,7 @@ async def create_invite(
     limits = {"uses": max_uses, "write": ",".join(prefixes)}
     fields = {key: value for key, value in limits.items() if value}
     role_name = role.name.lower()
-    log_event(services, "invite created", invite=claims.invite, role=role_name, **fields)
+    services.audit.log_event("invite created", invite=claims.invite, role=role_name, **fields)
     expiry = None if claims.expires_at is None else int(claims.expires_at)
     return InviteInfo(code, claims.invite.hex(), role_name, expiry)
 
@@ -138,7 +137,7 @@ def seed_addresses(services: NodeContext) -> list[Address]:
     this node's alternate addresses. A peer omits its own.
     """
     membership = services.membership
-    others = [membership.get_member(node) for node in services.other_alive_members()]
+    others = [membership.get_member(node) for node in services.members.list_other_alive()]
     schedulers = [member.node_id for member in others if member and member.is_scheduler]
     addresses = [address for node in schedulers if (address := membership.resolve(node))]
     if not services.policy.trust.is_trusted(services.node_id):
@@ -236,10 +235,10 @@ async def revoke_invite_or_node(
             _check_node_revocable(services, member.node_id, member.name)
         nodes = [member.node_id for member in named]
         await policy_service.amend_policy(**{field: [bytes.fromhex(name)]}, revoked_nodes=nodes)
-        log_event(services, "invite revoked", invite=name, with_nodes=with_nodes)
+        services.audit.log_event("invite revoked", invite=name, with_nodes=with_nodes)
     else:
         node = resolve_node_id(services, name)
         _check_node_revocable(services, node, name)
         await policy_service.amend_policy(revoked_nodes=[node])
-        log_event(services, "node revoked", revoked=node, name=name)
+        services.audit.log_event("node revoked", revoked=node, name=name)
     return describe_cluster(services)

@@ -24,7 +24,6 @@ from gossipcache.errors import (
 )
 from gossipcache.model.config import ALL_ROLES
 from gossipcache.model.ids import INVITE_USE_PREFIX, NodeId, derive_task_id
-from gossipcache.node.audit import log_event
 from gossipcache.node.cluster.admin import seed_addresses
 from gossipcache.node.commands.import_ import import_files
 from gossipcache.node.context import NodeContext
@@ -128,7 +127,7 @@ class EnrollmentServer:
             lambda: authority.issue_credentials(signed.key, claims, signed_keys, signed_policy)
         )
         fields = {"admitted": signed.signer, "invite": token.invite, "trusted": is_trusted}
-        log_event(self._services, "node admitted", **fields)
+        self._services.audit.log_event("node admitted", **fields)
         return EnrollmentResponse(
             credentials=credentials,
             members=self._list_seeds(),

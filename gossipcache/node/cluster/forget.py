@@ -12,7 +12,6 @@ from gossipcache.model.ids import NodeId
 from gossipcache.model.results import ForgetResult, NamedNode
 from gossipcache.model.timeouts import RPC_RETRY_INTERVAL_S, RPC_TIMEOUT_S
 from gossipcache.net.interface import Peer
-from gossipcache.node.audit import log_event
 from gossipcache.node.cluster.admin import resolve_node_id
 from gossipcache.node.context import NodeContext
 from gossipcache.protocol.messages.records import ForgetRequest, ForgetResponse
@@ -51,8 +50,8 @@ async def forget_members(services: NodeContext, names: Sequence[str]) -> ForgetR
             "run 'gossipcache node drain' on a machine to remove it safely",
         )
     _check_no_other_offline_member(services, nodes)
-    named = tuple(NamedNode(node.hex(), services.get_member_name(node)) for node in nodes)
-    log_event(services, "members forgotten", members=",".join(names))
+    named = tuple(NamedNode(node.hex(), services.members.get_name(node)) for node in nodes)
+    services.audit.log_event("members forgotten", members=",".join(names))
     await forget_and_wait(services, nodes)
     return ForgetResult(named, services.records.epoch_counter)
 
@@ -66,7 +65,7 @@ async def forget_and_wait(services: NodeContext, nodes: Collection[NodeId]) -> N
         while records.is_degraded or any(node in nodes for node in records.list_offline_members()):
             await trio.sleep(RPC_RETRY_INTERVAL_S)
             schedulers = services.membership.schedulers()
-            await services.request_all(schedulers, request, ForgetResponse, RPC_TIMEOUT_S)
+            await services.members.request_all(schedulers, request, ForgetResponse, RPC_TIMEOUT_S)
         await broadcast_forget(services, nodes, replays=True)
         return
     raise TimedOut(
@@ -78,10 +77,10 @@ async def forget_and_wait(services: NodeContext, nodes: Collection[NodeId]) -> N
 async def broadcast_forget(
     services: NodeContext, nodes: Collection[NodeId], *, replays: bool = False
 ) -> None:
-    members = [services.node_id, *services.other_alive_members()]
+    members = [services.node_id, *services.members.list_other_alive()]
     request = ForgetRequest(nodes=tuple(nodes), replays=replays)
     timeout_s = REPLAY_TIMEOUT_S if replays else RPC_TIMEOUT_S
-    await services.request_all(members, request, ForgetResponse, timeout_s)
+    await services.members.request_all(members, request, ForgetResponse, timeout_s)
 
 
 async def auto_forget_loop(services: NodeContext) -> None:
@@ -101,14 +100,14 @@ async def auto_forget_loop(services: NodeContext) -> None:
         ring = records.ring.members
         has_majority = 2 * sum(node not in offline_since for node in ring) > len(ring)
         if has_majority and now >= max(offline_since.values()) + policy.forget_after_s:
-            names = ",".join(map(services.get_member_name, offline_since))
-            log_event(services, "members forgotten", members=names)
+            names = ",".join(map(services.members.get_name, offline_since))
+            services.audit.log_event("members forgotten", members=names)
             await broadcast_forget(services, offline_since)
 
 
 def _check_no_other_offline_member(services: NodeContext, nodes: dict[NodeId, str]) -> None:
     others = [
-        services.get_member_name(node)
+        services.members.get_name(node)
         for node in services.records.list_offline_members()
         if node not in nodes and not services.membership.is_forgotten(node)
     ]

@@ -46,7 +46,7 @@ async def handle_clock_request(
 async def measure_clock_skews(services: NodeContext) -> tuple[ClockOffset, ...]:
     """Measure the skew against every live member, omitting those that do not respond."""
     skews: dict[NodeId, ClockOffset] = {}
-    others = services.other_alive_members()
+    others = services.members.list_other_alive()
 
     async def measure(node: NodeId) -> None:
         with suppress(GossipcacheError):
@@ -81,7 +81,7 @@ async def measure_clock_skew(
     after_s = services.env.wall_time()
     return ClockOffset(
         node=node.hex(),
-        name=services.get_member_name(node),
+        name=services.members.get_name(node),
         skew_s=response.wall_time_ms / 1000 - (before_s + after_s) / 2,
         within_s=max(0.0, after_s - before_s) / 2,
     )
@@ -117,7 +117,7 @@ async def check_paths(services: NodeContext) -> list[PathCheck]:
         address = membership.resolve(node) or saved.addresses[0]
         if not (is_connected or await _accepts_tcp(services, address)):
             return None
-        return PathCheck(node.hex(), services.get_member_name(node), str(address), ok)
+        return PathCheck(node.hex(), services.members.get_name(node), str(address), ok)
 
     members = [m for m in membership.take_snapshot() if not membership.is_forgotten(m.node_id)]
     results = await map_concurrent(members, check, limit=MAX_SAVED_MEMBERS)
@@ -179,7 +179,7 @@ async def check_reachability(
     With `stop_on_success`, return as soon as one of them can reach this node.
     """
     results: dict[NodeId, Reachability] = {}
-    others = services.other_alive_members()
+    others = services.members.list_other_alive()
     dialers = services.env.rng.sample(others, min(MAX_DIAL_BACK_PEERS, len(others)))
 
     async def request_dial_back(node: NodeId) -> None:
@@ -201,7 +201,7 @@ async def check_reachability(
             del services.pending_dial_backs[nonce]
         results[node] = Reachability(
             node.hex(),
-            services.get_member_name(node),
+            services.members.get_name(node),
             response.failure,
             datagram_received.is_set(),
             response.on_request,

@@ -94,7 +94,7 @@ def list_recent_conflicts(services: NodeContext) -> list[TaskName]:
 
 def describe_degraded_records(services: NodeContext, offline: Sequence[NodeId]) -> JoinFailure:
     """Return the warning that records have no quorum without the `offline` schedulers."""
-    names = [services.get_member_name(node) for node in offline]
+    names = [services.members.get_name(node) for node in offline]
     return JoinFailure(
         QuorumLost.code,
         "some records have no quorum, so reads may be stale and writes provisional:"

@@ -40,7 +40,6 @@ from gossipcache.model.ids import NodeId
 from gossipcache.model.results import NamedNode, RecoveryResult
 from gossipcache.model.timeouts import RPC_RETRY_INTERVAL_S, RPC_TIMEOUT_S
 from gossipcache.net.interface import Peer
-from gossipcache.node.audit import log_event
 from gossipcache.node.cluster.admin import resolve_node_id
 from gossipcache.node.cluster.forget import broadcast_forget, forget_and_wait
 from gossipcache.node.context import NodeContext
@@ -177,7 +176,9 @@ async def _run_recovery(services: NodeContext, root_seed: bytes, plan: _Plan) ->
         peers=_describe(member for member in members if member.node_id not in plan.trusted),
         offline=_describe(member for member in others if member.node_id not in recovery.readmitted),
     )
-    log_event(services, "cluster recovered", trusted=",".join(node.node for node in result.trusted))
+    services.audit.log_event(
+        "cluster recovered", trusted=",".join(node.node for node in result.trusted)
+    )
     await forget_and_wait(services, services.records.list_offline_members())
     return result
 

@@ -90,7 +90,7 @@ def _rank_for_promotion(services: NodeContext, schedulers: Sequence[Member]) -> 
     if missing_count <= 0:
         return None
     members = services.membership.members()
-    trusted = [member for member in members if services.is_trusted(member.node_id)]
+    trusted = [member for member in members if services.members.is_trusted(member.node_id)]
     earlier = [
         member
         for member in trusted

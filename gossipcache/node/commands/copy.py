@@ -11,11 +11,15 @@ import trio
 from msgspec.structs import replace
 
 from gossipcache.errors import Conflict, TimedOut, UsageError
-from gossipcache.model.ids import derive_task_id
+from gossipcache.model.ids import derive_task_id, format_task_name
 from gossipcache.model.results import ImportResult
 from gossipcache.model.timeouts import LOOKUP_TIMEOUT_S, RPC_TIMEOUT_S
 from gossipcache.node.commands.delete import delete_manifest
-from gossipcache.node.content.availability import explain_not_found, format_history_hint
+from gossipcache.node.content.availability import (
+    explain_not_found,
+    format_history_hint,
+    not_found_error,
+)
 from gossipcache.node.content.fetch import fetch_blob, read_manifest, read_record, resolve
 from gossipcache.node.content.indexes import read_document, renew_members, select_blob
 from gossipcache.node.content.publish import (
@@ -26,13 +30,8 @@ from gossipcache.node.content.publish import (
     publish,
 )
 from gossipcache.node.content.replication import CopyGoal, request_copies
-from gossipcache.node.context import (
-    NodeContext,
-    ProgressTracker,
-    check_node_permission,
-    format_task_name,
-    not_found_error,
-)
+from gossipcache.node.context import NodeContext
+from gossipcache.node.progress import ProgressTracker
 from gossipcache.protocol.manifest import SignedManifest, is_digest_cid
 from gossipcache.requests import CopyRequest, DeleteRequest, TaskQuery
 
@@ -66,7 +65,7 @@ async def copy(services: NodeContext, request: CopyRequest) -> ImportResult:
                     f"cannot move {format_task_name(query.cid, query.tag)}: a move needs its"
                     " current version and a different name"
                 )
-            check_node_permission(services, source.manifest, source.publisher, "move")
+            services.members.check_write_permission(source.manifest, source.publisher, "move")
         metadata = request.metadata
         manifest = replace(
             old,

@@ -19,12 +19,11 @@ from gossipcache.errors import (
 from gossipcache.model.ids import BlobId, NodeId, TaskId
 from gossipcache.model.results import DeletedCopy, DeleteResult
 from gossipcache.model.timeouts import RECORD_TIMEOUT_S, RPC_RETRY_INTERVAL_S, RPC_TIMEOUT_S
-from gossipcache.node.audit import log_task_event
 from gossipcache.node.content.availability import query_availability
 from gossipcache.node.content.confirmations import drop_when_confirmed
 from gossipcache.node.content.fetch import get_local, read_manifest
 from gossipcache.node.content.replication import request_reconcile
-from gossipcache.node.context import NodeContext, check_node_permission
+from gossipcache.node.context import NodeContext
 from gossipcache.protocol.manifest import SignedManifest, SignedTombstone, sign_tombstone
 from gossipcache.requests import DeleteRequest
 from gossipcache.transfer.store.rows import Reference, RemovalReason
@@ -60,13 +59,13 @@ async def delete_manifest(
 ) -> DeleteResult:
     """Delete a task like `delete`, provided that `signed` is still its current manifest."""
     deadline = trio.current_time() + request.timeout_s
-    check_node_permission(services, signed.manifest, signed.publisher, "delete")
+    services.members.check_write_permission(signed.manifest, signed.publisher, "delete")
     holders, offline = await _find_holders_and_offline_copies(services, signed)
     tombstone = _create_tombstone(services, signed)
     record_copies = await services.records.delete(
         tombstone, max(0.0, deadline - trio.current_time()), request.record_version
     )
-    log_task_event(services, "delete", signed.manifest)
+    services.audit.log_task_event("delete", signed.manifest)
     await services.env.workers.run(partial(services.store.add_deletions, [tombstone]))
     version = services.store.index.get_known_version(signed.task_id)
     version = max(version, signed.manifest.generation)
@@ -93,10 +92,10 @@ def _build_delete_result(copies: tuple[DeletedCopy, ...], record_copies: int) ->
 def _describe_deleted_copy(services: NodeContext, node: NodeId, failure: str = "") -> DeletedCopy:
     member, down_since = services.membership.get_member(node), services.membership.down_since(node)
     if failure and down_since is not None:
-        failure = services.format_offline_since(down_since)
+        failure = services.members.format_offline_since(down_since)
     return DeletedCopy(
         node=node.hex(),
-        name=services.get_member_name(node),
+        name=services.members.get_name(node),
         address="" if member is None else str(member.address),
         dropped=not failure,
         cause=failure,
@@ -122,7 +121,7 @@ async def _find_holders_and_offline_copies(
     for copy in known.offline:
         node = NodeId(copy.node_id)
         if not services.membership.is_alive(node):
-            since = services.format_offline_since(now - copy.offline_ms / 1000)
+            since = services.members.format_offline_since(now - copy.offline_ms / 1000)
             offline[node] = DeletedCopy(node.hex(), copy.name, copy.address, False, since)
         elif node not in holders:
             holders.append(node)  # It has just come back online.
@@ -223,7 +222,7 @@ async def _delete_local_copy(services: NodeContext, request: DeleteRequest) -> D
             " cluster can rely on",
             "copy it to another trusted machine with 'gossipcache push', or pass --force",
         )
-    log_task_event(services, "delete local copy", current.signed.manifest)
+    services.audit.log_task_event("delete local copy", current.signed.manifest)
     with suppress(TimedOut):
         await services.announcer.flush(task_id, RPC_TIMEOUT_S)
     return _build_delete_result(

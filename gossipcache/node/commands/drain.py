@@ -11,10 +11,10 @@ import trio
 
 from gossipcache.dht.ring import RECORD_REPLICAS
 from gossipcache.errors import Busy, GossipcacheError, NoSpace, NotPermitted, QuorumLost
-from gossipcache.model.ids import NodeId, TaskId
+from gossipcache.model.ids import NodeId, TaskId, format_task_name
 from gossipcache.model.results import DrainResult, UnreplicatedTask, UnreplicatedTasks
 from gossipcache.model.timeouts import RPC_TIMEOUT_S
-from gossipcache.model.units import format_truncated_list
+from gossipcache.model.units import MAX_NAMES_IN_MESSAGE, format_truncated_list
 from gossipcache.node.cluster.forget import broadcast_forget
 from gossipcache.node.content.confirmations import (
     CopyCheck,
@@ -23,12 +23,8 @@ from gossipcache.node.content.confirmations import (
     select_holders,
 )
 from gossipcache.node.content.replication import CopyGoal, ensure_copies, list_storage_nodes
-from gossipcache.node.context import (
-    MAX_NAMES_IN_MESSAGE,
-    NodeContext,
-    ProgressTracker,
-    format_task_name,
-)
+from gossipcache.node.context import NodeContext
+from gossipcache.node.progress import ProgressTracker
 from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.protocol.messages.records import split_into_messages
 from gossipcache.system.concurrency import for_each_concurrent
@@ -166,7 +162,7 @@ async def _try_leave_ring(services: NodeContext) -> bool:
 
 
 def _check_no_offline_member(services: NodeContext) -> None:
-    if names := list(map(services.get_member_name, services.records.list_offline_members())):
+    if names := list(map(services.members.get_name, services.records.list_offline_members())):
         raise QuorumLost(
             "cannot drain this scheduler: the records need it for a quorum while others are"
             f" offline ({', '.join(names)})",

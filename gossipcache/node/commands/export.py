@@ -29,7 +29,8 @@ from gossipcache.node.content.fetch import (
     store_references,
 )
 from gossipcache.node.content.inline_fetch import InlineContent, read_small_blobs
-from gossipcache.node.context import NodeContext, ProgressTracker
+from gossipcache.node.context import NodeContext
+from gossipcache.node.progress import ProgressTracker, run_cancellable_in_thread
 from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.requests import MAX_BATCHED_FILE_BYTES, FetchRequest
 from gossipcache.system.filesystem import BytesFile, DiskFile
@@ -154,7 +155,7 @@ def _build_result(
         size=manifest.size,
         resumed_bytes=download.resumed_bytes,
         digest=manifest.digest,
-        sources=services.describe_download_sources(download.bytes_by_source),
+        sources=services.members.describe_download_sources(download.bytes_by_source),
         warnings=() if download.is_cached else (NOT_CACHED_WARNING,),
         listing_size=manifest.listing_size,
         leaf_size=manifest.leaf_size,
@@ -242,7 +243,7 @@ async def _open_blob(
             tree, new_worker = store.load_tree(blob_id), services.env.workers.serial_worker
             verify = partial(verify_all_pieces, file, manifest.blob, tree, new_worker)
             if is_deferred:
-                verify_later = partial(services.run_cancellable_in_thread, verify)
+                verify_later = partial(run_cancellable_in_thread, services.env, verify)
                 return ExportHandle(file, replace(opened, is_verified=False), verify_later)
             verify(progress)
         if request.link and manifest.kind == "tree":
@@ -256,8 +257,8 @@ async def _open_blob(
         return ExportHandle(file, opened)
 
     with ExitStack() as cleanup:
-        handle = await services.run_cancellable_in_thread(
-            open_blob, tracker if needs_check else None
+        handle = await run_cancellable_in_thread(
+            services.env, open_blob, tracker if needs_check else None
         )
         cleanup.pop_all()
     return handle

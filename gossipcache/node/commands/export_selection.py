@@ -16,7 +16,8 @@ from gossipcache.model.results import FetchResult
 from gossipcache.node.commands.export import ExportHandle
 from gossipcache.node.commands.read import TaskReader, open_reader
 from gossipcache.node.content.availability import format_name_arguments
-from gossipcache.node.context import NodeContext, ProgressTracker
+from gossipcache.node.context import NodeContext
+from gossipcache.node.progress import ProgressTracker
 from gossipcache.requests import FetchRequest
 from gossipcache.system.filesystem import DiskFile, decode_path
 from gossipcache.transfer.files.listing import FileEntry, Listing, TreeEntry, encode_listing
@@ -62,7 +63,7 @@ async def export_selection(
         size=size,
         resumed_bytes=max(0, size - sources.total()),
         digest=manifest.digest,
-        sources=services.describe_download_sources(sources),
+        sources=services.members.describe_download_sources(sources),
         listing_size=len(header),
         times=times,
         version=manifest.generation,

@@ -27,13 +27,13 @@ from gossipcache.errors import (
     TaskNotFound,
     normalize_error,
 )
-from gossipcache.model.ids import TaskId, derive_task_id
+from gossipcache.model.ids import TaskId, derive_task_id, format_task_name
 from gossipcache.model.results import FollowedTask
 from gossipcache.node.commands.stat import wait_for_version
 from gossipcache.node.content.fetch import fetch_blob
 from gossipcache.node.content.indexes import retain_members
 from gossipcache.node.content.reconciler import create_reference
-from gossipcache.node.context import NodeContext, format_task_name
+from gossipcache.node.context import NodeContext
 from gossipcache.requests import TaskQuery
 from gossipcache.system.concurrency import supervise
 from gossipcache.system.filesystem import write_file_atomically

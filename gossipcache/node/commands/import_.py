@@ -12,7 +12,7 @@ import trio
 from msgspec.structs import replace
 
 from gossipcache.errors import GossipcacheError, IntegrityError, TimedOut
-from gossipcache.model.ids import TaskId, derive_task_id
+from gossipcache.model.ids import TaskId, derive_task_id, format_task_name
 from gossipcache.model.results import ImportResult
 from gossipcache.model.warnings import PROVISIONAL_WRITE_WARNING, STALE_READ_WARNING
 from gossipcache.node.audit import current_caller
@@ -28,7 +28,8 @@ from gossipcache.node.content.publish import (
     publish,
 )
 from gossipcache.node.content.spool import open_spool
-from gossipcache.node.context import NodeContext, ProgressTracker, format_task_name
+from gossipcache.node.context import NodeContext
+from gossipcache.node.progress import ProgressTracker, run_cancellable_in_thread
 from gossipcache.node.warnings import warn
 from gossipcache.protocol.manifest import Manifest, is_digest_cid
 from gossipcache.requests import MAX_BATCHED_FILE_BYTES, ImportRequest
@@ -266,7 +267,7 @@ async def _ingest_file(
             progress=progress,
         )
 
-    run_ingest = partial(services.run_cancellable_in_thread, ingest, tracker)
+    run_ingest = partial(run_cancellable_in_thread, services.env, ingest, tracker)
     return await retry_after_eviction(services, run_ingest)
 
 
@@ -294,7 +295,7 @@ async def _ingest_stream(
         if isinstance(ingester, StreamIngester):
             await run(partial(ingester.feed, chunk))
         else:  # A few bytes can stand for a hole that takes minutes to hash.
-            await services.run_cancellable_in_thread(partial(ingester.feed, chunk))
+            await run_cancellable_in_thread(services.env, partial(ingester.feed, chunk))
 
     try:
         async with (

@@ -11,20 +11,15 @@ from typing import Literal
 import trio
 
 from gossipcache.errors import IntegrityError, NodeUnreachable, QuorumLost, TaskNotFound, TimedOut
-from gossipcache.model.ids import NodeId
+from gossipcache.model.ids import NodeId, format_task_name
 from gossipcache.model.results import Progress, ProgressCallback
-from gossipcache.model.units import format_truncated_list
+from gossipcache.model.units import MAX_NAMES_IN_MESSAGE, format_truncated_list
 from gossipcache.node.commands.stat import stat
 from gossipcache.node.content.availability import find_possible_holders
 from gossipcache.node.content.fetch import resolve
 from gossipcache.node.content.single_flight import find_claimant, run_once
-from gossipcache.node.context import (
-    MAX_NAMES_IN_MESSAGE,
-    PROGRESS_REPORT_INTERVAL_S,
-    NodeContext,
-    check_node_permission,
-    format_task_name,
-)
+from gossipcache.node.context import NodeContext
+from gossipcache.node.progress import PROGRESS_REPORT_INTERVAL_S
 from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.requests import TaskQuery
 from gossipcache.system.concurrency import run_with_background
@@ -78,9 +73,11 @@ async def create_once(
         if possible_holders:
             return True  # Release the claim, because each caller needs a result of its own.
         if unavailable is None:
-            check_node_permission(services, name, None, "create")
+            services.members.check_write_permission(name, None, "create")
         else:
-            check_node_permission(services, unavailable.manifest, unavailable.publisher, "replace")
+            services.members.check_write_permission(
+                unavailable.manifest, unavailable.publisher, "replace"
+            )
         await create(None if unavailable is None else unavailable.manifest.digest)
         return True
 
@@ -91,7 +88,7 @@ async def create_once(
                 while True:
                     await trio.sleep(PROGRESS_REPORT_INTERVAL_S)
                     if (node := find_claimant(services, name)) is not None:
-                        waits_for = f"{services.get_member_name(node)}, which is creating it"
+                        waits_for = f"{services.members.get_name(node)}, which is creating it"
                     if waits_for and progress is not None:
                         progress(Progress("wait", 0, 0, waits_for=waits_for))
             scope.cancel()
@@ -109,7 +106,7 @@ async def create_once(
 
 
 def _format_warning(services: NodeContext, name: TaskQuery, holders: Sequence[NodeId]) -> str:
-    names = [services.get_member_name(node) for node in holders]
+    names = [services.members.get_name(node) for node in holders]
     warning = (
         f"{format_task_name(name.cid, name.tag)} is unavailable, but may still be on"
         f" {format_truncated_list(names, MAX_NAMES_IN_MESSAGE)}, so this result is private and was"

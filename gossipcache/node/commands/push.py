@@ -14,11 +14,11 @@ from gossipcache.errors import GossipcacheError, TimedOut, UsageError
 from gossipcache.model.ids import NodeId, selector_matches_node
 from gossipcache.model.results import PushedCopy, PushResult
 from gossipcache.model.timeouts import LOOKUP_TIMEOUT_S
-from gossipcache.node.audit import log_task_event
 from gossipcache.node.content.fetch import read_manifest
 from gossipcache.node.content.indexes import MAX_CONCURRENT_MEMBERS, list_current_members
 from gossipcache.node.content.replication import request_copies, track_copies
-from gossipcache.node.context import NodeContext, ProgressTracker
+from gossipcache.node.context import NodeContext
+from gossipcache.node.progress import ProgressTracker
 from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.requests import PushRequest, TaskQuery
 from gossipcache.system.concurrency import map_concurrent
@@ -55,13 +55,13 @@ async def push(services: NodeContext, request: PushRequest, tracker: ProgressTra
             break
     state = "fetching" if request.no_wait else "complete"
     copies = [
-        PushedCopy(node.hex(), services.get_member_name(node), "missing", failures[node].message)
+        PushedCopy(node.hex(), services.members.get_name(node), "missing", failures[node].message)
         if node in failures
-        else PushedCopy(node.hex(), services.get_member_name(node), state)
+        else PushedCopy(node.hex(), services.members.get_name(node), state)
         for node in nodes
     ]
     manifest = signed.manifest
-    log_task_event(services, "push", manifest, to=",".join(request.to), missing=len(failures))
+    services.audit.log_task_event("push", manifest, to=",".join(request.to), missing=len(failures))
     return PushResult(
         cid=manifest.cid,
         tag=manifest.tag,

@@ -19,6 +19,7 @@ from gossipcache.errors import (
     TimedOut,
     UsageError,
 )
+from gossipcache.model.ids import format_task_name
 from gossipcache.model.results import DirectoryFile, DownloadSource
 from gossipcache.node.content.eviction import has_space_for
 from gossipcache.node.content.fetch import (
@@ -29,13 +30,8 @@ from gossipcache.node.content.fetch import (
     verify_digest,
 )
 from gossipcache.node.content.inline_fetch import InlineContent
-from gossipcache.node.context import (
-    MIN_REPORTED_STALL_S,
-    NodeContext,
-    ProgressTracker,
-    format_task_name,
-    record_export_failure,
-)
+from gossipcache.node.context import NodeContext
+from gossipcache.node.progress import MIN_REPORTED_STALL_S, ProgressTracker
 from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.requests import TaskQuery
 from gossipcache.system.filesystem import Buffer, DiskFile, decode_path
@@ -138,7 +134,7 @@ class TaskReader:
         if self._download is None or self._archive_member is not None:
             return ()
         result = await self._download.wait_written()
-        return self._services.describe_download_sources(result.bytes_by_source)
+        return self._services.members.describe_download_sources(result.bytes_by_source)
 
     async def wait_complete(self) -> None:
         """Wait until all content is stored.
@@ -185,7 +181,7 @@ class TaskReader:
         return [(self._archive_member or TaskByteRange(0, self.size)).subrange(start, stop)]
 
     def _can_stream(self, part: TaskByteRange) -> bool:
-        return part.file is None and self._services.is_trusted(self.signed.publisher)
+        return part.file is None and self._services.members.is_trusted(self.signed.publisher)
 
     async def _verify_enclosing_file(self, part: TaskByteRange) -> None:
         file = part.file or part
@@ -463,7 +459,7 @@ async def open_reader(
             stack.push_async_exit(attempt.pop_all())
         return reader
 
-    with record_export_failure(services, query):
+    with services.export_failures.record(query):
         with trio.move_on_after(timeout_s or math.inf) as scope:
             async with AsyncExitStack() as stack:
                 reader = await read_with_failover(

@@ -236,8 +236,8 @@ def build_stat_result(
 ) -> StatResult:
     """Build the result of `stat`. `unreachable` lists the holders that failed the probe."""
     manifest = signed.manifest
-    replicas = services.get_record_replicas(signed.task_id)
-    names = {node: services.get_member_name(node) for node in (signed.publisher, *replicas)}
+    replicas = services.members.get_record_replicas(signed.task_id)
+    names = {node: services.members.get_name(node) for node in (signed.publisher, *replicas)}
     ambiguous = {name for name, count in Counter(names.values()).items() if count > 1}
     complete = [holder for holder in holders if holder.complete]
     if len(complete) == 1:
@@ -278,7 +278,7 @@ def _describe_holder(
     member = services.membership.get_member(holder.node_id)
     return HolderStatus(
         node=holder.node_id.hex(),
-        name=services.get_member_name(holder.node_id),
+        name=services.members.get_name(holder.node_id),
         address=str(member.address) if member is not None and member.address else "",
         pieces=holder.pieces,
         complete=holder.complete,
@@ -348,7 +348,7 @@ def _describe_version(services: NodeContext, revision: RecordRevision) -> TaskVe
         version=revision.version,
         at=revision.at_s,
         publisher=revision.publisher.hex(),
-        name=services.get_member_name(NodeId(revision.publisher)),
+        name=services.members.get_name(NodeId(revision.publisher)),
         digest=revision.digest,
     )
 
@@ -387,7 +387,7 @@ def _describe_task(services: NodeContext, task: ListedTask) -> ClusterTask:
 
 
 def _describe_node(services: NodeContext, node: bytes) -> NamedNode:
-    return NamedNode(node.hex(), services.get_member_name(NodeId(node)))
+    return NamedNode(node.hex(), services.members.get_name(NodeId(node)))
 
 
 # Cluster activity. Each scheduler knows only part of it, so we query all of them.
@@ -453,7 +453,9 @@ async def _query_schedulers(
 ) -> tuple[list[R], tuple[NamedNode, ...]]:
     """Send `request` to every scheduler, and return the responses and the silent schedulers."""
     schedulers = services.membership.schedulers()
-    responses = await services.request_all(schedulers, request, response_type, RPC_TIMEOUT_S)
+    responses = await services.members.request_all(
+        schedulers, request, response_type, RPC_TIMEOUT_S
+    )
     if not responses:
         raise TimedOut(
             "no scheduler responded",
@@ -476,7 +478,7 @@ async def diagnose_availability(services: NodeContext, query: TaskQuery) -> Task
             copy.node_id.hex(),
             copy.name,
             copy.address,
-            services.format_offline_since(now - copy.offline_ms / 1000),
+            services.members.format_offline_since(now - copy.offline_ms / 1000),
         )
         for copy in known.offline
         if not services.membership.is_alive(NodeId(copy.node_id))
@@ -486,7 +488,7 @@ async def diagnose_availability(services: NodeContext, query: TaskQuery) -> Task
         live = [holder.node_id for holder in found.online if holder.node_id not in offline]
     except NodeUnreachable:
         live = []
-    replicas = list(services.get_record_replicas(task_id))
+    replicas = list(services.members.get_record_replicas(task_id))
 
     async def probe(node: NodeId) -> ProbedNode:
         member, failure = services.membership.get_member(node), ""
@@ -495,12 +497,12 @@ async def diagnose_availability(services: NodeContext, query: TaskQuery) -> Task
         except GossipcacheError as error:
             failure = error.message
         address = "" if member is None else str(member.address)
-        return ProbedNode(node.hex(), services.get_member_name(node), address, failure)
+        return ProbedNode(node.hex(), services.members.get_name(node), address, failure)
 
     nodes = list(dict.fromkeys((*replicas, *live)))
     results = dict(zip(nodes, await map_concurrent(nodes, probe, limit=len(nodes)), strict=True))
     return TaskDiagnosis(
         schedulers=tuple(results[node] for node in replicas),
         holders=(*(results[node] for node in live), *offline.values()),
-        failed_export=services.failed_exports.get(task_id),
+        failed_export=services.export_failures.get(task_id),
     )

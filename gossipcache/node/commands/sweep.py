@@ -19,13 +19,13 @@ from msgspec.structs import replace
 
 from gossipcache.dht.records.proposer import make_quorum_lost_error
 from gossipcache.errors import Busy, Conflict, GossipcacheError, NotPermitted, TaskNotFound
-from gossipcache.model.ids import NodeId, derive_task_id
+from gossipcache.model.ids import NodeId, derive_task_id, format_task_name
 from gossipcache.model.results import GcResult
 from gossipcache.model.timeouts import LOOKUP_TIMEOUT_S
 from gossipcache.node.commands.delete import delete
 from gossipcache.node.content.eviction import collect_garbage
 from gossipcache.node.content.indexes import MAX_CONCURRENT_MEMBERS, list_dependencies
-from gossipcache.node.context import NodeContext, format_task_name
+from gossipcache.node.context import NodeContext
 from gossipcache.node.warnings import warn
 from gossipcache.protocol.index import InvalidIndex
 from gossipcache.protocol.manifest import SignedManifest

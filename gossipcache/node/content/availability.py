@@ -20,13 +20,20 @@ from gossipcache.errors import (
     TaskNotFound,
     TimedOut,
 )
-from gossipcache.model.ids import BlobId, NodeId, TaskId, derive_task_id, is_hex_digest
+from gossipcache.model.ids import (
+    BlobId,
+    NodeId,
+    TaskId,
+    derive_task_id,
+    format_task_name,
+    is_hex_digest,
+)
 from gossipcache.model.timeouts import RECORD_TIMEOUT_S, RPC_RETRY_INTERVAL_S, RPC_TIMEOUT_S
 from gossipcache.model.units import format_count, format_time
 from gossipcache.net.interface import Peer
 from gossipcache.node.cluster.health_checks import measure_clock_skew
 from gossipcache.node.content.relay import request_relay_copy
-from gossipcache.node.context import NodeContext, format_task_name, matches_query, not_found_error
+from gossipcache.node.context import NodeContext
 from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.protocol.messages.diagnostics import (
     MAX_LISTED_TAGS,
@@ -61,6 +68,17 @@ _CAUSES: dict[FaultCause, str] = {
     "unreadable": "cannot read its disk",
     "busy": "is busy with other uploads",
 }
+
+
+def matches_query(query: TaskQuery, signed: SignedManifest) -> bool:
+    """Return whether `signed` has the digest and publisher that `query` requires, if any."""
+    if query.digest is not None and signed.manifest.digest != query.digest.lower():
+        return False
+    return query.publisher is None or signed.publisher.hex() == query.publisher.lower()
+
+
+def not_found_error(query: TaskQuery, cause: str, hint: str | None = None) -> TaskNotFound:
+    return TaskNotFound(f"cannot find {format_task_name(query.cid, query.tag)}: {cause}", hint)
 
 
 async def handle_availability_request(
@@ -100,8 +118,8 @@ async def query_availability(services: NodeContext, cid: str, tag: str) -> Avail
     """Send an `AvailabilityRequest` to a task's replicas, and merge the responses."""
     task_id = derive_task_id(cid, tag)
     request = AvailabilityRequest(task_id=task_id, cid=cid)
-    alive = filter(services.membership.is_alive, services.get_record_replicas(task_id))
-    by_node = await services.request_all(
+    alive = filter(services.membership.is_alive, services.members.get_record_replicas(task_id))
+    by_node = await services.members.request_all(
         alive, request, AvailabilityResponse, AVAILABILITY_TIMEOUT_S
     )
     responses = by_node.values()
@@ -126,7 +144,7 @@ async def explain_not_found(
         return not_found_error(query, cause, QuorumLost.default_hint)
     if record is not None and record.tombstone is not None:
         at = format_time(record.tombstone.tombstone.deleted_at, services.env.wall_time())
-        deleter = services.get_member_name(record.tombstone.signer)
+        deleter = services.members.get_name(record.tombstone.signer)
         return not_found_error(query, f"it was deleted by {deleter} at {at}", "import it again")
     if (live := services.get_live_manifest(record)) is None:
         return await _explain_missing_record(services, query)
@@ -261,7 +279,9 @@ async def find_possible_holders(services: NodeContext, signed: SignedManifest) -
     request = AvailabilityRequest(
         task_id=signed.task_id, cid=signed.manifest.cid, blob_id=signed.blob_id
     )
-    responses = await services.request_all(candidates, request, AvailabilityResponse, RPC_TIMEOUT_S)
+    responses = await services.members.request_all(
+        candidates, request, AvailabilityResponse, RPC_TIMEOUT_S
+    )
     return [node for node in candidates if node not in responses or responses[node].has_blob]
 
 
@@ -278,7 +298,7 @@ async def _list_holder_candidates(services: NodeContext, signed: SignedManifest)
     # have been given a copy. Content with the retention "cache" has no copy that must survive.
     if manifest.retention != "cache":
         members = (member.node_id for member in services.membership.members())
-        candidates.update(filter(services.is_trusted, members))
+        candidates.update(filter(services.members.is_trusted, members))
         candidates.update(services.membership.list_unseen())
     if known.is_publisher_forgotten and not services.membership.is_alive(signed.publisher):
         candidates.remove(signed.publisher)
@@ -408,7 +428,7 @@ async def list_offline_copies(services: NodeContext, cid: str, tag: str) -> list
     return [
         UnavailableCopy(
             f"{copy.name} {copy.address}",
-            services.format_offline_since(now - copy.offline_ms / 1000),
+            services.members.format_offline_since(now - copy.offline_ms / 1000),
             is_offline=True,
             duration_s=copy.offline_ms / 1000,
         )
@@ -480,7 +500,7 @@ def _describe_offline_copy(services: NodeContext, node: NodeId) -> UnavailableCo
     since, now = services.membership.down_since(node), services.env.wall_time()
     if since is None:
         return UnavailableCopy(holder, "offline", is_offline=True)
-    cause = services.format_offline_since(since)
+    cause = services.members.format_offline_since(since)
     return UnavailableCopy(holder, cause, is_offline=True, duration_s=now - since)
 
 

@@ -14,11 +14,12 @@ from msgspec.structs import replace
 
 from gossipcache.dht.records.mutations import apply_permitted_renewal
 from gossipcache.errors import GossipcacheError, NotPermitted, NotReady
-from gossipcache.model.ids import INTERNAL_PREFIX, derive_task_id
+from gossipcache.model.ids import INTERNAL_PREFIX, derive_task_id, format_task_name
 from gossipcache.model.timeouts import RPC_TIMEOUT_S
 from gossipcache.net.interface import Peer
 from gossipcache.node.content.publish import PUBLISH_TIMEOUT_S, Publication, publish
-from gossipcache.node.context import NodeContext, ProgressTracker, format_task_name
+from gossipcache.node.context import NodeContext
+from gossipcache.node.progress import ProgressTracker
 from gossipcache.protocol.manifest import Manifest, SignedManifest, verify_manifest
 from gossipcache.protocol.messages.records import MAX_HISTORY_ENTRIES, TaskName
 from gossipcache.protocol.messages.replication import ConflictCopyRequest, ConflictCopyResponse
@@ -67,7 +68,7 @@ async def _keep_conflict(services: NodeContext, reference: Reference) -> None:
         return  # Its last copy may be evicted anyway, or no user could find it.
     if services.policy.trust.may_write(services.node_id, old.cid, None):
         await _publish_copy(services, signed, pin=reference.is_pinned)
-    elif replicas := services.get_record_replicas(signed.task_id):
+    elif replicas := services.members.get_record_replicas(signed.task_id):
         request = ConflictCopyRequest(manifest=signed.signed, renewal=signed.renewal)
         await services.transport.request(
             services.env.rng.choice(replicas), request, ConflictCopyResponse, PUBLISH_TIMEOUT_S

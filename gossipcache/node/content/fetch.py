@@ -29,17 +29,18 @@ from gossipcache.errors import (
 from gossipcache.model.ids import BlobId, NodeId, TaskId, derive_task_id
 from gossipcache.model.timeouts import LOOKUP_TIMEOUT_S, RPC_RETRY_INTERVAL_S
 from gossipcache.model.warnings import STALE_READ_WARNING
-from gossipcache.node.content.availability import check_not_evicted, explain_not_found
+from gossipcache.node.content.availability import (
+    check_not_evicted,
+    explain_not_found,
+    matches_query,
+    not_found_error,
+)
 from gossipcache.node.content.eviction import evict_for, evict_for_directory
 from gossipcache.node.content.inline_fetch import InlineContent, InlineFetch, is_inline_size
 from gossipcache.node.content.patch_fetch import fetch_patches
 from gossipcache.node.content.reconciler import create_reference
-from gossipcache.node.context import (
-    NodeContext,
-    ProgressTracker,
-    matches_query,
-    not_found_error,
-)
+from gossipcache.node.context import NodeContext
+from gossipcache.node.progress import ProgressTracker
 from gossipcache.node.warnings import warn
 from gossipcache.protocol.manifest import SignedManifest, is_digest_cid
 from gossipcache.requests import TaskQuery
@@ -543,6 +544,6 @@ def report_progress(
     tracker.done_bytes, tracker.sources = progress.done_bytes, {}
     tracker.bytes_by_source = Counter(progress.bytes_by_source)
     for node, size_bytes in progress.bytes_by_source.items():
-        name = services.get_member_name(node)
+        name = services.members.get_name(node)
         tracker.sources[node.hex() if name in tracker.sources else name] = size_bytes
     tracker.set_waiting_for(progress.waits_for)

@@ -23,7 +23,8 @@ from gossipcache.model.timeouts import LOOKUP_TIMEOUT_S
 from gossipcache.node.content.fetch import fetch_blob, read_with_failover, resolve
 from gossipcache.node.content.inline_fetch import InlineContent
 from gossipcache.node.content.publish import Publication, publish
-from gossipcache.node.context import NodeContext, ProgressTracker
+from gossipcache.node.context import NodeContext
+from gossipcache.node.progress import ProgressTracker
 from gossipcache.protocol.index import (
     Index,
     InvalidIndex,

@@ -123,7 +123,7 @@ class InlineFetch:
     def _choose_node(self, task_id: TaskId) -> NodeId | None:
         """Prefer our own replica, then suggested holders in our zone, then the other replicas."""
         services, tried = self._services, self._tried[task_id]
-        replicas = services.get_record_replicas(task_id)
+        replicas = services.members.get_record_replicas(task_id)
         if not tried and services.node_id in replicas:
             return services.node_id
         membership, zone = services.membership, services.config.zone
@@ -176,7 +176,9 @@ async def _request_entries(
                     node, request, InlineContentResponse, RPC_TIMEOUT_S
                 )
             else:
-                response = await services.request_while_alive(node, request, InlineContentResponse)
+                response = await services.members.request_while_alive(
+                    node, request, InlineContentResponse
+                )
         except GossipcacheError:
             return
         if not response.contents:

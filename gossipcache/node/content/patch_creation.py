@@ -14,7 +14,8 @@ from msgspec.structs import replace
 from gossipcache.errors import GossipcacheError
 from gossipcache.node.content.patch_policy import is_patch_faster, poll_slowest_rate
 from gossipcache.node.content.publish import Publication
-from gossipcache.node.context import NodeContext, ProgressTracker
+from gossipcache.node.context import NodeContext
+from gossipcache.node.progress import ProgressTracker
 from gossipcache.protocol.manifest import Manifest, Patch, SignedManifest, limit_patches
 from gossipcache.system.filesystem import DiskFile
 from gossipcache.transfer.store.files import Staging

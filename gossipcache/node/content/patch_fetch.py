@@ -21,7 +21,8 @@ from gossipcache.node.content.patch_policy import (
     estimate_download_time,
     is_patch_faster,
 )
-from gossipcache.node.context import NodeContext, ProgressTracker
+from gossipcache.node.context import NodeContext
+from gossipcache.node.progress import ProgressTracker
 from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.system.concurrency import map_concurrent
 from gossipcache.transfer.download.progress import DownloadProgress, ParentFault, StallVerdict

@@ -80,7 +80,9 @@ async def poll_slowest_rate(services: NodeContext, base: SignedManifest) -> floa
     zone_of = services.membership.zone_of
     holders.sort(key=lambda node: zone_of(node) == zone_of(services.node_id))
     polled, request = holders[:MAX_POLLED_HOLDERS], DownloadRateRequest()
-    responses = await services.request_all(polled, request, DownloadRateResponse, POLL_TIMEOUT_S)
+    responses = await services.members.request_all(
+        polled, request, DownloadRateResponse, POLL_TIMEOUT_S
+    )
     if len(responses) < len(polled):
         return 0.0
     rates = [item.bytes_per_s for item in responses.values() if item.bytes_per_s is not None]

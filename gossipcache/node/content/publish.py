@@ -37,11 +37,10 @@ from gossipcache.errors import (
     TimedOut,
     normalize_error,
 )
-from gossipcache.model.ids import BlobId, NodeId, TaskId
+from gossipcache.model.ids import BlobId, NodeId, TaskId, format_task_name
 from gossipcache.model.results import ImportResult
 from gossipcache.model.timeouts import RPC_RETRY_INTERVAL_S, RPC_TIMEOUT_S
 from gossipcache.model.warnings import PROVISIONAL_WRITE_WARNING, STALE_READ_WARNING
-from gossipcache.node.audit import log_task_event
 from gossipcache.node.content.eviction import evict_for
 from gossipcache.node.content.reconciler import PENDING_TTL_S
 from gossipcache.node.content.replication import (
@@ -52,12 +51,8 @@ from gossipcache.node.content.replication import (
     request_reconcile,
     track_copies,
 )
-from gossipcache.node.context import (
-    NodeContext,
-    ProgressTracker,
-    check_node_permission,
-    format_task_name,
-)
+from gossipcache.node.context import NodeContext
+from gossipcache.node.progress import ProgressTracker
 from gossipcache.protocol.manifest import (
     Manifest,
     SignedManifest,
@@ -161,13 +156,13 @@ def check_publishable(
             ) from None
         raise Conflict(
             f"{name} already exists with content {live.manifest.digest}, published by"
-            f" {services.get_member_name(live.publisher)}",
+            f" {services.members.get_name(live.publisher)}",
             None if condition else "use --replace to replace it",
         ) from None
     if live is None:
-        check_node_permission(services, new, None, "create")
+        services.members.check_write_permission(new, None, "create")
     elif is_change:
-        check_node_permission(services, live.manifest, live.publisher, "replace")
+        services.members.check_write_permission(live.manifest, live.publisher, "replace")
     return is_change
 
 
@@ -258,7 +253,7 @@ def _make_forgery_error(
 ) -> IntegrityError:
     return IntegrityError(
         f"cannot import {forged.manifest.cid!r}: the existing entry has the same digest but"
-        f" different data ({services.get_member_name(forged.publisher)} published a forged"
+        f" different data ({services.members.get_name(forged.publisher)} published a forged"
         f" manifest{cause})",
         f"run 'gossipcache cluster revoke {forged.publisher.hex()}' on a scheduler, then delete"
         " the entry and import it again",
@@ -317,7 +312,7 @@ class _PublishBatch:
         for item in self._active:
             is_replace = item.replaced is not None and not item.is_redundant
             action = "replace" if is_replace and item.action == "import" else item.action
-            log_task_event(services, action, item.goal.signed.manifest)
+            services.audit.log_task_event(action, item.goal.signed.manifest)
         held = {
             item.task_id: item for item in self._active if services.node_id in item.goal.holders
         }
@@ -484,7 +479,7 @@ class _PublishBatch:
             goal.preferred = [holder.node_id for holder in found.online if holder.complete]
             if item.action == "move" and services.policy.trust.is_trusted(source.publisher):
                 # The copies under the old name will go, and those of peers are only a cache.
-                goal.preferred = list(filter(services.is_trusted, goal.preferred))
+                goal.preferred = list(filter(services.members.is_trusted, goal.preferred))
             # One slow holder must not outlast the pending references of the others.
             with trio.move_on_after(PENDING_TTL_S - PUBLISH_TIMEOUT_S):
                 # A name that has this blob already may have no copy left after a `mv`.
@@ -576,7 +571,7 @@ class _PublishBatch:
     async def _replace_forged_manifest(self, item: Publication, forged: SignedManifest) -> None:
         """Have a scheduler download our content, verify its digest and correct the record."""
         services, cause = self._services, ""
-        for node in services.get_record_replicas(item.task_id):
+        for node in services.members.get_record_replicas(item.task_id):
             failures = await request_copies(services, node, [item.goal.signed], "pending")
             cause = "".join(f"; {error.message}" for error in failures.values())
             if not failures and node not in item.goal.holders:
@@ -605,7 +600,7 @@ class _PublishBatch:
                 )
                 if renewed is current or self._is_renewal_dispensable(item):
                     return
-                check_node_permission(services, wanted, current.publisher, "extend")
+                services.members.check_write_permission(wanted, current.publisher, "extend")
                 try:
                     record = await services.records.renew(renewed, PUBLISH_TIMEOUT_S)
                 except Conflict:

@@ -31,7 +31,8 @@ from gossipcache.errors import (
 from gossipcache.model.ids import NodeId, TaskId
 from gossipcache.model.timeouts import RPC_TIMEOUT_S
 from gossipcache.model.units import format_count
-from gossipcache.node.context import NodeContext, ProgressTracker
+from gossipcache.node.context import NodeContext
+from gossipcache.node.progress import ProgressTracker
 from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.protocol.messages.records import split_into_messages
 from gossipcache.protocol.messages.replication import (
@@ -108,7 +109,7 @@ class CopyGoal:
         """Return why there are fewer copies than wanted."""
         by_node = self.uncounted | {node: error.message for node, error in self.failures.items()}
         causes = [
-            f"{services.get_member_name(node)}: {cause}"
+            f"{services.members.get_name(node)}: {cause}"
             for node, cause in islice(by_node.items(), MAX_CAUSES_IN_MESSAGE)
         ]
         if not self.failures:
@@ -252,7 +253,9 @@ async def request_copies(
             request = ReplicateRequest(manifests=signed, mode=mode, wait=wait)
             requested_at = trio.current_time()
             try:
-                response = await services.request_while_alive(node, request, ReplicateResponse)
+                response = await services.members.request_while_alive(
+                    node, request, ReplicateResponse
+                )
                 if len(response.copies) != len(positions):
                     raise ProtocolError("invalid response: wrong number of copies")
             except GossipcacheError as error:

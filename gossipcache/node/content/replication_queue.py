@@ -35,7 +35,8 @@ from gossipcache.node.content.fetch import fetch_blob, store_references
 from gossipcache.node.content.inline_fetch import fetch_from_node, is_inline_size
 from gossipcache.node.content.reconciler import create_reference
 from gossipcache.node.content.replication import LINKED_COPY_CAUSE, POLL_INTERVAL_S
-from gossipcache.node.context import NodeContext, ProgressTracker
+from gossipcache.node.context import NodeContext
+from gossipcache.node.progress import ProgressTracker
 from gossipcache.protocol.manifest import SignedManifest, verify_manifest
 from gossipcache.protocol.messages.replication import (
     MAX_FAILURE_MESSAGE_CHARS,
@@ -247,7 +248,7 @@ class ReplicationQueue:
 
     def _may_evict_for(self, job: _Job) -> bool:
         """Return whether a trusted member wants the copy."""
-        is_trusted = self._services.is_trusted
+        is_trusted = self._services.members.is_trusted
         if job.mode == "push":
             return is_trusted(job.requester)
         # The requester may only be passing on the number of copies that the publisher chose.
@@ -266,7 +267,7 @@ class ReplicationQueue:
         new = []
         for job in jobs:
             # A peer could otherwise keep it here for good, by giving it a name of its own.
-            is_trusted = self._services.is_trusted(job.reference.signed.publisher)
+            is_trusted = self._services.members.is_trusted(job.reference.signed.publisher)
             if is_trusted and job.reference.blob_id in imported:
                 job.reference = replace(job.reference, is_imported=True)
             has_flags = job.reference.is_pending or job.reference.is_imported

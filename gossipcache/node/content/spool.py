@@ -53,7 +53,9 @@ async def read_spool(
     count = min(stop - start, MAX_INLINE_CONTENT_BYTES)
     request = SpoolReadRequest(key=key, offset=start, count=count)
     with suppress(GossipcacheError):
-        data = (await services.request_while_alive(node, request, SpoolReadResponse)).data[:count]
+        data = (await services.members.request_while_alive(node, request, SpoolReadResponse)).data[
+            :count
+        ]
         services.metrics.received.add(len(data))
         await services.limits.throttle(services.limits.download.create_limiter(), len(data))
         return data

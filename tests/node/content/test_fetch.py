@@ -17,8 +17,8 @@ from gossipcache.model.results import BatchItemResult, ExportResult
 from gossipcache.net.interface import Peer
 from gossipcache.node.commands import export_selection
 from gossipcache.node.content.fetch import fetch_blob
-from gossipcache.node.context import ProgressTracker
 from gossipcache.node.node import Node
+from gossipcache.node.progress import ProgressTracker
 from gossipcache.protocol.messages.transfer import (
     MAX_INLINE_CONTENT_BYTES,
     InlineContentEntry,

@@ -1,0 +1,147 @@
+"""The cluster's members as commands see them: names, permissions and requests."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from functools import partial
+from typing import TypeVar
+
+import trio
+
+from gossipcache.auth.trust import TrustStore
+from gossipcache.dht.membership.service import MembershipService
+from gossipcache.errors import (
+    GossipcacheError,
+    NodeUnreachable,
+    NotPermitted,
+)
+from gossipcache.model.ids import NodeId, TaskId, format_task_name
+from gossipcache.model.results import (
+    DownloadSource,
+)
+from gossipcache.model.timeouts import BULK_RPC_TIMEOUT_S, RPC_TIMEOUT_S
+from gossipcache.model.units import format_time
+from gossipcache.net.interface import RpcTransport
+from gossipcache.protocol.codec import Message
+from gossipcache.protocol.manifest import Manifest
+from gossipcache.requests import TaskQuery
+from gossipcache.system.concurrency import run_with_background
+from gossipcache.system.env import Env
+
+M = TypeVar("M", bound=Message)
+
+
+class Members:
+    """Answers questions about members, including this node, and sends requests to them."""
+
+    def __init__(
+        self,
+        env: Env,
+        node_id: NodeId,
+        membership: MembershipService,
+        trust: TrustStore,
+        transport: RpcTransport,
+    ) -> None:
+        self.node_id = node_id
+        self._env = env
+        self._membership = membership
+        self._trust = trust
+        self._transport = transport
+
+    def is_trusted(self, node: NodeId) -> bool:
+        """Return whether `node` is this node or a trusted member."""
+        return node == self.node_id or self._trust.is_trusted(node)
+
+    def check_write_permission(
+        self, task: Manifest | TaskQuery, publisher: NodeId | None, action: str
+    ) -> None:
+        """Raise `NotPermitted` unless this node may write a task.
+
+        `publisher` is None for a new task.
+        """
+        trust, me = self._trust, self.node_id
+        if trust.may_write(me, task.cid, publisher):
+            return
+        claims = trust.cached_claims(me)
+        assert claims is not None
+        trust.authorize(claims)  # A revoked node gets that as the reason.
+        prefixes = " or ".join(map(repr, trust.list_prefixes(me)))
+        hint = (
+            "run the command on a trusted member, or join again with a token from"
+            f" 'gossipcache cluster invite --write {shlex.quote(task.cid)}'"
+        )
+        if publisher is not None and trust.may_write(me, task.cid, None):
+            cause = f"{self.get_name(publisher)} published it, and this node is not trusted"
+            hint = "run the command on that machine, or on a trusted member"
+        elif prefixes:
+            cause = f"this node may only write names that start with {prefixes}"
+        else:
+            cause = "this node is read-only"
+        raise NotPermitted(f"cannot {action} {format_task_name(task.cid, task.tag)}: {cause}", hint)
+
+    def list_other_alive(self) -> list[NodeId]:
+        """Return the other members whose state is alive, sorted by id."""
+        return [
+            member.node_id
+            for member in self._membership.members()
+            if member.state == "alive" and member.node_id != self.node_id
+        ]
+
+    def get_record_replicas(self, task_id: TaskId) -> tuple[NodeId, ...]:
+        """Return the schedulers that hold the task's record, owner first."""
+        return self._membership.ring().replicas(task_id)
+
+    def get_name(self, node: NodeId) -> str:
+        """Return a member's name, or its hexadecimal id if the member is unknown."""
+        member = self._membership.get_member(node)
+        return member.name if member is not None else node.hex()
+
+    def format_offline_since(self, timestamp: float) -> str:
+        return f"offline since {format_time(timestamp, self._env.wall_time())}"
+
+    def describe_download_sources(
+        self, bytes_by_source: Mapping[NodeId, int]
+    ) -> tuple[DownloadSource, ...]:
+        """Convert per-node byte counts to `DownloadSource` objects, adding the node names."""
+        return tuple(
+            DownloadSource(node.hex(), self.get_name(node), count)
+            for node, count in bytes_by_source.items()
+        )
+
+    async def request_while_alive(
+        self, node: NodeId, request: Message, response_type: type[M]
+    ) -> M:
+        """Send a request for bulk work, and wait for as long as `node` is alive, within a limit.
+
+        A short timeout would have a busy node discard its work, only to be asked again.
+        """
+
+        async def cancel_when_down() -> None:
+            while self._membership.is_alive(node):
+                await self._membership.wait_for_change(self._membership.version)
+            scope.deadline = started_at + RPC_TIMEOUT_S
+
+        started_at = trio.current_time()
+        send = partial(self._transport.request, node, request, response_type, BULK_RPC_TIMEOUT_S)
+        with trio.CancelScope() as scope:
+            return await run_with_background(cancel_when_down, send)
+        raise NodeUnreachable("it went offline")
+
+    async def request_all(
+        self, nodes: Iterable[NodeId], request: Message, response_type: type[M], timeout_s: float
+    ) -> dict[NodeId, M]:
+        """Send `request` to all `nodes` concurrently, omitting failures from the result."""
+        responses: dict[NodeId, M] = {}
+
+        async def send_request(node: NodeId) -> None:
+            with suppress(GossipcacheError):
+                responses[node] = await self._transport.request(
+                    node, request, response_type, timeout_s
+                )
+
+        async with trio.open_nursery() as nursery:
+            for node in nodes:
+                nursery.start_soon(send_request, node)
+        return responses

@@ -1,0 +1,115 @@
+"""The progress of a command. Worker threads update it, and the event loop reports it."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
+from typing import TypeVar
+
+import trio
+
+from gossipcache.errors import (
+    Interrupted,
+)
+from gossipcache.model.ids import NodeId
+from gossipcache.model.results import (
+    Progress,
+    ProgressCallback,
+)
+from gossipcache.system.concurrency import run_with_background
+from gossipcache.system.env import Env
+
+PROGRESS_REPORT_INTERVAL_S = 0.25
+MIN_REPORTED_STALL_S = 2.0
+"""Shorter stalls are not shown to the user."""
+R = TypeVar("R")
+
+
+class ProgressTracker:
+    """The progress of a command through its phases. Worker threads may set `done_bytes`."""
+
+    def __init__(self, phase: str = "", total_bytes: int = 0) -> None:
+        self.start_phase(phase, total_bytes)
+        self.sources: dict[str, int] = {}
+        self.bytes_by_source = Counter[NodeId]()
+        self.waits_for = ""
+        """See `Progress.waits_for`. Use `set_waiting_for` to change it."""
+        self._stalled_since = 0.0
+
+    def start_phase(self, phase: str, total_bytes: int) -> None:
+        self.phase, self.done_bytes, self.total_bytes = phase, 0, total_bytes
+
+    @contextmanager
+    def enter_phase(self, phase: str, total_bytes: int) -> Iterator[None]:
+        """Report `phase` for the duration of the block, and then restart the current one."""
+        outer = self.phase, self.total_bytes
+        self.start_phase(phase, total_bytes)
+        try:
+            yield
+        finally:
+            self.start_phase(*outer)
+
+    def set_waiting_for(self, waits_for: str) -> None:
+        """Record which nodes the command is waiting for. Pass "" when it is no longer stalled."""
+        if not self.waits_for:
+            self._stalled_since = trio.current_time()
+        self.waits_for = waits_for
+
+    def snapshot(self) -> Progress:
+        """Return the current progress, hiding stalls shorter than `MIN_REPORTED_STALL_S`."""
+        is_long = trio.current_time() >= self._stalled_since + MIN_REPORTED_STALL_S
+        waits_for = self.waits_for if is_long else ""
+        return Progress(
+            self.phase, self.done_bytes, self.total_bytes, dict(self.sources), waits_for
+        )
+
+
+async def run_with_progress(
+    report: ProgressCallback | None, work: Callable[[ProgressTracker], Awaitable[R]]
+) -> R:
+    """Run `work`, and pass its progress to `report` periodically.
+
+    Reports begin with the first phase. A final one follows if `work` succeeds.
+    """
+    tracker = ProgressTracker()
+    if report is None:
+        return await work(tracker)
+
+    async def report_periodically() -> None:
+        while True:
+            if tracker.phase:
+                report(tracker.snapshot())
+            await trio.sleep(PROGRESS_REPORT_INTERVAL_S)
+
+    result = await run_with_background(report_periodically, lambda: work(tracker))
+    report(tracker.snapshot())
+    return result
+
+
+async def run_cancellable_in_thread(
+    env: Env, work: Callable[[Callable[[int], None]], R], tracker: ProgressTracker | None = None
+) -> R:
+    """Run `work(progress)` in a worker thread, with cooperative cancellation.
+
+    `progress(done_bytes)` updates `tracker`, and raises `Interrupted` once the caller has been
+    cancelled.
+    """
+    abandoned = False
+
+    def progress(done_bytes: int) -> None:
+        if abandoned:
+            raise Interrupted("operation cancelled")
+        if tracker is not None:
+            tracker.done_bytes = done_bytes
+
+    async def watch_cancellation() -> None:
+        nonlocal abandoned
+        try:
+            await trio.sleep_forever()
+        finally:
+            abandoned = True
+
+    return await run_with_background(
+        watch_cancellation, lambda: env.workers.run(lambda: work(progress))
+    )
