@@ -91,7 +91,7 @@ ALLOWED_SYSTEM_APIS = {
     "transfer.files.atomic_write": {"stat"},
     # Locks between worker threads.
     "transfer.store.files": {"threading"},
-    "transfer.store.index": {"threading"},
+    "transfer.store.catalog": {"threading"},
     "transfer.store.quota": {"threading"},
     "transfer.store.sidecars": {"threading"},
     "system.segmented_file": {"threading"},

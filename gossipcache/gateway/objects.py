@@ -184,7 +184,9 @@ class ObjectStore:
         Another member's manifest is only a claim, so this node must have verified the digest.
         """
         signed = await self.find(TaskQuery(digest))
-        blob = None if signed is None else self._node.services.store.index.find_blob(signed.blob_id)
+        blob = (
+            None if signed is None else self._node.services.store.catalog.find_blob(signed.blob_id)
+        )
         return signed if blob is not None and digest in blob.digests else None
 
     async def verify(self, reader: TaskReader) -> None:

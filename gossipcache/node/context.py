@@ -156,8 +156,8 @@ class NodeContext:
 
     def list_unexpired(self) -> list[Reference]:
         """Return each task's current reference, unless it has expired by the schedulers' clock."""
-        now_s, index = self.records.clock.confirmed_time(), self.store.index
-        newest = filter(None, map(index.find_current, index.list_task_ids()))
+        now_s, catalog = self.records.clock.confirmed_time(), self.store.catalog
+        newest = filter(None, map(catalog.find_current, catalog.list_task_ids()))
         return [item for item in newest if not item.is_expired(now_s)]
 
     def get_live_manifest(self, record: TaskRecord | None) -> SignedManifest | None:

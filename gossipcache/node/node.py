@@ -453,8 +453,8 @@ class Node:
         metrics.node_info.info(
             {"node": self.node_id.hex(), "name": config.name, "zone": config.zone, "roles": roles}
         )
-        metrics.tasks.set(store.index.task_count)
-        metrics.store_used_bytes.set(store.index.used_bytes)
+        metrics.tasks.set(store.catalog.task_count)
+        metrics.store_used_bytes.set(store.catalog.used_bytes)
         metrics.store_quota_bytes.set(store.quota.limit_bytes)
         members = Counter(member.state for member in services.membership.members())
         for state in get_args(MemberState):
@@ -478,8 +478,8 @@ class Node:
             listen=None if self.address is None else str(self.address),
             roles=tuple(sorted(services.membership.me.claimed_roles)),
             members_alive=self._count_alive_members(),
-            tasks=services.store.index.task_count,
-            store_bytes=services.store.index.used_bytes,
+            tasks=services.store.catalog.task_count,
+            store_bytes=services.store.catalog.used_bytes,
             quota_bytes=services.store.quota.limit_bytes,
             uptime_s=trio.current_time() - self._started_at,
             pid=0,

@@ -334,7 +334,7 @@ class NodeServices:
         """
         services = self.services
         await services.env.workers.run(
-            partial(services.store.index.forget_foreign_deletions, services.cluster.cluster_id)
+            partial(services.store.catalog.forget_foreign_deletions, services.cluster.cluster_id)
         )
         async with trio.open_nursery() as nursery:
             await self.start_networking(nursery, port)
@@ -351,7 +351,7 @@ class NodeServices:
             await self.subscriptions.load_subscriptions()
             await load_retained_members(services)
             interrupted = services.reconciler.resume_publishes()
-            services.reconciler.announce(services.store.index.list_task_ids())
+            services.reconciler.announce(services.store.catalog.list_task_ids())
             nursery.start_soon(services.reconciler.run)
             if interrupted:
                 # Wait briefly, so that local users see their tasks as soon as the node is ready.

@@ -9,7 +9,7 @@ Only `client` and `server` perform I/O, so start with those. The rest is sans-I/
 current monotonic time as `now` and return the messages to send.
 
 - Peer side: `client` drives `announcer` and `session`.
-- Scheduler side: `server` drives `scheduler`, which uses `holder_index`, `swarm_state`,
+- Scheduler side: `server` drives `scheduler`, which uses `holder_table`, `swarm_state`,
   `assignments`, `parent_selection` and `zone_stripes`.
 - Shared: `announced_set`, `outliers` and `signing`.
 """

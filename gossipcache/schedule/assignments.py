@@ -17,7 +17,7 @@ from gossipcache.model.ids import NodeId
 from gossipcache.protocol.bitmap import stripes_to_bitmap
 from gossipcache.protocol.messages.schedule import AnnouncedTask
 from gossipcache.protocol.swarm import CrossZonePlan
-from gossipcache.schedule.holder_index import HolderIndex
+from gossipcache.schedule.holder_table import HolderTable
 from gossipcache.schedule.outliers import compute_straggler_threshold
 from gossipcache.schedule.parent_selection import ParentCandidate, ParentScores, choose_parents
 from gossipcache.schedule.swarm_state import ChildSession, ClusterState, SwarmKey, TaskSwarm
@@ -63,11 +63,11 @@ class ParentAssigner:
     def __init__(
         self,
         cluster: ClusterState,
-        holder_index: HolderIndex,
+        holder_table: HolderTable,
         rng: random.Random,
     ) -> None:
         self._cluster = cluster
-        self._holder_index = holder_index
+        self._holder_table = holder_table
         self._rng = rng
         self._children_by_parent: dict[NodeId, dict[ChildSession, None]] = {}
         self._zone_stripes: dict[tuple[SwarmKey, str], ZoneStripes] = {}
@@ -158,7 +158,7 @@ class ParentAssigner:
         if now < child.last_progress_at + PUBLISHER_FALLBACK_DELAY_S:
             return ()
         publisher = child.publisher
-        holders = self._holder_index.iter_holders(child.task_id, child.blob_id)
+        holders = self._holder_table.iter_holders(child.task_id, child.blob_id)
         has_blob = any(node_id == publisher and held.complete for node_id, held in holders)
         is_usable = has_blob and not child.has_banned(publisher, now)
         return (publisher,) if is_usable and publisher != child.node_id else ()
@@ -288,7 +288,7 @@ class ParentAssigner:
 
     def _list_holders(self, child: ChildSession) -> list[tuple[NodeId, AnnouncedTask]]:
         """Return the complete holders in the child's zone, or all holders if there are none."""
-        holders = list(self._holder_index.iter_holders(child.task_id, child.blob_id))
+        holders = list(self._holder_table.iter_holders(child.task_id, child.blob_id))
         same_zone = [
             (parent, held)
             for parent, held in holders

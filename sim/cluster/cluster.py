@@ -385,9 +385,9 @@ class SimCluster(Fleet):
 
     def find_blob(self, name: str, cid: str, tag: str = "") -> Blob | None:
         """Return the blob that the named node stores as the current version of a task."""
-        index = self.node(name).services.store.index
-        reference = index.find_current(derive_task_id(cid, tag))
-        return None if reference is None else index.get_blob(reference.blob_id)
+        catalog = self.node(name).services.store.catalog
+        reference = catalog.find_current(derive_task_id(cid, tag))
+        return None if reference is None else catalog.get_blob(reference.blob_id)
 
     def find_newest_record(self, cid: str, tag: str = "") -> TaskRecord | None:
         """Return the newest record that any running replica has accepted for a task."""
@@ -399,7 +399,7 @@ class SimCluster(Fleet):
 
     def list_holders(self, signed: SignedManifest) -> list[str]:
         """Return the running nodes that have a durable copy of this version, under its name."""
-        indexes = {name: self.node(name).services.store.index for name in self.serving_names()}
+        indexes = {name: self.node(name).services.store.catalog for name in self.serving_names()}
         return [
             name
             for name, index in indexes.items()

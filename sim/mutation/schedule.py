@@ -8,7 +8,7 @@ SCHEDULER_MUTANTS = (
     Mutant(
         name="lost-holder-kept",
         breaks="children are directed to a wiped node long after it lost its disk",
-        module="gossipcache.schedule.holder_index",
+        module="gossipcache.schedule.holder_table",
         old="lease.expires_at = now + LEASE_TTL_S",
         new="lease.expires_at = now + 3600.0",
         scenarios=("wiped-holder",),
@@ -40,7 +40,7 @@ SCHEDULER_MUTANTS = (
     Mutant(
         name="record-not-restored",
         breaks="a task is lost with its replicas, even though complete copies exist",
-        module="gossipcache.schedule.holder_index",
+        module="gossipcache.schedule.holder_table",
         old="unknown.append(task_id)",
         new="pass",
         scenarios=("replicas-die",),

@@ -32,7 +32,7 @@ STORE_MUTANTS = (
     Mutant(
         name="unpublished-shown",
         breaks="an interrupted import is listed as a task",
-        module="gossipcache.transfer.store.index",
+        module="gossipcache.transfer.store.catalog",
         old="for item in references if item.is_current)",
         new="for item in references)",
         scenarios=("import-cut-off",),

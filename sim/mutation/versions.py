@@ -13,7 +13,8 @@ VERSION_MUTANTS = (
         breaks="a read returns the cached version after the name has been replaced",
         module="gossipcache.node.content.fetch",
         old="    task_ids = [item.task_id for item in unresolved]\n",
-        new="    task_ids = [r.task_id for r in unresolved if not index.find_current(r.task_id)]\n",
+        new="    task_ids = [r.task_id for r in unresolved"
+        " if not catalog.find_current(r.task_id)]\n",
         scenarios=("replace-storm",),
     ),
     Mutant(

@@ -193,11 +193,13 @@ class _FaultRun:
         result = await cluster.import_content(self._peer, "jobs/result", FILE_BYTES)
         self._writes[-1]["jobs/result"] = [result.digest]
         await cluster.run_on_node(self._peer, _write_forbidden_names)
-        index = cluster.node(self._peer).services.store.index
-        confirmed = index.get_references(derive_task_id("model", ""))[0]
+        catalog = cluster.node(self._peer).services.store.catalog
+        confirmed = catalog.get_references(derive_task_id("model", ""))[0]
         if (await cluster.export(self._peer, "model")).warnings and confirmed.is_current:
-            kept = index.find_reference(confirmed.task_id, confirmed.blob_id)
-            is_provisional = any(r.is_provisional for r in index.get_references(confirmed.task_id))
+            kept = catalog.find_reference(confirmed.task_id, confirmed.blob_id)
+            is_provisional = any(
+                r.is_provisional for r in catalog.get_references(confirmed.task_id)
+            )
             if is_provisional and not (kept and kept.is_current):
                 cluster.report_violation("a provisional write superseded a confirmed version")
 
@@ -227,7 +229,7 @@ class _FaultRun:
 async def _write_forbidden_names(node: SimNode) -> None:
     """Publish, replay and offer a name outside this peer's prefix, bypassing its own checks."""
     services, task_id = node.services, derive_task_id("forbidden", "")
-    own = services.store.index.get_references(derive_task_id("jobs/result", ""))[0].signed
+    own = services.store.catalog.get_references(derive_task_id("jobs/result", ""))[0].signed
     generation = services.records.next_version()
     manifest = replace(own.manifest, cid="forbidden", task_id=task_id, generation=generation)
     signed = sign_manifest(manifest, services.identity)

@@ -143,8 +143,8 @@ async def _delete_and_reimport(storm: _DeleteStormState) -> None:
             await cluster.delete(name, storm.cid, timeout_s=DELETE_TIMEOUT_S)
         except GossipcacheError:
             continue  # The deletion was not acknowledged, so it guarantees nothing.
-        index = cluster.node(name).services.store.index
-        storm.deleted_generation = index.get_deleted_generation(storm.task_id)
+        catalog = cluster.node(name).services.store.catalog
+        storm.deleted_generation = catalog.get_deleted_generation(storm.task_id)
         storm.is_deleted = True
         await trio.sleep(rng.uniform(0.0, 4.0))
         if rng.random() < 0.4 and not storm.has_rolled_back_node():
@@ -239,7 +239,7 @@ async def _check_not_found(storm: _DeleteStormState, name: str) -> None:
 async def _check_final_state(storm: _DeleteStormState, name: str) -> None:
     """Check that a node neither stores nor finds a deleted generation after recovery."""
     cluster = storm.cluster
-    for stored in cluster.node(name).services.store.index.get_references(storm.task_id):
+    for stored in cluster.node(name).services.store.catalog.get_references(storm.task_id):
         if stored.generation <= storm.deleted_generation:
             cluster.report_violation(f"{name} still holds generation {stored.generation}")
     try:

@@ -139,7 +139,7 @@ async def _inject_holder_fault(
     ctx: ScenarioContext, kind: str, name: str, patch: SignedManifest
 ) -> None:
     store = ctx.cluster.node(name).services.store
-    location = store.index.get_blob(patch.blob_id).location
+    location = store.catalog.get_blob(patch.blob_id).location
     path = str(store.files.get_path(location.file_number))
     match kind:
         case "kill":
@@ -265,10 +265,10 @@ class _PatchTrial:
         )
 
     def is_store_empty(self, name: str) -> bool:
-        index = self._cluster.node(name).services.store.index
+        catalog = self._cluster.node(name).services.store.catalog
         return not (
-            index.get_references(derive_task_id(CID, ""))
-            or list(index.iter_blobs())
+            catalog.get_references(derive_task_id(CID, ""))
+            or list(catalog.iter_blobs())
             or final_checks.list_orphan_files(self._cluster, name)
         )
 

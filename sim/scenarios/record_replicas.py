@@ -101,7 +101,7 @@ async def _monitor_unpublished_tasks_hidden(cluster: SimCluster, name: str) -> N
     node = cluster.node(name)
     while True:
         for task in node.list_tasks():
-            references = node.services.store.index.get_references(
+            references = node.services.store.catalog.get_references(
                 derive_task_id(task.cid, task.tag)
             )
             if all(item.state == "unpublished" for item in references):

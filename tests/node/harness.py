@@ -104,14 +104,14 @@ def node_id(world: SimCluster, machine: str) -> str:
 
 def list_references(world: SimCluster, machine: str) -> list[Reference]:
     """Return all references in a node's store, whatever their state."""
-    index = world.node(machine).services.store.index
-    return [item for task_id in index.list_task_ids() for item in index.get_references(task_id)]
+    catalog = world.node(machine).services.store.catalog
+    return [item for task_id in catalog.list_task_ids() for item in catalog.get_references(task_id)]
 
 
 def get_stored_blob(world: SimCluster, machine: str, cid: str) -> Blob:
     """Return the blob of the newest version of `cid` that a node has."""
-    index = world.node(machine).services.store.index
-    return index.get_blob(index.get_references(derive_task_id(cid, ""))[0].blob_id)
+    catalog = world.node(machine).services.store.catalog
+    return catalog.get_blob(catalog.get_references(derive_task_id(cid, ""))[0].blob_id)
 
 
 async def wait_for_recovery(world: SimCluster, machine: str) -> None:

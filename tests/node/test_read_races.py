@@ -36,7 +36,7 @@ from tests.node.harness import (
 )
 
 OLD, NEW = b"o" * 2 * PIECE_BYTES, b"n" * 2 * PIECE_BYTES
-STORE_CALLS = ("lease", "load_tree", "open", "open_complete", "read_small", "prepare_link")
+STORE_CALLS = ("protect", "load_tree", "open", "open_complete", "read_small", "prepare_link")
 
 Read = Callable[[SimCluster, str], Awaitable[tuple[bytes | None, str] | None]]
 """Reads a name on `n0`. Returns the bytes and the reported digest, or None if it declines."""
@@ -49,7 +49,7 @@ def compute_digest(data: bytes) -> str:
 def commit_new_version(node: SimNode, cid: str) -> None:
     """Replace the content in the store without a checkpoint, as another worker thread does."""
     services = node.services
-    (old,) = services.store.index.get_references(derive_task_id(cid, ""))
+    (old,) = services.store.catalog.get_references(derive_task_id(cid, ""))
     hashed = hash_in_memory(NEW, leaf_size=PIECE_BYTES, want_sha256=False)
     manifest = replace(
         old.signed.manifest, root=hashed.info.root, digest=hashed.digest, generation=old.version + 1

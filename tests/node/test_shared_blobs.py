@@ -39,8 +39,8 @@ def test_equal_content_is_stored_once(size: int) -> None:
             for cid in ("a", "b"):
                 await world.export(name, cid)
             store = world.node(name).services.store
-            (blob,) = list(store.index.iter_blobs())
-            assert store.index.used_bytes == blob.disk_bytes
+            (blob,) = list(store.catalog.iter_blobs())
+            assert store.catalog.used_bytes == blob.disk_bytes
             assert len(set(store.files.list_numbers())) == 1
             assert len(world.node(name).list_tasks()) == 2
         assert world.sum_metric("piece_received_bytes") <= size
@@ -65,7 +65,7 @@ def test_blob_is_freed_only_with_its_last_name() -> None:
         await world.delete("n1", "a")
         assert await read_content(world, "n0", "b") == DATA
         await world.delete("n1", "b")
-        assert world.node("n0").services.store.index.used_bytes == 0
+        assert world.node("n0").services.store.catalog.used_bytes == 0
 
     run_in_cluster(test)
 

@@ -27,7 +27,7 @@ from gossipcache.protocol.messages.schedule import (
 )
 from gossipcache.protocol.signing import Identity
 from gossipcache.protocol.swarm import STRIPE_COUNT
-from gossipcache.schedule import holder_index
+from gossipcache.schedule import holder_table
 from gossipcache.schedule import scheduler as scheduler_module
 from gossipcache.schedule.announced_set import AnnouncedSet
 from gossipcache.schedule.assignments import (
@@ -39,7 +39,7 @@ from gossipcache.schedule.assignments import (
     PUBLISHER_FALLBACK_DELAY_S,
     STRAGGLER_EXTRA_PARENTS,
 )
-from gossipcache.schedule.holder_index import (
+from gossipcache.schedule.holder_table import (
     LEASE_TTL_S,
     MAX_OFFLINE_HOLDERS_PER_TASK,
     RECOUNT_BATCH_SIZE,
@@ -265,7 +265,7 @@ class TestAnnouncements:
     def test_full_index_enforces_equal_quota_but_accepts_updates(
         self, replica: SchedulerHarness, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        monkeypatch.setattr(holder_index, "MAX_TOTAL_ENTRIES", 2)
+        monkeypatch.setattr(holder_table, "MAX_TOTAL_ENTRIES", 2)
         other, second, third = identity(3), make_signed_manifest("b"), make_signed_manifest("c")
         assert replica.announce(other, make_entry(second, 1)).refused == ()
         for _ in range(2):
@@ -280,7 +280,7 @@ class TestAnnouncements:
     def test_only_complete_copies_of_live_tasks_are_recorded_as_lost(
         self, replica: SchedulerHarness, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        monkeypatch.setattr(holder_index, "MAX_TASKS_WITH_OFFLINE_HOLDERS", 2)
+        monkeypatch.setattr(holder_table, "MAX_TASKS_WITH_OFFLINE_HOLDERS", 2)
         partial, deleted, *complete = (make_signed_manifest(name) for name in "bcdef")
         replica.add_records(deleted)
         replica.announce(SEED, *map(make_entry, (*complete, deleted)), make_entry(partial, 3))

@@ -28,7 +28,7 @@ from tests.security.test_write_permissions import (
 
 
 def get_manifest(world: SimCluster, name: str, cid: str) -> SignedManifest:
-    return world.node(name).services.store.index.get_references(derive_task_id(cid, ""))[0].signed
+    return world.node(name).services.store.catalog.get_references(derive_task_id(cid, ""))[0].signed
 
 
 def list_conflict_copies(world: SimCluster) -> list[SignedManifest]:

@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from gossipcache.protocol.messages.schedule import ReportPiecesRequest
-from gossipcache.schedule import holder_index
+from gossipcache.schedule import holder_table
 from gossipcache.schedule.assignments import PUBLISHER_FALLBACK_DELAY_S
 from tests.fakes.identities import identity
 from tests.fakes.manifests import make_signed_manifest
@@ -62,7 +62,7 @@ def test_fake_holders_do_not_hide_publisher() -> None:
 
 
 def test_announcement_flood_leaves_capacity_for_others(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(holder_index, "MAX_TOTAL_ENTRIES", 20)
+    monkeypatch.setattr(holder_table, "MAX_TOTAL_ENTRIES", 20)
     replica, honest, attacker = SchedulerHarness(), identity(1), identity(2)
     tasks = [make_entry(make_signed_manifest(str(number))) for number in range(30)]
     assert len(replica.announce(attacker, *tasks).refused) == 10

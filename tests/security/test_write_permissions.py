@@ -46,8 +46,8 @@ async def start_cluster(cluster: AttackScenario) -> SignedManifest:
     await cluster.start(3)
     await cluster.amend_policy("n0", grants=[WriteGrant(WRITER, "models/")])
     await cluster.world.import_content("n0", "models/a", SIZE)
-    index = cluster.world.node("n0").services.store.index
-    return index.get_references(derive_task_id("models/a", ""))[0].signed
+    catalog = cluster.world.node("n0").services.store.catalog
+    return catalog.get_references(derive_task_id("models/a", ""))[0].signed
 
 
 def forge(genuine: SignedManifest, cid: str, signer: Identity) -> SignedManifest:

@@ -151,13 +151,13 @@ class StoreHarness:
 
     def manifest(self, task_id: TaskId = TASK) -> SignedManifest:
         """Return the task's current manifest."""
-        if (reference := self.store.index.find_current(task_id)) is None:
+        if (reference := self.store.catalog.find_current(task_id)) is None:
             raise TaskNotFound("the task has no current reference")
         return reference.signed
 
     def blob(self, task_id: TaskId = TASK) -> Blob:
         """Return the row of the task's current blob."""
-        return self.store.index.get_blob(self.manifest(task_id).blob_id)
+        return self.store.catalog.get_blob(self.manifest(task_id).blob_id)
 
     def content_path(self, task_id: TaskId = TASK) -> PurePath:
         """Return the path of the file that holds the task's current blob."""
@@ -186,7 +186,7 @@ class StoreHarness:
 
     def download(self, content: bytes, signed: SignedManifest, pieces: list[int]) -> None:
         """Write and checkpoint any of `pieces` that are missing, as a download would."""
-        have = self.store.index.get_blob(signed.blob_id).have
+        have = self.store.catalog.get_blob(signed.blob_id).have
         pieces = [index for index in pieces if index not in have]
         if not pieces:
             return
@@ -201,7 +201,7 @@ class StoreHarness:
 
     def write(self, content: bytes, signed: SignedManifest, pieces: list[int]) -> None:
         """Write `pieces` unless the blob is already complete."""
-        if self.store.index.has_complete_blob(signed.blob_id):
+        if self.store.catalog.has_complete_blob(signed.blob_id):
             return
         size = signed.manifest.piece_size
         with closing(self.store.open(signed.blob_id, for_download=True)) as file:

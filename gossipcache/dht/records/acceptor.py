@@ -202,8 +202,8 @@ class Acceptor:
         self.me = me
         self.state = AcceptorState()
         self.registers = RegisterTable()
-        self.unindexed_keys: dict[TaskId, None] = {}
-        """The keys written since `RecordIndex` last processed them."""
+        self.unprocessed_keys: dict[TaskId, None] = {}
+        """The keys written since `NameTable` last processed them."""
         self.wiped_members: set[NodeId] = set()
         """The ring members known to have lost their data."""
         self.leaving_members: set[NodeId] = set()
@@ -270,11 +270,11 @@ class Acceptor:
         if known is None:
             self._is_sorted = False
         if value and (known is None or known.value != value):
-            self.unindexed_keys[key] = None
+            self.unprocessed_keys[key] = None
         self.registers.encoded[key] = encoded
 
     def _remove_from_memory(self, key: TaskId) -> bytes | None:
-        self.unindexed_keys.pop(key, None)
+        self.unprocessed_keys.pop(key, None)
         return self.registers.encoded.pop(key, None)
 
     # Paxos

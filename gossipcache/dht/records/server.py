@@ -48,6 +48,7 @@ from gossipcache.dht.records.mutations import (
     is_unauthorized_offer,
     may_replay,
 )
+from gossipcache.dht.records.name_table import NameTable
 from gossipcache.dht.records.offers import OfferTable
 from gossipcache.dht.records.proposer import (
     Proposer,
@@ -56,7 +57,6 @@ from gossipcache.dht.records.proposer import (
     make_quorum_lost_error,
 )
 from gossipcache.dht.records.reconfiguration import Reconfigurer, SchedulerView
-from gossipcache.dht.records.record_index import RecordIndex
 from gossipcache.dht.records.round_trips import MAX_ROUND_TRIP_S, RoundTripEstimator
 from gossipcache.dht.records.wal import WriteAheadLog
 from gossipcache.dht.ring import RECORD_REPLICAS, Ring
@@ -229,7 +229,7 @@ class RecordServer:
 
     def _reset_paxos_state(self) -> None:
         self.acceptor = Acceptor(self._me)
-        self._index = RecordIndex(self.acceptor, self._get_offer)
+        self._names = NameTable(self.acceptor, self._get_offer)
         self._log = WriteAheadLog(self._env, self._path, self._metrics, self.acceptor)
         self._proposer = Proposer(self.acceptor, self, self._env.rng)
         self._unreported_changes: list[TaskId] = []
@@ -254,7 +254,7 @@ class RecordServer:
             if self._is_journal_void or (is_alone and self._dependencies.is_first_join()):
                 self.acceptor.reset()
             self._is_journal_void = False
-            await self._update_index()
+            await self._update_names()
             self.is_loading = False
             async with trio.open_nursery() as self._nursery:
                 task_status.started()
@@ -429,10 +429,10 @@ class RecordServer:
                 self._repair_queue[key] = None
 
     async def _repair_loop(self) -> None:
-        """Index the names of new records, and rewrite queued records to all their replicas."""
+        """Collect the names of new records, and rewrite queued records to all their replicas."""
         while True:
             await trio.sleep(REPAIR_INTERVAL_S)
-            await self._update_index()
+            await self._update_names()
             await self._expire_offers()
             if not self.reconfigurer.is_stable:
                 self.trigger_reconfiguration()  # A Paxos response may have revealed a newer ring.
@@ -445,8 +445,8 @@ class RecordServer:
             # Failed repairs go to the back of the queue.
             self._enqueue_repairs(key for key in keys if key not in repaired)
 
-    async def _update_index(self) -> None:
-        while self._index.index_next_batch():
+    async def _update_names(self) -> None:
+        while self._names.process_next_batch():
             await trio.lowlevel.checkpoint()
 
     async def _purge_old_records(self) -> None:
@@ -455,7 +455,7 @@ class RecordServer:
         if now >= self._last_purge_at + PURGE_INTERVAL_S:
             self._last_purge_at = now
             cutoff_s = self._env.wall_time() - TOMBSTONE_RETENTION_S
-            keys = find_purgeable(self.acceptor, self._index.list_ended(cutoff_s), cutoff_s)
+            keys = find_purgeable(self.acceptor, self._names.list_ended(cutoff_s), cutoff_s)
             for start in range(0, len(keys), MAX_TASKS_PER_MESSAGE):
                 # Check again with the cluster time, because our own clock may be ahead.
                 await self._proposer.purge(
@@ -552,7 +552,7 @@ class RecordServer:
             return False
         if not self._offers.put(signed, epoch, sender, trio.current_time()):
             return False
-        self._index.add_name(signed.manifest)
+        self._names.add_name(signed.manifest)
         if not is_repeated:
             self._wake_watches(key)
             self._dependencies.on_changed(key)
@@ -571,8 +571,8 @@ class RecordServer:
         is_degraded = self.reconfigurer.is_degraded()
         if self._nursery is None or not (self.acceptor.state.is_ready or is_degraded):
             raise NotReady("scheduler is still loading its records")
-        await self._update_index()
-        page = self._index.list_page(
+        await self._update_names()
+        page = self._names.list_page(
             message, self._get_cluster_time(), self._dependencies.get_holders
         )
         offline = tuple(self.reconfigurer.list_offline_members()) if is_degraded else ()
@@ -612,17 +612,17 @@ class RecordServer:
     @property
     def has_index_members(self) -> bool:
         """Whether the local replica has a task with the retention "indexed"."""
-        return self._index.has_index_members
+        return self._names.has_index_members
 
     def list_tags(self, cid: str) -> tuple[str, ...]:
         """Return the tags of `cid` in the local replica.
 
-        To avoid blocking, this indexes only one batch. After a burst of writes, it may therefore
+        To avoid blocking, this processes only one batch. After a burst of writes, it may therefore
         miss some tasks.
         """
-        self._index.index_next_batch()
+        self._names.process_next_batch()
         message = ListTasksRequest(prefix=cid, after=None)
-        page = self._index.list_page(
+        page = self._names.list_page(
             message, self._get_cluster_time(), self._dependencies.get_holders
         )
         return tuple(task.name.tag for task in page.tasks if task.name.cid == cid)

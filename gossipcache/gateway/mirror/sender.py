@@ -128,7 +128,7 @@ class _RangeCopier:
     async def run(self) -> None:
         signed = await find_entry(self._sender.context, self._file.key)
         if signed is not None:
-            is_local = self._services.store.index.has_complete_blob(signed.blob_id)
+            is_local = self._services.store.catalog.has_complete_blob(signed.blob_id)
             try:
                 await self._copy_from_store(signed, "local" if is_local else "peer")
             except (IntegrityError, NodeUnreachable, NoSpace, TaskNotFound):

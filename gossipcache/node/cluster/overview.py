@@ -52,7 +52,7 @@ async def handle_status_request(
     metrics = services.metrics
     return StatusResponse(
         version=__version__,
-        store_bytes=services.store.index.used_bytes,
+        store_bytes=services.store.catalog.used_bytes,
         quota_bytes=services.store.quota.limit_bytes,
         disk_free_bytes=await measure_free_disk_bytes(services),
         send_rates=metrics.sent.list_rates(),

@@ -77,7 +77,7 @@ async def copy(services: NodeContext, request: CopyRequest) -> ImportResult:
             expires_at=old.expires_at if request.move else None,
             retention=old.retention if request.move and old.retention == "cache" else "keep",
         )
-        local = services.store.index.find_reference(source.task_id, source.blob_id)
+        local = services.store.catalog.find_reference(source.task_id, source.blob_id)
         item = Publication(
             manifest=manifest,
             content=source,

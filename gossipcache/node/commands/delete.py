@@ -67,7 +67,7 @@ async def delete_manifest(
     )
     services.audit.log_task_event("delete", signed.manifest)
     await services.env.workers.run(partial(services.store.add_deletions, [tombstone]))
-    version = services.store.index.get_known_version(signed.task_id)
+    version = services.store.catalog.get_known_version(signed.task_id)
     version = max(version, signed.manifest.generation)
     record = TaskRecord(None, tombstone, version, (), epoch=services.records.epoch)
     await services.reconciler.apply({signed.task_id: record})
@@ -110,7 +110,7 @@ async def _find_holders_and_offline_copies(
     # Query live holders first, so that one that dies in between appears in at least one response.
     known = await query_availability(services, task.manifest.cid, task.manifest.tag)
     holders = [holder.node_id for holder in found.online]
-    if services.node_id not in holders and services.store.index.get_references(task.task_id):
+    if services.node_id not in holders and services.store.catalog.get_references(task.task_id):
         holders.append(services.node_id)  # The local copy has not been announced yet.
     offline = {
         node: _describe_deleted_copy(services, node, "offline")
@@ -184,12 +184,12 @@ def _get_scheduler_start_times(services: NodeContext) -> frozenset[tuple[NodeId,
 
 
 async def _restore_lost_tombstones(services: NodeContext) -> None:
-    index, is_trusted = services.store.index, services.policy.trust.is_trusted(services.node_id)
-    latest = index.list_deleted_tasks()[-MAX_TOMBSTONES_CHECKED:]
+    catalog, is_trusted = services.store.catalog, services.policy.trust.is_trusted(services.node_id)
+    latest = catalog.list_deleted_tasks()[-MAX_TOMBSTONES_CHECKED:]
     records = await services.records.read_many(latest) if latest else {}
     for task_id, record in records.items():
         current = None if record is None else record.manifest
-        if current is None or current.manifest.generation > index.get_deleted_generation(task_id):
+        if current is None or current.manifest.generation > catalog.get_deleted_generation(task_id):
             continue
         tombstone = await services.env.workers.run(
             partial(services.store.read_tombstone, task_id, services.cluster.cluster_id)
@@ -232,9 +232,9 @@ async def _delete_local_copy(services: NodeContext, request: DeleteRequest) -> D
 
 def _is_intact(store: Store, blob_id: BlobId) -> bool:
     """Return whether our copy is complete. One that was touched from outside is verified first."""
-    with store.lease(blob_id):
+    with store.protect(blob_id):
         try:
             store.open(blob_id).close()
         except (IntegrityError, OSError):
             store.verify(blob_id)
-        return store.index.has_complete_blob(blob_id)
+        return store.catalog.has_complete_blob(blob_id)

@@ -200,14 +200,14 @@ class _DrainOperation:
         """The display names of the tasks that are left with fewer copies than they should have."""
 
     async def run(self) -> DrainResult:
-        index = self._services.store.index
+        catalog = self._services.store.catalog
         self._tracker.start_phase("draining", 0)
         self._failures.clear()
         # An import can add or replace a task during a pass.
         while references := [
             item
-            for item in filter(None, map(index.find_current, index.list_task_ids()))
-            if index.has_complete_blob(item.blob_id)
+            for item in filter(None, map(catalog.find_current, catalog.list_task_ids()))
+            if catalog.has_complete_blob(item.blob_id)
             and self.released.get(item.task_id) != item.generation
         ]:
             self._tracker.total_bytes += sum(item.size for item in references)
@@ -270,8 +270,8 @@ class _DrainOperation:
     async def _filter_current(self, references: Sequence[Reference]) -> list[Reference]:
         """Drop the references that the records show to be replaced, deleted or expired."""
         await self._services.reconciler.reconcile([item.task_id for item in references])
-        index = self._services.store.index
-        latest = ((item, index.find_current(item.task_id)) for item in references)
+        catalog = self._services.store.catalog
+        latest = ((item, catalog.find_current(item.task_id)) for item in references)
         return [new for old, new in latest if new is not None and new.generation == old.generation]
 
     async def _replicate(self, references: Sequence[Reference]) -> list[CopyGoal]:
@@ -331,12 +331,12 @@ async def find_unreplicated(services: NodeContext) -> UnreplicatedTasks:
 
     If this node is the only member, no tasks are reported.
     """
-    index = services.store.index
+    catalog = services.store.catalog
     references = services.list_unexpired() if list_storage_nodes(services) else []
     references = [
         item
         for item in references
-        if index.has_complete_blob(item.blob_id) and item.retention != "cache"
+        if catalog.has_complete_blob(item.blob_id) and item.retention != "cache"
     ]
     found: list[UnreplicatedTask] = []
     checked_count = 0

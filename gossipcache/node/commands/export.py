@@ -86,7 +86,7 @@ async def open_export(
             services, query, export, local=request.local, timeout_s=timeout_s
         )
     cause = f" while waiting for {tracker.waits_for}" if tracker.waits_for else ""
-    has_pieces = services.store.index.find_current(derive_task_id(query.cid, query.tag))
+    has_pieces = services.store.catalog.find_current(derive_task_id(query.cid, query.tag))
     raise TimedOut(
         f"cannot export {query.cid!r}: timed out after {timeout_s:g} s{cause}",
         "try again to resume the download" if has_pieces else None,
@@ -100,7 +100,7 @@ async def export_inline(
 
     Whatever needs a download, a file descriptor, a warning or an error is left to `open_export`.
     """
-    index = services.store.index
+    catalog = services.store.catalog
     plain = {
         n: item.task
         for n, item in enumerate(requests)
@@ -113,7 +113,7 @@ async def export_inline(
         reference, inline = resolution.reference, resolution.inline
         if reference is None or resolution.is_stale or reference.size > MAX_BATCHED_FILE_BYTES:
             continue
-        signed, blob = reference.signed, index.find_blob(reference.blob_id)
+        signed, blob = reference.signed, catalog.find_blob(reference.blob_id)
         if signed.manifest.kind != "file":
             continue
         if inline is not None:
@@ -122,7 +122,9 @@ async def export_inline(
             is_verified = signed.manifest.digest in blob.digests
             if is_verified or not requires_digest(resolution.query, signed):
                 cached[number] = reference
-    new = [item for item in cached.values() if not index.is_referenced(item.blob_id, item.task_id)]
+    new = [
+        item for item in cached.values() if not catalog.is_referenced(item.blob_id, item.task_id)
+    ]
     if new:
         with suppress(NoSpace):
             await store_references(services, new)
@@ -135,14 +137,14 @@ async def export_inline(
             if (data := contents.get(item.blob_id)) is not None:
                 download = DownloadResult({}, item.size)
                 found[number] = data, _build_result(services, item.signed, download)
-                index.touch(item.blob_id, services.records.clock.confirmed_time())
+                catalog.touch(item.blob_id, services.records.clock.confirmed_time())
     return found
 
 
 def _describe_inline(
     services: NodeContext, signed: SignedManifest, inline: InlineContent
 ) -> FetchResult:
-    is_cached = services.store.index.has_complete_blob(signed.blob_id)
+    is_cached = services.store.catalog.has_complete_blob(signed.blob_id)
     download = DownloadResult({inline.source: len(inline.data)}, 0, is_cached=is_cached)
     return _build_result(services, signed, download)
 
@@ -171,12 +173,12 @@ async def _fetch_and_open(
     services: NodeContext, request: FetchRequest, reference: Reference, tracker: ProgressTracker
 ) -> ExportHandle:
     """Get a blob into the store and open it, repairing any pieces that turn out to be corrupt."""
-    index, blob_id = services.store.index, reference.blob_id
+    catalog, blob_id = services.store.catalog, reference.blob_id
     received: Counter[NodeId] = Counter()
     device = None if request.link or request.sync else request.output_device
 
     async def fetch_and_open() -> ExportHandle:
-        if not index.has_complete_blob(blob_id):
+        if not catalog.has_complete_blob(blob_id):
             tracker.start_phase("export", reference.size)
         fetch = partial(
             fetch_blob,
@@ -198,11 +200,11 @@ async def _fetch_and_open(
         )
         return await _open_blob(services, request, reference.signed, result, tracker, needs_check)
 
-    with services.store.lease(blob_id):
+    with services.store.protect(blob_id):
         try:
             return await fetch_and_open()
         except IntegrityError:
-            blob = index.find_blob(blob_id)
+            blob = catalog.find_blob(blob_id)
             if request.local or blob is None:
                 raise
             if blob.state == "partial":
@@ -223,7 +225,7 @@ async def _open_blob(
     tracker: ProgressTracker,
     needs_check: bool,
 ) -> ExportHandle:
-    """Open a complete, leased blob. With `needs_check`, verify it through the returned file."""
+    """Open a complete, protected blob. With `needs_check`, verify it through the returned file."""
     store, manifest, blob_id = services.store, signed.manifest, signed.blob_id
     is_deferred = (
         needs_check and request.defer_verification and manifest.kind == "file" and not request.link
@@ -232,12 +234,12 @@ async def _open_blob(
         tracker.start_phase("verify", manifest.size)
 
     def open_blob(progress: Callable[[int], None]) -> ExportHandle:
-        if store.index.get_blob(blob_id).is_packed:
+        if store.catalog.get_blob(blob_id).is_packed:
             # The client gets a copy, because we cannot tell when it closes a descriptor.
             return ExportHandle(BytesFile(store.read_small(blob_id)), result)
         file = store.open_complete(blob_id)
         cleanup.callback(file.close)
-        mtime_ns = file.stat().mtime_ns  # This also opens all segments while we hold the lease.
+        mtime_ns = file.stat().mtime_ns  # This also opens all segments while the blob is protected.
         opened = replace(result, segments=tuple(map_segments(file)), verified_mtime_ns=mtime_ns)
         if needs_check:
             tree, new_worker = store.load_tree(blob_id), services.env.workers.serial_worker

@@ -138,7 +138,7 @@ class SubscriptionManager:
         return tuple(sorted(found, key=lambda entry: (entry.cid, entry.tag)))
 
     def _describe_subscription(self, entry: _Subscription) -> FollowedTask:
-        references = self._services.store.index.get_references(entry.task_id)
+        references = self._services.store.catalog.get_references(entry.task_id)
         if entry.state == "complete" and not references:
             return FollowedTask(entry.cid, entry.tag, "waiting", "")  # It was deleted a moment ago.
         return FollowedTask(
@@ -207,7 +207,7 @@ class SubscriptionManager:
         entry.state, entry.cause = "waiting" if current is None else "fetching", ""
         if record is None or current is None:
             return
-        is_cached = services.store.index.has_complete_blob(current.blob_id)
+        is_cached = services.store.catalog.has_complete_blob(current.blob_id)
         if services.is_draining and not is_cached:
             raise Busy("the node is being drained")
         reference = create_reference(current, record)
@@ -225,7 +225,7 @@ class SubscriptionManager:
         except NoSpace:
             older = [
                 item
-                for item in store.index.get_references(reference.task_id)
+                for item in store.catalog.get_references(reference.task_id)
                 if not (item.is_current or item.is_pending)
             ]
             excess_bytes = store.quota.get_excess_bytes(reference.size)

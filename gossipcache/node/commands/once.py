@@ -55,7 +55,7 @@ async def create_once(
         unavailable = reference = None
         try:
             reference, _ = await resolve(services, name)
-            if not services.store.index.has_complete_blob(reference.blob_id):
+            if not services.store.catalog.has_complete_blob(reference.blob_id):
                 await stat(services, name)
         except (QuorumLost, TaskNotFound):
             return None

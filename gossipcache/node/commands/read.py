@@ -258,8 +258,8 @@ class TaskReader:
             try:
                 await self._download.wait_for_piece(offset // size)
             except NodeUnreachable as error:
-                index = self._services.store.index
-                stored = index.find_reference(self.signed.task_id, self.signed.blob_id)
+                catalog = self._services.store.catalog
+                stored = catalog.find_reference(self.signed.task_id, self.signed.blob_id)
                 if self._was_current and stored is not None and not stored.is_current:
                     name = format_task_name(self._manifest.cid, self._manifest.tag)
                     raise Conflict(
@@ -279,12 +279,12 @@ class TaskReader:
             self._file
             and self._blob
             and self._download
-            and self._blob.location != store.index.get_blob(blob_id).location
+            and self._blob.location != store.catalog.get_blob(blob_id).location
         ):
             self._file.close()  # An import has completed the blob, in a new file.
             self._file = None
         if self._file is None or self._tree is None:
-            self._blob = store.index.get_blob(blob_id)
+            self._blob = store.catalog.get_blob(blob_id)
             if self._tree is None:
                 self._tree, self._file = store.open_with_tree(blob_id)
             else:
@@ -298,7 +298,7 @@ class TaskReader:
         inline: InlineContent | None,
         prefetch: bool,
     ) -> None:
-        """Lease the blob and join its download until `stack` is closed."""
+        """Protect the blob and join its download until `stack` is closed."""
         self._was_current = reference.is_current
         if inline is not None:
             self._buffer, self._needs_digest = memoryview(inline.data), False
@@ -322,7 +322,7 @@ class TaskReader:
             # wait would keep the caller from reporting a stall.
             with trio.move_on_after(MIN_REPORTED_STALL_S):
                 await self._download.wait_started()
-        blob = self._services.store.index.find_blob(reference.blob_id)
+        blob = self._services.store.catalog.find_blob(reference.blob_id)
         if blob is not None and self._manifest.digest in blob.digests:
             self._needs_digest = False
         if self._manifest.kind == "tree":
@@ -440,7 +440,7 @@ async def open_reader(
     started_at = trio.current_time()
 
     async def should_bypass_store(reference: Reference) -> bool:
-        if may_evict or services.store.index.find_blob(reference.blob_id) is not None:
+        if may_evict or services.store.catalog.find_blob(reference.blob_id) is not None:
             return False
         return not await has_space_for(services, reference.size)
 

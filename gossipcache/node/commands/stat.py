@@ -179,7 +179,7 @@ def _is_cached_locally(
     known = signed or find_local(services, query)
     if known is None:
         return False
-    return services.store.index.has_complete_blob(known.blob_id) or (
+    return services.store.catalog.has_complete_blob(known.blob_id) or (
         signed is not None and signed.manifest.size == 0
     )
 
@@ -264,11 +264,11 @@ def build_stat_result(
 
 
 def _describe_local_copy(services: NodeContext, signed: SignedManifest) -> LocalCopy:
-    index = services.store.index
-    reference = index.find_reference(signed.task_id, signed.blob_id)
+    catalog = services.store.catalog
+    reference = catalog.find_reference(signed.task_id, signed.blob_id)
     if reference is None:
         return LocalCopy(present=False, complete=False, pinned=False)
-    is_complete = index.has_complete_blob(signed.blob_id)
+    is_complete = catalog.has_complete_blob(signed.blob_id)
     return LocalCopy(present=True, complete=is_complete, pinned=reference.is_pinned)
 
 

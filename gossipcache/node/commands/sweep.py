@@ -62,8 +62,8 @@ async def sweep_loop(services: NodeContext) -> None:
 
 async def sweep_and_collect_garbage(services: NodeContext, dry_run: bool = False) -> GcResult:
     """Run the `gc` command. The result counts only what is removed from this node."""
-    index = services.store.index
-    references = map(index.find_current, index.indexed_tasks)
+    catalog = services.store.catalog
+    references = map(catalog.find_current, catalog.indexed_tasks)
     sizes = {reference.task_id: reference.size for reference in references if reference}
     digests: list[str] = []
     if sizes or services.records.has_local_members():
@@ -81,7 +81,7 @@ async def sweep_and_collect_garbage(services: NodeContext, dry_run: bool = False
 
 async def sweep_for_space(services: NodeContext) -> None:
     """Sweep for a write that would otherwise fail, if this node stores any members."""
-    if services.store.index.indexed_tasks:
+    if services.store.catalog.indexed_tasks:
         await _try_sweep(services, WRITE_SWEEP_TIMEOUT_S)
 
 

@@ -108,10 +108,10 @@ async def handle_availability_request(
 
 
 def _has_blob(services: NodeContext, task_id: TaskId, blob_id: BlobId) -> bool:
-    index = services.store.index
-    blob = index.find_blob(blob_id)
+    catalog = services.store.catalog
+    blob = catalog.find_blob(blob_id)
     # A blob that still has to be verified counts, because it is probably intact.
-    return blob is not None and blob.state != "partial" and index.is_referenced(blob_id, task_id)
+    return blob is not None and blob.state != "partial" and catalog.is_referenced(blob_id, task_id)
 
 
 async def query_availability(services: NodeContext, cid: str, tag: str) -> AvailabilityResponse:
@@ -245,7 +245,7 @@ async def check_not_evicted(services: NodeContext, signed: SignedManifest) -> No
     The record outlives such content, and a build tool should not wait for a download to stall.
     """
     manifest = signed.manifest
-    if manifest.retention != "cache" or services.store.index.has_complete_blob(signed.blob_id):
+    if manifest.retention != "cache" or services.store.catalog.has_complete_blob(signed.blob_id):
         return
     age_s = max(0.0, services.records.clock.now() - manifest.generation / 1000)
     deadline = trio.current_time() + CACHE_ANNOUNCE_DELAY_S - age_s
@@ -387,7 +387,7 @@ async def list_unavailable_copies(
     causes = {fault.parent: fault.cause for fault in faults}
     pieces = {info.node_id: info.pieces for info in holders if info.node_id != services.node_id}
     copies = []
-    blob = services.store.index.find_blob(signed.blob_id)
+    blob = services.store.catalog.find_blob(signed.blob_id)
     if blob is not None and blob.state == "partial" and blob.has_lost_pieces:
         copies.append(_describe_corrupt_copy("this node"))
     nodes = list(dict.fromkeys((*pieces, *causes)))

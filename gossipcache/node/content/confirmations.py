@@ -177,7 +177,7 @@ async def handle_confirm_copies(
     store = services.store
 
     def find_copy(task_id: bytes, manifest_hash: bytes) -> BlobId | None:
-        for item in store.index.get_references(TaskId(task_id)):
+        for item in store.catalog.get_references(TaskId(task_id)):
             if item.is_current and item.manifest_hash == manifest_hash:
                 return item.blob_id
         return None
@@ -186,7 +186,7 @@ async def handle_confirm_copies(
         found = set()
         for blob_id in filter(None, (find_copy(*task) for task in request.tasks)):
             # Opening a blob reveals whether its files were removed or modified from outside.
-            with suppress(GossipcacheError, OSError), store.lease(blob_id):
+            with suppress(GossipcacheError, OSError), store.protect(blob_id):
                 store.open(blob_id).close()
                 found.add(blob_id)
         return found
@@ -198,7 +198,7 @@ async def handle_confirm_copies(
             return "missing"
         if blob_id in evicting:
             return "evicting"
-        blob = store.index.find_blob(blob_id)
+        blob = store.catalog.find_blob(blob_id)
         is_reliable = blob is not None and blob.state == "complete" and not blob.is_borrowed
         return "confirmed" if is_reliable else "missing"
 

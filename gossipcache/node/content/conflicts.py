@@ -47,7 +47,7 @@ async def keep_conflicts(services: NodeContext) -> None:
     """Copy the references whose replay was refused, and then release them."""
     reconciler = services.reconciler
     for key in [key for key, is_due in reconciler.conflicts.items() if is_due]:
-        reference = services.store.index.find_reference(*key)
+        reference = services.store.catalog.find_reference(*key)
         if reference is not None and reference.is_provisional:
             try:
                 await _keep_conflict(services, reference)

@@ -73,7 +73,7 @@ async def evict_for(services: NodeContext, size_bytes: int, *, is_wanted: bool =
         return
     eviction = _Eviction(services, size_bytes)
     await eviction.measure_disk()
-    if not eviction.wanted_bytes or size_bytes > store.index.used_bytes + eviction.free_bytes:
+    if not eviction.wanted_bytes or size_bytes > store.catalog.used_bytes + eviction.free_bytes:
         return
     if not eviction.required_bytes and trio.current_time() < services.eviction_retry_at:
         return
@@ -94,16 +94,16 @@ async def evict_for_directory(
         partial(services.store.measure_download, manifest, tree),
         services.env.workers.run,
     )
-    with ExitStack() as leases:
-        size_bytes = await run(partial(measure, leases))
+    with ExitStack() as protections:
+        size_bytes = await run(partial(measure, protections))
         # The old version would be evicted first, although it may save most of the download.
         if size_bytes <= manifest.size // 2:
             await evict_for(services, size_bytes)
     requested_bytes = 0
     while size_bytes > requested_bytes:  # We need more if a shared segment has been evicted.
         await evict_for(services, requested_bytes := size_bytes, is_wanted=is_wanted)
-        with ExitStack() as leases:
-            size_bytes = await run(partial(measure, leases))
+        with ExitStack() as protections:
+            size_bytes = await run(partial(measure, protections))
 
 
 async def has_space_for(services: NodeContext, size_bytes: int) -> bool:
@@ -131,8 +131,8 @@ async def collect_garbage(
 
     If `is_exhaustive`, every blob is considered rather than a sample.
     """
-    index = services.store.index
-    if index.has_expiring_tasks or index.superseded_tasks or services.config.store.idle_ttl_s:
+    catalog = services.store.catalog
+    if catalog.has_expiring_tasks or catalog.superseded_tasks or services.config.store.idle_ttl_s:
         with suppress(TimedOut):
             await services.records.sync_clock(RPC_TIMEOUT_S)
     eviction = _Eviction(services, 0, dry_run=dry_run, is_exhaustive=is_exhaustive)
@@ -145,7 +145,7 @@ async def collect_garbage(
 def _list_retained_members(services: NodeContext) -> list[frozenset[TaskId]]:
     """Return the members of each index that is still pinned or followed, and forget the others."""
     for task_id in list(services.index_members):
-        references = services.store.index.get_references(task_id)
+        references = services.store.catalog.get_references(task_id)
         if not any(item.is_pinned or services.reconciler.is_followed(item) for item in references):
             del services.index_members[task_id]
     return list(services.index_members.values())
@@ -164,7 +164,7 @@ class _Eviction:
     ) -> None:
         self._services = services
         self._store = services.store
-        self._index = services.store.index
+        self._catalog = services.store.catalog
         self._size_bytes = size_bytes
         self._dry_run = dry_run
         self._is_exhaustive = is_exhaustive
@@ -226,7 +226,7 @@ class _Eviction:
     async def _remove_expired(self) -> None:
         """Remove expired references. If the space is for some content, stop once that fits."""
         now_s = self._services.records.clock.confirmed_time()
-        task_ids = self._index.list_expiring_tasks(now_s)
+        task_ids = self._catalog.list_expiring_tasks(now_s)
         for start in range(0, len(task_ids), BATCH_SIZE):
             batch = task_ids[start : start + BATCH_SIZE]
             has_quorum = await self._reconcile_due(batch, lambda item: item.is_expired(now_s))
@@ -239,7 +239,7 @@ class _Eviction:
 
         while True:
             count_before = len(self.removed)
-            await self._reconcile_due(self._draw(self._index.superseded_tasks), is_due)
+            await self._reconcile_due(self._draw(self._catalog.superseded_tasks), is_due)
             if self._is_exhaustive or len(self.removed) == count_before:
                 return
 
@@ -250,21 +250,21 @@ class _Eviction:
 
         It reads the records first, because we may have missed a renewal or a rollback.
         """
-        index = self._index
-        due = [item for key in task_ids for item in index.get_references(key) if is_due(item)]
-        blobs = {item.blob_id: index.find_blob(item.blob_id) for item in due}
+        catalog = self._catalog
+        due = [item for key in task_ids for item in catalog.get_references(key) if is_due(item)]
+        blobs = {item.blob_id: catalog.find_blob(item.blob_id) for item in due}
         if due and not self._dry_run:
             names = list({item.task_id: None for item in due})
             if not await self._services.reconciler.reconcile(names, RPC_TIMEOUT_S):
                 return False
         for item in due:
-            if self._dry_run or not index.is_referenced(item.blob_id, item.task_id):
+            if self._dry_run or not catalog.is_referenced(item.blob_id, item.task_id):
                 self.removed[item.task_id] = None
         for blob in filter(None, blobs.values()):
             if self._dry_run:
-                is_freed = all(map(is_due, index.list_referrers(blob.blob_id)))
+                is_freed = all(map(is_due, catalog.list_referrers(blob.blob_id)))
             else:
-                is_freed = index.find_blob(blob.blob_id) is None
+                is_freed = catalog.find_blob(blob.blob_id) is None
             if is_freed and blob.blob_id not in self._evicted:
                 self._count_evicted(blob)
         return True
@@ -272,30 +272,30 @@ class _Eviction:
     def _count_evicted(self, blob: Blob) -> None:
         self._evicted.add(blob.blob_id)
         self.refused.discard(blob.blob_id)
-        size_bytes = self._index.count_own_bytes(blob)
+        size_bytes = self._catalog.count_own_bytes(blob)
         self.freed_bytes += size_bytes
         self.free_bytes += 0 if blob.link else size_bytes  # A link keeps the blocks allocated.
 
     async def _sample(self, eviction_class: _Class) -> list[BlobId]:
         """Return blobs that are likely to belong to a class."""
-        index = self._index
+        catalog = self._catalog
         match eviction_class:
             case _Class.INCOMPLETE:
-                return self._draw(index.incomplete_blobs)
+                return self._draw(catalog.incomplete_blobs)
             case _Class.SUPERSEDED:
-                task_ids = self._draw(index.superseded_tasks)
+                task_ids = self._draw(catalog.superseded_tasks)
             case _Class.CACHE | _Class.LAST_CACHE:
-                task_ids = self._draw(index.cache_tasks)
+                task_ids = self._draw(catalog.cache_tasks)
             case _Class.SPARE if self._is_exhaustive:
-                task_ids = index.list_task_ids()
+                task_ids = catalog.list_task_ids()
             case _Class.SPARE:
                 task_ids = await self._sample_spare()
-        return [item.blob_id for task_id in task_ids for item in index.get_references(task_id)]
+        return [item.blob_id for task_id in task_ids for item in catalog.get_references(task_id)]
 
     async def _sample_spare(self) -> list[TaskId]:
         task_ids = await self._services.announcer.sample_spare(RPC_TIMEOUT_S)
         # The schedulers name an original only if its record has changed, so it may be obsolete.
-        references = filter(None, map(self._index.find_current, task_ids))
+        references = filter(None, map(self._catalog.find_current, task_ids))
         originals = [item.task_id for item in references if item.is_original]
         if originals:
             await self._services.reconciler.reconcile(originals, RPC_TIMEOUT_S)
@@ -311,37 +311,37 @@ class _Eviction:
         self, candidates: Sequence[BlobId], eviction_class: _Class, idle_before_s: float
     ) -> bool:
         """Evict candidates until there is enough space, and return whether any was evicted."""
-        index, count_before = self._index, len(self._evicted)
+        catalog, count_before = self._catalog, len(self._evicted)
         blobs = [
             blob
-            for blob in filter(None, map(index.find_blob, candidates))
+            for blob in filter(None, map(catalog.find_blob, candidates))
             if self._plan_removals(blob, eviction_class) is not None
         ]
-        blobs.sort(key=lambda blob: (index.get_last_use(blob), blob.blob_id), reverse=True)
+        blobs.sort(key=lambda blob: (catalog.get_last_use(blob), blob.blob_id), reverse=True)
         while blobs:
             batch: list[Blob] = []
             missing_bytes = self._count_missing_bytes(eviction_class)
             while blobs and len(batch) < BATCH_SIZE:
-                is_idle = index.get_last_use(blobs[-1]) <= idle_before_s
+                is_idle = catalog.get_last_use(blobs[-1]) <= idle_before_s
                 if missing_bytes <= 0 and not is_idle:
                     break
                 blob = blobs.pop()
                 if is_idle or blob.disk_bytes:
                     batch.append(blob)
-                    missing_bytes -= index.count_own_bytes(blob)
+                    missing_bytes -= catalog.count_own_bytes(blob)
             if not batch:
                 break
             await self._evict_batch(batch, eviction_class)
         return len(self._evicted) > count_before
 
     async def _evict_batch(self, blobs: Sequence[Blob], eviction_class: _Class) -> None:
-        services, index = self._services, self._index
-        names = [item.task_id for blob in blobs for item in index.list_referrers(blob.blob_id)]
+        services, catalog = self._services, self._catalog
+        names = [item.task_id for blob in blobs for item in catalog.list_referrers(blob.blob_id)]
         # We may have missed a rollback, a renewal or a deletion.
         records = await services.reconciler.reconcile(list(dict.fromkeys(names)), RPC_TIMEOUT_S)
         plans: dict[BlobId, dict[Reference, _Removal]] = {}
         for seen in blobs:
-            blob = index.find_blob(seen.blob_id)
+            blob = catalog.find_blob(seen.blob_id)
             if blob is None:
                 self._count_evicted(seen)
                 continue
@@ -367,7 +367,7 @@ class _Eviction:
             await self.measure_disk()
 
     async def _remove_blobs(self, plans: dict[BlobId, dict[Reference, _Removal]]) -> list[BlobId]:
-        """Remove the blobs that have not been leased or changed since, and return them."""
+        """Remove the blobs that have not been protected or changed since, and return them."""
         removals = {
             blob_id: [(item, removal.reason) for item, removal in plan.items()]
             for blob_id, plan in plans.items()
@@ -382,10 +382,10 @@ class _Eviction:
         self, blob: Blob, eviction_class: _Class
     ) -> dict[Reference, _Removal] | None:
         """Return the terms for removing each reference to a blob, or None if the blob must stay."""
-        if self._index.is_leased(blob.blob_id) or blob.state == "written":
+        if self._catalog.is_protected(blob.blob_id) or blob.state == "written":
             return None
         plan = {}
-        for item in self._index.list_referrers(blob.blob_id):
+        for item in self._catalog.list_referrers(blob.blob_id):
             removal = self._plan_removal(blob, item, eviction_class)
             if removal is None:
                 return None

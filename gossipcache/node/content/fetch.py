@@ -1,6 +1,6 @@
 """The read path: resolve a name to a blob, and get that blob onto this node.
 
-A name is resolved once. After that, a read involves only the blob, which it holds a lease on, so
+A name is resolved once. After that, a read involves only the blob, which it protects, so
 replacing the name cannot affect it.
 """
 
@@ -94,15 +94,15 @@ async def resolve_many(
     With `local`, only content that is fully cached is selected. With `fetch_inline`, small content
     is requested concurrently with the records, and stored if there is space.
     """
-    index = services.store.index
+    catalog = services.store.catalog
     resolutions = [Resolution(query, derive_task_id(query.cid, query.tag)) for query in queries]
     for item in resolutions:
         item.reference = _find_immutable(services, item)
     unresolved = [item for item in resolutions if item.reference is None]
     task_ids = [item.task_id for item in unresolved]
     if local:
-        task_ids = [task_id for task_id in task_ids if index.get_references(task_id)]
-    if local or all(map(index.find_current, task_ids)):
+        task_ids = [task_id for task_id in task_ids if catalog.get_references(task_id)]
+    if local or all(map(catalog.find_current, task_ids)):
         timeout_s = min(timeout_s, services.config.records.request_timeout_s)
 
     async def read_records() -> None:
@@ -110,7 +110,7 @@ async def resolve_many(
         wanted = set(task_ids)
         for item in unresolved:
             item.record, item.has_response = records.get(item.task_id), item.task_id in records
-            if not item.has_response and (known := index.get_known_version(item.task_id)):
+            if not item.has_response and (known := catalog.get_known_version(item.task_id)):
                 # Our references may reflect a version whose content we do not have.
                 cached = services.records.get_cached(item.task_id)
                 item.record = cached if cached and cached.version >= known else None
@@ -148,7 +148,9 @@ async def resolve(
         inline_wait_s=INLINE_WAIT_S,
     )
     # A cached name waits only briefly for a quorum, so it must not share a batch with others.
-    is_cached = services.store.index.find_current(derive_task_id(query.cid, query.tag)) is not None
+    is_cached = (
+        services.store.catalog.find_current(derive_task_id(query.cid, query.tag)) is not None
+    )
     key = ("resolve", local, fetch_inline, timeout_s, is_cached)
     found = await services.batcher.submit(key, resolve_batch, query)
     if not local and found.reference is None and _is_unknown(found.record):
@@ -207,7 +209,7 @@ async def read_record(
         record = await services.records.read(task_id, timeout_s=timeout_s)
     if record is not None and record.is_degraded:
         _accept_stale_read(query, record)
-    elif any(item.is_provisional for item in services.store.index.get_references(task_id)):
+    elif any(item.is_provisional for item in services.store.catalog.get_references(task_id)):
         await services.reconciler.reconcile([task_id], timeout_s)  # The quorum has just returned.
         record = await services.records.read(task_id, timeout_s=timeout_s)
     return record
@@ -229,7 +231,7 @@ async def read_manifest(
 
 def find_local(services: NodeContext, query: TaskQuery) -> Reference | None:
     """Return the current local reference that matches `query`, without reading the record."""
-    current = services.store.index.find_current(derive_task_id(query.cid, query.tag))
+    current = services.store.catalog.find_current(derive_task_id(query.cid, query.tag))
     return current if current is not None and _matches(query, current, None) else None
 
 
@@ -245,12 +247,12 @@ def _find_immutable(services: NodeContext, resolution: Resolution) -> Reference 
     """Return the local reference for a query whose answer no replace can change."""
     query, task_id = resolution.query, resolution.task_id
     if query.blob_id is not None:
-        for item in services.store.index.get_references(task_id):
+        for item in services.store.catalog.get_references(task_id):
             if item.is_published_version and _matches(query, item, None):
                 return item
     elif is_digest_cid(query.cid) and services.announcer.is_confirmed(task_id):
         current = find_local(services, query)  # A replica would have reported its deletion.
-        blob = services.store.index.find_blob(current.blob_id) if current else None
+        blob = services.store.catalog.find_blob(current.blob_id) if current else None
         is_partitioned = any(m.is_dead and m.is_scheduler for m in services.membership.members())
         if current and blob and current.expires_at is None and query.cid in blob.digests:
             return None if is_partitioned or current.is_provisional else current
@@ -262,8 +264,8 @@ def _select_reference(
 ) -> Reference | None:
     """Choose the content for a query, after its record has been applied."""
     query, task_id, record = resolution.query, resolution.task_id, resolution.record
-    index, now_s = services.store.index, services.records.clock.confirmed_time()
-    references = index.get_references(task_id)
+    catalog, now_s = services.store.catalog, services.records.clock.confirmed_time()
+    references = catalog.get_references(task_id)
     recorded = list(_iter_recorded(services, query, record))
     # Our current reference may be newer than the record. It may also be older, if a slow download
     # has just added it.
@@ -279,8 +281,10 @@ def _select_reference(
     elif local or query.digest is not None:
         candidates += filter(services.reconciler.is_followed, references)
     for item in candidates:
-        is_gone = item.is_expired(now_s) or item.generation <= index.get_deleted_generation(task_id)
-        is_missing = local and not index.has_complete_blob(item.blob_id)
+        is_gone = item.is_expired(now_s) or item.generation <= catalog.get_deleted_generation(
+            task_id
+        )
+        is_missing = local and not catalog.has_complete_blob(item.blob_id)
         if not (is_gone or is_missing) and _matches(query, item, record):
             return item
     return None
@@ -316,8 +320,8 @@ async def _fetch_inline_during(
     wait_s: float,
 ) -> None:
     """Run `read_records`, and fetch and store the small content that it selects."""
-    index = services.store.index
-    guessed = {item.task_id: None for item in resolutions if not index.find_current(item.task_id)}
+    catalog = services.store.catalog
+    guessed = {item.task_id: None for item in resolutions if not catalog.find_current(item.task_id)}
     missing: list[tuple[Resolution, Reference]] = []
 
     async def collect(fetch: InlineFetch, wanted: Sequence[tuple[Resolution, Reference]]) -> None:
@@ -335,7 +339,7 @@ async def _fetch_inline_during(
             if (reference := item.reference) is not None
             and reference.is_current
             and is_inline_size(reference)
-            and not index.has_complete_blob(reference.blob_id)
+            and not catalog.has_complete_blob(reference.blob_id)
         )
         await collect(early, [pair for pair in missing if pair[0].task_id in guessed])
 
@@ -387,7 +391,9 @@ async def store_references(
     services: NodeContext, references: Sequence[Reference], blobs: Iterable[NewBlob] = ()
 ) -> dict[int, GossipcacheError]:
     """Call `Store.commit`, and announce the result."""
-    linked = [item.blob_id for item in references if services.store.index.is_borrowed(item.blob_id)]
+    linked = [
+        item.blob_id for item in references if services.store.catalog.is_borrowed(item.blob_id)
+    ]
     with trio.CancelScope(shield=True):
         errors = await services.env.workers.run(partial(services.store.commit, references, blobs))
         services.reconciler.announce([item.task_id for item in references])
@@ -411,15 +417,15 @@ async def open_blob(
     source: NodeId | None = None,
     output_device: int | None = None,
 ) -> AsyncIterator[DownloadHandle | None]:
-    """Lease a blob, store `reference`, and yield the blob's download, or None if it is complete.
+    """Protect a blob, store `reference`, and yield the blob's download, or None if it is complete.
 
     `needs_digest` hashes the content as it arrives, for `verify_digest`. With `needs_sync`, a blob
     counts as complete only if it is durable. Without `may_evict`, only free space is used. For the
     other options, see `evict_for` and `DownloadManager.join`.
     """
-    index, blob_id = services.store.index, reference.blob_id
-    with services.store.lease(blob_id), ExitStack() as patch_leases:
-        index.touch(blob_id, services.records.clock.confirmed_time())
+    catalog, blob_id = services.store.catalog, reference.blob_id
+    with services.store.protect(blob_id), ExitStack() as patch_protections:
+        catalog.touch(blob_id, services.records.clock.confirmed_time())
         on_progress = partial(report_progress, services, tracker)
         if services.store.is_detached(blob_id):
             # A user may modify these files at any time, so wait for the store's own copy. If that
@@ -427,10 +433,10 @@ async def open_blob(
             with suppress(IntegrityError, NoSpace):
                 async with services.downloads.join(reference, on_progress=on_progress) as download:
                     await download.wait_durable()
-        blob = index.find_blob(blob_id)
+        blob = catalog.find_blob(blob_id)
         if blob is not None and (blob.state == "complete" if needs_sync else blob.is_complete):
-            if not index.is_referenced(blob_id, reference.task_id):
-                with suppress(NoSpace):  # The lease suffices for reading.
+            if not catalog.is_referenced(blob_id, reference.task_id):
+                with suppress(NoSpace):  # The protection suffices for reading.
                     for error in (await store_references(services, [reference])).values():
                         raise error
             yield None
@@ -438,7 +444,7 @@ async def open_blob(
         patch_sources = await fetch_patches(
             services,
             reference,
-            patch_leases,
+            patch_protections,
             on_progress,
             fetch_all=fetch_all,
             may_evict=may_evict,
@@ -446,7 +452,7 @@ async def open_blob(
             tracker=tracker,
         )
         manifest, reclaim_space = reference.signed.manifest, None
-        needs_eviction = may_evict and index.find_blob(blob_id) is None
+        needs_eviction = may_evict and catalog.find_blob(blob_id) is None
         if needs_eviction and manifest.segments:  # Only the digest tree tells which ones we have.
             reclaim_space = partial(evict_for_directory, services, manifest, is_wanted=is_wanted)
         elif needs_eviction:
@@ -480,7 +486,7 @@ async def fetch_blob(
     output_device: int | None = None,
 ) -> DownloadResult:
     """Get a whole blob into the store, and verify its digest if required or if that is its name."""
-    was_cached = services.store.index.has_complete_blob(reference.blob_id)
+    was_cached = services.store.catalog.has_complete_blob(reference.blob_id)
     async with open_blob(
         services,
         reference,
@@ -507,9 +513,9 @@ def requires_digest(query: TaskQuery, signed: SignedManifest) -> bool:
 
 
 async def verify_digest(services: NodeContext, signed: SignedManifest) -> None:
-    """Raise `IntegrityError` unless a complete, leased blob has the digest that `signed` claims."""
+    """Raise `IntegrityError` unless a protected blob has the digest that `signed` claims."""
     manifest, store = signed.manifest, services.store
-    if manifest.digest in store.index.get_blob(signed.blob_id).digests:
+    if manifest.digest in store.catalog.get_blob(signed.blob_id).digests:
         return
     verify = partial(services.env.workers.run, partial(store.verify_digest, manifest))
     with suppress(IntegrityError):

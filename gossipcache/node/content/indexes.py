@@ -58,7 +58,7 @@ async def read_document(services: NodeContext, query: TaskQuery, *, local: bool 
         check_index_size(reference.size)
         if inline is not None:
             return inline.data
-        with services.store.lease(reference.blob_id):
+        with services.store.protect(reference.blob_id):
             try:
                 await fetch_blob(services, reference, needs_sync=False)
             except NoSpace:  # A sweep is needed most when the store is full.
@@ -221,7 +221,7 @@ async def retain_members(services: NodeContext, reference: Reference) -> int:
 
 async def load_retained_members(services: NodeContext) -> None:
     """Find the members of the pinned and followed indexes after a restart."""
-    for item in services.store.index.iter_current():
+    for item in services.store.catalog.iter_current():
         is_kept = item.is_pinned or services.reconciler.is_followed(item)
         if is_kept and item.signed.manifest.kind == "index":
             with suppress(GossipcacheError):

@@ -243,16 +243,16 @@ async def handle_inline_request(
 def _select_page(
     services: NodeContext, request: InlineContentRequest
 ) -> list[tuple[bytes, Reference | None]]:
-    index, remaining_bytes = services.store.index, MAX_INLINE_CONTENT_BYTES
+    catalog, remaining_bytes = services.store.catalog, MAX_INLINE_CONTENT_BYTES
     page: list[tuple[bytes, Reference | None]] = []
     for key in request.ids:
         if request.by_task:
-            reference = index.find_current(TaskId(key))
+            reference = catalog.find_current(TaskId(key))
         else:
-            reference = index.find_referrer(BlobId(key))
+            reference = catalog.find_referrer(BlobId(key))
         if reference is not None and not (
             reference.size <= MAX_INLINE_CONTENT_BYTES
-            and index.has_complete_blob(reference.blob_id)
+            and catalog.has_complete_blob(reference.blob_id)
             and not reference.is_expired(services.records.clock.confirmed_time())
         ):
             reference = None

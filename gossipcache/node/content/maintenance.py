@@ -49,11 +49,11 @@ SCRUB_BYTES_PER_S = 2**20
 
 def list_tasks(services: NodeContext) -> tuple[LocalTask, ...]:
     """Describe the current content of each stored task, sorted by cid and tag."""
-    index = services.store.index
+    catalog = services.store.catalog
     tasks = [
-        _describe_task(item, blob, index.get_last_use(blob))
+        _describe_task(item, blob, catalog.get_last_use(blob))
         for item in services.list_unexpired()
-        if (blob := index.find_blob(item.blob_id)) is not None
+        if (blob := catalog.find_blob(item.blob_id)) is not None
     ]
     return tuple(sorted(tasks, key=attrgetter("cid", "tag")))
 
@@ -77,11 +77,11 @@ def _describe_task(reference: Reference, blob: Blob, last_use: float) -> LocalTa
 
 async def look_up(services: NodeContext, hex_ids: Sequence[str]) -> StoreLookup:
     """Report which of these tasks are stored, and which others were deleted."""
-    index, task_ids = services.store.index, [TaskId(bytes.fromhex(text)) for text in hex_ids]
+    catalog, task_ids = services.store.catalog, [TaskId(bytes.fromhex(text)) for text in hex_ids]
     digests, superseded = dict[str, str](), dict[str, tuple[str, ...]]()
     for task_id in task_ids:
-        for item in index.get_references(task_id):
-            if item.state != "patch" and index.has_complete_blob(item.blob_id):
+        for item in catalog.get_references(task_id):
+            if item.state != "patch" and catalog.has_complete_blob(item.blob_id):
                 key, digest = task_id.hex(), item.signed.manifest.digest
                 if item.is_current:
                     digests[key] = digest
@@ -140,7 +140,7 @@ def _get_names(reference: Reference) -> tuple[str, str, str]:
 async def _find_lost_pieces(services: NodeContext, blob_id: BlobId) -> tuple[int, ...]:
     """Verify a blob, and return its corrupt pieces, including those found earlier."""
     corrupt = await drop_corrupt_pieces(services, blob_id)
-    blob = services.store.index.find_blob(blob_id)
+    blob = services.store.catalog.find_blob(blob_id)
     if blob is not None and blob.state == "partial" and blob.has_lost_pieces:
         return tuple(blob.have.missing())
     return corrupt
@@ -160,7 +160,7 @@ async def gc_loop(services: NodeContext) -> None:
     """Collect garbage and save the store's bookkeeping periodically, until cancelled."""
     store, run = services.store, services.env.workers.run
     compacted_at = -math.inf
-    if store.index.used_bytes:
+    if store.catalog.used_bytes:
         with suppress(GossipcacheError):  # Uses are not recorded until the time is known.
             await services.records.sync_clock(RECORD_TIMEOUT_S)
     while True:
@@ -181,7 +181,7 @@ async def cleanup_loop(services: NodeContext) -> None:
     retry_at: dict[BlobId, float] = {}
     while True:
         for blob_id in list(store.unsynced):
-            with suppress(GossipcacheError, OSError), store.lease(blob_id):
+            with suppress(GossipcacheError, OSError), store.protect(blob_id):
                 await run(partial(store.sync_download, blob_id))
                 services.reconciler.announce_blob(blob_id)
         if store.has_garbage:
@@ -190,12 +190,16 @@ async def cleanup_loop(services: NodeContext) -> None:
         retry_at = {blob_id: at for blob_id, at in retry_at.items() if now < at}
         suspects = [
             blob
-            for blob in filter(None, map(store.index.find_blob, list(store.index.incomplete_blobs)))
+            for blob in filter(
+                None, map(store.catalog.find_blob, list(store.catalog.incomplete_blobs))
+            )
             if blob.state == "suspect" and blob.blob_id not in retry_at
         ]
         retry_at |= {blob.blob_id: now + services.config.store.gc_interval_s for blob in suspects}
         await for_each_concurrent(suspects, partial(_scrub, services), limit=MAX_CONCURRENT_REPAIRS)
-        retry_at = {key: at for key, at in retry_at.items() if key in store.index.incomplete_blobs}
+        retry_at = {
+            key: at for key, at in retry_at.items() if key in store.catalog.incomplete_blobs
+        }
         await trio.sleep(POLL_INTERVAL_S)
 
 
@@ -213,14 +217,16 @@ async def scrub_loop(services: NodeContext) -> None:
 
 def _find_unverified_blobs(store: Store, before_s: float) -> list[Blob]:
     """Return the blobs that were last verified before `before_s`, oldest first. This blocks."""
-    blobs = store.index.iter_blobs()
+    blobs = store.catalog.iter_blobs()
     due = (blob for blob in blobs if blob.verified_at < before_s and blob.state != "suspect")
     return heapq.nsmallest(MAX_SCRUBBED_PER_SCAN, due, key=attrgetter("verified_at"))
 
 
 async def _scrub(services: NodeContext, blob: Blob) -> None:
     corrupt = await result_or_error(partial(drop_corrupt_pieces, services, blob.blob_id))
-    names = [item for item in services.store.index.list_referrers(blob.blob_id) if item.is_current]
+    names = [
+        item for item in services.store.catalog.list_referrers(blob.blob_id) if item.is_current
+    ]
     fields: dict[str, object] = {"task": names[0].task_id} if names else {}
     if isinstance(corrupt, GossipcacheError):
         _log.warning(

@@ -32,7 +32,7 @@ async def migrate_local_tasks(services: NodeContext) -> list[TaskId]:
         return []
     # Searching the encoded manifest is much faster than decoding it.
     foreign = [
-        item.task_id for item in store.index.iter_current() if cluster_id not in item.payload
+        item.task_id for item in store.catalog.iter_current() if cluster_id not in item.payload
     ]
     if not foreign:
         return []
@@ -41,7 +41,7 @@ async def migrate_local_tasks(services: NodeContext) -> list[TaskId]:
     generation = services.records.next_version() + CLOCK_MARGIN_MS
 
     def migrate(reference: Reference) -> Reference | RemovalReason:
-        old, blob = reference.signed, store.index.get_blob(reference.blob_id)
+        old, blob = reference.signed, store.catalog.get_blob(reference.blob_id)
         if not reference.is_current:
             return "superseded"
         if blob.state == "partial" and not blob.has_lost_pieces:

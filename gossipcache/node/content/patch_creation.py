@@ -40,7 +40,7 @@ async def attach_patch(
     Nothing happens if no other node would gain from a patch, or if it cannot be created.
     """
     store, new = services.store, item.content
-    base = store.index.find_current(item.task_id)
+    base = store.catalog.find_current(item.task_id)
     if (
         not services.config.transfer.patches
         or item.condition in ("", "none")
@@ -49,14 +49,14 @@ async def attach_patch(
         or not new.info.can_be_patched
         or base is None
         or base.blob_id == new.info.blob_id
-        or not store.index.has_complete_blob(base.blob_id)
+        or not store.catalog.has_complete_blob(base.blob_id)
     ):
         yield
         return
     staging = store.stage()
     try:
         try:
-            with store.lease(base.blob_id), ExitStack() as files:
+            with store.protect(base.blob_id), ExitStack() as files:
                 item.patch = await _create_patch(
                     services, base.signed, item.manifest, new, staging, files, tracker
                 )

@@ -43,7 +43,7 @@ _CONGESTION_CAUSES = ("busy", "silent", "unreachable")
 async def fetch_patches(
     services: NodeContext,
     reference: Reference,
-    leases: ExitStack,
+    protections: ExitStack,
     on_progress: Callable[[DownloadProgress], None],
     *,
     fetch_all: bool,
@@ -53,14 +53,14 @@ async def fetch_patches(
 ) -> Counter[NodeId]:
     """Store the patches for `reference` if that saves time, and return the bytes from each node.
 
-    If they are complete, `leases` keeps them and their base.
+    If they are complete, `protections` keeps them and their base.
     """
     received: dict[BlobId, Counter[NodeId]] = {}
     if (route := _choose_route(services, reference, fetch_all=fetch_all)) is None:
         return Counter()
     store, whole_s = services.store, estimate_download_time(services, reference.signed)
     stall_timeout_s = max(STALL_TIMEOUT_S, STALL_FRACTION * whole_s)
-    missing = [item for item in route.patches if not store.index.has_complete_blob(item.blob_id)]
+    missing = [item for item in route.patches if not store.catalog.has_complete_blob(item.blob_id)]
 
     def record_progress(blob_id: BlobId, progress: DownloadProgress) -> None:
         received[blob_id] = Counter(progress.bytes_by_source)
@@ -78,9 +78,9 @@ async def fetch_patches(
 
     with ExitStack() as held:
         for blob_id in (route.base, *(item.blob_id for item in route.patches)):
-            held.enter_context(store.lease(blob_id))
+            held.enter_context(store.protect(blob_id))
         needed_bytes = patch_bytes = sum(item.manifest.size for item in missing)
-        needed_bytes += 0 if store.index.find_blob(reference.blob_id) else reference.size
+        needed_bytes += 0 if store.catalog.find_blob(reference.blob_id) else reference.size
         if may_evict:
             await evict_for(services, needed_bytes)
         if not await services.env.workers.run(partial(store.quota.can_store, needed_bytes)):
@@ -94,19 +94,19 @@ async def fetch_patches(
         except* (GossipcacheError, OSError, trio.TooSlowError):
             services.metrics.patch_failures.labels("unavailable").inc()
         else:
-            leases.enter_context(held.pop_all())
+            protections.enter_context(held.pop_all())
     return sum(received.values(), Counter[NodeId]())
 
 
 def _choose_route(
     services: NodeContext, reference: Reference, *, fetch_all: bool
 ) -> PatchRoute | None:
-    signed, index = reference.signed, services.store.index
-    blob = index.find_blob(reference.blob_id)
+    signed, catalog = reference.signed, services.store.catalog
+    blob = catalog.find_blob(reference.blob_id)
     # Readers of ranges keep coming back, and must not wait for a lost patch each time.
     if services.downloads.is_running(reference.blob_id) or (blob and not fetch_all):
         return None
-    if not services.config.transfer.patches or (route := find_route(index, signed)) is None:
+    if not services.config.transfer.patches or (route := find_route(catalog, signed)) is None:
         return None
     missing_bytes = reference.size - (blob.have.count * blob.info.piece_size if blob else 0)
     patch_bytes = sum(item.manifest.size for item in route.patches)

@@ -317,7 +317,7 @@ class _PublishBatch:
             item.task_id: item for item in self._active if services.node_id in item.goal.holders
         }
         for task_id in await services.announcer.flush_all(held, PUBLISH_TIMEOUT_S):
-            if services.store.index.find_current(task_id) is not None:
+            if services.store.catalog.find_current(task_id) is not None:
                 held[task_id].error = make_announce_timeout_error()
 
     # Step 1
@@ -366,7 +366,7 @@ class _PublishBatch:
     def _complete_manifest(self, item: Publication, live: SignedManifest | None) -> Manifest:
         records, template = self._services.records, item.manifest
         now_s = records.clock.upper_bound()
-        deleted = self._services.store.index.get_deleted_generation(item.task_id)
+        deleted = self._services.store.catalog.get_deleted_generation(item.task_id)
         manifest = replace(
             template,
             generation=records.next_version(max(deleted, item.record_version)),
@@ -385,7 +385,7 @@ class _PublishBatch:
     # Step 2
 
     async def _store_locally(self) -> None:
-        services, index = self._services, self._services.store.index
+        services, catalog = self._services, self._services.store.catalog
         self._held = self._active
         for item in self._held:
             services.reconciler.hold(item.goal.signed, services.node_id, math.inf)
@@ -393,7 +393,7 @@ class _PublishBatch:
             item
             for item in self._held
             if isinstance(item.content, NewBlob)
-            or ((blob := index.find_blob(item.content.blob_id)) and blob.state == "complete")
+            or ((blob := catalog.find_blob(item.content.blob_id)) and blob.state == "complete")
         ]
         await self._commit(local)
         # The batch as a whole may be too large for a store that can take some of its files.
@@ -407,16 +407,16 @@ class _PublishBatch:
     async def _commit(self, items: Sequence[Publication]) -> None:
         if not items:
             return
-        services, index = self._services, self._services.store.index
+        services, catalog = self._services, self._services.store.catalog
         blobs = [item.content for item in items if isinstance(item.content, NewBlob)]
         # A staged file has its space already, but may have used up part of `min_free`.
         unwritten = {
             new.info.blob_id: new.info.size for new in blobs if isinstance(new.content, bytes)
         }
-        needed_bytes = sum(size for key, size in unwritten.items() if not index.find_blob(key))
+        needed_bytes = sum(size for key, size in unwritten.items() if not catalog.find_blob(key))
         await evict_for(services, needed_bytes, is_wanted=bool(needed_bytes))
         for blob_id in (item.goal.signed.blob_id for item in items):
-            if blob_id in index.incomplete_blobs or index.is_borrowed(blob_id):
+            if blob_id in catalog.incomplete_blobs or catalog.is_borrowed(blob_id):
                 self._changed_blobs[blob_id] = None
         references = [
             replace(
@@ -437,7 +437,7 @@ class _PublishBatch:
             )
             for position, item in enumerate(items):
                 if position not in errors:
-                    is_linked = index.is_borrowed(item.goal.signed.blob_id)
+                    is_linked = catalog.is_borrowed(item.goal.signed.blob_id)
                     item.goal.add_holder(services, services.node_id, is_linked=is_linked)
                 elif isinstance(item.content, NewBlob):
                     item.error = errors[position]
@@ -445,7 +445,7 @@ class _PublishBatch:
     def _is_imported(self, content: NewBlob | SignedManifest) -> bool:
         if isinstance(content, NewBlob):
             return True
-        source = self._services.store.index.find_reference(content.task_id, content.blob_id)
+        source = self._services.store.catalog.find_reference(content.task_id, content.blob_id)
         return source is not None and source.is_imported
 
     async def _store_remotely(self) -> None:

@@ -32,7 +32,7 @@ from gossipcache.schedule.client import SchedulerClient
 from gossipcache.system.concurrency import Wakeup, for_each_concurrent, supervise
 from gossipcache.system.env import Env
 from gossipcache.system.metrics import Metrics
-from gossipcache.transfer.store.index import Durability
+from gossipcache.transfer.store.catalog import Durability
 from gossipcache.transfer.store.rows import (
     Reference,
     ReferenceState,
@@ -96,7 +96,7 @@ class Reconciler:
         self._workers = env.workers
         self._cluster_id = cluster_id
         self._store = store
-        self._index = store.index
+        self._catalog = store.catalog
         self._records = records
         self._announcer = announcer
         self._metrics = metrics
@@ -133,8 +133,8 @@ class Reconciler:
         """Restart the deadlines of pending references after a restart, and return their tasks."""
         pending = [
             item
-            for task_id in list(self._index.superseded_tasks)
-            for item in self._index.get_references(task_id)
+            for task_id in list(self._catalog.superseded_tasks)
+            for item in self._catalog.get_references(task_id)
             if item.is_pending
         ]
         for item in pending:
@@ -156,7 +156,7 @@ class Reconciler:
         deadline = trio.current_time() + timeout_s
         records = await self._read_and_apply(task_ids, timeout_s)
         degraded = {key: item for key, item in records.items() if item and item.is_degraded}
-        held = [task_id for task_id in records if self._index.get_references(task_id)]
+        held = [task_id for task_id in records if self._catalog.get_references(task_id)]
         replayable = [
             task_id
             for task_id in held
@@ -175,17 +175,17 @@ class Reconciler:
                 item.signed, None, item.generation, (), epoch=item.epoch, is_degraded=True
             )
             for task_id, record in degraded.items()
-            if (item := self._index.find_current(task_id)) and item.generation > record.generation
+            if (item := self._catalog.find_current(task_id)) and item.generation > record.generation
         }
         if newer:
             await self.offer(newer)
         return records | newer
 
     async def _read_and_apply(self, task_ids: Sequence[TaskId], timeout_s: float) -> Records:
-        known = {task_id: self._index.get_known_version(task_id) for task_id in task_ids}
+        known = {task_id: self._catalog.get_known_version(task_id) for task_id in task_ids}
         records = await self._records.read_many(task_ids, timeout_s, include_expired=True)
         for task_id, record in records.items():
-            own = self._index.find_current(task_id) if record and record.is_offered else None
+            own = self._catalog.find_current(task_id) if record and record.is_offered else None
             if record and own and self._records.is_unauthorized_offer(record, own.signed):
                 records[task_id] = TaskRecord(None, None, 0, (), is_degraded=True)
         # Without a quorum, a record that another command has read is better than none.
@@ -211,7 +211,7 @@ class Reconciler:
         A record that is older than the references is either a slow read or a real loss. It is a
         loss only if the references had their version, `known_versions`, before the read began.
         """
-        index, now_s = self._index, self._records.clock.confirmed_time()
+        catalog, now_s = self._catalog, self._records.clock.confirmed_time()
         for task_id, record in records.items():
             self._expire_holds(task_id, record)
         postponed: list[TaskId] = []
@@ -219,7 +219,7 @@ class Reconciler:
         def update(
             task_id: TaskId, references: Sequence[Reference]
         ) -> Sequence[Reference | RemovalReason]:
-            record, version = records[task_id], index.get_known_version(task_id)
+            record, version = records[task_id], catalog.get_known_version(task_id)
             pending = [hold.blob_id for hold in self._holds.get(task_id, ())]
             is_older = version > (0 if record is None else record.version)
             if record is not None and record.is_degraded:
@@ -240,7 +240,7 @@ class Reconciler:
             for old, new in zip(references, planned, strict=True):
                 # The idle time starts now, because a reader may have just resolved this version.
                 if isinstance(new, Reference) and old.state != new.state == "superseded":
-                    index.touch(new.blob_id, now_s)
+                    catalog.touch(new.blob_id, now_s)
             return planned
 
         def write() -> list[TaskId]:
@@ -250,7 +250,7 @@ class Reconciler:
         outdated = [
             task_id
             for task_id in records
-            if (references := index.get_references(task_id))
+            if (references := catalog.get_references(task_id))
             and tuple(update(task_id, references)) != references
         ]
         deleted = [
@@ -269,24 +269,24 @@ class Reconciler:
 
     def _schedule_expiry(self, task_id: TaskId, expires_at: int) -> None:
         """Reconcile a task when it expires, because garbage collection sees only cached TTLs."""
-        if self._index.get_references(task_id) and not self._index.find_current(task_id):
+        if self._catalog.get_references(task_id) and not self._catalog.find_current(task_id):
             remaining_s = max(0.0, expires_at - self._records.clock.now())
             self.schedule([task_id], remaining_s + RETRY_INTERVAL_S)
 
     def is_idle(self, reference: Reference) -> bool:
         """Return whether a superseded reference has been unused for long enough to remove it."""
-        blob = self._index.find_blob(reference.blob_id)
-        if blob is None or self._index.is_leased(blob.blob_id) or self.is_followed(reference):
+        blob = self._catalog.find_blob(reference.blob_id)
+        if blob is None or self._catalog.is_protected(blob.blob_id) or self.is_followed(reference):
             return False
-        unused_until = self._index.get_last_use(blob) + SUPERSEDED_IDLE_TTL_S
+        unused_until = self._catalog.get_last_use(blob) + SUPERSEDED_IDLE_TTL_S
         return unused_until <= self._records.clock.confirmed_time()
 
     def is_followed(self, reference: Reference) -> bool:
         """Return whether this is the newest complete content of a followed task."""
         if reference.task_id not in self.followed_tasks:
             return False
-        for item in self._index.get_references(reference.task_id):
-            if item.is_published_version and self._index.has_complete_blob(item.blob_id):
+        for item in self._catalog.get_references(reference.task_id):
+            if item.is_published_version and self._catalog.has_complete_blob(item.blob_id):
                 return item.blob_id == reference.blob_id
         return False
 
@@ -308,7 +308,7 @@ class Reconciler:
                 if self._due_at.get(task_id) == due_at:
                     del self._due_at[task_id]
                     self._expire_holds(task_id, None)
-                    if self._index.get_references(task_id):
+                    if self._catalog.get_references(task_id):
                         batch.append(task_id)
             if not batch:
                 await self._timer_wakeup.wait_until(self._timers[0][0] if self._timers else None)
@@ -365,7 +365,7 @@ class Reconciler:
 
     async def offer(self, task_ids: Iterable[TaskId]) -> set[TaskId]:
         """Offer the current manifests of degraded tasks, and return those that were accepted."""
-        current = filter(None, map(self._index.find_current, task_ids))
+        current = filter(None, map(self._catalog.find_current, task_ids))
         offers = {
             item.task_id: (item.signed, item.epoch) for item in current if self._can_replay(item)
         }
@@ -389,14 +389,14 @@ class Reconciler:
 
     def _can_replay(self, reference: Reference) -> bool:
         """Return False if the name would refer to content that we lack, or to another cluster's."""
-        blob = self._index.find_blob(reference.blob_id)
+        blob = self._catalog.find_blob(reference.blob_id)
         is_stored = blob is not None and blob.state != "partial"
         return is_stored and reference.signed.manifest.cluster_id == self._cluster_id
 
     def _list_replayable(self, task_id: TaskId) -> list[Reference]:
         return [
             item
-            for item in self._index.get_references(task_id)
+            for item in self._catalog.get_references(task_id)
             if item.is_provisional and (task_id, item.blob_id) not in self.conflicts
             if self._can_replay(item)
         ]
@@ -418,7 +418,7 @@ class Reconciler:
 
     async def _unknown_loop(self) -> None:
         async def replay(task_id: TaskId) -> None:
-            current = self._index.find_current(task_id)
+            current = self._catalog.find_current(task_id)
             if current is not None and self._can_replay(current):
                 try:
                     # If the record has it already, this makes the coordinator repair the replica.
@@ -457,7 +457,7 @@ class Reconciler:
             while batch := list(islice(self._unconfirmed, batch_size)):
                 for task_id in batch:  # Move it to the end, or drop it if it has no references.
                     del self._unconfirmed[task_id]
-                    if self._index.get_references(task_id):
+                    if self._catalog.get_references(task_id):
                         self._unconfirmed[task_id] = None
                 with suppress(GossipcacheError):
                     await self.reconcile([key for key in batch if key in self._unconfirmed])
@@ -473,14 +473,14 @@ class Reconciler:
             await self.reconcile(outdated[start : start + BATCH_SIZE])
 
     def _find_outside_epoch(self, epoch: int) -> list[TaskId]:
-        return [item.task_id for item in self._index.iter_current() if item.epoch != epoch]
+        return [item.task_id for item in self._catalog.iter_current() if item.epoch != epoch]
 
     # Announcing
 
     def announce(self, task_ids: Sequence[TaskId]) -> None:
         """Report that the references of these tasks, or their blobs, have changed."""
         for task_id in task_ids:
-            references = self._index.get_references(task_id)
+            references = self._catalog.get_references(task_id)
             if any(item.is_current and not item.version for item in references):
                 self._poll_unconfirmed([task_id])
             if (entry := self._build_announcement(task_id)) is None:
@@ -491,7 +491,7 @@ class Reconciler:
 
     def announce_blob(self, blob_id: BlobId) -> None:
         """Announce every name of a blob that has gained or lost pieces."""
-        references = self._index.list_referrers(blob_id)
+        references = self._catalog.list_referrers(blob_id)
         self.announce([item.task_id for item in references])
         # A hold may have expired before the download added its reference.
         self.schedule(
@@ -502,8 +502,8 @@ class Reconciler:
 
     def _build_announcement(self, task_id: TaskId) -> AnnouncedTask | None:
         """Describe the durable pieces only, because other nodes may drop their copies for ours."""
-        references = sorted(self._index.get_references(task_id), key=_rank_for_announcement)
-        blobs = (self._index.find_blob(item.blob_id) for item in references)
+        references = sorted(self._catalog.get_references(task_id), key=_rank_for_announcement)
+        blobs = (self._catalog.find_blob(item.blob_id) for item in references)
         if (blob := next(blobs, None)) is None:
             return None
         complete = (other.blob_id for other in blobs if other and other.state == "complete")
@@ -511,7 +511,7 @@ class Reconciler:
         unconfirmed_version = references[0].generation if references[0].is_current else 0
         return AnnouncedTask(
             references[0].task_id,
-            max(self._index.get_known_version(task_id), unconfirmed_version),
+            max(self._catalog.get_known_version(task_id), unconfirmed_version),
             blob.blob_id,
             piece_count if blob.state == "complete" else blob.durable.count,
             piece_count,

@@ -344,12 +344,16 @@ async def _repair_reported_tasks(services: NodeContext) -> int:
 
 
 async def _repair_copies(services: NodeContext, task_ids: Sequence[TaskId]) -> list[CopyGoal]:
-    index = services.store.index
+    catalog = services.store.catalog
     copies = await services.announcer.find_copies(task_ids, RPC_TIMEOUT_S, only_counted=True)
     goals = []
     for task_id, holders in copies.items():
-        current = index.find_current(task_id)
-        if current is not None and current.copies > 1 and index.has_complete_blob(current.blob_id):
+        current = catalog.find_current(task_id)
+        if (
+            current is not None
+            and current.copies > 1
+            and catalog.has_complete_blob(current.blob_id)
+        ):
             # Replicas with different views may each have listed another node of one machine.
             counted = list(services.membership.iter_trusted_machines(holders))
             goals.append(CopyGoal(current.signed, current.copies, list(counted), counted))

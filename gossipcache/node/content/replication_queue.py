@@ -113,7 +113,7 @@ class ReplicationQueue:
         task_ids = [TaskId(task_id) for task_id in request.task_ids]
         for task_id in task_ids if request.ends_publish else ():
             reconciler.release(task_id, peer.node_id)
-        held = [task_id for task_id in task_ids if services.store.index.get_references(task_id)]
+        held = [task_id for task_id in task_ids if services.store.catalog.get_references(task_id)]
         reconciler.schedule(held, RECORD_TIMEOUT_S)  # In case this request is cancelled or fails.
         if held and len(await reconciler.reconcile(held, RECORD_TIMEOUT_S)) < len(set(held)):
             raise make_quorum_timeout_error()
@@ -175,7 +175,7 @@ class ReplicationQueue:
     def _admit(self, job: _Job, record: TaskRecord | None) -> bool:
         """Return whether a job needs a worker, or raise the reason for refusing it."""
         services, requested = self._services, job.reference.signed
-        index = services.store.index
+        catalog = services.store.catalog
         live = services.get_live_manifest(record)
         version = record.version if record and not record.is_degraded else 0
         if job.mode in ("pending", "link"):
@@ -186,9 +186,9 @@ class ReplicationQueue:
             raise Conflict("the entry has been replaced or deleted")
         else:
             job.reference = create_reference(live, record)
-        blob = index.find_blob(requested.blob_id)
+        blob = catalog.find_blob(requested.blob_id)
         is_stored = blob is not None and blob.state == "complete"
-        is_new = not index.is_referenced(requested.blob_id, requested.task_id)
+        is_new = not catalog.is_referenced(requested.blob_id, requested.task_id)
         if services.is_draining:
             raise NotPermitted("the node is being drained")
         # A second name would make the store copy the user's file.
@@ -243,7 +243,7 @@ class ReplicationQueue:
         # The winner becomes the publisher, and can then delete the name.
         if not trust.is_distrusted(live.publisher):
             return False
-        blob = services.store.index.find_blob(live.blob_id)
+        blob = services.store.catalog.find_blob(live.blob_id)
         return blob is None or live.manifest.digest not in blob.digests
 
     def _may_evict_for(self, job: _Job) -> bool:
@@ -260,10 +260,10 @@ class ReplicationQueue:
 
     async def _add_references(self, jobs: Sequence[_Job]) -> None:
         """Finish the jobs whose blobs are already stored."""
-        index = self._services.store.index
+        catalog = self._services.store.catalog
         # After `cp` or `mv` on another node, what we imported must stay under its new name too.
         blob_ids = dict.fromkeys(job.reference.blob_id for job in jobs)
-        imported = set(filter(index.is_imported, blob_ids))
+        imported = set(filter(catalog.is_imported, blob_ids))
         new = []
         for job in jobs:
             # A peer could otherwise keep it here for good, by giving it a name of its own.
@@ -271,7 +271,7 @@ class ReplicationQueue:
             if is_trusted and job.reference.blob_id in imported:
                 job.reference = replace(job.reference, is_imported=True)
             has_flags = job.reference.is_pending or job.reference.is_imported
-            if has_flags or not index.is_referenced(job.reference.blob_id, job.reference.task_id):
+            if has_flags or not catalog.is_referenced(job.reference.blob_id, job.reference.task_id):
                 new.append(job)
         if new:
             errors = await store_references(self._services, [job.reference for job in new])
@@ -339,7 +339,7 @@ class ReplicationQueue:
         try:
             with trio.move_on_after(job.time_slice_s) as time_slice:
                 may_evict = self._may_evict_for(job)
-                if not may_evict and services.store.index.find_blob(reference.blob_id) is None:
+                if not may_evict and services.store.catalog.find_blob(reference.blob_id) is None:
                     await self._check_free_space(reference.size)
                 source = job.requester if reference.is_pending else None
                 with self._register_download(reference.blob_id):

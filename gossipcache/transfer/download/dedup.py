@@ -79,7 +79,7 @@ class LocalDedup:
         digests = [tree.get_leaf_digest(leaf) for leaf in range(tree.leaf_count)]
         wanted, locations = frozenset(digests), dict[bytes, tuple[BlobId, int]]()
         for version in islice(filter(self._has_same_cid, self._candidates), MAX_COMPARED_VERSIONS):
-            with suppress(GossipcacheError), self._store.lease(version.blob_id):
+            with suppress(GossipcacheError), self._store.protect(version.blob_id):
                 known = self._store.load_tree(version.blob_id)
                 for leaf in range(known.leaf_count):
                     if (digest := known.get_leaf_digest(leaf)) in wanted:
@@ -99,7 +99,7 @@ class LocalDedup:
     def _has_same_cid(self, blob: Blob) -> bool:
         # Search the raw payload, because decoding every manifest can take seconds.
         cid = self._manifest.cid.encode()
-        return any(cid in item.payload for item in self._store.index.list_referrers(blob.blob_id))
+        return any(cid in item.payload for item in self._store.catalog.list_referrers(blob.blob_id))
 
     def find_duplicate_files(self, file: DiskFile) -> None:
         """Find local copies of a directory's files; `file` must already contain the listing."""
@@ -147,7 +147,7 @@ class LocalDedup:
 
     def _read_into(self, source: BlobId, offset: int, buffer: memoryview) -> bool:
         try:
-            with self._store.lease(source), closing(self._store.open_complete(source)) as file:
+            with self._store.protect(source), closing(self._store.open_complete(source)) as file:
                 return file.read_into(offset, buffer) == len(buffer)
         except (GossipcacheError, OSError):
             return False
@@ -189,7 +189,7 @@ class LocalDedup:
 
     def _find_manifest(self, blob: Blob, *, may_be_file: bool) -> Manifest | None:
         """Return a manifest that gives the BLAKE3 digests of the files in `blob`."""
-        for item in self._store.index.list_referrers(blob.blob_id):
+        for item in self._store.catalog.list_referrers(blob.blob_id):
             if b"tree:" in item.payload or (may_be_file and b"blake3:" in item.payload):
                 return item.signed.manifest
         return None
@@ -204,7 +204,7 @@ class LocalDedup:
         if manifest.kind != "tree":
             return
         with suppress(GossipcacheError, OSError):
-            with self._store.lease(blob_id), closing(self._store.open_complete(blob_id)) as file:
+            with self._store.protect(blob_id), closing(self._store.open_complete(blob_id)) as file:
                 listing = read_listing(file, manifest)
             for entry, offset in listing.locate_files(manifest.listing_size, manifest.leaf_size):
                 yield entry.digest, offset
@@ -212,8 +212,8 @@ class LocalDedup:
 
 def _list_candidates(store: Store, signed: SignedManifest) -> list[Blob]:
     """Return the complete blobs to search: the task's own, and then the most recently used."""
-    index = store.index
-    own = [item.blob_id for item in index.get_references(signed.task_id)]
-    found = map(index.find_blob, dict.fromkeys([*own, *list(index.large_blobs)]))
+    catalog = store.catalog
+    own = [item.blob_id for item in catalog.get_references(signed.task_id)]
+    found = map(catalog.find_blob, dict.fromkeys([*own, *list(catalog.large_blobs)]))
     blobs = [blob for blob in found if blob and blob.is_complete and blob.blob_id != signed.blob_id]
-    return sorted(blobs, key=lambda blob: (blob.blob_id not in own, -index.get_last_use(blob)))
+    return sorted(blobs, key=lambda blob: (blob.blob_id not in own, -catalog.get_last_use(blob)))

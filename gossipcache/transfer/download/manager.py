@@ -226,7 +226,7 @@ class _SharedDownload:
     @property
     def is_joinable(self) -> bool:
         """False if the download is stopping, or its content was found to be corrupt."""
-        is_intact = self._written is None or self._store.index.has_complete_blob(self.blob_id)
+        is_intact = self._written is None or self._store.catalog.has_complete_blob(self.blob_id)
         return is_intact and not (self.scope.cancel_called or self._demand.has_failed)
 
     # Callers
@@ -284,7 +284,7 @@ class _SharedDownload:
 
     def finish_if_imported(self) -> None:
         """Stop fetching pieces if the blob has become complete by other means."""
-        blob = self._store.index.find_blob(self.blob_id)
+        blob = self._store.catalog.find_blob(self.blob_id)
         if self._written is None and blob is not None and blob.state == "complete":
             self._transfer_scope.cancel()
 
@@ -303,7 +303,7 @@ class _SharedDownload:
             return
         for caller in callers:
             reference = caller.reference
-            stored = self._store.index.find_reference(reference.task_id, self.blob_id)
+            stored = self._store.catalog.find_reference(reference.task_id, self.blob_id)
             # A commit may have merged the reference, and its flags may have been cleared since.
             has_flags = reference.is_pending or reference.is_pinned
             was_merged = not has_flags and reference == self._added.get(reference.task_id)
@@ -344,7 +344,7 @@ class _SharedDownload:
     def drop_removed_references(self, task_ids: Collection[TaskId]) -> None:
         """Fail the callers among `task_ids` whose reference has been removed from the store."""
         for task_id in [task_id for task_id in self._added if task_id in task_ids]:
-            if self._store.index.is_referenced(self.blob_id, task_id):
+            if self._store.catalog.is_referenced(self.blob_id, task_id):
                 continue
             del self._added[task_id]
             callers = [caller for caller in self._callers if caller.reference.task_id == task_id]
@@ -373,7 +373,7 @@ class _SharedDownload:
         if self._present is not None:
             have: Collection[int] = PieceSet(self._present, signed.manifest.piece_count)
         else:
-            stored = self._store.index.find_blob(self.blob_id)
+            stored = self._store.catalog.find_blob(self.blob_id)
             have = () if stored is None else stored.have
         try:
             with scope:
@@ -418,7 +418,7 @@ class _SharedDownload:
         """Download the blob, and deliver the result or error to every caller."""
         outcome: DownloadResult | BaseException = Interrupted("the download was cancelled")
         try:
-            with self.scope, self._store.lease(self.blob_id):
+            with self.scope, self._store.protect(self.blob_id):
                 result = await self._download()
                 await self._commit_references()
                 self.drop_removed_references(self._added)
@@ -523,7 +523,7 @@ class DownloadManager:
         patch_sources: Mapping[NodeId, int] = {},
         diagnose_stall: StallDiagnoser | None = None,
     ) -> AsyncIterator[DownloadHandle]:
-        """Attach to the download of a blob, starting it if necessary, and hold a lease on it.
+        """Attach to the download of a blob, starting it if necessary, and protect the blob.
 
         Leaving the block does not affect other callers. When the last caller leaves an incomplete
         download, it is cancelled, and a later download resumes from its pieces.
@@ -555,7 +555,7 @@ class DownloadManager:
         )
         default = fail_on_stall_timeout if source else self._downloader.diagnose_stall
         caller = _Caller(handle, reference, source, output_device, diagnose_stall or default)
-        with self._downloader.store.lease(reference.blob_id):
+        with self._downloader.store.protect(reference.blob_id):
             try:
                 shared.attach(caller)
                 yield handle

@@ -318,7 +318,7 @@ class Downloader:
         judge_stall = judge_stall or partial(self.diagnose_stall, signed)
         self._running_count += 1
         try:
-            with self.store.lease(signed.blob_id):
+            with self.store.protect(signed.blob_id):
                 runner = _DownloadRunner(self, signed, swarm, demand, references, into, judge_stall)
                 return await runner.run()
         finally:

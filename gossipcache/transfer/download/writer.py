@@ -103,7 +103,7 @@ class PieceWriter:
 
     async def load_stored_tree(self) -> DigestTree | None:
         """Return the digest tree saved by an earlier download of the same content, if any."""
-        if self._store.index.find_blob(self._blob_id) is None:
+        if self._store.catalog.find_blob(self._blob_id) is None:
             return None
         try:
             return await self._workers.run(lambda: self._store.load_tree(self._blob_id))
@@ -139,7 +139,7 @@ class PieceWriter:
         self._file = self._into or self._store.open(self._blob_id, for_download=True)
         if self._into is None:
             # Read the row last, because an import can complete the blob at any time.
-            stored = self._store.index.get_blob(self._blob_id)
+            stored = self._store.catalog.get_blob(self._blob_id)
             if stored.is_complete:
                 return stored.have
             resumed = stored.have

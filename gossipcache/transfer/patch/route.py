@@ -10,7 +10,7 @@ from gossipcache.errors import GossipcacheError
 from gossipcache.model.ids import BlobId
 from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.system.filesystem import DiskFile
-from gossipcache.transfer.store.index import StoreIndex
+from gossipcache.transfer.store.catalog import Catalog
 from gossipcache.transfer.store.store import Store
 
 if TYPE_CHECKING:
@@ -26,10 +26,10 @@ class PatchRoute:
     """See `SignedManifest.patch_views`."""
 
 
-def find_route(index: StoreIndex, signed: SignedManifest) -> PatchRoute | None:
+def find_route(catalog: Catalog, signed: SignedManifest) -> PatchRoute | None:
     """Return the shortest route to the content of `signed`. The patches need not be stored."""
     for position, patch in enumerate(signed.manifest.patches):
-        if index.has_complete_blob(base := BlobId(patch.base)):
+        if catalog.has_complete_blob(base := BlobId(patch.base)):
             return PatchRoute(base, signed.patch_views[position::-1])
     return None
 
@@ -42,10 +42,10 @@ def open_chain(store: Store, signed: SignedManifest, files: ExitStack) -> PatchC
     """
 
     def open_blob(blob_id: BlobId) -> DiskFile:
-        files.enter_context(store.lease(blob_id))
+        files.enter_context(store.protect(blob_id))
         return files.enter_context(closing(store.open_complete(blob_id)))
 
-    if (route := find_route(store.index, signed)) is None:
+    if (route := find_route(store.catalog, signed)) is None:
         return None
     try:
         base, patches = open_blob(route.base), [open_blob(item.blob_id) for item in route.patches]

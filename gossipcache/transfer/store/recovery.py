@@ -1,7 +1,7 @@
-"""Open a store, repairing whatever a crash, a power loss or a corrupt index left behind.
+"""Open a store, repairing whatever a crash, a power loss or a corrupt catalog left behind.
 
     format.json  the format version and the default quota
-    index        the journal of `StoreIndex`
+    index        the journal of `Catalog`
     content/     see `files`
 
 No path contains anything that a user or another node chose.
@@ -57,21 +57,21 @@ def open_store(
         store = Store(disk, root, wall_time, config)
     except IntegrityError:
         store = Store(disk, root, wall_time, config)  # The corrupt journal has been moved aside.
-    if not store.index.is_initialized:
-        _rebuild_index(store, wall_time())
-    for blob in map(store.index.get_blob, store.index.incomplete_blobs):
+    if not store.catalog.is_initialized:
+        _rebuild_catalog(store, wall_time())
+    for blob in map(store.catalog.get_blob, store.catalog.incomplete_blobs):
         for number in blob.file_numbers:
             store.files.recover_detached(number, is_needed=blob.state == "written")
     _remove_inconsistent_rows(store)
     default_bytes = store_format.default_quota_bytes or (
-        store.index.used_bytes + _compute_default_quota(disk, root)
+        store.catalog.used_bytes + _compute_default_quota(disk, root)
     )
     store.set_quota(default_bytes if config.quota_bytes is None else config.quota_bytes)
-    for blob_id in list(store.index.incomplete_blobs):
-        _detect_link(store, store.index.get_blob(blob_id))
+    for blob_id in list(store.catalog.incomplete_blobs):
+        _detect_link(store, store.catalog.get_blob(blob_id))
         if store.is_detached(blob_id):
             store.unsynced[blob_id] = None  # Copying it now could delay the start by minutes.
-        elif (blob := store.index.get_blob(blob_id)).state == "written":
+        elif (blob := store.catalog.get_blob(blob_id)).state == "written":
             _recover_download(store, blob)
     return store
 
@@ -108,7 +108,7 @@ def _compute_default_quota(disk: Disk, root: PurePath) -> int:
     return int(disk.free_bytes(root) * DEFAULT_QUOTA_FRACTION)
 
 
-def _rebuild_index(store: Store, now_s: float) -> None:
+def _rebuild_catalog(store: Store, now_s: float) -> None:
     """Recreate rows from the sidecars. Every blob is suspect until it has been verified."""
     blobs: dict[BlobId, Blob] = {}
     references: dict[tuple[TaskId, BlobId], Reference] = {}
@@ -134,8 +134,8 @@ def _rebuild_index(store: Store, now_s: float) -> None:
                 references[key] = reference
             else:
                 references.setdefault(key, replace(reference, is_pending=True))
-    store.index.write("best_effort", blobs=blobs.values(), references=references.values())
-    store.index.mark_initialized()
+    store.catalog.write("best_effort", blobs=blobs.values(), references=references.values())
+    store.catalog.mark_initialized()
 
 
 def _read_sidecar(store: Store, number: int) -> list[SidecarEntry]:
@@ -186,17 +186,17 @@ def _rebuild_blob(
 
 def _remove_inconsistent_rows(store: Store) -> None:
     """Finish the changes that a crash interrupted, and delete the files that no row names."""
-    index = store.index
-    missing = store.files.remove_orphans(index.iter_blobs())
+    catalog = store.catalog
+    missing = store.files.remove_orphans(catalog.iter_blobs())
     removed: list[Reference] = []
-    for task_id in index.list_task_ids():
-        for item in index.get_references(task_id):
-            is_deleted = item.generation <= index.get_deleted_generation(task_id)
-            blob = index.find_blob(item.blob_id)
+    for task_id in catalog.list_task_ids():
+        for item in catalog.get_references(task_id):
+            is_deleted = item.generation <= catalog.get_deleted_generation(task_id)
+            blob = catalog.find_blob(item.blob_id)
             has_blob = blob is not None and blob.location.file_number not in missing
             if not has_blob or (is_deleted and not (item.is_pending or item.is_provisional)):
                 removed.append(item)
-    index.write("best_effort", removed=removed)
+    catalog.write("best_effort", removed=removed)
     store.collect_garbage()
 
 
@@ -208,7 +208,9 @@ def _detect_link(store: Store, blob: Blob) -> None:
     link = LinkStamp.from_stat(stat) if stat is not None and may_be_linked(stat) else None
     if link or not all(item.stamp or store.segments.is_private(item) for item in blob.segments):
         # The file may have been edited since it was linked.
-        store.index.write("lazy", blobs=[replace(blob, link=link, state="suspect", checkpoint=b"")])
+        store.catalog.write(
+            "lazy", blobs=[replace(blob, link=link, state="suspect", checkpoint=b"")]
+        )
 
 
 def _recover_download(store: Store, blob: Blob) -> None:
@@ -225,7 +227,7 @@ def _recover_download(store: Store, blob: Blob) -> None:
         blob = replace(blob, state="partial", checkpoint=blob.have.without_pieces(lost).to_bytes())
     else:
         blob = replace(blob, state="complete", checkpoint=b"")
-    store.index.write("lazy", blobs=[blob])
+    store.catalog.write("lazy", blobs=[blob])
 
 
 def _find_lost_pieces(store: Store, blob: Blob) -> Collection[int]:

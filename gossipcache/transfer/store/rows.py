@@ -1,4 +1,4 @@
-"""The rows of the store's index.
+"""The rows of the store's catalog.
 
 As in Git, content is immutable and addressed by its hash (`Blob`), and a name only points to it
 (`Reference`). Rows are immutable snapshots. Sizes are in bytes and times are Unix timestamps.
@@ -111,7 +111,7 @@ class Blob(Struct, frozen=True, kw_only=True, array_like=True, gc=False):
     disk_bytes: int
     """The space charged to the store's quota apart from `segments`, or 0 if `is_borrowed`."""
     last_use: float
-    """The last saved use. `StoreIndex.get_last_use` includes more recent ones."""
+    """The last saved use. `Catalog.get_last_use` includes more recent ones."""
     verified_at: float
     checkpoint: bytes = b""
     """The bitmap of durable pieces, unless the blob is complete."""

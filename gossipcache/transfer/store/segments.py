@@ -17,35 +17,41 @@ from gossipcache.protocol.blob import BlobInfo
 from gossipcache.system.filesystem import Disk
 from gossipcache.transfer.files.chunks import is_hole
 from gossipcache.transfer.merkle import DIGEST_BYTES, DigestTree, hash_leaf, hash_zeros
+from gossipcache.transfer.store.catalog import Catalog
 from gossipcache.transfer.store.files import ContentFiles, may_be_linked
-from gossipcache.transfer.store.index import StoreIndex
 from gossipcache.transfer.store.rows import Blob, LinkStamp, Segment
 
 
 class Segments:
-    """The segments of a store. All methods block, and none changes the index."""
+    """The segments of a store. All methods block, and none changes the catalog."""
 
-    def __init__(self, disk: Disk, files: ContentFiles, index: StoreIndex) -> None:
+    def __init__(self, disk: Disk, files: ContentFiles, catalog: Catalog) -> None:
         self._disk = disk
         self._files = files
-        self._index = index
+        self._catalog = catalog
 
     def share(
-        self, segment: Segment, info: BlobInfo, tree: DigestTree, leases: ExitStack, *, verify: bool
+        self,
+        segment: Segment,
+        info: BlobInfo,
+        tree: DigestTree,
+        protections: ExitStack,
+        *,
+        verify: bool,
     ) -> Segment:
         """Return `segment` with its key, and with the file of an equal one if that is stored.
 
-        `leases` keeps that file until a row names it. Without `verify`, only the last leaf is read,
-        to make sure that its padding consists of zeros.
+        `protections` keeps that file until a row names it. Without `verify`, only the last
+        leaf is read, to make sure that its padding consists of zeros.
         """
         leaves = _get_leaves(segment, info)
         digests = tree.digests[leaves.start * DIGEST_BYTES : leaves.stop * DIGEST_BYTES]
         key = blake3(b"%d,%d," % (segment.size, info.leaf_size) + digests).digest()
         disk_bytes = max(0, segment.size - tree.count_zero_leaves(info, leaves) * info.leaf_size)
         segment = replace(segment, key=key, disk_bytes=disk_bytes)
-        for blob_id in self._index.list_segment_holders(key):
-            leases.enter_context(self._index.lease(blob_id))
-            blob = self._index.find_blob(blob_id)
+        for blob_id in self._catalog.list_segment_holders(key):
+            protections.enter_context(self._catalog.protect(blob_id))
+            blob = self._catalog.find_blob(blob_id)
             for stored in blob.segments if blob and blob.state == "complete" else ():
                 if stored.key == key and self.is_unmodified(stored):
                     shared = replace(stored, offset=segment.offset)
@@ -69,7 +75,7 @@ class Segments:
     def is_private(self, segment: Segment) -> bool:
         """Return whether a segment may be written to."""
         stat = self._files.stat_segment(segment)
-        return not (stat is None or may_be_linked(stat) or self._index.is_shared(segment))
+        return not (stat is None or may_be_linked(stat) or self._catalog.is_shared(segment))
 
     def can_keep(self, segment: Segment, blob: Blob, tree: DigestTree) -> bool:
         """Return whether a download can complete `blob` without replacing `segment`."""

@@ -1,6 +1,6 @@
 """The sidecar of a content file: its leaf digests and signed manifests, one JSON object per line.
 
-The manifests are read only to rebuild a corrupt index. They are appended without a sync and may be
+The manifests serve only to rebuild a corrupt catalog. They are appended without a sync and may be
 stale, which is harmless because rebuilt references are checked against the records.
 """
 
@@ -19,8 +19,8 @@ from gossipcache.protocol.codec import decode
 from gossipcache.protocol.manifest import Manifest
 from gossipcache.system.filesystem import Disk, OpenMode, write_file_atomically
 from gossipcache.transfer.merkle import DigestTree
+from gossipcache.transfer.store.catalog import Catalog
 from gossipcache.transfer.store.files import ContentFiles
-from gossipcache.transfer.store.index import StoreIndex
 from gossipcache.transfer.store.integrity import compute_tree, make_corruption_error
 from gossipcache.transfer.store.rows import Blob, Location, Reference, ReferenceState, Segment
 
@@ -55,10 +55,10 @@ class SidecarEntry(msgspec.Struct, frozen=True, omit_defaults=True):
 class Sidecars:
     """The sidecars of a store. All methods block and are thread-safe."""
 
-    def __init__(self, disk: Disk, files: ContentFiles, index: StoreIndex) -> None:
+    def __init__(self, disk: Disk, files: ContentFiles, catalog: Catalog) -> None:
         self._disk = disk
         self._files = files
-        self._index = index
+        self._catalog = catalog
         self._lock = threading.RLock()
         """Serializes changes to the sidecars that rows name."""
 
@@ -80,7 +80,7 @@ class Sidecars:
             lines = entries[blob.location.file_number]
             if not blob.is_packed:
                 lines.append(SidecarEntry(tree.digests, segments=blob.segments))
-            references = (*self._index.list_referrers(blob.blob_id), *added)
+            references = (*self._catalog.list_referrers(blob.blob_id), *added)
             lines += [SidecarEntry.from_reference(item, blob.location) for item in references]
         for number, lines in entries.items():
             with self._lock:  # Rows may name a pack already.
@@ -114,12 +114,12 @@ class Sidecars:
                     self.create([(blob, tree, ())])
 
     def add_references(self, references: Iterable[Reference]) -> None:
-        """Record changes that the index is about to get. Failures are ignored."""
+        """Record changes that the catalog is about to get. Failures are ignored."""
         entries: defaultdict[int, list[SidecarEntry]] = defaultdict(list)
         for item in references:
-            old = self._index.find_reference(item.task_id, item.blob_id)
+            old = self._catalog.find_reference(item.task_id, item.blob_id)
             if old is None or _needs_new_entry(old, item):
-                location = self._index.get_blob(item.blob_id).location
+                location = self._catalog.get_blob(item.blob_id).location
                 entries[location.file_number].append(SidecarEntry.from_reference(item, location))
         for number, added in entries.items():
             with self._lock, suppress(GossipcacheError, OSError):
@@ -139,16 +139,16 @@ class Sidecars:
 
     def _compact(self, number: int, added: Iterable[SidecarEntry]) -> None:
         latest = {entry.digests or entry.payload: entry for entry in self.read(number)}
-        live = [entry for entry in latest.values() if entry.digests or self._is_indexed(entry)]
+        live = [entry for entry in latest.values() if entry.digests or self._is_in_catalog(entry)]
         data = _encode_entries(dict.fromkeys((*live, *added)))
         write_file_atomically(self._disk, self._files.get_sidecar_path(number), data)
 
-    def _is_indexed(self, entry: SidecarEntry) -> bool:
+    def _is_in_catalog(self, entry: SidecarEntry) -> bool:
         try:
             task_id = TaskId(decode(entry.payload, Manifest).task_id)
         except GossipcacheError:
             return False
-        return any(item.payload == entry.payload for item in self._index.get_references(task_id))
+        return any(item.payload == entry.payload for item in self._catalog.get_references(task_id))
 
 
 def _needs_new_entry(old: Reference, new: Reference) -> bool:

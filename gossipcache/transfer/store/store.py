@@ -1,6 +1,6 @@
-"""The operations that change a store, keeping its index and its files consistent.
+"""The operations that change a store, keeping its catalog and its files consistent.
 
-The index never claims anything that a crash could undo: content is synced before its row is
+The catalog never claims anything that a crash could undo: content is synced before its row is
 written, and a row is removed before its content. The one exception is a new blob, which is
 readable while it is still being synced. Its state is "written", and `recovery` verifies it after a
 crash.
@@ -31,8 +31,8 @@ from gossipcache.protocol.manifest import Manifest, SignedTombstone
 from gossipcache.system.filesystem import Disk, DiskFile, FileStat
 from gossipcache.transfer.merkle import DigestTree
 from gossipcache.transfer.store import integrity
+from gossipcache.transfer.store.catalog import Catalog, Durability
 from gossipcache.transfer.store.files import ContentFiles, Staging, may_be_linked, round_up_to_block
-from gossipcache.transfer.store.index import Durability, StoreIndex
 from gossipcache.transfer.store.quota import SpaceQuota
 from gossipcache.transfer.store.rows import (
     Blob,
@@ -74,8 +74,8 @@ class NewBlob:
 class Store:
     """A node's blobs and references. Use `recovery.open_store` to create one.
 
-    Look rows up through `index`. Except for `lease`, the methods here block and are thread-safe.
-    Hold a lease on a blob from before it is looked up until its file is closed. Methods raise
+    Look rows up through `catalog`. Except for `protect`, all methods block and are thread-safe.
+    Protect a blob from before it is looked up until its file is closed. Methods raise
     `TaskNotFound` if the blob is not stored.
     """
 
@@ -85,7 +85,7 @@ class Store:
         self._disk = disk
         self._wall_time = wall_time
         self._lock = threading.RLock()
-        """Serializes changes to the index."""
+        """Serializes changes to the catalog."""
         self._rewrite_lock = threading.Lock()
         self._retired: list[Blob] = []
         """Old rows whose content could not be freed yet."""
@@ -94,24 +94,24 @@ class Store:
         self._movable: dict[BlobId, dict[int, PurePath]] = {}
         """The detached files that no export has claimed yet, by their offset in the blob."""
         self.files = ContentFiles(disk, root / "content")
-        self.index = StoreIndex(disk, root / "index")
-        self.sidecars = Sidecars(disk, self.files, self.index)
-        self.segments = Segments(disk, self.files, self.index)
+        self.catalog = Catalog(disk, root / "index")
+        self.sidecars = Sidecars(disk, self.files, self.catalog)
+        self.segments = Segments(disk, self.files, self.catalog)
         self.quota = SpaceQuota(
-            disk, root, config.min_free, lambda: self.index.used_bytes, self._measure_unallocated
+            disk, root, config.min_free, lambda: self.catalog.used_bytes, self._measure_unallocated
         )
 
     def close(self) -> None:
         with self._lock:
             self.collect_garbage()
             self.files.close()
-            self.index.close()
+            self.catalog.close()
 
     def set_quota(self, limit_bytes: int) -> None:
         self.quota.limit_bytes = limit_bytes
 
     def _measure_unallocated(self) -> int:
-        blobs = filter(None, map(self.index.find_blob, list(self.index.incomplete_blobs)))
+        blobs = filter(None, map(self.catalog.find_blob, list(self.catalog.incomplete_blobs)))
         files = []
         for blob in blobs:
             if blob.state == "partial":
@@ -121,9 +121,9 @@ class Store:
 
     # Reading
 
-    def lease(self, blob_id: BlobId) -> AbstractContextManager[None]:
-        """Protect a blob from removal; see `StoreIndex.lease`."""
-        return self.index.lease(blob_id)
+    def protect(self, blob_id: BlobId) -> AbstractContextManager[None]:
+        """Protect a blob from removal; see `Catalog.protect`."""
+        return self.catalog.protect(blob_id)
 
     def open(self, blob_id: BlobId, *, for_download: bool = False) -> DiskFile:
         """Open a blob's content. With `for_download`, a partial blob is opened for writing too.
@@ -142,7 +142,7 @@ class Store:
     def _check_files(self, blob_id: BlobId) -> tuple[Blob, FileStat | None]:
         """Return a blob and the metadata of its file, marking it as suspect if they disagree."""
         while True:
-            blob = self.index.get_blob(blob_id)
+            blob = self.catalog.get_blob(blob_id)
             stat = self.files.stat(blob)
             if blob.state == "suspect" or (
                 _is_unmodified(blob, stat) and all(map(self.segments.is_unmodified, blob.segments))
@@ -152,14 +152,14 @@ class Store:
 
     def open_complete(self, blob_id: BlobId) -> DiskFile:
         """Open a blob like `open`, but raise `TaskNotFound` if it is partial."""
-        if self.index.get_blob(blob_id).state == "partial":
+        if self.catalog.get_blob(blob_id).state == "partial":
             raise TaskNotFound("the content is not fully cached on this node")
         return self.open(blob_id)
 
     def read_small(self, blob_id: BlobId) -> bytes:
         """Read and verify a whole blob. Raises `IntegrityError` if it is corrupt."""
-        with self.lease(blob_id), closing(self.open_complete(blob_id)) as file:
-            info = self.index.get_blob(blob_id).info
+        with self.protect(blob_id), closing(self.open_complete(blob_id)) as file:
+            info = self.catalog.get_blob(blob_id).info
             data = file.read_at(0, info.size)
         if integrity.match_content(info, data) is None:
             raise integrity.make_corruption_error("the file")
@@ -167,11 +167,11 @@ class Store:
 
     def load_tree(self, blob_id: BlobId) -> DigestTree:
         """Return a blob's Merkle tree. Raises `IntegrityError` if it is corrupt or unreadable."""
-        return self.sidecars.load_tree(self.index.get_blob(blob_id))
+        return self.sidecars.load_tree(self.catalog.get_blob(blob_id))
 
     def open_with_tree(self, blob_id: BlobId) -> tuple[DigestTree, DiskFile]:
         """Call `load_tree` and `open`. A corrupt tree makes the blob suspect, which rebuilds it."""
-        blob = self.index.get_blob(blob_id)
+        blob = self.catalog.get_blob(blob_id)
         try:
             tree = self.load_tree(blob_id)
         except IntegrityError as error:
@@ -188,7 +188,7 @@ class Store:
                 permissions. All links to a file share one mode.
         """
         with self._lock:
-            blob, stat = self.index.get_blob(blob_id), file.stat()
+            blob, stat = self.catalog.get_blob(blob_id), file.stat()
             current = self.files.stat(blob)
             if blob.is_packed or blob.segments or not current or current.file_id != stat.file_id:
                 raise OSError(errno.EXDEV, "the content has no file of its own")
@@ -197,7 +197,9 @@ class Store:
                 # Syncing the journal would wait for a new blob's data. Instead, `recovery`
                 # recognizes a linked file by its mode.
                 durability: Durability = "required" if blob.state == "complete" else "lazy"
-                self.index.write(durability, blobs=[replace(blob, link=LinkStamp.from_stat(stat))])
+                self.catalog.write(
+                    durability, blobs=[replace(blob, link=LinkStamp.from_stat(stat))]
+                )
             elif stat.mode & 0o555 != mode & 0o555:
                 raise OSError(errno.EPERM, "its existing links have other permissions")
 
@@ -208,7 +210,7 @@ class Store:
         """
         with self._lock:
             stat = file.stat()
-            for segment in self.index.get_blob(blob_id).segments:
+            for segment in self.catalog.get_blob(blob_id).segments:
                 if segment.offset == offset and segment.stamp == LinkStamp.from_stat(stat):
                     break
             else:
@@ -242,12 +244,12 @@ class Store:
         for reference in references:
             if self._check_not_deleted(reference) is None:
                 by_blob[reference.blob_id].append(reference)
-        offered = {key: new for new in blobs if (key := new.info.blob_id) in by_blob}
+        supplied = {key: new for new in blobs if (key := new.info.blob_id) in by_blob}
         with ExitStack() as stack:
             stack.callback(self.collect_garbage)
             for blob_id in by_blob:
-                stack.enter_context(self.lease(blob_id))
-            needed = {k: new for k, new in offered.items() if not self._can_reuse(new, by_blob[k])}
+                stack.enter_context(self.protect(blob_id))
+            needed = {k: new for k, new in supplied.items() if not self._can_reuse(new, by_blob[k])}
             rows, stagings, errors = self._write_content(needed, by_blob, stack)
             for blob_id, added in by_blob.items():
                 if blob_id not in needed and (error := self._prepare_sharing(blob_id, added)):
@@ -256,7 +258,7 @@ class Store:
                 locked.enter_context(self._lock)
                 # New blobs are synced along with the journal, which saves waiting twice. Nothing
                 # is lost if they turn out to be torn, whereas a replaced file would be.
-                is_new = bool(rows) and not any(map(self.index.find_blob, by_blob))
+                is_new = bool(rows) and not any(map(self.catalog.find_blob, by_blob))
                 if is_new:
                     rows = {key: replace(blob, state="written") for key, blob in rows.items()}
                 elif rows:
@@ -269,7 +271,7 @@ class Store:
                     if (error := self._check_not_deleted(item) or errors.get(item.blob_id))
                 }
                 accepted = [item for at, item in enumerate(references) if at not in failures]
-                self._insert_rows(rows, accepted, offered, "lazy" if is_new else "required")
+                self._insert_rows(rows, accepted, supplied, "lazy" if is_new else "required")
                 for blob_id, staging in stagings.items():
                     staging.mark_committed(rows[blob_id])
             if is_new:
@@ -283,18 +285,18 @@ class Store:
     def _sync_new(self, blobs: Collection[Blob], references: Sequence[Reference]) -> None:
         """Make written blobs and their references durable, or else remove the references."""
         try:
-            with self.index.sync_externally(self._lock) as journal_path:
+            with self.catalog.sync_externally(self._lock) as journal_path:
                 self.files.sync(blobs, journal_path)
         except (NoSpace, OSError):
             with self._lock:
                 for blob in blobs:
                     self._update_blob(blob, "lazy", state="partial")
-                stored = (self.index.find_reference(r.task_id, r.blob_id) for r in references)
-                self.index.write("best_effort", removed=list(filter(None, stored)))
+                stored = (self.catalog.find_reference(r.task_id, r.blob_id) for r in references)
+                self.catalog.write("best_effort", removed=list(filter(None, stored)))
             raise
         with self._lock:
-            latest = (self.index.get_blob(blob.blob_id) for blob in blobs)
-            self.index.write(
+            latest = (self.catalog.get_blob(blob.blob_id) for blob in blobs)
+            self.catalog.write(
                 "lazy",
                 blobs=[
                     replace(now, state="complete")
@@ -304,7 +306,7 @@ class Store:
             )
 
     def _check_not_deleted(self, reference: Reference) -> TaskNotFound | None:
-        if reference.generation > self.index.get_deleted_generation(reference.task_id):
+        if reference.generation > self.catalog.get_deleted_generation(reference.task_id):
             return None
         return TaskNotFound(f"{reference.signed.manifest.cid!r} was deleted")
 
@@ -313,7 +315,7 @@ class Store:
 
         The copy is verified first, because importing a file again is how users repair it.
         """
-        blob = self.index.find_blob(new.info.blob_id)
+        blob = self.catalog.find_blob(new.info.blob_id)
         if blob is None or blob.state != "complete":
             return False
         # A new link takes over unless other names share the blob, and a copy replaces any link.
@@ -328,7 +330,7 @@ class Store:
         return True
 
     def _has_many_names(self, blob: Blob, added: Sequence[Reference]) -> bool:
-        references = (*self.index.list_referrers(blob.blob_id), *added)
+        references = (*self.catalog.list_referrers(blob.blob_id), *added)
         return len({item.task_id for item in references}) > 1
 
     def _prepare_sharing(
@@ -339,7 +341,7 @@ class Store:
         A user's file is copied before it gets a second name, which that user's edits must not harm.
         """
         try:
-            blob = self.index.get_blob(blob_id)
+            blob = self.catalog.get_blob(blob_id)
             if blob.is_borrowed and self._has_many_names(blob, added):
                 self._rewrite(blob, self.load_tree(blob_id))
                 self.open_complete(blob_id).close()
@@ -382,13 +384,13 @@ class Store:
         return rows, stagings, errors
 
     def _share_segments(
-        self, new: NewBlob, staging: Staging, leases: ExitStack
+        self, new: NewBlob, staging: Staging, protections: ExitStack
     ) -> tuple[Segment, ...]:
         """Return the staged segments, replacing each one that is stored intact or repeated."""
         by_key: dict[bytes, Segment] = {}
         segments = []
         for staged in map(self.segments.stamp, staging.segments):
-            item = self.segments.share(staged, new.info, new.tree, leases, verify=True)
+            item = self.segments.share(staged, new.info, new.tree, protections, verify=True)
             segments.append(replace(by_key.setdefault(item.key, item), offset=item.offset))
         return tuple(segments)
 
@@ -417,13 +419,13 @@ class Store:
         self,
         rows: Mapping[BlobId, Blob],
         references: Sequence[Reference],
-        offered: Mapping[BlobId, NewBlob],
+        supplied: Mapping[BlobId, NewBlob],
         durability: Durability = "required",
     ) -> None:
-        """Write new blob rows and merge references into the index. The caller holds the lock."""
+        """Write new blob rows and merge references into the catalog. The caller holds the lock."""
         blobs, replaced = dict(rows), []
-        for blob_id, new in offered.items():
-            if (old := self.index.find_blob(blob_id)) is not None:
+        for blob_id, new in supplied.items():
+            if (old := self.catalog.find_blob(blob_id)) is not None:
                 digests = tuple(dict.fromkeys((*old.digests, *new.digests)))
                 blobs[blob_id] = replace(
                     rows.get(blob_id, old), digests=digests, last_use=self._wall_time()
@@ -432,30 +434,30 @@ class Store:
                     replaced.append(old)
         merged: dict[TaskId, list[Reference]] = {}
         for item in references:
-            existing = merged.get(item.task_id) or self.index.get_references(item.task_id)
+            existing = merged.get(item.task_id) or self.catalog.get_references(item.task_id)
             merged[item.task_id] = merge_reference(existing, item)
         changed = [
             item
             for task_id, items in merged.items()
             for item in items
-            if item != self.index.find_reference(task_id, item.blob_id)
+            if item != self.catalog.find_reference(task_id, item.blob_id)
         ]
         self.sidecars.add_references(item for item in changed if item.blob_id not in rows)
-        self.index.write(durability, blobs=blobs.values(), references=changed)
+        self.catalog.write(durability, blobs=blobs.values(), references=changed)
         self._retired += replaced
 
-    # Downloads. The caller holds a lease throughout.
+    # Downloads. The caller protects the blob throughout.
 
-    def measure_download(self, manifest: Manifest, tree: DigestTree, leases: ExitStack) -> int:
-        """Return the space that a new download needs. `leases` keeps its shared segments."""
-        segments = self._find_segments(manifest, tree, leases)
+    def measure_download(self, manifest: Manifest, tree: DigestTree, protections: ExitStack) -> int:
+        """Return the space that a new download needs. `protections` keeps its shared segments."""
+        segments = self._find_segments(manifest, tree, protections)
         return _count_base_bytes(manifest.blob, tree, segments) + _count_new_bytes(segments)
 
     def _find_segments(
-        self, manifest: Manifest, tree: DigestTree, leases: ExitStack
+        self, manifest: Manifest, tree: DigestTree, protections: ExitStack
     ) -> list[Segment]:
         return [
-            self.segments.share(Segment(*extent), manifest.blob, tree, leases, verify=False)
+            self.segments.share(Segment(*extent), manifest.blob, tree, protections, verify=False)
             for extent in manifest.segments
         ]
 
@@ -468,13 +470,13 @@ class Store:
         if tree.root != info.root or tree.leaf_count != info.leaf_count:
             raise IntegrityError("the digest tree does not match the manifest")
         blob = None
-        if self.index.find_blob(blob_id) is None:
+        if self.catalog.find_blob(blob_id) is None:
             blob = self._create_partial(reference, tree)
         if blob is None:
             self._prepare_resume(reference, tree)
-            is_complete = self.index.has_complete_blob(blob_id)
+            is_complete = self.catalog.has_complete_blob(blob_id)
             self._add_reference(reference, {}, "required" if is_complete else "lazy")
-        return self.index.get_blob(blob_id)
+        return self.catalog.get_blob(blob_id)
 
     def _add_reference(
         self, reference: Reference, rows: Mapping[BlobId, Blob], durability: Durability
@@ -502,7 +504,7 @@ class Store:
             )
             self.sidecars.create([(blob, tree, [reference])])
             with self._lock:
-                if self.index.find_blob(blob.blob_id) is not None:
+                if self.catalog.find_blob(blob.blob_id) is not None:
                     return None
                 self._add_reference(reference, {blob.blob_id: blob}, "lazy")
                 staging.mark_committed(blob)
@@ -521,13 +523,13 @@ class Store:
         )
         if not can_stay or (blob.is_borrowed and self._has_many_names(blob, [reference])):
             self._rewrite(blob, tree)
-        if (blob := self.index.get_blob(blob.blob_id)).state != "partial":
+        if (blob := self.catalog.get_blob(blob.blob_id)).state != "partial":
             return
         segments = tuple(
             replace(item, stamp=None) if self.segments.is_private(item) else item
             for item in blob.segments
         )
-        # A rebuilt index charges only for the pieces that have been written.
+        # A rebuilt catalog charges only for the pieces that have been written.
         extra_bytes = max(0, _count_base_bytes(blob.info, tree, segments) - blob.disk_bytes)
         if not extra_bytes and segments == blob.segments:
             return
@@ -546,11 +548,11 @@ class Store:
         info, staging = old.info, self.stage()
         with self._rewrite_lock, ExitStack() as stack:
             stack.callback(staging.discard)
-            if self.index.get_blob(old.blob_id).location != old.location:
+            if self.catalog.get_blob(old.blob_id).location != old.location:
                 return
             segments, extra_bytes = [], old.base_size - old.disk_bytes
             for item in old.segments:
-                is_shared = self.index.is_shared(item)
+                is_shared = self.catalog.is_shared(item)
                 is_durable = is_shared or old.blob_id not in self.unsynced
                 is_durable = is_durable and not self.files.is_detached(item.file_number)
                 if is_durable and self.segments.can_keep(item, old, tree):
@@ -583,11 +585,11 @@ class Store:
             self.sidecars.create([(blob, tree, ())])
             self.files.sync([blob])
             with self._lock:
-                current = self.index.get_blob(old.blob_id)
+                current = self.catalog.get_blob(old.blob_id)
                 if current.location != old.location:
                     return
                 blob = replace(blob, digests=current.digests, last_use=current.last_use)
-                self.index.write("required", blobs=[blob])
+                self.catalog.write("required", blobs=[blob])
                 staging.mark_committed(blob)
                 self._retired.append(current)
                 self.unsynced.pop(blob.blob_id, None)
@@ -595,18 +597,18 @@ class Store:
     def _update_blob(self, seen: Blob, durability: Durability, **changes: object) -> None:
         """Change a row, unless its blob has moved or changed state since `seen` was read."""
         with self._lock:
-            blob = self.index.get_blob(seen.blob_id)
+            blob = self.catalog.get_blob(seen.blob_id)
             has_same_files = (blob.location, blob.segments) == (seen.location, seen.segments)
             if has_same_files and blob.state == seen.state:
-                self.index.write(durability, blobs=[replace(blob, **changes)])
+                self.catalog.write(durability, blobs=[replace(blob, **changes)])
 
     def checkpoint_pieces(self, blob_id: BlobId, pieces: Collection[int]) -> None:
         """Sync a partial blob, and then record that `pieces` are durable."""
-        blob = self.index.get_blob(blob_id)
+        blob = self.catalog.get_blob(blob_id)
         if blob.state == "partial":
             self.files.sync([blob])
             with self._lock:
-                durable = self.index.get_blob(blob_id).durable.with_pieces(pieces)
+                durable = self.catalog.get_blob(blob_id).durable.with_pieces(pieces)
                 self._update_blob(blob, "required", checkpoint=durable.to_bytes())
 
     def finish_download(
@@ -635,11 +637,11 @@ class Store:
                     link=LinkStamp.from_stat(stat) if is_detached else blob.link,
                     segments=segments,
                 )
-        if not self.index.has_complete_blob(blob_id):
+        if not self.catalog.has_complete_blob(blob_id):
             raise IntegrityError("the cached file was modified during the download", "try again")
 
     def _detach(self, blob: Blob, device: int) -> None:
-        """Offer the large files of a blob to an export, which can move them to its output.
+        """Hand the large files of a blob to an export, which can move them to its output.
 
         The export then does not wait for a second copy, because `sync_download` makes it later.
         Nothing happens unless the store is on `device` and cannot make reflinks. There must be
@@ -666,7 +668,7 @@ class Store:
 
     def is_detached(self, blob_id: BlobId) -> bool:
         """Return whether a blob is read from files that may be a user's. This does not block."""
-        blob = self.index.find_blob(blob_id)
+        blob = self.catalog.find_blob(blob_id)
         return blob is not None and any(map(self.files.is_detached, blob.file_numbers))
 
     def claim_movable_files(self, blob_id: BlobId) -> dict[int, PurePath]:
@@ -682,12 +684,12 @@ class Store:
             raise
         finally:
             self._movable.pop(blob.blob_id, None)
-        if not self.index.has_complete_blob(blob.blob_id):
+        if not self.catalog.has_complete_blob(blob.blob_id):
             raise IntegrityError("the exported file was modified before it could be cached")
 
     def sync_download(self, blob_id: BlobId) -> None:
         """Make a written blob durable. If that fails, it becomes partial again."""
-        blob = self.index.get_blob(blob_id)
+        blob = self.catalog.get_blob(blob_id)
         if self.is_detached(blob_id):
             self._copy_detached(blob)
         elif blob.state == "written" and blob_id in self.unsynced:
@@ -704,7 +706,7 @@ class Store:
 
     def abort_download(self, blob_id: BlobId) -> None:
         """Undo `finish_download` after a failed sync, keeping only the checkpointed pieces."""
-        blob = self.index.get_blob(blob_id)
+        blob = self.catalog.get_blob(blob_id)
         if self.is_detached(blob_id):
             # A later download must not write to the user's files, so we forget them.
             self._movable.pop(blob_id, None)
@@ -722,8 +724,8 @@ class Store:
 
         Raises `IntegrityError` if a linked file is being modified at this moment.
         """
-        with self.lease(blob_id):
-            blob = self.index.get_blob(blob_id)
+        with self.protect(blob_id):
+            blob = self.catalog.get_blob(blob_id)
             is_suspect = blob.state == "suspect"
             pieces = PieceSet.full(blob.info.piece_count) if is_suspect else blob.have
             before = self.files.stat(blob)
@@ -759,7 +761,7 @@ class Store:
             self._update_blob(blob, "best_effort" if "state" in changes else "lazy", **changes)
             if is_intact and not has_right_size:  # Something was appended to the file.
                 with suppress(IntegrityError, NoSpace, OSError):
-                    self._rewrite(self.index.get_blob(blob_id), self.load_tree(blob_id))
+                    self._rewrite(self.catalog.get_blob(blob_id), self.load_tree(blob_id))
         return corrupt
 
     def _restamp_segments(self, blob: Blob) -> tuple[Segment, ...]:
@@ -802,8 +804,8 @@ class Store:
         Raises `IntegrityError` if the claim is false or the stored copy is corrupt.
         """
         blob_id = manifest.blob.blob_id
-        with self.lease(blob_id):
-            if manifest.digest in self.index.get_blob(blob_id).digests:
+        with self.protect(blob_id):
+            if manifest.digest in self.catalog.get_blob(blob_id).digests:
                 return
             tree = self.load_tree(blob_id)
             with closing(self.open_complete(blob_id)) as file:
@@ -811,7 +813,7 @@ class Store:
                 # The digest describes the blob only if the file still is the blob.
                 integrity.verify_all_pieces(file, manifest.blob, tree)
             with self._lock:
-                blob = self.index.get_blob(blob_id)
+                blob = self.catalog.get_blob(blob_id)
                 digests = tuple(dict.fromkeys((*blob.digests, manifest.digest)))
                 self._update_blob(blob, "lazy", digests=digests)
 
@@ -829,7 +831,7 @@ class Store:
         removed: list[tuple[Reference, RemovalReason]] = []
         with self._lock:
             for task_id in dict.fromkeys(task_ids):
-                before = self.index.get_references(task_id)
+                before = self.catalog.get_references(task_id)
                 for old, new in zip(before, update(task_id, before), strict=True):
                     if not isinstance(new, Reference):
                         removed.append((old, new))
@@ -844,14 +846,14 @@ class Store:
     ) -> list[BlobId]:
         """Remove blobs along with all their references, and return those that were removed.
 
-        A blob is skipped if it is leased, or if its references have changed.
+        A blob is skipped if it is protected, or if its references have changed.
         """
         with self._lock:
             evicted = [
                 blob_id
                 for blob_id, removals in blobs.items()
-                if not self.index.is_leased(blob_id)
-                and self.index.list_referrers(blob_id) == [item for item, _ in removals]
+                if not self.catalog.is_protected(blob_id)
+                and self.catalog.list_referrers(blob_id) == [item for item, _ in removals]
             ]
             removed = [removal for blob_id in evicted for removal in blobs[blob_id]]
             self._write_references([], removed, "lazy")
@@ -865,7 +867,7 @@ class Store:
     ) -> None:
         if removed and durability == "lazy":
             durability = "best_effort"
-        self.index.write(durability, references=changed, removed=[item for item, _ in removed])
+        self.catalog.write(durability, references=changed, removed=[item for item, _ in removed])
         for item, reason in removed:
             if reason != "spare" and item.state != "patch":
                 _log_removal(item, reason)
@@ -875,49 +877,51 @@ class Store:
     def has_garbage(self) -> bool:
         """Whether `collect_garbage` has work to do. This does not block."""
         retired = [blob.blob_id for blob in self._retired]
-        has_unused_files = bool(self.files.undeleted) or not all(map(self.index.is_leased, retired))
-        return has_unused_files or self.index.has_garbage
+        has_unused_files = bool(self.files.undeleted) or not all(
+            map(self.catalog.is_protected, retired)
+        )
+        return has_unused_files or self.catalog.has_garbage
 
     def collect_garbage(self) -> None:
-        """Free the content that has neither a reference nor a lease."""
+        """Free the content that is neither referenced nor protected."""
         with self._lock:
             for number in list(self.files.undeleted):
                 self.files.discard(number)
             retired, self._retired = self._retired, []
             unused: list[Blob] = []
             for blob in retired:
-                (self._retired if self.index.is_leased(blob.blob_id) else unused).append(blob)
-            for blob in self.index.remove_garbage():
+                (self._retired if self.catalog.is_protected(blob.blob_id) else unused).append(blob)
+            for blob in self.catalog.remove_garbage():
                 self.unsynced.pop(blob.blob_id, None)
                 unused.append(blob)
-            leased = {item.file_number for blob in self._retired for item in blob.segments}
+            protected = {item.file_number for blob in self._retired for item in blob.segments}
             for blob in unused:
                 try:
                     for item in blob.segments:
-                        if not self.index.is_stored(item) and item.file_number not in leased:
+                        if not self.catalog.is_stored(item) and item.file_number not in protected:
                             self.files.remove(item.file_number)
                     self.files.free(blob)
                 except OSError as error:
                     _log.warning("cannot free the space of a removed file: %s", error)
                     self._retired.append(blob)
 
-    # Bookkeeping. See the methods of `StoreIndex` with the same names.
+    # Bookkeeping. See the methods of `Catalog` with the same names.
 
     def flush(self) -> None:
         with self._lock:
-            self.index.flush()
+            self.catalog.flush()
 
     def add_deletions(self, tombstones: Iterable[SignedTombstone]) -> None:
         with self._lock:
-            self.index.add_deletions(tombstones)
+            self.catalog.add_deletions(tombstones)
 
     def read_tombstone(self, task_id: TaskId, cluster_id: bytes) -> SignedTombstone | None:
         with self._lock:
-            return self.index.read_tombstone(task_id, cluster_id)
+            return self.catalog.read_tombstone(task_id, cluster_id)
 
     def compact_deletions(self, before_s: float) -> None:
         with self._lock:
-            self.index.compact_deletions(before_s)
+            self.catalog.compact_deletions(before_s)
 
 
 def _count_base_bytes(info: BlobInfo, tree: DigestTree, segments: Iterable[Segment]) -> int:

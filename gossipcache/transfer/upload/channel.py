@@ -97,8 +97,8 @@ class ServedBlob:
 
     def find_row(self) -> Blob | None:
         """Return the blob's row, or None if it can no longer be served."""
-        index = self.store.index
-        return index.find_blob(self.blob_id) if index.is_referenced(self.blob_id) else None
+        catalog = self.store.catalog
+        return catalog.find_blob(self.blob_id) if catalog.is_referenced(self.blob_id) else None
 
     async def reopen_if_moved(self, workers: WorkerPool) -> Blob | None:
         """Return the row that describes `file`, after opening the blob again if it has moved."""

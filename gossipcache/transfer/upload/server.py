@@ -124,12 +124,12 @@ class PieceServer:
         request = await _receive_open_request(channel)
         blob_id = BlobId(request.blob_id)
         with ExitStack() as lease, ExitStack() as stack:
-            lease.enter_context(self._store.lease(blob_id))
+            lease.enter_context(self._store.protect(blob_id))
             opened = await self._open_blob(blob_id, stack)
             if not isinstance(opened, ServedBlob):
                 await channel.send(BlobRefused(code=opened))
                 return
-            self._store.index.touch(blob_id, self._scheduler_time())
+            self._store.catalog.touch(blob_id, self._scheduler_time())
             offers = stack.enter_context(
                 self._register_for_super_seeding(
                     opened, channel.peer.node_id, follow=request.follow
@@ -154,12 +154,12 @@ class PieceServer:
 
         Otherwise a slow or idle child could keep the blob from being evicted forever.
         """
-        index = self._store.index
+        catalog = self._store.catalog
         await trio.sleep(UPLOAD_LEASE_S)
         lease.close()
-        while index.is_referenced(blob_id):
+        while catalog.is_referenced(blob_id):
             # A replaced version that is in use stays until its space is needed.
-            index.touch(blob_id, self._scheduler_time())
+            catalog.touch(blob_id, self._scheduler_time())
             await trio.sleep(REMOVAL_POLL_INTERVAL_S)
         channel_scope.cancel()  # The disk space is not free while we have the file open.
 
@@ -180,7 +180,7 @@ class PieceServer:
             yield offers if offers is not None and offers.core.has_child(child) else None
             return
         # The publisher starts at piece 0, so that a sole child can hash the content in order.
-        referrers = self._store.index.list_referrers(blob_id)
+        referrers = self._store.catalog.list_referrers(blob_id)
         is_publisher = any(item.signed.publisher == self._node_id for item in referrers)
         start = 0 if is_publisher else self._env.rng.randrange(total)
         offers = self._offers.setdefault(blob_id, SuperSeedingCoordinator(total, start))
@@ -197,13 +197,13 @@ class PieceServer:
         store = self._store
         if trio.current_time() < self._unreadable_until.get(blob_id, 0.0):
             return "unreadable"
-        found = store.index.find_blob(blob_id)
-        if found is None or not store.index.is_referenced(blob_id):
+        found = store.catalog.find_blob(blob_id)
+        if found is None or not store.catalog.is_referenced(blob_id):
             return "not_found"
         try:
             tree, file = await self._env.workers.run(lambda: store.open_with_tree(blob_id))
         except IntegrityError as error:
-            if store.index.get_blob(blob_id).state == "suspect":
+            if store.catalog.get_blob(blob_id).state == "suspect":
                 return "busy"  # The content is being verified again, and may turn out to be intact.
             cause = error.__cause__
             is_disk = isinstance(cause, OSError) and not isinstance(cause, FileNotFoundError)

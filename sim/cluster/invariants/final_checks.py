@@ -63,8 +63,8 @@ async def check_store(cluster: SimCluster, name: str) -> None:
         try:
             found = await cluster.run_on_node(name, partial(_read_content, task))
         except GossipcacheError as error:
-            index = cluster.node(name).services.store.index
-            if disk.is_intact and index.is_referenced(reference.blob_id, reference.task_id):
+            catalog = cluster.node(name).services.store.catalog
+            if disk.is_intact and catalog.is_referenced(reference.blob_id, reference.task_id):
                 cluster.report_violation(
                     f"{name} cannot read complete task {task.cid!r}: {error.message}"
                 )
@@ -76,18 +76,18 @@ async def check_store(cluster: SimCluster, name: str) -> None:
 def check_references(cluster: SimCluster, name: str) -> None:
     """Check that every reference has its blob, and that the quota is charged for every blob."""
     store, disk = cluster.node(name).services.store, cluster.machines[name].disk
-    for task_id in store.index.list_task_ids():
-        references = store.index.get_references(task_id)
+    for task_id in store.catalog.list_task_ids():
+        references = store.catalog.get_references(task_id)
         cid = references[0].signed.manifest.cid
-        if not all(store.index.find_blob(item.blob_id) for item in references):
+        if not all(store.catalog.find_blob(item.blob_id) for item in references):
             cluster.report_violation(f"{name} has a reference of {cid!r} without its blob")
         # Writes of different epochs cannot be ordered until they have been replayed.
         epochs = [item.epoch for item in references if item.is_current and not item.is_provisional]
         if len(set(epochs)) < len(epochs):
             cluster.report_violation(f"{name} has several current references of {cid!r}")
-    blobs = list(store.index.iter_blobs())
+    blobs = list(store.catalog.iter_blobs())
     segments = {item.file_number: item.disk_bytes for blob in blobs for item in blob.segments}
-    if store.index.used_bytes != sum(blob.disk_bytes for blob in blobs) + sum(segments.values()):
+    if store.catalog.used_bytes != sum(blob.disk_bytes for blob in blobs) + sum(segments.values()):
         cluster.report_violation(f"the quota of {name} does not match its blobs")
     for blob in blobs if disk.is_intact else ():
         with disk.suspend_faults():
@@ -103,7 +103,7 @@ def check_references(cluster: SimCluster, name: str) -> None:
 def list_orphan_files(cluster: SimCluster, name: str) -> list[int]:
     """Return the numbers of the content files that no blob accounts for."""
     store = cluster.node(name).services.store
-    blobs = list(store.index.iter_blobs())
+    blobs = list(store.catalog.iter_blobs())
     used = {blob.location.file_number for blob in blobs}
     used |= {item.file_number for blob in blobs for item in blob.segments}
     with cluster.machines[name].disk.suspend_faults():
@@ -112,7 +112,7 @@ def list_orphan_files(cluster: SimCluster, name: str) -> list[int]:
 
 def _check_pieces(cluster: SimCluster, name: str) -> None:
     store, disk = cluster.node(name).services.store, cluster.machines[name].disk
-    for blob in store.index.iter_blobs():
+    for blob in store.catalog.iter_blobs():
         expected = cluster.oracle.find_blob_content(blob.info)
         path = store.files.get_path(blob.location.file_number)
         stat = disk.stat(path)
@@ -130,7 +130,7 @@ def _check_pieces(cluster: SimCluster, name: str) -> None:
 
 async def _check_retrievable(cluster: SimCluster, task: TaskKey) -> None:
     cid, tag = task
-    indexes = {name: cluster.node(name).services.store.index for name in cluster.running_names()}
+    indexes = {name: cluster.node(name).services.store.catalog for name in cluster.running_names()}
     current = [index.find_current(derive_task_id(cid, tag)) for index in indexes.values()]
     manifests = [reference.signed for reference in current if reference is not None]
     if (record := cluster.find_newest_record(cid, tag)) and record.manifest:
@@ -187,8 +187,8 @@ def _find_unsettled(cluster: SimCluster) -> Iterator[str]:
         store = cluster.node(name).services.store
         if store.has_garbage or list_orphan_files(cluster, name):
             yield f"{name} stores content that has no reference"
-        for task_id in store.index.list_task_ids():
-            for item in store.index.get_references(task_id):
+        for task_id in store.catalog.list_task_ids():
+            for item in store.catalog.get_references(task_id):
                 cid, tag = item.signed.manifest.cid, item.signed.manifest.tag
                 record = cluster.find_newest_record(cid, tag)
                 if item.is_pending or item.state == "unpublished":
@@ -226,9 +226,9 @@ def check_download_sources(
 
 
 async def _list_complete_tasks(node: SimNode) -> list[Reference]:
-    index = node.services.store.index
+    catalog = node.services.store.catalog
     return [
-        item for item in node.services.list_unexpired() if index.has_complete_blob(item.blob_id)
+        item for item in node.services.list_unexpired() if catalog.has_complete_blob(item.blob_id)
     ]
 
 

@@ -217,7 +217,7 @@ def _check_copies_kept(cluster: SimCluster, nodes: Iterable[_MonitoredNode]) -> 
 
 
 def _has_reference(node: SimNode, reference: Reference) -> bool:
-    return node.services.store.index.is_referenced(reference.blob_id, reference.task_id)
+    return node.services.store.catalog.is_referenced(reference.blob_id, reference.task_id)
 
 
 def _count_wanted_copies(cluster: SimCluster, reference: Reference) -> int:
@@ -238,12 +238,12 @@ def _count_wanted_copies(cluster: SimCluster, reference: Reference) -> int:
 
 
 def _list_copies(node: SimNode) -> dict[tuple[TaskId, BlobId], Reference]:
-    index = node.services.store.index
+    catalog = node.services.store.catalog
     return {
         (task_id, item.blob_id): item
-        for task_id in index.list_task_ids()
-        for item in index.get_references(task_id)
-        if index.has_complete_blob(item.blob_id)
+        for task_id in catalog.list_task_ids()
+        for item in catalog.get_references(task_id)
+        if catalog.has_complete_blob(item.blob_id)
     }
 
 

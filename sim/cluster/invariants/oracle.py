@@ -215,7 +215,7 @@ class Oracle:
             start, base = file.start, file.file
         assert isinstance(base, SimFile)
         stored = None
-        for blob in store.index.iter_blobs():
+        for blob in store.catalog.iter_blobs():
             path = store.files.get_path(blob.location.file_number)
             if (path, blob.location.pack_offset or 0) == (base.path, start):
                 stored = self.find_blob_content(blob.info)

@@ -112,8 +112,8 @@ class FaultPicker:
         """Pick a data file whose name does not move, because replaced content may never be read."""
         store = self._cluster.node(name).services.store
         blobs = [
-            store.index.get_blob(item.blob_id)
-            for item in store.index.iter_current()
+            store.catalog.get_blob(item.blob_id)
+            for item in store.catalog.iter_current()
             if item.signed.manifest.cid not in replace_workload.NAMES
         ]
         blobs = [blob for blob in blobs if blob.link is None]

@@ -60,9 +60,9 @@ def find_unrecovered(cluster: SimCluster, machines: list[str]) -> str | None:
         return "there is not exactly one ring"
     if any(node.records.is_degraded or not node.records.is_stable for node in nodes):
         return "records are degraded or being transferred"
-    if any(item.is_provisional for node in nodes for item in node.store.index.iter_current()):
+    if any(item.is_provisional for node in nodes for item in node.store.catalog.iter_current()):
         return "a write is still provisional"
-    for index in (node.store.index for node in nodes):
+    for index in (node.store.catalog for node in nodes):
         if any(
             item.is_pending for key in index.list_task_ids() for item in index.get_references(key)
         ):

@@ -7,7 +7,7 @@ import trio
 from msgspec.structs import replace
 from trio.testing import MockClock
 
-from gossipcache.dht.records import record_index
+from gossipcache.dht.records import name_table
 from gossipcache.dht.records.server import REPAIR_INTERVAL_S
 from gossipcache.dht.records.wal import WriteAheadLog
 from gossipcache.errors import NotPermitted, TimedOut
@@ -66,7 +66,7 @@ async def test_listing_is_complete_and_sorted_on_every_node(
             isinstance(message, ReadRecordsRequest) for _, _, message in cluster.board.sent
         ), "two schedulers know each task, so no record is read"
         assert cluster.nodes[1].service._server is not None
-        listed = cluster.nodes[1].service._server._index.list_page(
+        listed = cluster.nodes[1].service._server._names.list_page(
             ListTasksRequest(prefix="", after=None),
             START_S,
             lambda *_: [node_id(n) for n in range(20)],
@@ -77,7 +77,7 @@ async def test_listing_is_complete_and_sorted_on_every_node(
 async def test_pagination_skips_no_tasks(
     autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(record_index, "MAX_SCANNED_PER_PAGE", 3)
+    monkeypatch.setattr(name_table, "MAX_SCANNED_PER_PAGE", 3)
     async with open_cluster(1) as cluster:
         cids: list[str] = []
         for number in range(8):
@@ -120,7 +120,7 @@ async def test_names_are_indexed_before_first_listing(autojump_clock: MockClock)
         assert server is not None
         await publish(cluster, "a", "b")
         await trio.sleep(2 * REPAIR_INTERVAL_S)
-        assert not server.acceptor.unindexed_keys
+        assert not server.acceptor.unprocessed_keys
 
 
 async def test_name_index_drops_deleted_tasks(autojump_clock: MockClock) -> None:
@@ -133,7 +133,7 @@ async def test_name_index_drops_deleted_tasks(autojump_clock: MockClock) -> None
         await node.delete("deleted")
         assert await list_cids(node) == ["kept"]
         assert node.service._server is not None
-        assert [name[0] for name in node.service._server._index._entries] == ["kept"]
+        assert [name[0] for name in node.service._server._names._entries] == ["kept"]
 
 
 async def test_listing_shows_latest_version(autojump_clock: MockClock) -> None:

@@ -322,7 +322,7 @@ def test_mirror_keeps_only_copy_of_build_result_when_store_is_full(
         result = bytes(size)
         await scenario.put(PEER, result, retention="cache")
         store = world.node(PEER).services.store
-        store.set_quota(store.index.used_bytes + size // 2)
+        store.set_quota(store.catalog.used_bytes + size // 2)
         response = await scenario.request(PEER, f"/lab/model/resolve/{COMMIT}/model.bin")
         assert sha256(result) in [task.cid for task in world.node(PEER).list_tasks()]
         assert (response.status, response.data) == (200, FILES["model.bin"])
@@ -362,13 +362,13 @@ def test_mirror_follows_branch_on_every_gateway(
 
 def test_mirror_stores_nothing_new_when_branch_is_unchanged(run_mirror: ScenarioRunner) -> None:
     async def test(scenario: MirrorScenario) -> None:
-        index = scenario.cluster.world.node(SCHEDULER).services.store.index
+        catalog = scenario.cluster.world.node(SCHEDULER).services.store.catalog
         await scenario.request(SCHEDULER, "/api/models/lab/model")
-        before = {blob.blob_id for blob in index.iter_blobs() if blob.size}
+        before = {blob.blob_id for blob in catalog.iter_blobs() if blob.size}
         await trio.sleep(ORIGIN_AGE_S + 1)
         await scenario.request(SCHEDULER, "/api/models/lab/model")
         assert scenario.origin.requests["lab/model"] == 2
-        assert {blob.blob_id for blob in index.iter_blobs() if blob.size} == before
+        assert {blob.blob_id for blob in catalog.iter_blobs() if blob.size} == before
 
     run_mirror(test)
 

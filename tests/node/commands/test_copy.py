@@ -316,7 +316,7 @@ def test_pending_copy_is_removed_when_publisher_dies_before_writing_record() -> 
         await world.kill("n0")
         (holder,) = list_pending()
         await wait_for_recovery(world, holder)
-        assert len(list(world.node(holder).services.store.index.iter_blobs())) == 1
+        assert len(list(world.node(holder).services.store.catalog.iter_blobs())) == 1
         assert await read_content(world, holder, "latest") == make_content(0)
 
     run_in_cluster(test)

@@ -40,10 +40,10 @@ def get_follow_state(world: SimCluster, name: str) -> FollowedTask:
 def has_content(world: SimCluster, name: str, digest: str) -> bool:
     """Return whether the node both stores this content and reports it as complete."""
     one = get_follow_state(world, name)
-    index = world.node(name).services.store.index
+    catalog = world.node(name).services.store.catalog
     is_cached = any(
-        item.signed.manifest.digest == digest and index.has_complete_blob(item.blob_id)
-        for item in index.iter_current()
+        item.signed.manifest.digest == digest and catalog.has_complete_blob(item.blob_id)
+        for item in catalog.iter_current()
     )
     return is_cached and (one.state, one.digest) == ("complete", digest)
 

@@ -215,7 +215,7 @@ def test_cancelled_import_leaks_no_files(is_stream: bool) -> None:
             with trio.move_on_after(step * 0.0001):
                 await world.node("n0").import_file(request, chunks() if is_stream else None)
             assert disk.open_files == open_files
-        numbers = {blob.location.file_number for blob in store.index.iter_blobs()}
+        numbers = {blob.location.file_number for blob in store.catalog.iter_blobs()}
         assert set(store.files.list_numbers()) == numbers
 
     run_in_cluster(test)
@@ -277,7 +277,7 @@ def test_interrupted_import_is_recovered_from_current_record(
         if interruption == "kill":
             await world.start("n1")
         await wait_for_recovery(world, "n1")
-        stored = world.node("n1").services.store.index.find_current(derive_task_id("k", ""))
+        stored = world.node("n1").services.store.catalog.find_current(derive_task_id("k", ""))
         record = await world.node("n1").services.records.read(derive_task_id("k", ""), timeout_s=10)
         if stored is not None:
             assert record is not None

@@ -61,19 +61,19 @@ def list_complete(world: SimCluster, machine: str) -> list[str]:
 
 def list_states(world: SimCluster, machine: str, cid: str = "latest") -> list[str]:
     """Return the states of a name's references on a machine, newest first."""
-    index = world.node(machine).services.store.index
-    return [item.state for item in index.get_references(derive_task_id(cid, ""))]
+    catalog = world.node(machine).services.store.catalog
+    return [item.state for item in catalog.get_references(derive_task_id(cid, ""))]
 
 
 def get_current(world: SimCluster, machine: str, cid: str, tag: str = "") -> Reference:
-    current = world.node(machine).services.store.index.find_current(derive_task_id(cid, tag))
+    current = world.node(machine).services.store.catalog.find_current(derive_task_id(cid, tag))
     assert current is not None
     return current
 
 
 def get_content_path(world: SimCluster, machine: str, cid: str, tag: str = "") -> PurePath:
     store = world.node(machine).services.store
-    blob = store.index.get_blob(get_current(world, machine, cid, tag).blob_id)
+    blob = store.catalog.get_blob(get_current(world, machine, cid, tag).blob_id)
     return store.files.get_path(blob.location.file_number)
 
 

@@ -211,9 +211,9 @@ def test_eviction_finds_expired_task_without_inspecting_others() -> None:
         await import_latest(world, "n0", make_content(0, SIZE), ttl_s=5.0)
         await trio.sleep(10.0)
         await world.run_on_node("n0", lambda node: node.services.records.sync_clock(5.0))
-        index = world.node("n0").services.store.index
+        catalog = world.node("n0").services.store.catalog
         others = {get_current(world, "n0", cid).task_id for cid in "abc"}
-        with patch.object(index, "get_references", wraps=index.get_references) as lookup:
+        with patch.object(catalog, "get_references", wraps=catalog.get_references) as lookup:
             await world.run_on_node("n0", lambda node: eviction.evict_for(node.services, SIZE))
         assert others.isdisjoint(call.args[0] for call in lookup.call_args_list)
         assert list_states(world, "n0") == []

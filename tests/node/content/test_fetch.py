@@ -189,7 +189,7 @@ def test_batch_export_fetches_inline_from_holder() -> None:
         assert get_metric(world, "n0", "piece_sent_bytes") == 0
         announced = world.node("n4").services.announcer
         await trio.sleep(1.0)
-        tasks = list(world.node("n4").services.store.index.iter_current())
+        tasks = list(world.node("n4").services.store.catalog.iter_current())
         assert len(tasks) == 200
         assert all(announced.is_confirmed(task.task_id) for task in tasks)
 
@@ -210,7 +210,7 @@ def test_corrupt_inline_content_is_discarded() -> None:
         assert get_metric(world, "n2", "inline_files_rejected") >= 2
         for machine in ("n1", "n2"):
             store = world.node(machine).services.store
-            for blob in store.index.iter_blobs():
+            for blob in store.catalog.iter_blobs():
                 assert blob.is_complete
                 assert store.verify(blob.blob_id) == ()
 
@@ -263,7 +263,7 @@ def test_deletion_during_inline_fetch_leaves_no_copy() -> None:
             if isinstance(outcome, GossipcacheError):
                 assert isinstance(outcome, TaskNotFound)
         await trio.sleep(20.0)
-        assert not list(world.node("n1").services.store.index.iter_blobs())
+        assert not list(world.node("n1").services.store.catalog.iter_blobs())
         for machine in ("n0", "n1", "n2"):
             with pytest.raises(TaskNotFound):
                 await world.stat(machine, "task 0")
@@ -301,7 +301,9 @@ def test_corrupt_small_copy_is_refetched() -> None:
             "n1", lambda node: node.export(make_export_request("task 0", "again"))
         )
         assert read(world, "n1", "again") == make_small_content(0)
-        assert all(store.verify(b.blob_id) == () for b in store.index.iter_blobs() if b.is_complete)
+        assert all(
+            store.verify(b.blob_id) == () for b in store.catalog.iter_blobs() if b.is_complete
+        )
 
     run_in_cluster(test)
 
@@ -419,7 +421,7 @@ def test_dedup_downloads_piece_when_local_copy_is_corrupt() -> None:
         await count_fetched_bytes(world, "v1", PARTS)
         await trio.sleep(1)  # The node is still copying the files that it moved to the output.
         store = world.node("n1").services.store
-        segment = store.index.get_blob(get_current(world, "n1", "v1").blob_id).segments[2]
+        segment = store.catalog.get_blob(get_current(world, "n1", "v1").blob_id).segments[2]
         world.machines["n1"].disk.flip_bit(store.files.get_path(segment.file_number), 0)
         await import_directory(world, "v2", PARTS | CHANGED)
         fetched = await count_fetched_bytes(world, "v2", PARTS | CHANGED)
@@ -437,7 +439,7 @@ def test_download_evicts_only_for_segments_that_are_not_stored(free_pieces: int)
         await world.export("n1", "spare")
         await trio.sleep(5)
         store = world.node("n1").services.store
-        store.set_quota(store.index.used_bytes + free_pieces * PIECE_BYTES)
+        store.set_quota(store.catalog.used_bytes + free_pieces * PIECE_BYTES)
         await import_directory(world, "v2", PARTS | CHANGED)
         assert await count_fetched_bytes(world, "v2", PARTS | CHANGED) <= 21 * PIECE_BYTES
         kept = {task.cid for task in world.node("n1").list_tasks()}
@@ -452,7 +454,7 @@ def test_download_evicts_old_version_when_both_do_not_fit() -> None:
         await count_fetched_bytes(world, "v1", PARTS)
         await trio.sleep(5)
         store = world.node("n1").services.store
-        store.set_quota(store.index.used_bytes + 10 * PIECE_BYTES)
+        store.set_quota(store.catalog.used_bytes + 10 * PIECE_BYTES)
         await import_directory(world, "v2", PARTS | CHANGED)
         await count_fetched_bytes(world, "v2", PARTS | CHANGED)
         assert [task.cid for task in world.node("n1").list_tasks()] == ["v2"]

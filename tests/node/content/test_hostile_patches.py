@@ -126,7 +126,7 @@ def count_failures(world: SimCluster) -> int:
 
 async def expect_empty_stores(world: SimCluster) -> None:
     def is_empty(name: str) -> bool:
-        used_bytes = world.node(name).services.store.index.used_bytes
+        used_bytes = world.node(name).services.store.catalog.used_bytes
         return not used_bytes and not list_references(world, name)
 
     await world.expect_eventually(

@@ -59,7 +59,7 @@ def list_patches(world: SimCluster, machine: str) -> list[Reference]:
 
 
 def get_used_bytes(world: SimCluster, machine: str) -> int:
-    return world.node(machine).services.store.index.used_bytes
+    return world.node(machine).services.store.catalog.used_bytes
 
 
 def count_failures(world: SimCluster, cause: str) -> int:
@@ -68,7 +68,7 @@ def count_failures(world: SimCluster, cause: str) -> int:
 
 def flip_bit(world: SimCluster, machine: str, reference: Reference, offset: int) -> None:
     store, disk = world.node(machine).services.store, world.machines[machine].disk
-    number = store.index.get_blob(reference.blob_id).location.file_number
+    number = store.catalog.get_blob(reference.blob_id).location.file_number
     disk.flip_bit(store.files.get_path(number), offset)
 
 

@@ -15,7 +15,7 @@ from gossipcache.model.ids import NodeId, TaskId, derive_task_id
 from gossipcache.model.results import BatchItemResult, ImportResult, Progress
 from gossipcache.node.content.replication import CopyGoal, ensure_copies, rank_nodes
 from gossipcache.requests import TaskQuery
-from gossipcache.schedule import holder_index
+from gossipcache.schedule import holder_table
 from sim.cluster.client import SimNode
 from sim.storage.inodes import Defect
 from tests.node.content.helpers import (
@@ -536,16 +536,16 @@ def test_gauge_counts_tasks_beyond_sample_when_no_node_can_take_copies(
         registry = world.node("n0").metrics.registry
         assert registry.get_sample_value("gossipcache_tasks_under_replicated") == 10
 
-    monkeypatch.setattr(holder_index, "UNDER_REPLICATED_SAMPLE_SIZE", 4)
+    monkeypatch.setattr(holder_table, "UNDER_REPLICATED_SAMPLE_SIZE", 4)
     run_in_cluster(test, nodes=1)
 
 
-def test_state_transfer_reports_records_to_holder_index() -> None:
+def test_state_transfer_reports_records_to_holder_table() -> None:
     """Otherwise the copies that were announced before their record would never be counted."""
 
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", 100)
-        with patch.object(holder_index.HolderIndex, "on_record_changed") as on_changed:
+        with patch.object(holder_table.HolderTable, "on_record_changed") as on_changed:
             await world.start(world.add_machine().name)
             await trio.sleep(10.0)
         on_changed.assert_any_call(derive_task_id("report", ""))

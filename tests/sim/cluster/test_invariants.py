@@ -78,7 +78,7 @@ def test_serving_corrupt_data_is_reported() -> None:
         await cluster.start_cluster(ctx.nodes)
         await cluster.import_content("n0", "a", 1000)
         store = cluster.node("n0").services.store
-        data = store.files.get_path(next(iter(store.index.iter_blobs())).location.file_number)
+        data = store.files.get_path(next(iter(store.catalog.iter_blobs())).location.file_number)
         inode = paths.lookup_file(cluster.machines["n0"].disk.medium.root, data)
         inode.data[500] ^= 1  # Corrupt the file without marking it as a disk fault.
         with suppress(GossipcacheError):
@@ -192,7 +192,7 @@ def test_corrupt_stored_piece_is_reported() -> None:
         cluster = ctx.cluster
         await cluster.start_cluster(ctx.nodes)
         await cluster.import_content("n0", "a", 1000)
-        (blob,) = list(cluster.node("n0").services.store.index.iter_blobs())
+        (blob,) = list(cluster.node("n0").services.store.catalog.iter_blobs())
         cluster.oracle.model.stored[blob.blob_id] = bytes(1000)
 
     assert any("corrupt piece 0" in violation for violation in run_test_scenario(body).violations)

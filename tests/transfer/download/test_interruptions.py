@@ -39,7 +39,7 @@ class InterruptAfterSteps(trio.abc.Instrument):
 
 def check_pieces(store: Store) -> int:
     """Verify every stored piece and return how many there are."""
-    stored = store.index.find_blob(BLOB)
+    stored = store.catalog.find_blob(BLOB)
     if stored is None or not stored.have.count:
         return 0
     with closing(store.open(BLOB)) as file:
@@ -70,7 +70,7 @@ async def test_interrupted_download_leaks_no_files_and_records_no_lost_pieces(
         outcomes.add(count)
         assert not (count and "sync_error" in disk.fault_hits), "a second sync finds no fault"
         assert disk.open_files == open_before
-        assert not child.store.index.is_leased(BLOB)
+        assert not child.store.catalog.is_protected(BLOB)
         assert child.downloader.live_pieces.get_bitmap(BLOB) is None
         check_pieces(StoreHarness(disk.crash(power_loss=True), PurePath("/home")).store)
     assert {0, 10} <= outcomes, "some were interrupted in time, and some were not"

@@ -247,7 +247,7 @@ async def test_deletion_during_sync_is_not_undone(
         with pytest.raises(TaskNotFound):
             await handle.wait_durable()
     bench.child.store.collect_garbage()
-    assert list(bench.child.store.index.iter_blobs()) == []
+    assert list(bench.child.store.catalog.iter_blobs()) == []
 
 
 async def test_join_after_deletion_during_fetch_starts_new_download(
@@ -433,7 +433,7 @@ async def test_names_of_one_blob_share_download(
         async with bench.downloads.join(ALIAS) as late:
             assert late.have.count == 0, "no piece is reported before the reference is stored"
             await late.wait_started()
-            assert bench.child.store.index.find_current(ALIAS.task_id) == ALIAS
+            assert bench.child.store.catalog.find_current(ALIAS.task_id) == ALIAS
             assert late.have.count > 0
             await late.wait_durable()
     assert bench.child.harness.content(ALIAS.task_id) == CONTENT

@@ -59,7 +59,7 @@ def make_holder(board: FakeRpcNetwork, name: str, wire: LinkFaults | None = None
 
 
 def is_complete(node: SwarmNode) -> bool:
-    return node.store.index.has_complete_blob(BLOB) and node.harness.content() == CONTENT
+    return node.store.catalog.has_complete_blob(BLOB) and node.harness.content() == CONTENT
 
 
 async def refuse_pieces(channel: PieceChannel, *, complete: bool) -> None:
@@ -92,7 +92,7 @@ async def test_download_uses_and_reports_all_parents(
     assert sum(report.size_bytes for report in swarm.reports) == len(CONTENT)
     assert swarm.failures == []
     await wait_all_tasks_blocked()
-    assert not any(parent.store.index.is_leased(BLOB) for parent in parents), (
+    assert not any(parent.store.catalog.is_protected(BLOB) for parent in parents), (
         "all channels are closed"
     )
 
@@ -500,7 +500,7 @@ async def test_download_records_computed_digest_not_claimed_one(
     signed = manifest_for(CONTENT, cid=claimed, digest=claimed)
     swarm = FakeSwarm(make_holder(board, "a").node_id)
     await child.download(signed, swarm, PieceDemand(compute_digest="sha256"))
-    assert child.store.index.get_blob(BLOB).digests == (actual,)
+    assert child.store.catalog.get_blob(BLOB).digests == (actual,)
     with nullcontext() if is_claim_true else pytest.raises(IntegrityError):
         child.store.verify_digest(signed.manifest)
 
@@ -517,7 +517,7 @@ async def test_uncached_download_stores_and_announces_nothing(
         assert file.read_at(0, len(CONTENT)) == CONTENT
     assert offered == {None}
     assert not outcome.is_cached
-    assert list(child.store.index.iter_blobs()) == []
+    assert list(child.store.catalog.iter_blobs()) == []
     assert swarm.reported == []
     assert {report.parent for report in swarm.reports} == {parent.node_id}
 

@@ -201,7 +201,7 @@ async def test_open_raises_not_found_when_task_was_deleted() -> None:
     harness.store.add_deletions([make_signed_tombstone(manifest_for(CONTENT))])
     with pytest.raises(TaskNotFound):
         await write_pieces(harness)
-    assert list(harness.store.index.iter_blobs()) == []
+    assert list(harness.store.catalog.iter_blobs()) == []
 
 
 async def test_zero_pieces_are_recorded_as_present() -> None:

@@ -198,7 +198,7 @@ def test_unmodified_linked_file_is_served(harness: StoreHarness) -> None:
     harness.reopen()
     assert harness.blob().is_complete
     assert harness.content() == content
-    assert harness.store.index.used_bytes == 0
+    assert harness.store.catalog.used_bytes == 0
 
 
 def test_modified_linked_file_is_not_served(harness: StoreHarness) -> None:

@@ -96,7 +96,7 @@ def write_download(harness: StoreHarness, content: bytes, signed: SignedManifest
 
 
 def complete_download(harness: StoreHarness, content: bytes, signed: SignedManifest) -> None:
-    with harness.store.lease(signed.blob_id):
+    with harness.store.protect(signed.blob_id):
         write_download(harness, content, signed)
         harness.store.sync_download(signed.blob_id)
     harness.store.collect_garbage()
@@ -141,21 +141,21 @@ def list_files(harness: StoreHarness) -> list[str]:
 
 def check_invariants(sim: SimHarness) -> None:
     """Check that every claim of the index is true, and that the quota matches the disk."""
-    store, index = sim.store, sim.store.index
+    store, catalog = sim.store, sim.store.catalog
     store.collect_garbage()
-    for task_id in index.list_task_ids():
-        references = index.get_references(task_id)
+    for task_id in catalog.list_task_ids():
+        references = catalog.get_references(task_id)
         assert sum(item.is_current for item in references) <= 1
         for item in references:
-            assert index.find_blob(item.blob_id) is not None
-            assert item.is_pending or item.generation > index.get_deleted_generation(task_id)
-    for blob in index.iter_blobs():
-        assert index.is_referenced(blob.blob_id)
+            assert catalog.find_blob(item.blob_id) is not None
+            assert item.is_pending or item.generation > catalog.get_deleted_generation(task_id)
+    for blob in catalog.iter_blobs():
+        assert catalog.is_referenced(blob.blob_id)
         if blob.is_complete:
             assert store.load_tree(blob.blob_id).root == blob.info.root
         if blob.have.count:
             assert store.verify(blob.blob_id) == ()
-    blobs = list(index.iter_blobs())
+    blobs = list(catalog.iter_blobs())
     charged = {blob.location.file_number for blob in blobs if not blob.is_borrowed}
     segments = {item.file_number: item.disk_bytes for blob in blobs for item in blob.segments}
     numbers = {blob.location.file_number for blob in blobs}
@@ -164,7 +164,7 @@ def check_invariants(sim: SimHarness) -> None:
     assert names <= {*map(str, (*numbers, *segments)), *(f"{number}.meta" for number in numbers)}
     paths = filter(sim.disk.stat, map(store.files.get_path, (*charged, *segments)))
     allocated_bytes = sum(map(sim.disk.room, paths))
-    assert index.used_bytes == sum(blob.disk_bytes for blob in blobs) + sum(segments.values())
-    assert allocated_bytes <= index.used_bytes
+    assert catalog.used_bytes == sum(blob.disk_bytes for blob in blobs) + sum(segments.values())
+    assert allocated_bytes <= catalog.used_bytes
     if all(blob.is_complete for blob in blobs):
-        assert index.used_bytes <= allocated_bytes + 4096 * len(blobs)
+        assert catalog.used_bytes <= allocated_bytes + 4096 * len(blobs)

@@ -65,7 +65,7 @@ def test_pack_frees_member_after_its_lease(sim: SimHarness, position: int, next_
     task_id = import_pack(sim, pack)[position]
     blob, path = sim.blob(task_id), sim.content_path()
     allocated_bytes = sim.disk.room(path)
-    with sim.store.lease(blob.blob_id):
+    with sim.store.protect(blob.blob_id):
         sim.delete(task_id)
         assert sim.store.read_small(blob.blob_id) == list(pack.values())[position]
     if next_step == "failed punch":
@@ -222,7 +222,7 @@ def test_number_is_not_reused_while_row_names_it(sim: SimHarness) -> None:
     sim.import_bytes(OLD, cid="other")
     sim.disk.remove(sim.content_path(sim.import_bytes(NEW)))
     sim.reopen()
-    assert sim.store.index.find_current(TASK) is None
+    assert sim.store.catalog.find_current(TASK) is None
     check_invariants(sim)
     assert sim.content_path(sim.import_bytes(NEW)).name == "3"
 

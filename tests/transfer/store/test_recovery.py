@@ -100,7 +100,7 @@ def repair(sim: SimHarness) -> None:
 
 def rebuild(sim: SimHarness) -> None:
     sim.reopen()
-    for blob in sim.store.index.iter_blobs():
+    for blob in sim.store.catalog.iter_blobs():
         sim.store.verify(blob.blob_id)
 
 
@@ -186,12 +186,12 @@ def run_until_crash(scenario: Scenario, step: int) -> tuple[SimHarness, bool]:
 
 
 def snapshot(sim: SimHarness) -> dict[TaskId, object]:
-    index = sim.store.index
+    catalog = sim.store.catalog
     return {
         task_id: {
-            (item, index.get_blob(item.blob_id).state) for item in index.get_references(task_id)
+            (item, catalog.get_blob(item.blob_id).state) for item in catalog.get_references(task_id)
         }
-        for task_id in index.list_task_ids()
+        for task_id in catalog.list_task_ids()
     }
 
 
@@ -215,7 +215,7 @@ def test_store_is_consistent_after_crash_at_any_step(name: str, fault: str) -> N
         scenario.work(sim)
         check_invariants(sim)
         if name == "rebuild":
-            assert sim.store.index.task_count == 3
+            assert sim.store.catalog.task_count == 3
 
 
 # Downloads that were readable but not yet durable
@@ -276,7 +276,7 @@ def test_startup_finishes_interrupted_deletion_but_keeps_pending_import(sim: Sim
     sim.commit([pending := make_pending(NEW)], [make_blob(NEW)])
     sim.store.add_deletions([make_signed_tombstone(sim.manifest())])
     sim.crash()
-    assert sim.store.index.get_references(TASK) == (pending,)
+    assert sim.store.catalog.get_references(TASK) == (pending,)
 
 
 # Rebuilding the index
@@ -289,12 +289,15 @@ def test_rebuild_restores_names_and_quota(sim: SimHarness, is_missing: bool) -> 
     sim.commit([refer_to(OLD, generation=2)])
     link(sim, sim.import_bytes(NEW, cid="other"))
     sim.commit([refer_to(NEW, cid="alias")])
-    expected = {item.signed for item in sim.store.index.iter_current()}, sim.store.index.used_bytes
+    expected = (
+        {item.signed for item in sim.store.catalog.iter_current()},
+        sim.store.catalog.used_bytes,
+    )
     sim.disk.remove(HOME / "store" / "index") if is_missing else corrupt_index(sim)
     sim.reopen()
-    index = sim.store.index
-    assert ({item.signed for item in index.iter_current()}, index.used_bytes) == expected
-    assert {(blob.state, blob.digests) for blob in index.iter_blobs()} == {("suspect", ())}
+    catalog = sim.store.catalog
+    assert ({item.signed for item in catalog.iter_current()}, catalog.used_bytes) == expected
+    assert {(blob.state, blob.digests) for blob in catalog.iter_blobs()} == {("suspect", ())}
     with pytest.raises(IntegrityError):
         sim.content()
     rebuild(sim)
@@ -309,7 +312,7 @@ def test_rebuild_makes_only_published_version_current(sim: SimHarness, is_publis
         sim.commit([refer_to(NEW, generation=2)])
     corrupt_index(sim)
     rebuild(sim)
-    states = [(item.state, item.is_pending) for item in sim.store.index.get_references(TASK)]
+    states = [(item.state, item.is_pending) for item in sim.store.catalog.get_references(TASK)]
     published = [("current", False), ("superseded", False)]
     assert states == (published if is_published else [("unpublished", True), ("current", False)])
 
@@ -317,7 +320,7 @@ def test_rebuild_makes_only_published_version_current(sim: SimHarness, is_publis
 def test_rebuild_prefers_newest_file_of_blob(sim: SimHarness) -> None:
     for prepare in (import_file, link, damage):
         prepare(sim)
-    with sim.store.lease(sim.blob().blob_id):
+    with sim.store.protect(sim.blob().blob_id):
         repair(sim)
         corrupt_index(sim)
     rebuild(sim)
@@ -328,7 +331,7 @@ def test_rebuild_never_leads_to_write_to_borrowed_file(sim: SimHarness) -> None:
     import_borrowed(sim)
     corrupt_index(sim)
     sim.reopen()
-    assert sim.store.index.used_bytes == 0
+    assert sim.store.catalog.used_bytes == 0
     overwrite(sim, HOME / "source", 0, b"edit")
     repair(sim)
     assert (sim.content(), sim.read(HOME / "source")) == (OLD, b"edit" + OLD[4:])
@@ -366,7 +369,7 @@ def test_default_quota_is_computed_once(sim: SimHarness) -> None:
     assert sim.store.quota.limit_bytes == limit_bytes
     sim.write_source("store/format.json", b'{"format": %d}' % FORMAT_VERSION)
     sim.reopen()
-    assert sim.store.quota.limit_bytes > sim.store.index.used_bytes > 0
+    assert sim.store.quota.limit_bytes > sim.store.catalog.used_bytes > 0
 
 
 def test_open_store_leaves_other_format_untouched(sim: SimHarness) -> None:

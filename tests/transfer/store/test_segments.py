@@ -45,7 +45,7 @@ def link_segment(sim: SimHarness, mode: int = 0o444) -> None:
 @pytest.mark.parametrize("is_download", [False, True])
 def test_equal_segments_are_stored_and_charged_once(sim: SimHarness, is_download: bool) -> None:
     sim.import_directory("a cid", MODEL)
-    used_bytes = sim.store.index.used_bytes
+    used_bytes = sim.store.catalog.used_bytes
     if is_download:
         sim.store.set_quota(used_bytes + len(TUNED_CONTENT) - len(MODEL["a.bin"]))
         assert list(sim.begin_download(TUNED_CONTENT, TUNED).have) == list(range(1, 18))
@@ -54,13 +54,13 @@ def test_equal_segments_are_stored_and_charged_once(sim: SimHarness, is_download
         sim.import_directory("other", TUNED_MODEL)
     assert sim.read(get_segment_path(sim, 0)) == MODEL["a.bin"]
     assert get_segment_path(sim, 0) == get_segment_path(sim, 0, OTHER)
-    own_bytes = sim.store.index.count_own_bytes(sim.blob(OTHER))
-    assert sim.store.index.used_bytes - used_bytes == own_bytes < 20 * PIECE
+    own_bytes = sim.store.catalog.count_own_bytes(sim.blob(OTHER))
+    assert sim.store.catalog.used_bytes - used_bytes == own_bytes < 20 * PIECE
     sim.delete()
     assert sim.content(OTHER) == TUNED_CONTENT
     check_invariants(sim)
     sim.delete(OTHER)
-    assert (list_files(sim), sim.store.index.used_bytes) == ([], 0)
+    assert (list_files(sim), sim.store.catalog.used_bytes) == ([], 0)
 
 
 def test_import_stores_repeated_file_once(sim: SimHarness) -> None:
@@ -166,11 +166,11 @@ def test_link_of_unsynced_segment_is_detected_after_power_loss(sim: SimHarness) 
 
 def test_rebuild_restores_shared_segments(sim: SimHarness) -> None:
     import_both(sim)
-    used_bytes = sim.store.index.used_bytes
+    used_bytes = sim.store.catalog.used_bytes
     corrupt_index(sim)
     sim.reopen()
     assert sim.store.verify(SIGNED.blob_id) == sim.store.verify(TUNED.blob_id) == ()
-    assert (sim.content(OTHER), sim.store.index.used_bytes) == (TUNED_CONTENT, used_bytes)
+    assert (sim.content(OTHER), sim.store.catalog.used_bytes) == (TUNED_CONTENT, used_bytes)
     check_invariants(sim)
 
 

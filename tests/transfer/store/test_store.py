@@ -75,15 +75,15 @@ def test_commit_survives_restart(harness: StoreHarness, size: int) -> None:
 
 def test_commit_stores_equal_content_once(sim: SimHarness) -> None:
     sim.import_bytes(NEW)
-    used_bytes = sim.store.index.used_bytes
+    used_bytes = sim.store.catalog.used_bytes
     sim.import_bytes(NEW, cid="other")
     sim.commit([third := refer_to(NEW, cid="third")])
     for task_id in (TASK, OTHER, third.task_id):
-        assert (sim.content(task_id), sim.store.index.used_bytes) == (NEW, used_bytes)
+        assert (sim.content(task_id), sim.store.catalog.used_bytes) == (NEW, used_bytes)
         assert list_files(sim) == ["1", "1.meta"]
         sim.delete(task_id)
         sim.crash()
-    assert (list_files(sim), sim.store.index.used_bytes) == ([], 0)
+    assert (list_files(sim), sim.store.catalog.used_bytes) == ([], 0)
 
 
 def test_commit_keeps_one_copy_when_imports_race(sim: SimHarness) -> None:
@@ -106,7 +106,7 @@ def test_commit_rejects_only_references_that_are_deleted_or_lack_content(sim: Si
     references = [refer_to(NEW), refer_to(OLD, cid="other"), refer_to(b"x", cid="absent")]
     errors = sim.store.commit(references, [make_blob(NEW), make_blob(OLD)])
     assert {at: type(error) for at, error in errors.items()} == {0: TaskNotFound, 2: TaskNotFound}
-    assert sim.store.index.list_task_ids() == [OTHER]
+    assert sim.store.catalog.list_task_ids() == [OTHER]
     check_invariants(sim)
     with pytest.raises(TaskNotFound):
         sim.begin_download(NEW, SIGNED)
@@ -119,7 +119,7 @@ def test_deletion_wins_when_it_races_with_new_content(sim: SimHarness, is_downlo
     sim.run_during("create", lambda: sim.store.add_deletions([make_signed_tombstone(SIGNED)]))
     with pytest.raises(TaskNotFound):
         sim.begin_download(NEW, SIGNED) if is_download else import_pack(sim, {"a cid": NEW})
-    assert (list_files(sim), sim.store.index.list_task_ids()) == ([], [])
+    assert (list_files(sim), sim.store.catalog.list_task_ids()) == ([], [])
 
 
 def test_store_rejects_content_that_does_not_match_manifest(sim: SimHarness) -> None:
@@ -127,7 +127,7 @@ def test_store_rejects_content_that_does_not_match_manifest(sim: SimHarness) -> 
         sim.commit([refer_to(NEW)], [replace(make_blob(NEW), content=stage(sim, b"short"))])
     with pytest.raises(IntegrityError):
         sim.store.begin_download(refer_to(NEW), DigestTree(bytes(32)))
-    assert list(sim.store.index.iter_blobs()) == []
+    assert list(sim.store.catalog.iter_blobs()) == []
 
 
 def test_commit_leaves_nothing_when_sync_fails(sim: SimHarness) -> None:
@@ -136,7 +136,7 @@ def test_commit_leaves_nothing_when_sync_fails(sim: SimHarness) -> None:
         sim.disk.fail_next("sync")
         with pytest.raises(OSError, match="error"):
             import_content(NEW)
-        assert (list_files(sim), sim.store.index.list_task_ids()) == ([], [])
+        assert (list_files(sim), sim.store.catalog.list_task_ids()) == ([], [])
         assert sim.store.quota.get_excess_bytes(4 * PIECE) == 0
     sim.import_bytes(NEW)
     assert sim.content() == NEW
@@ -167,9 +167,9 @@ def test_pending_reference_leaves_current_version_alone(sim: SimHarness) -> None
     sim.commit([pending := make_pending(NEW, generation=2)], [make_blob(NEW)])
     sim.crash()
     assert sim.content() == OLD
-    assert sim.store.index.find_reference(TASK, BLOB) == pending
+    assert sim.store.catalog.find_reference(TASK, BLOB) == pending
     assert sim.store.read_small(BLOB) == NEW
-    assert list(sim.store.index.superseded_tasks) == [TASK]
+    assert list(sim.store.catalog.superseded_tasks) == [TASK]
 
 
 # Leases and removal
@@ -177,24 +177,24 @@ def test_pending_reference_leaves_current_version_alone(sim: SimHarness) -> None
 
 def test_lease_keeps_content_when_last_name_is_deleted(harness: StoreHarness) -> None:
     harness.import_bytes(NEW)
-    with suppress(ZeroDivisionError), harness.store.lease(BLOB), harness.store.lease(BLOB):
+    with suppress(ZeroDivisionError), harness.store.protect(BLOB), harness.store.protect(BLOB):
         harness.delete()
         assert not harness.store.has_garbage
         assert harness.store.read_small(BLOB) == NEW
         raise ZeroDivisionError
     assert harness.store.has_garbage
     harness.store.collect_garbage()
-    assert (list_files(harness), harness.store.index.used_bytes) == ([], 0)
+    assert (list_files(harness), harness.store.catalog.used_bytes) == ([], 0)
     with pytest.raises(TaskNotFound):
         harness.store.open(BLOB)
 
 
 def test_evict_skips_blob_when_leased_or_changed_since_selection(sim: SimHarness) -> None:
     def select() -> dict[BlobId, list[tuple[Reference, RemovalReason]]]:
-        return {BLOB: [(item, "spare") for item in sim.store.index.list_referrers(BLOB)]}
+        return {BLOB: [(item, "spare") for item in sim.store.catalog.list_referrers(BLOB)]}
 
     sim.import_bytes(NEW)
-    with sim.store.lease(BLOB):
+    with sim.store.protect(BLOB):
         assert sim.store.evict(select()) == []
     stale = select()
     pin(sim)
@@ -204,7 +204,7 @@ def test_evict_skips_blob_when_leased_or_changed_since_selection(sim: SimHarness
     assert sim.store.evict(stale) == []
     assert sim.store.evict(select()) == [BLOB]
     sim.crash()
-    assert (list_files(sim), sim.store.index.list_task_ids()) == ([], [])
+    assert (list_files(sim), sim.store.catalog.list_task_ids()) == ([], [])
 
 
 @pytest.mark.parametrize("is_restarted", [False, True])
@@ -213,7 +213,7 @@ def test_removal_is_retried_when_disk_refuses_it(sim: SimHarness, is_restarted: 
     sim.import_bytes(OLD, cid="other")
     sim.disk.fail_next("remove")
     sim.store.update_references([TASK, OTHER], lambda _, items: ["deleted" for _ in items])
-    assert (sim.store.index.list_task_ids(), list_files(sim)) == ([], ["1", "1.meta"])
+    assert (sim.store.catalog.list_task_ids(), list_files(sim)) == ([], ["1", "1.meta"])
     sim.reopen() if is_restarted else sim.store.collect_garbage()
     assert list_files(sim) == []
 
@@ -356,7 +356,7 @@ def test_verify_digest_remembers_only_true_claims(sim: SimHarness) -> None:
 
 def test_download_never_writes_to_borrowed_file(harness: StoreHarness) -> None:
     path = borrow(harness)
-    assert harness.store.index.used_bytes == 0
+    assert harness.store.catalog.used_bytes == 0
     overwrite(harness, path, PIECE, b"edit")
     with pytest.raises(IntegrityError):
         harness.content()
@@ -366,7 +366,7 @@ def test_download_never_writes_to_borrowed_file(harness: StoreHarness) -> None:
     assert list(harness.begin_download(NEW, SIGNED).have) == [0]
     complete_download(harness, NEW, SIGNED)
     assert (harness.content(), harness.read(path)) == (NEW, edited)
-    assert harness.store.index.used_bytes >= len(NEW)
+    assert harness.store.catalog.used_bytes >= len(NEW)
 
 
 @pytest.mark.parametrize("way", ["copy", "download", "import", "link"])
@@ -394,7 +394,7 @@ def test_second_name_is_refused_when_borrowed_file_cannot_be_copied(
     sim.store.set_quota(0) if is_full else overwrite(sim, path, 0)
     with pytest.raises(error):
         sim.commit([refer_to(NEW, cid="other")])
-    assert sim.store.index.list_task_ids() == [TASK]
+    assert sim.store.catalog.list_task_ids() == [TASK]
     check_invariants(sim)
 
 

@@ -957,12 +957,12 @@ async def test_upload_continues_after_its_lease_has_ended(
     parent: SwarmNode, autojump_clock: MockClock
 ) -> None:
     parent.harness.import_bytes(CONTENT)
-    (blob,) = parent.harness.store.index.iter_blobs()
+    (blob,) = parent.harness.store.catalog.iter_blobs()
     async with open_channel(parent) as channel:
         await send_open_blob(channel)
-        assert parent.harness.store.index.is_leased(blob.blob_id)
+        assert parent.harness.store.catalog.is_protected(blob.blob_id)
         await trio.sleep(UPLOAD_LEASE_S + 1)
-        assert not parent.harness.store.index.is_leased(blob.blob_id)
+        assert not parent.harness.store.catalog.is_protected(blob.blob_id)
         await channel.send(DigestPageRequest(level=0, first=0, count=1))
         assert isinstance(await channel.receive(), DigestPageResponse)
 
@@ -1011,12 +1011,12 @@ async def test_broken_channel_releases_all_resources(parent: SwarmNode) -> None:
             await send_open_blob(channel, follow=True)
             await channel.send(request(1, 4))  # Close without waiting for the response.
             assert disk.open_files > open_before
-            assert parent.store.index.is_leased(BLOB), "it must not be evicted now"
+            assert parent.store.catalog.is_protected(BLOB), "it must not be evicted now"
         assert disk.open_files == open_before
         assert not parent.server._channels
         assert not parent.server._offers
         assert not parent.limits.slots.has_uploads_for(CHILD)
-        assert not parent.store.index.is_leased(BLOB)
+        assert not parent.store.catalog.is_protected(BLOB)
 
 
 @pytest.mark.parametrize("identity", [PUBLISHER, None])

@@ -20,24 +20,24 @@ def make_tombstone(cid: str, at: int = 50, **fields: Any) -> SignedTombstone:
 
 
 def is_pinned(sim: SimHarness) -> bool:
-    return any(item.is_pinned for item in sim.store.index.iter_current())
+    return any(item.is_pinned for item in sim.store.catalog.iter_current())
 
 
 def test_secondary_indexes_follow_rows(sim: SimHarness) -> None:
     def list_members() -> list[object]:
-        index = sim.store.index
+        catalog = sim.store.catalog
         return [
-            *index.superseded_tasks,
-            *index.list_expiring_tasks(2000),
-            *index.incomplete_blobs,
-            *index.large_blobs,
+            *catalog.superseded_tasks,
+            *catalog.list_expiring_tasks(2000),
+            *catalog.incomplete_blobs,
+            *catalog.large_blobs,
         ]
 
     old = sim.blob(sim.import_bytes(OLD, expires_at=2000))
     new = sim.begin_download(b"x", manifest_for(b"x", generation=2))
     for _ in range(2):
         assert list_members() == [TASK, TASK, new.blob_id, old.blob_id]
-        assert sim.store.index.get_known_version(TASK) == 2
+        assert sim.store.catalog.get_known_version(TASK) == 2
         sim.reopen()
     sim.delete()
     assert list_members() == []
@@ -45,22 +45,22 @@ def test_secondary_indexes_follow_rows(sim: SimHarness) -> None:
 
 def test_expiring_tasks_exclude_those_that_expire_much_later(sim: SimHarness) -> None:
     sim.import_bytes(OLD, expires_at=2000)
-    index = sim.store.index
-    assert index.list_expiring_tasks(1000) == []
-    assert index.list_expiring_tasks(2000) == [TASK]
+    catalog = sim.store.catalog
+    assert catalog.list_expiring_tasks(1000) == []
+    assert catalog.list_expiring_tasks(2000) == [TASK]
     sim.store.update_references([TASK], lambda _, rows: [replace(rows[0], expires_at=5000)])
-    assert index.list_expiring_tasks(2000) == []
-    assert index.list_expiring_tasks(5000) == [TASK]
+    assert catalog.list_expiring_tasks(2000) == []
+    assert catalog.list_expiring_tasks(5000) == [TASK]
     sim.delete()
-    assert not index.has_expiring_tasks
+    assert not catalog.has_expiring_tasks
 
 
 def test_last_use_never_goes_back_and_is_saved_once(sim: SimHarness) -> None:
     blob_id = sim.blob(sim.import_bytes(OLD)).blob_id
     for now, expected in ((1000.9, 1000.9), (1001.0, 1001.0), (900.0, 1001.0)):
-        sim.store.index.touch(blob_id, now)
-        assert sim.store.index.get_last_use(sim.blob()) == expected
-    sim.run_during("write", lambda: sim.store.index.touch(blob_id, 5000.0))
+        sim.store.catalog.touch(blob_id, now)
+        assert sim.store.catalog.get_last_use(sim.blob()) == expected
+    sim.run_during("write", lambda: sim.store.catalog.touch(blob_id, 5000.0))
     sim.store.flush()
     sim.store.flush()
     operations = sim.disk.operations
@@ -71,10 +71,10 @@ def test_last_use_never_goes_back_and_is_saved_once(sim: SimHarness) -> None:
 
 
 def test_flush_does_not_restore_blob_removed_since_its_use(sim: SimHarness) -> None:
-    sim.store.index.touch(sim.blob(sim.import_bytes(OLD)).blob_id, 5000.0)
+    sim.store.catalog.touch(sim.blob(sim.import_bytes(OLD)).blob_id, 5000.0)
     sim.delete()
     sim.store.flush()
-    assert list(sim.store.index.iter_blobs()) == []
+    assert list(sim.store.catalog.iter_blobs()) == []
 
 
 def test_removal_and_deletion_apply_when_journal_refuses_them(sim: SimHarness) -> None:
@@ -83,7 +83,7 @@ def test_removal_and_deletion_apply_when_journal_refuses_them(sim: SimHarness) -
     sim.delete(OTHER)
     sim.store.add_deletions([tombstone := make_tombstone("deleted")])
     for _ in range(2):
-        assert sim.store.index.list_task_ids() == [TASK]
+        assert sim.store.catalog.list_task_ids() == [TASK]
         assert sim.store.read_tombstone(tombstone.task_id, CLUSTER_ID) == tombstone
         sim.store.flush()
         sim.crash()
@@ -111,12 +111,14 @@ def test_deferred_change_is_written_before_later_one(sim: SimHarness, operation:
     )
     pin(sim)
     sim.crash()
-    assert [(item.epoch, item.is_pinned) for item in sim.store.index.iter_current()] == [(7, True)]
+    assert [(item.epoch, item.is_pinned) for item in sim.store.catalog.iter_current()] == [
+        (7, True)
+    ]
 
 
 def get_deleted_generations(sim: SimHarness) -> dict[TaskId, int]:
-    index = sim.store.index
-    return {key: index.get_deleted_generation(key) for key in index.list_deleted_tasks()}
+    catalog = sim.store.catalog
+    return {key: catalog.get_deleted_generation(key) for key in catalog.list_deleted_tasks()}
 
 
 def test_latest_deletion_outlives_its_proof(sim: SimHarness) -> None:
@@ -133,6 +135,6 @@ def test_latest_deletion_outlives_its_proof(sim: SimHarness) -> None:
 
 def test_deletions_of_other_cluster_are_forgotten(sim: SimHarness) -> None:
     sim.store.add_deletions([make_tombstone("a cid"), make_tombstone("other", cluster_id=bytes(8))])
-    sim.store.index.forget_foreign_deletions(CLUSTER_ID)
+    sim.store.catalog.forget_foreign_deletions(CLUSTER_ID)
     sim.crash()
     assert get_deleted_generations(sim) == {TASK: 1}

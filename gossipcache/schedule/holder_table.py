@@ -60,7 +60,7 @@ class _HolderLease:
     """Tasks with fewer copies than required, for which this node should request more."""
 
 
-class HolderIndex:
+class HolderTable:
     """An index from each task to the nodes that have announced it.
 
     The number of entries per node is limited, and a node's entries expire with its lease.

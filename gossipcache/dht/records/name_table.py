@@ -1,6 +1,6 @@
-"""Secondary indexes of one scheduler's records, by name, by end of life and by retention.
+"""Find one scheduler's records by name, by end of life and by retention.
 
-The acceptor is keyed by task ID, which is a hash of the name. The index exists only in memory. It
+The acceptor is keyed by task ID, which is a hash of the name. The table exists only in memory. It
 follows the records in the background, and a listing first lets it catch up.
 """
 
@@ -24,18 +24,18 @@ from gossipcache.protocol.messages.records import (
     TaskName,
 )
 
-INDEX_BATCH_SIZE = 200
-"""How many records to index between Trio checkpoints (about 3 ms of work)."""
+BATCH_SIZE = 200
+"""How many records to process between Trio checkpoints (about 3 ms of work)."""
 MAX_SCANNED_PER_PAGE = 2000
 """Limits the work per page, because most of the scanned entries may be deleted tasks."""
 _ROW_OVERHEAD_BYTES = 180
 """An upper bound on the encoded size of a listed task, excluding its name and holders."""
 
-_IndexEntry = tuple[str, str]
+_Name = tuple[str, str]
 """A task's cid and tag."""
 
 
-class RecordIndex:
+class NameTable:
     """The tasks stored in an acceptor, sorted by cid and tag.
 
     `get_offer` returns the record that a holder has offered in place of the acceptor's, if any.
@@ -46,9 +46,9 @@ class RecordIndex:
     ) -> None:
         self._get_offer = get_offer
         self._acceptor = acceptor
-        self._entries: list[_IndexEntry] = []
-        """The sorted index. Deleted tasks are removed lazily, when a listing encounters them."""
-        self._unsorted: dict[_IndexEntry, None] = {}
+        self._entries: list[_Name] = []
+        """The sorted names. Deleted tasks are removed lazily, when a listing encounters them."""
+        self._unsorted: dict[_Name, None] = {}
         """The entries that are not in `_entries` yet."""
         self._ends_at: dict[TaskId, float] = {}
         """When each task was deleted or expires. Purged tasks are removed lazily."""
@@ -68,21 +68,21 @@ class RecordIndex:
                 self._index_members.discard(key)
         return [key for key in ended if key in self._ends_at]
 
-    def index_next_batch(self) -> bool:
-        """Index a batch of new records, newest first, and return whether any remain."""
-        unindexed, registers = self._acceptor.unindexed_keys, self._acceptor.registers
-        for _ in range(min(INDEX_BATCH_SIZE, len(unindexed))):
-            key, _ = unindexed.popitem()
+    def process_next_batch(self) -> bool:
+        """Process a batch of new records, newest first, and return whether any remain."""
+        unprocessed, registers = self._acceptor.unprocessed_keys, self._acceptor.registers
+        for _ in range(min(BATCH_SIZE, len(unprocessed))):
+            key, _ = unprocessed.popitem()
             if (record := decode_record(registers[key].value)) is not None:
-                self._index_record(key, record)
+                self._add_record(key, record)
         # A merge takes linear time, so we wait for a number of entries proportional to that.
         if len(self._unsorted) > len(self._entries) // 8:
             self._merge_unsorted()
-        if not unindexed:
-            unindexed.clear()  # Deleting keys does not shrink a dict.
-        return bool(unindexed)
+        if not unprocessed:
+            unprocessed.clear()  # Deleting keys does not shrink a dict.
+        return bool(unprocessed)
 
-    def _index_record(self, key: TaskId, record: TaskRecord) -> None:
+    def _add_record(self, key: TaskId, record: TaskRecord) -> None:
         self._ends_at.pop(key, None)
         self._index_members.discard(key)
         if record.manifest is None:
@@ -118,7 +118,7 @@ class RecordIndex:
             start = max(start, bisect_right(self._entries, after))
         scanned = self._entries[start : start + MAX_SCANNED_PER_PAGE]
         last = scanned[-1] if start + MAX_SCANNED_PER_PAGE < len(self._entries) else None
-        previous: _IndexEntry | None = None
+        previous: _Name | None = None
         tasks: list[ListedTask] = []
         remaining_bytes = MAX_RESPONSE_ROWS_BYTES
         for name in scanned:
@@ -138,7 +138,7 @@ class RecordIndex:
 
     def _build_listed_task(
         self,
-        name: _IndexEntry,
+        name: _Name,
         now_s: float,
         get_holders: Callable[[TaskId, bytes], Sequence[NodeId]],
     ) -> ListedTask | None:
@@ -172,7 +172,7 @@ class RecordIndex:
 
     def _merge_unsorted(self) -> None:
         new, self._unsorted = self._unsorted, {}
-        if len(new) > INDEX_BATCH_SIZE:
+        if len(new) > BATCH_SIZE:
             self._entries += new
             self._entries.sort()
         else:

@@ -51,10 +51,10 @@ _decode_references = msgspec.msgpack.Decoder(tuple[Reference, ...]).decode
 _decode_deletion = msgspec.msgpack.Decoder(Deletion).decode
 
 
-class StoreIndex:
-    """The blobs, references, leases and known deletions of a store.
+class Catalog:
+    """The blobs, references, protections and known deletions of a store.
 
-    The secondary indexes are dicts used as ordered sets. Worker threads modify them, so copy one
+    The lookup tables are dicts used as ordered sets. Worker threads modify them, so copy one
     with `list` before iterating.
 
     Attributes:
@@ -83,15 +83,15 @@ class StoreIndex:
         self._unreferenced: dict[BlobId, None] = {}
         self._segment_holders: dict[bytes, dict[BlobId, None]] = {}
         self._blobs_per_segment_file: Counter[int] = Counter()
-        self._leases: Counter[BlobId] = Counter()
-        self._lease_lock = threading.Lock()
+        self._protections: Counter[BlobId] = Counter()
+        self._protection_lock = threading.Lock()
         self._unsaved_uses: dict[BlobId, float] = {}
         self._deferred: dict[bytes, bytes | None] = {}
         """Changes that the journal could not take."""
         self._path = path
         self._journal = Journal.open(disk, path, reserve=True)
         for key, value in self._journal.items():
-            self._update_indexes(key, None, value)
+            self._update_lookups(key, None, value)
 
     def close(self) -> None:
         try:
@@ -214,26 +214,26 @@ class StoreIndex:
         """Return the tasks with a known deletion, in the order of their first deletion."""
         return list(map(TaskId, self._list_ids(_DELETION)))
 
-    # Leases and uses, which the event loop may change
+    # Protections and uses, which the event loop may change
 
     @contextmanager
-    def lease(self, blob_id: BlobId) -> Iterator[None]:
+    def protect(self, blob_id: BlobId) -> Iterator[None]:
         """Keep a blob's content on disk for the duration of the block, even if it loses its names.
 
         The blob need not exist yet.
         """
-        with self._lease_lock:
-            self._leases[blob_id] += 1
+        with self._protection_lock:
+            self._protections[blob_id] += 1
         try:
             yield
         finally:
-            with self._lease_lock:
-                self._leases[blob_id] -= 1
-                if not self._leases[blob_id]:
-                    del self._leases[blob_id]
+            with self._protection_lock:
+                self._protections[blob_id] -= 1
+                if not self._protections[blob_id]:
+                    del self._protections[blob_id]
 
-    def is_leased(self, blob_id: BlobId) -> bool:
-        return blob_id in self._leases
+    def is_protected(self, blob_id: BlobId) -> bool:
+        return blob_id in self._protections
 
     def touch(self, blob_id: BlobId, now_s: float) -> None:
         """Record a use of a blob. It is saved by the next `flush`."""
@@ -246,8 +246,8 @@ class StoreIndex:
 
     @property
     def has_garbage(self) -> bool:
-        """Whether some blob has neither a reference nor a lease."""
-        return not all(map(self.is_leased, list(self._unreferenced)))
+        """Whether some blob is neither referenced nor protected."""
+        return not all(map(self.is_protected, list(self._unreferenced)))
 
     # Changes, for `Store` only
 
@@ -290,12 +290,16 @@ class StoreIndex:
             self._journal.record_external_sync(position)
 
     def remove_garbage(self) -> list[Blob]:
-        """Remove and return the blobs that have neither a reference nor a lease."""
-        with self._lease_lock:  # A reader that has a lease and sees the row can rely on it.
-            garbage = [self.get_blob(key) for key in self._unreferenced if key not in self._leases]
+        """Remove and return the blobs that are neither referenced nor protected."""
+        with (
+            self._protection_lock
+        ):  # A reader that protects a blob and sees its row can rely on it.
+            garbage = [
+                self.get_blob(key) for key in self._unreferenced if key not in self._protections
+            ]
             for blob in garbage:
                 self._deferred[_BLOB + blob.blob_id] = None
-                self._index_blob(_BLOB + blob.blob_id, blob, None)
+                self._track_blob(_BLOB + blob.blob_id, blob, None)
         if garbage:
             self._write_journal({}, "best_effort")
         return garbage
@@ -375,7 +379,7 @@ class StoreIndex:
         before = list(map(self._get_value, changes))
         self._write_journal(changes, durability)
         for (key, value), old in zip(changes.items(), before, strict=True):
-            self._update_indexes(key, old, value)
+            self._update_lookups(key, old, value)
 
     def _write_journal(self, changes: dict[bytes, bytes | None], durability: Durability) -> None:
         sync = durability != "lazy" or bool(self._deferred)
@@ -389,13 +393,13 @@ class StoreIndex:
         else:
             self._deferred = {}
 
-    def _update_indexes(self, key: bytes, old: bytes | None, new: bytes | None) -> None:
+    def _update_lookups(self, key: bytes, old: bytes | None, new: bytes | None) -> None:
         if key.startswith(_BLOB):
-            self._index_blob(key, *(_decode_blob(row) if row else None for row in (old, new)))
+            self._track_blob(key, *(_decode_blob(row) if row else None for row in (old, new)))
         elif key.startswith(_TASK):
-            self._index_task(key, *(_decode_references(row) if row else () for row in (old, new)))
+            self._track_task(key, *(_decode_references(row) if row else () for row in (old, new)))
 
-    def _index_blob(self, key: bytes, old: Blob | None, new: Blob | None) -> None:
+    def _track_blob(self, key: bytes, old: Blob | None, new: Blob | None) -> None:
         blob_id = BlobId(key[1:])
         self.used_bytes += (new.disk_bytes if new else 0) - (old.disk_bytes if old else 0)
         # Insert the journal's own key object, because an equal copy would cost 80 bytes.
@@ -428,7 +432,7 @@ class StoreIndex:
             if not holders:
                 del self._segment_holders[key]
 
-    def _index_task(
+    def _track_task(
         self, key: bytes, old: tuple[Reference, ...], references: tuple[Reference, ...]
     ) -> None:
         task_id = TaskId(key[1:])
