@@ -1,13 +1,14 @@
 """The request types shared by the CLI, the library, the control API and `Node`.
 
-Each option of a file command is declared here, with its default. They are named tuples because the
-CLI imports this module, and dataclasses take three times as long to define.
+Each option of a file command is declared here, with its default.
 """
 
 from __future__ import annotations
 
 from pathlib import PurePath
-from typing import Literal, NamedTuple
+from typing import Literal
+
+from msgspec import Struct
 
 from gossipcache.model.path_filter import ALL_PATHS, PathFilter
 
@@ -30,7 +31,7 @@ Metadata = tuple[tuple[str, str], ...]
 """Pairs of a lowercase HTTP header name and its value, such as "content-type" and "etag"."""
 
 
-class TaskQuery(NamedTuple):
+class TaskQuery(Struct, frozen=True):
     """The name of a task, with optional constraints on its content."""
 
     cid: str
@@ -47,7 +48,7 @@ class TaskQuery(NamedTuple):
     """Raise `QuorumLost` or `TimedOut` rather than accept content that may be out of date."""
 
 
-class ImportRequest(NamedTuple):
+class ImportRequest(Struct, frozen=True):
     """A request to import content, which is sent separately as a descriptor or a stream."""
 
     path: PurePath | None
@@ -87,12 +88,13 @@ class ImportRequest(NamedTuple):
     """A lower bound on the default of `copies`."""
 
 
-class CopyRequest(NamedTuple):
+class CopyRequest(Struct, frozen=True):
     """A request to publish existing content under another name, without transferring it."""
 
-    source: TaskQuery
-    cid: str
-    tag: str = ""
+    task: TaskQuery
+    to_cid: str
+    to_tag: str | None = None
+    """By default, the tag of the source."""
     replace: bool = False
     move: bool = False
     """Whether to delete the source afterwards. The new name then inherits its TTL."""
@@ -103,8 +105,12 @@ class CopyRequest(NamedTuple):
     if_version: int | None = None
     """For both, see `ImportRequest`."""
 
+    @property
+    def destination(self) -> TaskQuery:
+        return TaskQuery(self.to_cid, self.task.tag if self.to_tag is None else self.to_tag)
 
-class FetchRequest(NamedTuple):
+
+class FetchRequest(Struct, frozen=True):
     """A request for the complete content of a task as an open file descriptor."""
 
     task: TaskQuery
@@ -125,7 +131,7 @@ class FetchRequest(NamedTuple):
     """Whether a cached file may be verified while the caller copies it, instead of beforehand."""
 
 
-class ExportRequest(NamedTuple):
+class ExportRequest(Struct, frozen=True):
     """A request to export a task to the absolute `path`, applying the caller's `umask`."""
 
     task: TaskQuery
@@ -159,7 +165,7 @@ class ExportRequest(NamedTuple):
         )
 
 
-class LimitsChange(NamedTuple):
+class LimitsChange(Struct, frozen=True):
     """A change to a node's limits.
 
     Rates are in bytes per second, and 0 means unlimited. None leaves a limit unchanged.
@@ -170,7 +176,7 @@ class LimitsChange(NamedTuple):
     max_uploads: int | None = None
 
 
-class PushRequest(NamedTuple):
+class PushRequest(Struct, frozen=True):
     """A request to copy a task to selected nodes."""
 
     task: TaskQuery
@@ -181,7 +187,7 @@ class PushRequest(NamedTuple):
     timeout_s: float | None = None
 
 
-class DeleteRequest(NamedTuple):
+class DeleteRequest(Struct, frozen=True):
     """A request to delete a task. With `local`, `force` allows deleting even the last copy."""
 
     task: TaskQuery

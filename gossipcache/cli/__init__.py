@@ -6,5 +6,5 @@ formats what they print. Most other modules implement a few related commands by 
 control API through `gossipcache.client`; `objects` (import, export, stat, delete) is a typical one.
 
 Start-up time dominates short commands. Command modules are therefore loaded on demand, and they
-import Trio, msgspec, rich and the cryptography libraries only inside the functions that need them.
+import Trio, rich and the cryptography libraries only inside the functions that need them.
 """

@@ -18,6 +18,7 @@ from pathlib import PurePath
 from typing import Any
 
 import click
+from msgspec.structs import replace
 
 from gossipcache.cli.options import (
     LIFETIME,
@@ -181,7 +182,7 @@ def import_command(
             query = request_fields(request)
             result = client.upload("/v1/tasks", query=query, parts=parts, on_progress=bar)
         else:
-            request = request._replace(path=PurePath(absolute_path(source)))
+            request = replace(request, path=PurePath(absolute_path(source)))
             result = client.import_path(request, bar, path_filter)
     print_import_warnings(options, result, request.ttl_s)
     options.print_result(result, lambda: _format_import_result(source, result))
@@ -528,7 +529,7 @@ def _import_batch(
     bar: ProgressBar,
 ) -> list[dict[str, Any] | GossipcacheError]:
     """Import `paths` in one request, and return a result or an error for each."""
-    requests = [request._replace(path=PurePath(absolute_path(path))) for path in paths]
+    requests = [replace(request, path=PurePath(absolute_path(path))) for path in paths]
     if len(requests) == 1:
         try:
             return [client.import_path(requests[0], bar, path_filter)]

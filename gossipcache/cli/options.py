@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any, TypeVar, cast
 
 import click
+from msgspec.structs import replace
 
 from gossipcache.cli.output import (
     ProgressBar,
@@ -238,7 +239,7 @@ def task_argument(
             if digest is not None:
                 check_digest_format(digest)
             task = TaskQuery(cid, tag, digest, publisher, kwargs.pop("version", None))
-            task = task._replace(consistent=kwargs.pop("consistent", False))
+            task = replace(task, consistent=kwargs.pop("consistent", False))
             return command(*args, task=task, **kwargs)
 
         metavar = ("[NAME]" if optional else "NAME") + (" [PATH]" if path_option else "")

@@ -7,6 +7,7 @@ from functools import partial
 from typing import Any
 
 import click
+from msgspec.structs import asdict
 
 from gossipcache.cli.options import (
     GlobalOptions,
@@ -169,7 +170,7 @@ def verify_command(options: GlobalOptions, task: TaskQuery | None) -> None:
     Checks NAME, or every file on this node. Corrupt data is downloaded again from other nodes where
     possible. The exit code is 6 if any corruption was found, even if it was repaired.
     """
-    body = None if task is None else task._asdict()
+    body = None if task is None else asdict(task)
     result = options.connect().call("POST", "/v1/verify", body=body)
     options.print_result(result, lambda: _format_verify_result(result))
     if result["rotten"]:

@@ -16,6 +16,8 @@ from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, cast
 from urllib.parse import quote, urlencode
 
+from msgspec.structs import asdict
+
 from gossipcache.client.http import (
     ConnectionPool,
     HttpConnection,
@@ -318,7 +320,7 @@ class ControlClient:
 
     def delete(self, request: DeleteRequest) -> dict[str, Any]:
         """Delete a task, and return the `DeleteResult` fields."""
-        query = request._asdict() | task_query_fields(request.task) | {"task": None}
+        query = asdict(request) | task_query_fields(request.task) | {"task": None}
         # Leave the node time to report the holders that timed out.
         timeout_s = 2 * request.timeout_s or None
         path = task_url_path(request.task.cid)
@@ -633,14 +635,14 @@ def request_fields(request: ImportRequest | FetchRequest) -> dict[str, object]:
 
     The cid of a fetch request is omitted because it is part of the URL path.
     """
-    defaults = request._field_defaults
-    fields = {
-        name: value for name, value in request._asdict().items() if value != defaults.get(name)
-    }
+    defaults = dict(
+        zip(request.__struct_fields__[::-1], request.__struct_defaults__[::-1], strict=False)
+    )
+    fields = {name: value for name, value in asdict(request).items() if value != defaults.get(name)}
     if isinstance(request, FetchRequest):
         del fields["task"]
         if fields.pop("path_filter", None):
-            fields |= request.path_filter._asdict()
+            fields |= asdict(request.path_filter)
         fields |= task_query_fields(request.task) | {"umask": f"{request.umask:03o}"}
     elif request.path is not None:
         # The node uses the path in messages only.
@@ -650,7 +652,7 @@ def request_fields(request: ImportRequest | FetchRequest) -> dict[str, object]:
 
 def task_query_fields(task: TaskQuery) -> dict[str, object]:
     """Return the fields of `task` other than its cid, which goes in the URL path."""
-    return {name: value for name, value in task._asdict().items() if name != "cid"}
+    return {name: value for name, value in asdict(task).items() if name != "cid"}
 
 
 def task_url_path(cid: str, *parts: str) -> str:

@@ -37,7 +37,7 @@ START_TIMEOUT_S = 30.0
 SYSTEM_NODE_RESTART_TIMEOUT_S = 10.0
 """How long to wait for the system-wide node, whose socket stays in place while it restarts."""
 MAX_STARTUP_REPORT_BYTES = 64 * 1024
-RUNTIME_ADJUSTABLE_SETTINGS = {f"transfer.{name}": name for name in LimitsChange._fields}
+RUNTIME_ADJUSTABLE_SETTINGS = {f"transfer.{name}": name for name in LimitsChange.__struct_fields__}
 """The settings that a running node can change, with their names in `/v1/limits`."""
 _INHERITED_VARIABLES = frozenset((
     "HOME", "LANG", "LANGUAGE", "LD_LIBRARY_PATH", "LOGNAME", "PATH", "PYTHONDONTWRITEBYTECODE",

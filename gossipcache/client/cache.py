@@ -13,6 +13,7 @@ from pathlib import Path, PurePath, PurePosixPath
 from typing import TYPE_CHECKING, Any, Literal, TypeVar, overload
 
 import msgspec
+from msgspec.structs import replace
 
 from gossipcache.client.api import (
     ControlClient,
@@ -311,7 +312,7 @@ class Cache:
             self._ensure_node(),
         )
         info = _convert_response(client.resolve(task, timeout_s=timeout_s), ResolveResult)
-        task = task._replace(blob_id=info.blob_id)
+        task = replace(task, blob_id=info.blob_id)
 
         def write(path: Path) -> None:
             # Later calls trust the file, so it must be on disk before it is renamed into place.
@@ -323,7 +324,7 @@ class Cache:
                 self._home.checkouts_link_path.symlink_to(self._checkout_root)
         checkouts, look_up = CheckoutCache(self._checkout_root), partial(look_up_tasks, client)
         return checkouts.get_or_create(
-            task._replace(digest=info.digest), info.size, write, look_up, timeout_s
+            replace(task, digest=info.digest), info.size, write, look_up, timeout_s
         )
 
     def get_or_create(
@@ -656,7 +657,7 @@ class Cache:
         )
         if self._consistent:
             requests = (
-                item._replace(task=item.task._replace(consistent=True)) for item in requests
+                replace(item, task=replace(item.task, consistent=True)) for item in requests
             )
         for batch in split_into_batches(requests):
             yield from export_files(self._clone()._ensure_node(), batch)

@@ -21,6 +21,8 @@ from pathlib import Path, PurePath
 from threading import Thread
 from typing import TYPE_CHECKING, Any, BinaryIO
 
+from msgspec.structs import replace
+
 from gossipcache.client.api import (
     COPY_BUFFER_BYTES,
     ControlClient,
@@ -59,7 +61,7 @@ def export(
     destination is unusable.
     """
     started = time.monotonic()
-    request = request._replace(overwrite=request.overwrite or request.delete)
+    request = replace(request, overwrite=request.overwrite or request.delete)
     target = f"{request.path}/" if request.requires_directory else str(request.path)
     if request.delete and target != "-":
         _check_no_foreign_links(request.path)
@@ -129,11 +131,11 @@ def _export_to_path(
     ).start()
     # Setting the mtime of a moved file would look like an edit to the node.
     device = None if request.times or request.link else _find_plain_device(path)
-    fetch = request.fetch_request._replace(output_device=device)
+    fetch = replace(request.fetch_request, output_device=device)
     write = partial(_fetch_and_materialize, client, PurePath(path), request, on_progress)
     if request.timeout_s is None:
         with suppress(_CorruptCopy):
-            return write(fetch._replace(defer_verification=True))
+            return write(replace(fetch, defer_verification=True))
     return write(fetch)
 
 
@@ -405,7 +407,7 @@ def _fetch_to_file(
 
 
 def _build_fetch_request_without_link(request: ExportRequest) -> FetchRequest:
-    return request.fetch_request._replace(link=False, sync=False)
+    return replace(request.fetch_request, link=False, sync=False)
 
 
 def open_scratch_file() -> BinaryIO:

@@ -11,6 +11,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
+from msgspec.structs import replace
 
 from gossipcache.client.api import (
     ContentStream,
@@ -227,7 +228,7 @@ class TaskFile(io.RawIOBase):
         client, cid = self._find_node(), self._task.cid
         content = read_range(client, write, cid, query, start, stop)
         # The first request resolves the name. Later ones stay with its blob if the name moves.
-        self._task, self._size = self._task._replace(blob_id=content.blob_id), content.size
+        self._task, self._size = replace(self._task, blob_id=content.blob_id), content.size
         self._last_request_end = self._size if stop is None else stop
         self._is_cached = content.is_cached
 

@@ -11,6 +11,8 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, BinaryIO, TypeVar
 
+from msgspec.structs import replace
+
 from gossipcache.client.api import ControlClient, RawProgressCallback, task_url_path
 from gossipcache.client.exports import check_destination, get_scratch_directory, open_output_stream
 from gossipcache.errors import (
@@ -60,10 +62,10 @@ def get_or_create(
     while True:
         with client.open_claim(name, timeout_s, on_progress) as claim:
             if not claim["exists"]:
-                request = request._replace(if_digest=claim["if_digest"])
+                request = replace(request, if_digest=claim["if_digest"])
                 with _create_output(name, create) as path:
                     try:
-                        imported = _import_output(client, request._replace(path=path), on_progress)
+                        imported = _import_output(client, replace(request, path=path), on_progress)
                     except QuorumLost:
                         return keep_private(path, NO_QUORUM_WARNING), None
         if claim.get("warning"):

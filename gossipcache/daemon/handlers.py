@@ -412,7 +412,7 @@ async def import_task(call: ApiCall, parse: ParamsParser[ImportRequest]) -> obje
     request = parse(query | decode_json_object(await exchange.read_body()))
     if not call.is_admin:
         # A user could write to a linked file after other users have come to rely on it.
-        request = request._replace(link=False)
+        request = replace(request, link=False)
     async with _open_received_file(exchange, request.path) as file:
         if file is None:
             raise UsageError(
@@ -455,7 +455,7 @@ async def fetch_task(call: ApiCall, request: FetchRequest) -> None:
     exchange = call.exchange
     if not call.is_admin or exchange.request.user != os.geteuid():
         # Other users must not end up with our files, even if they have our uid in a container.
-        request = request._replace(output_device=None, link=False)
+        request = replace(request, output_device=None, link=False)
     with ExitStack() as stack:
         async with _open_received_file(exchange, None) as fallback_file:
 

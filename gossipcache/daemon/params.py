@@ -355,7 +355,7 @@ class _Field:
 
     @property
     def is_nested(self) -> bool:
-        return hasattr(self.type, "_fields")
+        return hasattr(self.type, "__struct_fields__")
 
     def convert(self, value: object) -> object:
         if self.type in (str, bool) and type(value) is self.type:
@@ -368,10 +368,14 @@ class _Field:
 @cache
 def _list_fields(request_type: Any) -> list[_Field]:
     fields = []
+    if issubclass(request_type, msgspec.Struct):
+        optional = {info.name for info in msgspec.structs.fields(request_type) if not info.required}
+    else:
+        optional = request_type._field_defaults.keys()
     for name, annotation in get_type_hints(request_type).items():
         is_nullable = NoneType in get_args(annotation)
         field_type = get_args(annotation)[0] if is_nullable else annotation
-        fields.append(_Field(name, field_type, is_nullable, name in request_type._field_defaults))
+        fields.append(_Field(name, field_type, is_nullable, name in optional))
     return fields
 
 
@@ -388,7 +392,9 @@ def _build_request(request_type: Any, parsers: FieldParsers, remaining: dict[str
         if isinstance(parser, ReservedField):
             continue
         if field.is_nested:
-            is_omitted = field.is_nullable and remaining.keys().isdisjoint(field.type._fields)
+            is_omitted = field.is_nullable and remaining.keys().isdisjoint(
+                field.type.__struct_fields__
+            )
             arguments[field.name] = (
                 None if is_omitted else _build_request(field.type, parsers, remaining)
             )

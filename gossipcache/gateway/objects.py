@@ -100,7 +100,7 @@ class ObjectStore:
         `Node.import_file`.
         """
         _check_name_or_digest(request.cid)
-        request = request._replace(min_copies=self._copies)
+        request = replace(request, min_copies=self._copies)
         head = bytearray()
         if not isinstance(content, bytes) and spool_key is None:
             # The node batches concurrent imports only if it has their entire content.
@@ -138,8 +138,8 @@ class ObjectStore:
 
     async def copy(self, request: CopyRequest) -> ImportResult:
         """Copy or move a task. Raise `PreconditionFailed` if a condition is not met."""
-        check_name(request.cid)
-        (check_name if request.move else _check_name_or_digest)(request.source.cid)
+        check_name(request.to_cid)
+        (check_name if request.move else _check_name_or_digest)(request.task.cid)
         with _translate_conflict(request):
             return await self._node.copy(request)
 

@@ -12,6 +12,8 @@ from functools import partial
 from html import escape
 from urllib.parse import quote, unquote, urlsplit
 
+from msgspec.structs import replace
+
 from gossipcache.errors import NotFound, NotPermitted, TaskNotFound, UsageError
 from gossipcache.gateway.frontend import Frontend, FrontendContext
 from gossipcache.gateway.objects import CACHE_TTL_S, check_public_name, format_etag
@@ -90,11 +92,11 @@ class WebDavFrontend(Frontend):
         if not is_digest_cid(path):
             condition = await self._paths.evaluate_preconditions(headers, path)
             stored = {name: headers[name] for name in ("content-type",) if name in headers}
-            request = request._replace(
-                replace=True, metadata=build_metadata(stored), **condition._asdict()
+            request = replace(
+                request, replace=True, metadata=build_metadata(stored), **condition._asdict()
             )
         if _is_build_result(exchange):
-            request = request._replace(retention="cache", ttl_s=CACHE_TTL_S)
+            request = replace(request, retention="cache", ttl_s=CACHE_TTL_S)
         async with aclosing(exchange.iter_body()) as body:
             result = await self.objects.put(request, body)
         await exchange.respond(201, b"", [("etag", format_etag(result.digest))])
@@ -111,7 +113,7 @@ class WebDavFrontend(Frontend):
             move=exchange.request.method == "MOVE",
             if_digest="none" if headers.get("overwrite", "").upper() == "F" else None,
         )
-        if request.cid == source:
+        if request.to_cid == source:
             raise NotPermitted(f"cannot copy {source!r} onto itself", "change the Destination")
         try:
             await self.objects.copy(request)
@@ -119,7 +121,7 @@ class WebDavFrontend(Frontend):
             if request.move:
                 raise
             # A file inside a directory is not a blob of its own, so its bytes have to be copied.
-            put = ImportRequest(None, request.cid, replace=True, if_digest=request.if_digest)
+            put = ImportRequest(None, request.to_cid, replace=True, if_digest=request.if_digest)
             async with (
                 self._paths.open(source) as (info, reader),
                 self.objects.stream(reader, 0, info.size) as chunks,

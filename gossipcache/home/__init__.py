@@ -4,5 +4,5 @@ Start with `directory.Home`, which locates and locks the files in a home directo
 resolves flags, environment variables and `config.toml`, and `config_file` edits that file. `host`
 distinguishes between hosts that share a home directory.
 
-The CLI imports this package on every run, so it must not import Trio or msgspec.
+The CLI imports this package on every run, so it must not import Trio.
 """

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 from fnmatch import fnmatchcase
 from itertools import accumulate
-from typing import NamedTuple
+
+from msgspec import Struct
 
 from gossipcache.errors import UsageError
 
@@ -13,7 +14,7 @@ Patterns = str | Iterable[str]
 """One glob pattern, or several."""
 
 
-class PathFilter(NamedTuple):
+class PathFilter(Struct, frozen=True):
     """Glob patterns for the paths within a directory.
 
     A path is selected if it matches an `include` pattern, or there are none, and no `exclude`

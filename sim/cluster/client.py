@@ -76,7 +76,7 @@ class SimNode(Node):
                 yield part
 
         async with aclosing(stream()) as content:
-            request = request._replace(is_tree=True, times=found.packed_mtimes)
+            request = replace(request, is_tree=True, times=found.packed_mtimes)
             result = await super().import_file(request, content, progress=progress)
         return replace(result, skipped=tuple(found.skipped))
 
@@ -119,7 +119,7 @@ class SimNode(Node):
         started, run = trio.current_time(), self.services.env.workers.run
         fetch_request = _to_fetch_request(request)
         if not request.times and (parent := self.services.env.disk.stat(request.path.parent)):
-            fetch_request = fetch_request._replace(output_device=parent.device)
+            fetch_request = replace(fetch_request, output_device=parent.device)
         try:
             handle = await self.open_export(fetch_request, progress=progress)
         except NoSpace:  # The cache is full, so download to the destination disk.
@@ -216,7 +216,7 @@ def _to_fetch_request(request: ExportRequest) -> FetchRequest:
 
 def _add_file_metadata(request: ImportRequest, stat: FileStat) -> ImportRequest:
     """Return `request` with the file's executable bit and mtime filled in."""
-    return request._replace(executable=bool(stat.mode & 0o100), times=pack_mtimes([stat.mtime_ns]))
+    return replace(request, executable=bool(stat.mode & 0o100), times=pack_mtimes([stat.mtime_ns]))
 
 
 def _read_small_files(

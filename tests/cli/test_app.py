@@ -86,7 +86,7 @@ def test_stat_does_not_import_slow_modules(daemon: FakeDaemon) -> None:
     )
     answer, modules = result.stdout.splitlines()
     assert json.loads(answer)["cid"] == "x"
-    heavy = {"trio", "msgspec", "nacl", "cbor2", "h11", "rich", "asyncio", "platformdirs", "blake3"}
+    heavy = {"trio", "nacl", "cbor2", "h11", "rich", "asyncio", "platformdirs", "blake3"}
     heavy |= {"numpy", "zstandard"}
     assert not heavy & set(modules.split())
 

@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 import trio
+from msgspec.structs import replace
 
 from gossipcache.client.api import ControlClient, request_fields, task_url_path
 from gossipcache.daemon.listeners import FIRST_REQUEST_GRACE_S, ControlServer
@@ -267,7 +268,7 @@ def test_invalid_request_body_is_rejected(client: ControlClient) -> None:
 def test_request_fields_round_trip(fake: FakeDaemon, client: ControlClient) -> None:
     add_task(fake, b"data")
     fetched = FetchRequest(TaskQuery("x", digest="blake3:00"), link=True, umask=0o022)
-    client.fetch(fetched._replace(timeout_s=0.0))
+    client.fetch(replace(fetched, timeout_s=0.0))
     imported = ImportRequest(None, "y", copies=2, times=b"ab")
     client.upload("/v1/tasks", query=request_fields(imported), parts=[b"data"])
     client.call("DELETE", task_url_path("y"), query={"local": True, "timeout_s": 0})

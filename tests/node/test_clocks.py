@@ -9,6 +9,7 @@ from random import Random
 
 import pytest
 import trio
+from msgspec import structs
 
 from gossipcache.errors import TaskNotFound
 from gossipcache.model.config import ALL_ROLES, Role, StoreConfig
@@ -197,6 +198,6 @@ def test_local_files_are_published_when_node_joins_with_wrong_clock(
 
     async def export(task: TaskQuery, node: SimNode) -> None:
         request = make_export_request(task.cid, task.cid, timeout_s=10.0)
-        await node.export(request._replace(task=task))
+        await node.export(structs.replace(request, task=task))
 
     run_in_cluster(test)

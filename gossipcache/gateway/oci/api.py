@@ -16,6 +16,7 @@ from urllib.parse import urlencode
 import msgspec
 import trio
 from blake3 import blake3
+from msgspec.structs import replace
 
 from gossipcache.errors import (
     Conflict,
@@ -194,7 +195,7 @@ class RegistryFrontend(Frontend):
                 signed = await self.objects.find(query)
                 if signed is None or not self.node.services.members.is_trusted(signed.publisher):
                     return None
-                query = query._replace(blob_id=signed.blob_id.hex())
+                query = replace(query, blob_id=signed.blob_id.hex())
             if (found := await self.objects.read(query, MAX_MANIFEST_BYTES)) is not None:
                 return found[1]
         return None
@@ -257,11 +258,11 @@ class RegistryFrontend(Frontend):
         size = await renew_members(self.node.services, data)
         metadata = (("content-type", manifest.type),)
         request = ImportRequest(None, digest, metadata=metadata, indexed_size=size)
-        await self.objects.put(request._replace(retention="indexed"), data)
+        await self.objects.put(replace(request, retention="indexed"), data)
         link = _build_link_name(repository, digest)
         await self.objects.put(ImportRequest(None, link.cid, ttl_s=CACHE_TTL_S), b"")
         for cid, tag in names:
-            await self.objects.put(request._replace(cid=cid, tag=tag, replace=True), data)
+            await self.objects.put(replace(request, cid=cid, tag=tag, replace=True), data)
         await exchange.respond(201, b"", headers)
 
     async def _delete_manifest(self, exchange: Exchange, repository: str, reference: str) -> None:

@@ -8,6 +8,8 @@ from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import aclosing
 from functools import partial
 
+from msgspec.structs import replace
+
 from gossipcache.gateway.frontend import FrontendContext
 from gossipcache.gateway.hashing import update_hash
 from gossipcache.gateway.s3.checksums import ChecksumVerifier
@@ -81,7 +83,7 @@ class BodyReader:
 
         def add_digests(target: ImportRequest) -> ImportRequest:
             stored = [checksum.header for checksum in checksums.get_checksums()]
-            return target._replace(metadata=(*target.metadata, ("etag", md5.hexdigest()), *stored))
+            return replace(target, metadata=(*target.metadata, ("etag", md5.hexdigest()), *stored))
 
         async with aclosing(hash_chunks()) as hashed:
             await self._objects.put(target, hashed, add_digests)

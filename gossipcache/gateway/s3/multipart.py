@@ -13,6 +13,7 @@ from contextlib import aclosing, suppress
 from typing import NamedTuple
 
 import trio
+from msgspec.structs import replace
 
 from gossipcache.errors import GossipcacheError, TaskNotFound
 from gossipcache.gateway.objects import UPLOAD_PREFIX, ObjectStore
@@ -75,7 +76,7 @@ class MultipartUpload:
     async def create(self, options: UploadOptions) -> None:
         request = _build_request(self._query.cid, self.upload_id)
         metadata = (*options.metadata, *options.checksum_headers)
-        await self._objects.put(request._replace(metadata=metadata), b"")
+        await self._objects.put(replace(request, metadata=metadata), b"")
 
     async def read_options(self) -> UploadOptions:
         """Return the upload's options. Raise `NoSuchUpload` unless it is in progress."""

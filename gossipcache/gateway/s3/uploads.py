@@ -7,6 +7,8 @@ from collections.abc import Mapping, Sequence
 from contextlib import aclosing, suppress
 from dataclasses import replace
 
+from msgspec import structs
+
 from gossipcache.errors import GossipcacheError, IntegrityError, UsageError
 from gossipcache.gateway.frontend import FrontendContext
 from gossipcache.gateway.paths import PathResolver
@@ -167,7 +169,7 @@ class UploadHandlers:
             entries.append((PART_SIZES_KEY, format_part_sizes(sizes)))
             if part_checksums:
                 entries.append((PART_CHECKSUMS_KEY, ",".join(part_checksums)))
-            return target._replace(metadata=extend_metadata(target.metadata, entries))
+            return structs.replace(target, metadata=extend_metadata(target.metadata, entries))
 
         async with (
             upload.iter_content(parts) as chunks,

@@ -6,6 +6,8 @@ from collections.abc import Mapping
 from contextlib import suppress
 from functools import partial
 
+from msgspec.structs import replace
+
 from gossipcache.errors import GossipcacheError, PreconditionFailed, TaskNotFound, UsageError
 from gossipcache.gateway.frontend import FrontendContext
 from gossipcache.gateway.paths import PathInfo, PathResolver
@@ -84,7 +86,7 @@ class WriteHandlers:
         async with self._paths.open(source_path) as (source, reader):
             check_copy_conditions(headers, source)
             if not is_replacing:
-                target = target._replace(metadata=extract_metadata(source.metadata))
+                target = replace(target, metadata=extract_metadata(source.metadata))
             if algorithm is None and (checksum := find_object_checksum(source)):
                 algorithm = checksum.algorithm
             checksums = ChecksumVerifier({}, algorithm)

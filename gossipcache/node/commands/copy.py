@@ -46,16 +46,17 @@ async def copy(services: NodeContext, request: CopyRequest) -> ImportResult:
         IntegrityError: The destination is a digest that the source only claims to have.
         NotPermitted, UsageError, TimedOut
     """
-    action, query = "move" if request.move else "copy", request.source
-    task_id = derive_task_id(request.cid, request.tag)
+    action, query = "move" if request.move else "copy", request.task
+    target = request.destination
+    task_id = derive_task_id(target.cid, target.tag)
     with _fail_after(request.timeout_s, action, query):
-        source = await read_manifest(services, query._replace(consistent=True), LOOKUP_TIMEOUT_S)
+        source = await read_manifest(services, replace(query, consistent=True), LOOKUP_TIMEOUT_S)
         old, record = source.manifest, services.records.get_cached(source.task_id)
-        if is_digest_cid(request.cid) and request.cid != old.digest:
+        if is_digest_cid(target.cid) and target.cid != old.digest:
             raise UsageError(
-                f"cannot {action} to {request.cid}: the content's digest is {old.digest}"
+                f"cannot {action} to {target.cid}: the content's digest is {old.digest}"
             )
-        if is_digest_cid(request.cid):
+        if is_digest_cid(target.cid):
             # The source's digest is only a claim, and we are about to sign it.
             reference, _ = await resolve(services, select_blob(source))
             await fetch_blob(services, reference, needs_digest=True)
@@ -70,8 +71,8 @@ async def copy(services: NodeContext, request: CopyRequest) -> ImportResult:
         manifest = replace(
             old,
             task_id=task_id,
-            cid=request.cid,
-            tag=request.tag,
+            cid=target.cid,
+            tag=target.tag,
             patches=(),  # They are stored and announced under the source's name.
             metadata=old.metadata if metadata is None else tuple(sorted(metadata)),
             expires_at=old.expires_at if request.move else None,
@@ -97,7 +98,7 @@ async def copy(services: NodeContext, request: CopyRequest) -> ImportResult:
                 await delete_manifest(services, source, deletion)
             except Conflict as error:
                 raise Conflict(
-                    f"copied to {format_task_name(request.cid, request.tag)}, but did not delete"
+                    f"copied to {format_task_name(target.cid, target.tag)}, but did not delete"
                     f" {format_task_name(query.cid, query.tag)}: it was replaced in the meantime"
                 ) from error
         return result
@@ -115,7 +116,7 @@ async def rollback(
         NotPermitted, TimedOut
     """
     with _fail_after(timeout_s, "roll back", query):
-        record = await read_record(services, query._replace(consistent=True), LOOKUP_TIMEOUT_S)
+        record = await read_record(services, replace(query, consistent=True), LOOKUP_TIMEOUT_S)
         if record is None or record.manifest is None:
             raise await explain_not_found(services, query, record)
         if (previous := record.get_live_previous(services.records.clock.now())) is None:

@@ -6,6 +6,7 @@ from contextlib import suppress
 from functools import partial
 
 import trio
+from msgspec.structs import replace
 
 from gossipcache.dht.membership.member import INCARNATION_COUNTER_BITS
 from gossipcache.dht.records.mutations import TaskRecord
@@ -48,10 +49,10 @@ async def delete(services: NodeContext, request: DeleteRequest) -> DeleteResult:
         return await _delete_local_copy(services, request)
     deadline = trio.current_time() + request.timeout_s
     signed = await read_manifest(
-        services, request.task._replace(consistent=True), request.timeout_s
+        services, replace(request.task, consistent=True), request.timeout_s
     )
     remaining_s = max(0.0, deadline - trio.current_time())
-    return await delete_manifest(services, signed, request._replace(timeout_s=remaining_s))
+    return await delete_manifest(services, signed, replace(request, timeout_s=remaining_s))
 
 
 async def delete_manifest(

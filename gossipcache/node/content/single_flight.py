@@ -15,6 +15,7 @@ from functools import partial
 from typing import NamedTuple, TypeVar
 
 import trio
+from msgspec.structs import replace
 
 from gossipcache.dht.membership.member import INCARNATION_COUNTER_BITS, Member
 from gossipcache.errors import (
@@ -154,7 +155,7 @@ class _ClaimChain:
                     if is_own
                     else slot._replace(claimant=claim.publisher)
                 )
-            name = name._replace(tag=claim.hash.hex())
+            name = replace(name, tag=claim.hash.hex())
         return None
 
     def _is_honored(self, claim: SignedManifest) -> bool:
@@ -219,7 +220,7 @@ class _ClaimChain:
             while True:
                 with suppress(Busy, NodeUnreachable, NotReady, TimedOut):
                     claim = await read_manifest(
-                        services, name._replace(consistent=True), LOOKUP_TIMEOUT_S
+                        services, replace(name, consistent=True), LOOKUP_TIMEOUT_S
                     )
                     if claim.manifest.metadata == metadata:
                         await delete_manifest(services, claim, DeleteRequest(name))

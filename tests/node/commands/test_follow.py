@@ -6,6 +6,7 @@ from unittest.mock import patch
 
 import pytest
 import trio
+from msgspec.structs import replace
 
 from gossipcache.errors import NoSpace, TaskNotFound
 from gossipcache.model.config import StoreConfig, TransferConfig
@@ -141,7 +142,7 @@ def test_followed_task_is_not_evicted() -> None:
 async def export_cached(world: SimCluster, name: str, **pins: str) -> bytes | None:
     """Export from the local cache, or by digest if `pins` has one, and return the content."""
     request = make_export_request("latest", "out", overwrite=True, local=not pins)
-    request = request._replace(task=query("latest", **pins))
+    request = replace(request, task=query("latest", **pins))
     world.machines[name].write_user_file("out", b"")
     await world.run_on_node(name, lambda node: node.export(request))
     return read(world, name, "out")
