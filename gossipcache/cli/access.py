@@ -164,10 +164,10 @@ def revoke_command(options: GlobalOptions, name: str, with_nodes: bool, yes: boo
     for node in members:
         is_open = node["invite"] not in result["closed_invites"]
         if is_open and selector_matches_node(name, node["id"], node["name"]):
-            _offer_to_close_invite(options, client, node, yes=yes)
+            _prompt_to_close_invite(options, client, node, yes=yes)
 
 
-def _offer_to_close_invite(
+def _prompt_to_close_invite(
     options: GlobalOptions, client: ControlClient, node: dict[str, Any], *, yes: bool
 ) -> None:
     invite = node["invite"]

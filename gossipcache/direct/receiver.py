@@ -35,7 +35,7 @@ from gossipcache.protocol.messages.direct import (
     PartHeader,
     ResumeOffset,
     TransferAck,
-    TransferOffer,
+    TransferInfo,
 )
 from gossipcache.system.concurrency import run_in_thread
 from gossipcache.system.disk import OsDisk, OsFile
@@ -67,7 +67,7 @@ class PartialDownload:
     location removes it.
     """
 
-    def __init__(self, target: PurePath, offer: TransferOffer) -> None:
+    def __init__(self, target: PurePath, transfer: TransferInfo) -> None:
         """Create or reopen the partial download for `target`, and lock it.
 
         Raises:
@@ -101,7 +101,7 @@ class PartialDownload:
             with closing(self.file):
                 self._staging_dir.remove(_CONTENT_FILE_NAME)
             self.file = self._open_and_lock_content(target)
-        missing = min(offer.size or 0, offer.disk_bytes) - self.file.size()
+        missing = min(transfer.size or 0, transfer.disk_bytes) - self.file.size()
         if missing > (free := self._disk.free_bytes(directory)):
             if not self.file.size():
                 self.remove()
@@ -231,32 +231,34 @@ async def run_receiver(
     and `SourceChanged` if the sender can no longer read the source.
     """
     started = time.monotonic()
-    offer = await peer.receive(TransferOffer)
-    if offer.listing_size > min(offer.size or 0, MAX_LISTING_BYTES):
+    transfer = await peer.receive(TransferInfo)
+    if transfer.listing_size > min(transfer.size or 0, MAX_LISTING_BYTES):
         raise ProtocolError("directory listing is too long")
-    target = PurePath(_resolve_output_path(offer, output, overwrite=options.overwrite, merge=merge))
-    listing = await peer.receive_bulk(offer.listing_size)
+    target = PurePath(
+        _resolve_output_path(transfer, output, overwrite=options.overwrite, merge=merge)
+    )
+    listing = await peer.receive_bulk(transfer.listing_size)
     # Work that scales with the content size runs in a thread, so that heartbeats continue.
     new_paths = [] if merge else [str(target)]
     if listing:
         tree = await run_in_thread(lambda: decode_listing(listing))
-        if not offer.name and not merge:
+        if not transfer.name and not merge:
             new_paths = await run_in_thread(lambda: _check_top_level(tree, target))
         await run_in_thread(lambda: _check_tree_conflicts(tree, target, options))
-    with closing(PartialDownload(target, offer)) as download:
+    with closing(PartialDownload(target, transfer)) as download:
         try:
-            await trio.to_thread.run_sync(download.rearrange_for_listing, listing, offer.size)
-            size, resumed_bytes = await _receive_parts(peer, offer, download, progress)
+            await trio.to_thread.run_sync(download.rearrange_for_listing, listing, transfer.size)
+            size, resumed_bytes = await _receive_parts(peer, transfer, download, progress)
             for path in new_paths:  # A directory may have appeared during the transfer.
-                _check_not_directory(path, merge_into=path if offer.name else str(target))
+                _check_not_directory(path, merge_into=path if transfer.name else str(target))
             content = ContentFile(
                 download.file,
                 size,
-                offer.listing_size,
-                is_tree=offer.listing_size > 0,
+                transfer.listing_size,
+                is_tree=transfer.listing_size > 0,
                 is_temporary=True,
-                executable=offer.executable,
-                times=offer.times,
+                executable=transfer.executable,
+                times=transfer.times,
             )
             await trio.to_thread.run_sync(_write_output, content, target, options)
         except NoSpace:
@@ -270,7 +272,7 @@ async def run_receiver(
         "seconds": time.monotonic() - started,
         "resumed_bytes": resumed_bytes,
         "sender": peer.name,
-        "warnings": [MISSING_MTIMES_WARNING] if options.times and not offer.times else [],
+        "warnings": [MISSING_MTIMES_WARNING] if options.times and not transfer.times else [],
     }
 
 
@@ -320,12 +322,12 @@ async def run_stream_receiver(
     """Receive a file and stream it to `output`.
 
     Raises:
-        UsageError: If the sender offers a directory.
+        UsageError: If the sender has a directory.
         SourceChanged: If the source changed or became unreadable.
     """
     started = time.monotonic()
-    offer = await peer.receive(TransferOffer)
-    if offer.listing_size:
+    transfer = await peer.receive(TransferInfo)
+    if transfer.listing_size:
         raise UsageError(
             "cannot write a directory or several files to a pipe",
             "use -O PATH to save to disk, or have the sender run 'tar c DIR | gossipcache send -'",
@@ -337,7 +339,7 @@ async def run_stream_receiver(
     position = output.size
     part_or_end: Any = PartHeader | EndOfTransfer
     while isinstance(message := await peer.receive(part_or_end), PartHeader):
-        if message.offset != position or _exceeds_offer(message, offer):
+        if message.offset != position or _exceeds_size(message, transfer):
             raise SourceChanged(
                 "cannot resume the transfer: the sender's content has changed",
                 "discard the partial output and start the transfer again",
@@ -349,8 +351,8 @@ async def run_stream_receiver(
             await trio.to_thread.run_sync(output.write, part, abandon_on_cancel=True)
             position += size
             peer.transferred_bytes += size
-            progress(make_progress_event("get", position, offer.size))
-    _check_transfer_complete(message, position, offer)
+            progress(make_progress_event("get", position, transfer.size))
+    _check_transfer_complete(message, position, transfer)
     await peer.send_final_message(TransferAck())
     return {
         "path": output.name,
@@ -362,18 +364,18 @@ async def run_stream_receiver(
     }
 
 
-def _exceeds_offer(header: PartHeader, offer: TransferOffer) -> bool:
-    return offer.size is not None and header.offset + header.size > offer.size
+def _exceeds_size(header: PartHeader, transfer: TransferInfo) -> bool:
+    return transfer.size is not None and header.offset + header.size > transfer.size
 
 
-def _check_transfer_complete(message: EndOfTransfer, position: int, offer: TransferOffer) -> None:
+def _check_transfer_complete(message: EndOfTransfer, position: int, transfer: TransferInfo) -> None:
     """Raise `SourceChanged` if the sender aborted, or `ProtocolError` if data is missing."""
     if message.problem:
         raise SourceChanged(
             f"the sender aborted the transfer: {message.problem}",
             "fix the problem on the sending machine, then start a new transfer",
         )
-    if position != message.size or offer.size not in (None, position):
+    if position != message.size or transfer.size not in (None, position):
         raise ProtocolError("the transfer ended before all data was sent")
 
 
@@ -387,7 +389,7 @@ def _check_tree_conflicts(listing: Listing, target: PurePath, options: OutputOpt
 
 async def _receive_parts(
     peer: PeerConnection,
-    offer: TransferOffer,
+    transfer: TransferInfo,
     download: PartialDownload,
     progress: RawProgressCallback,
 ) -> tuple[int, int]:
@@ -396,8 +398,8 @@ async def _receive_parts(
     Returns the size of the content, and the number of bytes that did not need to be sent again.
     """
     existing_bytes = download.file.size()
-    existing_offsets = range(offer.listing_size, existing_bytes, PART_SIZE_BYTES)
-    await peer.send(ResumeOffset(size=existing_bytes - offer.listing_size))
+    existing_offsets = range(transfer.listing_size, existing_bytes, PART_SIZE_BYTES)
+    await peer.send(ResumeOffset(size=existing_bytes - transfer.listing_size))
     for index, offset in enumerate(existing_offsets):
         await peer.send(PartDigest(digest=download.hash_part(offset)))
         progress(
@@ -405,14 +407,14 @@ async def _receive_parts(
                 "compare", (index + 1) * PART_SIZE_BYTES, len(existing_offsets) * PART_SIZE_BYTES
             )
         )
-    position, received_bytes = offer.listing_size, 0
+    position, received_bytes = transfer.listing_size, 0
 
     def advance(count: int) -> None:
         nonlocal position, received_bytes
         position += count
         received_bytes += count
         peer.transferred_bytes += count
-        progress(make_progress_event("get", position, offer.size))
+        progress(make_progress_event("get", position, transfer.size))
 
     def write(chunk: memoryview) -> None:
         download.write(position, chunk)
@@ -422,10 +424,10 @@ async def _receive_parts(
     while isinstance(message := await peer.receive(part_or_end), PartHeader):
         # The sender may skip only the parts that we already have.
         is_in_order = position <= message.offset <= max(position, existing_bytes)
-        if not is_in_order or _exceeds_offer(message, offer):
+        if not is_in_order or _exceeds_size(message, transfer):
             raise ProtocolError("part is out of order or out of range")
         position = message.offset
-        if offer.size is None and position < existing_bytes:
+        if transfer.size is None and position < existing_bytes:
             existing_bytes = position  # A stream replaces everything that follows.
             download.shrink(position)
         if not message.is_hole:
@@ -437,9 +439,9 @@ async def _receive_parts(
             advance(message.size)
     # The data of an earlier attempt may extend past the end of a stream.
     size = max(position, min(existing_bytes, message.size))
-    _check_transfer_complete(message, size, offer)
+    _check_transfer_complete(message, size, transfer)
     download.shrink(size)
-    return size, size - offer.listing_size - received_bytes
+    return size, size - transfer.listing_size - received_bytes
 
 
 def _check_not_directory(path: str, *, merge_into: str) -> None:
@@ -482,16 +484,16 @@ def _check_top_level(listing: Listing, directory: PurePath) -> list[str]:
 
 
 def _resolve_output_path(
-    offer: TransferOffer, output: str | None, *, overwrite: bool, merge: bool
+    transfer: TransferInfo, output: str | None, *, overwrite: bool, merge: bool
 ) -> str:
     """Choose and validate the output path.
 
     As with cp(1), if the destination is an existing directory, the output is placed inside it.
     """
-    name = decode_path(offer.name)
-    if "/" in name or "\0" in name or name in (".", "..") or not (name or offer.listing_size):
+    name = decode_path(transfer.name)
+    if "/" in name or "\0" in name or name in (".", "..") or not (name or transfer.listing_size):
         raise ProtocolError(f"invalid file name from the sender: {name!r}")
-    if output is not None and merge and offer.listing_size:
+    if output is not None and merge and transfer.listing_size:
         path = absolute_path(output)
     elif not name and (output is None or os.path.isdir(output)):
         path = absolute_path(output or ".")
@@ -500,7 +502,7 @@ def _resolve_output_path(
         path = absolute_path(os.path.join(directory, name))
         explicit_path = shlex.quote(os.path.join(directory or ".", name))
         _check_sender_name(name, accept_flags=f"-O {explicit_path}")
-        if offer.listing_size:
+        if transfer.listing_size:
             _check_not_directory(path, merge_into=path)
         if output is None and os.path.lexists(path) and not overwrite:
             raise Conflict(
@@ -513,12 +515,12 @@ def _resolve_output_path(
         )
     else:
         path = absolute_path(output)
-    if os.path.lexists(path) and os.path.isdir(path) != (offer.listing_size > 0):
-        existing_kind, offered_kind = (
+    if os.path.lexists(path) and os.path.isdir(path) != (transfer.listing_size > 0):
+        existing_kind, incoming_kind = (
             ("directory", "file") if os.path.isdir(path) else ("file", "directory")
         )
         raise Conflict(
-            f"cannot write a {offered_kind} to {path}: it is a {existing_kind}",
+            f"cannot write a {incoming_kind} to {path}: it is a {existing_kind}",
             "choose another path with -O",
         )
     check_destination(path, overwrite=overwrite)

@@ -31,7 +31,7 @@ from gossipcache.protocol.messages.direct import (
     PartHeader,
     ResumeOffset,
     TransferAck,
-    TransferOffer,
+    TransferInfo,
 )
 from gossipcache.system.concurrency import run_in_thread
 from gossipcache.system.disk import OsDisk
@@ -85,7 +85,7 @@ class SendSource:
         sizes = (file_stat.size for _, file_stat in self.files)
         *self.file_offsets, self.size = accumulate(sizes, initial=len(self.listing))
         """The offset of each file in the content, and the total size."""
-        self.offer = TransferOffer(
+        self.info = TransferInfo(
             name=b"" if len(paths) > 1 else _get_base_name(paths[0]),
             size=self.size,
             disk_bytes=sum(
@@ -235,7 +235,7 @@ async def run_sender(
 
     Raises `SourceChanged`, `NotPermitted` or `ConnectionLost`.
     """
-    await peer.send(source.offer, source.listing)
+    await peer.send(source.info, source.listing)
     resumed_parts = -(-(await peer.receive(ResumeOffset)).size // PART_SIZE_BYTES)
     offsets = range(len(source.listing), source.size, PART_SIZE_BYTES)
     missing = []
@@ -274,7 +274,7 @@ class StreamSource(ReplayBuffer):
 
     def __init__(self, descriptor: int) -> None:
         super().__init__(descriptor)
-        self.offer = TransferOffer(
+        self.info = TransferInfo(
             name=b"stdin", size=None, disk_bytes=0, listing_size=0, executable=False, times=b""
         )
         self.completion_lock = trio.Semaphore(1)
@@ -294,7 +294,7 @@ async def run_stream_sender(
         while position == source.size and not source.is_at_eof:
             await trio.to_thread.run_sync(source.fill)
 
-    await peer.send(source.offer)
+    await peer.send(source.info)
     try:
         position = await _negotiate_stream_offset(peer, source)
         while position < source.size or not source.is_at_eof:

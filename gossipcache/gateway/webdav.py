@@ -51,7 +51,7 @@ class WebDavFrontend(Frontend):
             case "GET" | "HEAD" if names_file:
                 await self._handle_get(exchange, path)
             case "GET" | "HEAD" if request.has_trailing_slash:
-                await self._send_directory_index(exchange, path and f"{path}/")
+                await self._send_directory_page(exchange, path and f"{path}/")
             case "GET" | "HEAD":
                 await exchange.respond(301, b"", [("location", URL_PREFIX)])
             case "PUT" if names_file:
@@ -129,8 +129,8 @@ class WebDavFrontend(Frontend):
                 await self.objects.put(put, chunks)
         await exchange.respond(201, b"", [])
 
-    async def _send_directory_index(self, exchange: Exchange, directory: str) -> None:
-        """Send an HTML index, which also works with `pip install --find-links`."""
+    async def _send_directory_page(self, exchange: Exchange, directory: str) -> None:
+        """Send an HTML page of links, which also works with `pip install --find-links`."""
         title = escape(URL_PREFIX + directory)
         lines = [f"<!DOCTYPE html><title>{title}</title><h1>{title}</h1><pre>"]
         async for entry in self._paths.iter_entries(directory, delimiter="/"):

@@ -113,7 +113,7 @@ for _name, _section in _SECTIONS.items():
 
 
 class Settings:
-    """A node's effective settings, indexed by key."""
+    """A node's effective settings, by key."""
 
     def __init__(self, resolved: Mapping[str, Setting], ignored: tuple[str, ...] = ()) -> None:
         self._resolved = resolved

@@ -73,7 +73,7 @@ REVERSE_DIAL_REQUEST_TIMEOUT_S = 1.0
 FIREWALL_STATUS_TTL_S = 60.0
 """How long to skip direct dials for a node's piece channels after a reverse dial succeeds."""
 TRIGGERED_DIALS_PER_S, TRIGGERED_DIALS_BURST = 10.0, 100
-"""Per-node rate limit on dials that we make or relay on another node's behalf."""
+"""Per-node rate limit on dials that we make or forward on another node's behalf."""
 
 _log = logging.getLogger(__name__)
 
@@ -95,7 +95,7 @@ class NodeResolver(Protocol):
         """Return the node's known addresses, in the order in which to try them."""
 
     def lease_schedulers(self, node_id: NodeId, /) -> Sequence[NodeId]:
-        """Return the schedulers that the node stays connected to, which can relay a dial."""
+        """Return the schedulers that the node stays connected to, which can forward a dial."""
 
     def on_connection_refused(self, node_id: NodeId, /) -> None:
         """Report that a dial was refused or reset, which suggests that the node has died."""
@@ -152,7 +152,7 @@ class ConnectionManager:
         """Callers waiting for a firewalled node to open a piece channel to us."""
         self._firewalled_until: dict[NodeId, float] = {}
         self._dial_limiter = PerSourceRateLimiter(TRIGGERED_DIALS_BURST, TRIGGERED_DIALS_PER_S)
-        self.register_handler(ReverseDialRequest, self._relay_dial_request)
+        self.register_handler(ReverseDialRequest, self._forward_dial_request)
         self.register_handler(ReverseDialNotification, self._on_reverse_dial_notification)
         self.register_handler(ReverseUploadNotification, self._on_reverse_channel_request)
 
@@ -521,7 +521,7 @@ class ConnectionManager:
                 return
         raise NodeUnreachable(f"cannot connect to {node.hex()}: no scheduler can reach it")
 
-    async def _relay_dial_request(
+    async def _forward_dial_request(
         self, peer: Peer, message: ReverseDialRequest
     ) -> ReverseDialResponse:
         addresses = self.members.list_addresses(peer.node_id)
@@ -555,7 +555,7 @@ class ConnectionManager:
         self, peer: Peer, message: ReverseDialNotification
     ) -> None:
         if "scheduler" not in peer.roles:
-            raise NotPermitted("only a scheduler can relay a reverse dial request")
+            raise NotPermitted("only a scheduler can forward a reverse dial request")
         addresses = tuple(Address(host, message.port) for host in message.hosts)
         await self._dial_or_join_pending(addresses, NodeId(message.node))
 

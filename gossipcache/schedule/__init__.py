@@ -2,7 +2,7 @@
 
 A scheduler plays the role of a BitTorrent tracker or a Dragonfly scheduler for the tasks whose
 record it replicates. In this package, "replica" means such a scheduler. *Holders* announce their
-tasks to every replica under a lease. A downloading node, the *child*, opens a session with one
+tasks to every replica with heartbeats. A downloading node, the *child*, opens a session with one
 replica, which assigns it *parents* to download from.
 
 Only `client` and `server` perform I/O, so start with those. The rest is sans-I/O: methods take the

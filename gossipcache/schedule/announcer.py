@@ -30,8 +30,8 @@ from gossipcache.protocol.messages.schedule import (
 )
 from gossipcache.schedule.announced_set import AnnouncedSet
 
-LEASE_RENEWAL_INTERVAL_S = 5.0
-"""How often holders and download sessions renew their lease with a scheduler."""
+HEARTBEAT_INTERVAL_S = 5.0
+"""How often holders and download sessions tell a scheduler that they are alive."""
 MAX_REANNOUNCE_DELAY_S = 0.5
 """After a ring change, holders spread their announcements over this period."""
 PROGRESS_INTERVAL_S = 1.0
@@ -189,7 +189,7 @@ class Announcer:
         """Record what the replica accepted, and return the tasks whose record it lacks."""
         # Later batches do not postpone the heartbeat, or a busy node would get no change notices.
         if batch.fresh:
-            queue.heartbeat_at = now + LEASE_RENEWAL_INTERVAL_S * self._random_jitter()
+            queue.heartbeat_at = now + HEARTBEAT_INTERVAL_S * self._random_jitter()
         for held in batch.held:
             queue.announced.put(held)
         for task_id in (*batch.withdrawn, *response.refused):
@@ -205,7 +205,7 @@ class Announcer:
     def _on_heartbeat_response(
         self, replica: NodeId, queue: AnnounceQueue, response: HeartbeatResponse, now: float
     ) -> None:
-        interval_s = CHANGE_PAGE_INTERVAL_S if response.has_more else LEASE_RENEWAL_INTERVAL_S
+        interval_s = CHANGE_PAGE_INTERVAL_S if response.has_more else HEARTBEAT_INTERVAL_S
         queue.heartbeat_at = now + interval_s * self._random_jitter()
         if response.resync:
             queue.resync(self._list_assigned(replica))

@@ -37,11 +37,11 @@ STRAGGLER_EXTRA_PARENTS = 3
 PUBLISHER_FALLBACK_DELAY_S = 10.0
 """How long a child may go without progress before the publisher is added as a parent."""
 MAX_CROSS_ZONE_PARENTS = 3
-"""The maximum number of parents that a zone relay may have in other zones."""
+"""The maximum number of parents that a stripe fetcher may have in other zones."""
 CROSS_ZONE_PARTIAL_WEIGHT = 0.5
 """Discount for partial parents in other zones, relative to complete ones.
 
-A complete parent is preferable because it offers the child pieces that no other node serves.
+A complete parent is preferable because it gives the child pieces that no other node serves.
 """
 
 T = TypeVar("T")
@@ -54,7 +54,7 @@ class AssignmentResult:
     changed: bool
     """Whether the child's assignment changed."""
     preempted: tuple[ChildSession, ...] = ()
-    """Zone relays that lost a stripe to this child and must be notified."""
+    """Stripe fetchers that lost a stripe to this child and must be notified."""
 
 
 class ParentAssigner:
@@ -128,7 +128,7 @@ class ParentAssigner:
                 del self._zone_stripes[key]
 
     def set_parents(self, child: ChildSession, parents: tuple[NodeId, ...]) -> None:
-        """Replace a child's parents and update the reverse index."""
+        """Replace a child's parents and update the reverse map."""
         for parent in child.parents:
             children = self._children_by_parent.get(parent, {})
             children.pop(child, None)
@@ -171,10 +171,10 @@ class ParentAssigner:
         other_zones: dict[NodeId, float],
         now: float,
     ) -> tuple[NodeId, ...]:
-        """Choose the parents in other zones from which a zone relay fetches `stripes`.
+        """Choose the parents in other zones from which a stripe fetcher fetches `stripes`.
 
         A current parent with a complete copy is kept as long as it delivers, because it serves this
-        child pieces that it offers to no other.
+        child pieces that it suggests to no other.
         """
         kept = tuple(
             parent
@@ -233,9 +233,9 @@ class ParentAssigner:
         other_zones: dict[NodeId, float],
         now: float,
     ) -> tuple[ChildSession, ...]:
-        """Make `child` a zone relay, unless its zone has a usable complete holder.
+        """Make `child` a stripe fetcher, unless its zone has a usable complete holder.
 
-        Returns the relays that lost stripes to it.
+        Returns the fetchers that lost stripes to it.
         """
         key = child.swarm_key, child.zone
         if any(

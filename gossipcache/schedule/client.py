@@ -514,7 +514,7 @@ class SchedulerSession:
         try:
             await self._transport.notify(*notification)
         except GossipcacheError:
-            pass  # The replica drops the session when its lease expires.
+            pass  # The replica drops the session when it times out.
 
     async def _send_request(self, request: SendSessionRequest) -> None:
         try:

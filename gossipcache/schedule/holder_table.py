@@ -1,4 +1,4 @@
-"""A scheduler's index of announced tasks and their holders' leases (sans-I/O)."""
+"""A scheduler's table of announced tasks and their holders (sans-I/O)."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ from gossipcache.protocol.messages.schedule import (
 from gossipcache.schedule.announced_set import AnnouncedSet
 from gossipcache.schedule.swarm_state import ClusterState
 
-LEASE_TTL_S = 30.0
-"""How long a holder or download session stays registered without renewing its lease."""
+HEARTBEAT_TIMEOUT_S = 30.0
+"""How long a holder or download session stays registered without a heartbeat."""
 MAX_TASKS_PER_PEER = 2_000_000
 MAX_TOTAL_ENTRIES = 4_000_000
 """Soft limit on entries from all nodes. Above it, each node is limited to an equal quota."""
@@ -44,7 +44,7 @@ class _Shortage:
 
 
 @dataclass(slots=True, eq=False)
-class _HolderLease:
+class _Holder:
     """The tasks that one node has announced, and the time at which they expire."""
 
     node_id: NodeId
@@ -61,18 +61,18 @@ class _HolderLease:
 
 
 class HolderTable:
-    """An index from each task to the nodes that have announced it.
+    """A map from each task to the nodes that have announced it.
 
-    The number of entries per node is limited, and a node's entries expire with its lease.
+    The number of entries per node is limited, and a node's entries expire when its heartbeats stop.
     """
 
     def __init__(self, node_id: NodeId, cluster: ClusterState, rng: random.Random) -> None:
         self._node_id = node_id
         self._cluster = cluster
         self._rng = rng
-        self._leases: OrderedDict[NodeId, _HolderLease] = OrderedDict()
+        self._nodes: OrderedDict[NodeId, _Holder] = OrderedDict()
         """Ordered by expiry time."""
-        self._holders: dict[TaskId, tuple[_HolderLease, ...]] = {}
+        self._holders: dict[TaskId, tuple[_Holder, ...]] = {}
         """Tuples, because most tasks have few holders and a dict is four times as large."""
         self._recount_queue: deque[TaskId] = deque()
         """Tasks that lost a holder. Counting needs the record, and decoding all of a node's records
@@ -87,28 +87,28 @@ class HolderTable:
         self._cluster.require_live_member(sender)
         if batch.fresh:
             self._remove_node(sender)
-        lease = self._renew_lease(sender, now)
+        holder = self._refresh_holder(sender, now)
         for task_id in batch.withdrawn:
-            self._withdraw_entry(lease, TaskId(task_id))
-        return self._add_entries(lease, batch.held)
+            self._withdraw_entry(holder, TaskId(task_id))
+        return self._add_entries(holder, batch.held)
 
     def on_heartbeat(
         self, heartbeat: HeartbeatRequest, sender: NodeId, now: float
     ) -> HeartbeatResponse:
-        """Renew the sender's lease, or request a resync if its digest differs from ours.
+        """Keep the sender's entries alive, or request a resync if its digest differs from ours.
 
         Raises `NotReady` if `sender` is not a live member.
         """
         self._cluster.require_live_member(sender)
-        lease = self._leases.get(sender)
-        if lease is None or not _matches_heartbeat(lease.announced, heartbeat):
+        holder = self._nodes.get(sender)
+        if holder is None or not _matches_heartbeat(holder.announced, heartbeat):
             return HeartbeatResponse(resync=True)
-        self._renew_lease(sender, now)
-        unsent = lease.unsent_changes or list(lease.changed)
-        page, lease.unsent_changes = unsent[:MAX_TASKS_PER_MESSAGE], unsent[MAX_TASKS_PER_MESSAGE:]
+        self._refresh_holder(sender, now)
+        unsent = holder.unsent_changes or list(holder.changed)
+        page, holder.unsent_changes = unsent[:MAX_TASKS_PER_MESSAGE], unsent[MAX_TASKS_PER_MESSAGE:]
         return HeartbeatResponse(
-            changed=tuple(task_id for task_id in page if task_id in lease.changed),
-            has_more=bool(lease.unsent_changes),
+            changed=tuple(task_id for task_id in page if task_id in holder.changed),
+            has_more=bool(holder.unsent_changes),
         )
 
     def on_record_changed(self, task_id: TaskId) -> None:
@@ -118,9 +118,9 @@ class HolderTable:
         record = self._cluster.record_of(task_id)
         if record is not None and record.manifest is None:
             self._offline_holders.pop(task_id, None)
-        for lease in self._holders.get(task_id, ()):
-            is_changed = record is not None and record.version > lease.announced[task_id].version
-            _set_flag(lease.changed, task_id, is_changed)
+        for holder in self._holders.get(task_id, ()):
+            is_changed = record is not None and record.version > holder.announced[task_id].version
+            _set_flag(holder.changed, task_id, is_changed)
         self._recount(task_id)
 
     def iter_holders(
@@ -135,18 +135,18 @@ class HolderTable:
                 return
             blob_id = record.manifest.blob_id
         signed = None if blob_id is None else self._cluster.find_manifest(task_id, blob_id)
-        for lease in self._holders.get(task_id, ()):
-            if not self._cluster.is_alive(lease.node_id):
+        for holder in self._holders.get(task_id, ()):
+            if not self._cluster.is_alive(holder.node_id):
                 continue
-            held = lease.announced[task_id]
+            held = holder.announced[task_id]
             if held.blob_id == blob_id or (blob_id is None and held.is_current):
                 if signed is None or held.piece_count == signed.manifest.piece_count:
-                    yield lease.node_id, held
+                    yield holder.node_id, held
             elif blob_id is not None and blob_id in held.other_blobs:
                 # Only the manifest has the piece count, but any count marks the blob as complete.
                 count = 1 if signed is None else signed.manifest.piece_count
                 other = AnnouncedTask(task_id, held.version, blob_id, count, count, False)
-                yield lease.node_id, other
+                yield holder.node_id, other
 
     def list_copies(self, task_id: TaskId, blob_id: bytes) -> list[NodeId]:
         """Return the live nodes that have announced the blob as complete and current."""
@@ -163,15 +163,15 @@ class HolderTable:
             unlinked = (
                 node_id
                 for node_id in copies
-                if not self._leases[node_id].announced[current.task_id].is_linked
+                if not self._nodes[node_id].announced[current.task_id].is_linked
             )
             copies = self._cluster.iter_trusted_machines(unlinked)
         return list(islice(copies, required_count))
 
     def sample_spare(self, node_id: NodeId) -> tuple[TaskId, ...]:
         """Return a random sample of the node's tasks that are spare or whose record has changed."""
-        lease = self._leases.get(node_id) or _HolderLease(node_id)
-        return tuple(islice(self._iter_shuffled(lease.spare | lease.changed), SPARE_SAMPLE_SIZE))
+        holder = self._nodes.get(node_id) or _Holder(node_id)
+        return tuple(islice(self._iter_shuffled(holder.spare | holder.changed), SPARE_SAMPLE_SIZE))
 
     def sample_under_replicated(
         self, node_id: NodeId, now: float
@@ -181,7 +181,7 @@ class HolderTable:
         Only a task's first live replica reports it, so that replicas with different views do not
         make several holders repair the same task. The total is extrapolated if the sample is full.
         """
-        flagged = (self._leases.get(node_id) or _HolderLease(node_id)).under_replicated
+        flagged = (self._nodes.get(node_id) or _Holder(node_id)).under_replicated
         restarting = self._cluster.list_restarting()
         sample: list[TaskId] = []
         for drawn, task_id in enumerate(self._iter_shuffled(flagged), start=1):
@@ -210,10 +210,10 @@ class HolderTable:
 
     def mark_offline(self, node_id: NodeId) -> None:
         """Remove a node's entries, and remember which copies it had."""
-        lease = self._remove_node(node_id)
-        for task_id in lease.announced:
-            held = lease.announced[task_id]
-            is_deleted = task_id in lease.changed and self._cluster.get_manifest(task_id) is None
+        holder = self._remove_node(node_id)
+        for task_id in holder.announced:
+            held = holder.announced[task_id]
+            is_deleted = task_id in holder.changed and self._cluster.get_manifest(task_id) is None
             if is_deleted or not (held.complete and held.is_current):
                 continue
             offline = (*self._offline_holders.pop(task_id, ()), (node_id, held.blob_id))
@@ -236,42 +236,40 @@ class HolderTable:
             self._recount(self._recount_queue.popleft())
 
     def next_timeout(self) -> float | None:
-        """Return the time at which a lease expires or `recount_next_batch` is due, if any."""
+        """Return the time at which a holder expires or `recount_next_batch` is due, if any."""
         if self._recount_queue:
             return float("-inf")
-        return next((lease.expires_at for lease in self._leases.values()), None)
+        return next((holder.expires_at for holder in self._nodes.values()), None)
 
     def list_expired(self, now: float) -> tuple[NodeId, ...]:
-        """Return the nodes whose lease has expired. The caller must `mark_offline` each one."""
+        """Return the nodes whose holder has expired. The caller must `mark_offline` each one."""
         expired = []
-        for node_id, lease in self._leases.items():
-            if lease.expires_at > now:
+        for node_id, holder in self._nodes.items():
+            if holder.expires_at > now:
                 break
             expired.append(node_id)
         return tuple(expired)
 
-    def _renew_lease(self, sender: NodeId, now: float) -> _HolderLease:
-        lease = self._leases.setdefault(sender, _HolderLease(sender))
-        lease.expires_at = now + LEASE_TTL_S
-        self._leases.move_to_end(sender)
-        return lease
+    def _refresh_holder(self, sender: NodeId, now: float) -> _Holder:
+        holder = self._nodes.setdefault(sender, _Holder(sender))
+        holder.expires_at = now + HEARTBEAT_TIMEOUT_S
+        self._nodes.move_to_end(sender)
+        return holder
 
-    def _add_entries(
-        self, lease: _HolderLease, entries: Iterable[AnnouncedTask]
-    ) -> AnnounceResponse:
+    def _add_entries(self, holder: _Holder, entries: Iterable[AnnouncedTask]) -> AnnounceResponse:
         refused: list[TaskId] = []
         unknown: list[TaskId] = []
         changed: list[TaskId] = []
         for held in entries:
             task_id = TaskId(held.task_id)
-            if held.pieces > held.piece_count or not self._can_add_entry(lease, task_id):
+            if held.pieces > held.piece_count or not self._can_add_entry(holder, task_id):
                 refused.append(task_id)
-                self._withdraw_entry(lease, task_id)
+                self._withdraw_entry(holder, task_id)
                 continue
-            self._put_entry(lease, held)
+            self._put_entry(holder, held)
             record = self._cluster.record_of(task_id)
             is_changed = record is not None and record.version > held.version
-            _set_flag(lease.changed, task_id, is_changed)
+            _set_flag(holder.changed, task_id, is_changed)
             if is_changed:
                 changed.append(task_id)
             elif held.is_current and (
@@ -282,53 +280,53 @@ class HolderTable:
             refused=tuple(refused), unknown=tuple(unknown), changed=tuple(changed)
         )
 
-    def _can_add_entry(self, lease: _HolderLease, task_id: TaskId) -> bool:
+    def _can_add_entry(self, holder: _Holder, task_id: TaskId) -> bool:
         if self._node_id not in self._cluster.replicas_of(task_id):
             return False
         limit = MAX_TASKS_PER_PEER
         if self._entry_count >= MAX_TOTAL_ENTRIES:
-            limit = min(limit, MAX_TOTAL_ENTRIES // len(self._leases))
-        return task_id in lease.announced or len(lease.announced) < limit
+            limit = min(limit, MAX_TOTAL_ENTRIES // len(self._nodes))
+        return task_id in holder.announced or len(holder.announced) < limit
 
-    def _put_entry(self, lease: _HolderLease, held: AnnouncedTask) -> None:
+    def _put_entry(self, holder: _Holder, held: AnnouncedTask) -> None:
         task_id = TaskId(held.task_id)
         holders = self._holders.get(task_id, ())
         if holders and (first := holders[0].announced[task_id]) == held:
             held = first  # Most holders announce equal entries, so sharing them saves memory.
-        previous = lease.announced.get(task_id)
-        lease.announced.put(held)
+        previous = holder.announced.get(task_id)
+        holder.announced.put(held)
         if previous is None:
-            self._holders[task_id] = (*holders, lease)
+            self._holders[task_id] = (*holders, holder)
             self._entry_count += 1
-        self._forget_offline_holder(task_id, lease.node_id)
+        self._forget_offline_holder(task_id, holder.node_id)
         if held.complete or (previous is not None and previous.complete):
             self._recount(task_id)
 
-    def _withdraw_entry(self, lease: _HolderLease, task_id: TaskId) -> None:
-        self._forget_offline_holder(task_id, lease.node_id)
-        if task_id not in lease.announced:
+    def _withdraw_entry(self, holder: _Holder, task_id: TaskId) -> None:
+        self._forget_offline_holder(task_id, holder.node_id)
+        if task_id not in holder.announced:
             return
-        lease.announced.remove(task_id)
-        for flags in (lease.changed, lease.spare, lease.under_replicated):
+        holder.announced.remove(task_id)
+        for flags in (holder.changed, holder.spare, holder.under_replicated):
             _clear_flag(flags, task_id)
-        self._remove_holder(task_id, lease)
+        self._remove_holder(task_id, holder)
         self._recount(task_id)
         for other in self._holders.get(task_id, ()):
             if shortage := other.under_replicated.get(task_id):
                 shortage.due_at = float("-inf")  # A drained or corrupt copy will not return.
 
-    def _remove_node(self, node_id: NodeId) -> _HolderLease:
-        """Remove a node's entries from the index and return its lease."""
-        lease = self._leases.pop(node_id, None) or _HolderLease(node_id)
-        for task_id in lease.announced:
-            self._remove_holder(task_id, lease)
-        self._recount_queue += (task_id for task_id in lease.announced if task_id in self._holders)
+    def _remove_node(self, node_id: NodeId) -> _Holder:
+        """Remove a node's entries from the table and return them."""
+        holder = self._nodes.pop(node_id, None) or _Holder(node_id)
+        for task_id in holder.announced:
+            self._remove_holder(task_id, holder)
+        self._recount_queue += (task_id for task_id in holder.announced if task_id in self._holders)
         self.recount_next_batch()
-        return lease
+        return holder
 
-    def _remove_holder(self, task_id: TaskId, lease: _HolderLease) -> None:
+    def _remove_holder(self, task_id: TaskId, holder: _Holder) -> None:
         self._entry_count -= 1
-        if others := tuple(other for other in self._holders[task_id] if other is not lease):
+        if others := tuple(other for other in self._holders[task_id] if other is not holder):
             self._holders[task_id] = others
         else:
             del self._holders[task_id]
@@ -354,16 +352,16 @@ class HolderTable:
             missing_count = current.manifest.copies - len(counted)
             if missing_count:
                 repairer = self._choose_repairer(current, copies)
-        for lease in holders:
+        for holder in holders:
             # Originals would crowd a publisher's few downloads out of its sample.
-            is_download = lease.node_id in copies and not lease.announced[task_id].is_original
-            _set_flag(lease.spare, task_id, surplus > 0 and is_download)
-            if lease.node_id == repairer:
-                lease.under_replicated.setdefault(
+            is_download = holder.node_id in copies and not holder.announced[task_id].is_original
+            _set_flag(holder.spare, task_id, surplus > 0 and is_download)
+            if holder.node_id == repairer:
+                holder.under_replicated.setdefault(
                     task_id, _Shortage()
                 ).missing_count = missing_count
             else:
-                _clear_flag(lease.under_replicated, task_id)
+                _clear_flag(holder.under_replicated, task_id)
 
     def _choose_repairer(self, current: SignedManifest, copies: Collection[NodeId]) -> NodeId:
         """Return the holder that requests missing copies.

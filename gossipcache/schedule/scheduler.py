@@ -43,7 +43,7 @@ from gossipcache.protocol.messages.schedule import (
     SessionResponse,
 )
 from gossipcache.schedule.assignments import MAX_PARENTS_PER_CHILD, ParentAssigner
-from gossipcache.schedule.holder_table import LEASE_TTL_S, HolderTable
+from gossipcache.schedule.holder_table import HEARTBEAT_TIMEOUT_S, HolderTable
 from gossipcache.schedule.session import MIN_REPORT_INTERVAL_S
 from gossipcache.schedule.swarm_state import ChildSession, ClusterState, SwarmKey, TaskSwarm
 
@@ -270,7 +270,7 @@ class Scheduler:
             session=message.session,
             piece_count=message.piece_count,
             have=runs_to_bitmap(message.have, message.piece_count),
-            lease_until=now + LEASE_TTL_S,
+            expires_at=now + HEARTBEAT_TIMEOUT_S,
             registered_at=now if previous is None else previous.registered_at,
             last_progress_at=now,
             zone=self._cluster.zone_of(sender),
@@ -288,7 +288,7 @@ class Scheduler:
     def on_report(
         self, message: ReportPiecesRequest, sender: NodeId, now: float
     ) -> SessionResponse:
-        """Record a child's progress and parent failures, and renew its lease."""
+        """Record a child's progress and parent failures, and keep its session alive."""
         child = self._find_session(message, sender)
         if child is None:
             return SessionResponse(status="unregistered")
@@ -296,7 +296,7 @@ class Scheduler:
         if refusal is not None:
             self._close_session(child)
             return refusal
-        child.lease_until = now + LEASE_TTL_S
+        child.expires_at = now + HEARTBEAT_TIMEOUT_S
         for report in message.reports:
             parent = NodeId(report.parent)
             self._assigner.scores.record_transfer(
@@ -323,7 +323,7 @@ class Scheduler:
     def on_leave(self, message: LeaveTask, sender: NodeId, now: float) -> None:
         """Close a child's session.
 
-        A child that finished its download stays listed as a holder for one more lease period, to
+        A child that finished its download stays listed as a holder for one more timeout, to
         give its announcement time to arrive.
         """
         child = self._find_session(message, sender)
@@ -336,9 +336,9 @@ class Scheduler:
         self._sessions.get_swarm(child.swarm_key).add_uploader(child)
         child.is_complete = True
         child.depth = 0
-        child.lease_until = now + LEASE_TTL_S
+        child.expires_at = now + HEARTBEAT_TIMEOUT_S
         self._assigner.remove_child(child)
-        self._schedule_reassignment(child, child.lease_until)
+        self._schedule_reassignment(child, child.expires_at)
         self._on_new_uploader(child.swarm_key, child.node_id, now)
 
     def on_member_down(self, node_id: NodeId, now: float) -> list[SchedulerEffect]:
@@ -365,11 +365,11 @@ class Scheduler:
         while self._reassignments and self._get_scheduled_child(self._reassignments[0]) is None:
             heapq.heappop(self._reassignments)
         reassignment = self._reassignments[0][0] if self._reassignments else None
-        lease = self._holder_table.next_timeout()
-        return min((at for at in (reassignment, lease) if at is not None), default=None)
+        expiry = self._holder_table.next_timeout()
+        return min((at for at in (reassignment, expiry) if at is not None), default=None)
 
     def handle_timeout(self, now: float) -> list[SchedulerEffect]:
-        """Expire leases and run the reassignments that are due."""
+        """Expire holders and sessions, and run the reassignments that are due."""
         effects: list[SchedulerEffect] = []
         self._holder_table.recount_next_batch()
         for node_id in self._holder_table.list_expired(now):
@@ -379,7 +379,7 @@ class Scheduler:
             child = self._get_scheduled_child(heapq.heappop(self._reassignments))
             if child is None:
                 continue
-            if child.lease_until <= now:
+            if child.expires_at <= now:
                 self._close_session(child)
             elif self._cluster.is_deleted(child.task_id, child.generation):
                 effects += self._close_deleted_session(child)
@@ -517,7 +517,7 @@ def _build_assignment(message_type: Callable[..., M], child: ChildSession, **fie
 
 
 class SessionTable:
-    """A size-limited table of a scheduler's sessions, indexed by task and by peer."""
+    """A size-limited table of a scheduler's sessions, by task and by peer."""
 
     def __init__(self) -> None:
         self._by_task: dict[TaskId, dict[BlobId, TaskSwarm]] = {}

@@ -90,7 +90,7 @@ class SchedulerServer:
         transport.register_handler(ListTransfersRequest, self._on_list_transfers)
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Reassign parents, expire leases and push assignments until cancelled."""
+        """Reassign parents, expire holders and push assignments until cancelled."""
         async with trio.open_nursery() as nursery:
             task_status.started()
             await supervise(self._metrics, "scheduler loop", partial(self._schedule_loop, nursery))

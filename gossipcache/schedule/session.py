@@ -33,7 +33,7 @@ from gossipcache.protocol.messages.schedule import (
     SessionResponse,
 )
 from gossipcache.protocol.swarm import NO_CROSS_ZONE_PLAN, CrossZonePlan, PieceReport
-from gossipcache.schedule.announcer import LEASE_RENEWAL_INTERVAL_S
+from gossipcache.schedule.announcer import HEARTBEAT_INTERVAL_S
 
 MIN_REPORT_INTERVAL_S = 0.25
 """Minimum interval between the progress reports of a download."""
@@ -209,7 +209,7 @@ class SessionState:
     def _next_report_time(self) -> float:
         if self._is_urgent:
             return self._last_response_at
-        interval_s = LEASE_RENEWAL_INTERVAL_S
+        interval_s = HEARTBEAT_INTERVAL_S
         return self._last_response_at + (MIN_REPORT_INTERVAL_S if self._has_updates else interval_s)
 
     def _list_live_replicas(self) -> list[NodeId]:
@@ -226,7 +226,7 @@ class SessionState:
     def _next_retry_time(self, now: float) -> float:
         backoffs = [self._backoffs.get(replica) for replica in self._list_live_replicas()]
         ends = [backoff.until for backoff in backoffs if backoff is not None]
-        return min(ends, default=now + LEASE_RENEWAL_INTERVAL_S)
+        return min(ends, default=now + HEARTBEAT_INTERVAL_S)
 
     def _back_off(self, replica: NodeId, now: float) -> None:
         """Stop using `replica`, and apply exponential backoff with jitter before retrying it."""

@@ -14,7 +14,7 @@ from gossipcache.protocol.swarm import NO_CROSS_ZONE_PLAN, CrossZonePlan
 
 MAX_BANS_PER_CHILD = 64
 STARVATION_TIMEOUT_S = 30.0
-"""How long a parent or zone relay may deliver nothing before it stops counting as a source."""
+"""How long a parent or stripe fetcher may deliver nothing before it stops counting as a source."""
 
 SwarmKey = tuple[TaskId, BlobId]
 
@@ -117,7 +117,7 @@ class ChildSession:
     piece_count: int
     have: int
     """Bitmap of the pieces that the child has."""
-    lease_until: float
+    expires_at: float
     registered_at: float = float("-inf")
     last_progress_at: float = float("-inf")
     """When the child last reported a new piece."""

@@ -1,12 +1,12 @@
 """Divide the cross-zone download of a task among the children in a zone (sans-I/O).
 
-A task's pieces are split into `STRIPE_COUNT` stripes. One child per stripe, the *zone relay*,
+A task's pieces are split into `STRIPE_COUNT` stripes. One child per stripe, the *stripe fetcher*,
 fetches it from other zones and serves it locally. Each piece therefore enters the zone only once,
-and the traffic is spread over all relays.
+and the traffic is spread over all fetchers.
 
-A relay that finishes, stalls or falls far behind the others loses its stripes to the next child
+A fetcher that finishes, stalls or falls far behind the others loses its stripes to the next child
 whose parents are recomputed. A child that receives nothing from a stripe takes it over, regardless
-of the progress that its relay reports.
+of the progress that its fetcher reports.
 """
 
 from __future__ import annotations
@@ -19,10 +19,10 @@ from gossipcache.protocol.swarm import STRIPE_COUNT
 from gossipcache.schedule.outliers import compute_slow_threshold
 from gossipcache.schedule.swarm_state import STARVATION_TIMEOUT_S, ChildSession
 
-RELAY_STALL_TIMEOUT_S = 10.0
-"""How long a relay may go without a new piece before its stripes are reassigned."""
+FETCHER_STALL_TIMEOUT_S = 10.0
+"""How long a fetcher may go without a new piece before its stripes are reassigned."""
 STRIPE_GRACE_PERIOD_S = 2.0
-"""How long a relay keeps a new stripe before it can be replaced for lagging."""
+"""How long a fetcher keeps a new stripe before it can be replaced for lagging."""
 
 
 class _StripeProgress(NamedTuple):
@@ -32,10 +32,10 @@ class _StripeProgress(NamedTuple):
 
 
 class ZoneStripes:
-    """The assignment of stripes to zone relays for one task in one zone."""
+    """The assignment of stripes to stripe fetchers for one task in one zone."""
 
     def __init__(self) -> None:
-        self._relays: list[ChildSession | None] = [None] * STRIPE_COUNT
+        self._fetchers: list[ChildSession | None] = [None] * STRIPE_COUNT
         self._assigned_at = [float("-inf")] * STRIPE_COUNT
         self._trial_until = [float("-inf")] * STRIPE_COUNT
         """The end of the grace period for each stripe that a starved child took over."""
@@ -50,17 +50,17 @@ class ZoneStripes:
         """Release the stripes of a child that has left or can now download within its zone."""
         self._progress.pop(child, None)
         for stripe in self._list_stripes(child):
-            self._relays[stripe] = None
+            self._fetchers[stripe] = None
 
     @property
     def is_empty(self) -> bool:
-        """Whether no stripe has a relay."""
-        return all(relay is None for relay in self._relays)
+        """Whether no stripe has a fetcher."""
+        return all(fetcher is None for fetcher in self._fetchers)
 
     def rebalance(self, child: ChildSession, now: float) -> tuple[ChildSession, ...]:
-        """Give `child` any unassigned stripes, plus some stripes from busy or slow relays.
+        """Give `child` any unassigned stripes, plus some stripes from busy or slow fetchers.
 
-        Returns the relays that lost a stripe, which the caller must notify.
+        Returns the fetchers that lost a stripe, which the caller must notify.
         """
         self._release_stalled_stripes(now)
         preempted: dict[ChildSession, None] = {}
@@ -71,7 +71,7 @@ class ZoneStripes:
             preempted |= self._assign_stripe(stripe, child, now)
         if (stripe := self._find_starved_stripe(child, now)) is not None:
             preempted |= self._assign_stripe(stripe, child, now)
-            self._trial_until[stripe] = now + RELAY_STALL_TIMEOUT_S
+            self._trial_until[stripe] = now + FETCHER_STALL_TIMEOUT_S
         return tuple(preempted)
 
     def _update_progress(self, child: ChildSession, now: float) -> None:
@@ -86,66 +86,66 @@ class ZoneStripes:
     def _find_starved_stripe(self, child: ChildSession, now: float) -> int | None:
         """Return a stripe from which `child` has stopped receiving pieces, if any.
 
-        A child takes over only one stripe at a time, and must outperform the previous relay before
-        taking another.
+        A child takes over only one stripe at a time, and must outperform the previous fetcher
+        before taking another.
         """
         if any(now < self._trial_until[stripe] for stripe in self._list_stripes(child)):
             return None
-        for stripe, relay in enumerate(self._relays):
+        for stripe, fetcher in enumerate(self._fetchers):
             last_progress_at = max(self._progress[child][stripe].at, self._assigned_at[stripe])
             missing = stripes_to_bitmap(1 << stripe, child.piece_count) & child.missing_pieces
-            if relay is not child and missing and now >= last_progress_at + STARVATION_TIMEOUT_S:
+            if fetcher is not child and missing and now >= last_progress_at + STARVATION_TIMEOUT_S:
                 return stripe
         return None
 
     def _assign_stripe(
         self, stripe: int, child: ChildSession, now: float
     ) -> dict[ChildSession, None]:
-        """Make `child` the stripe's relay, and return the previous one as an ordered set."""
-        previous_relay = self._relays[stripe]
-        self._relays[stripe], self._assigned_at[stripe] = child, now
+        """Make `child` the stripe's fetcher, and return the previous one as an ordered set."""
+        previous_fetcher = self._fetchers[stripe]
+        self._fetchers[stripe], self._assigned_at[stripe] = child, now
         self._trial_until[stripe] = float("-inf")
-        return {} if previous_relay is None else {previous_relay: None}
+        return {} if previous_fetcher is None else {previous_fetcher: None}
 
     def _list_stripes(self, child: ChildSession) -> list[int]:
-        return [stripe for stripe, relay in enumerate(self._relays) if relay is child]
+        return [stripe for stripe, fetcher in enumerate(self._fetchers) if fetcher is child]
 
     def _release_stalled_stripes(self, now: float) -> None:
-        """Release the stripes of relays that have finished or stalled."""
-        for stripe, relay in enumerate(self._relays):
-            if relay is None:
+        """Release the stripes of fetchers that have finished or stalled."""
+        for stripe, fetcher in enumerate(self._fetchers):
+            if fetcher is None:
                 continue
             deadline = max(
-                relay.last_progress_at + RELAY_STALL_TIMEOUT_S, self._trial_until[stripe]
+                fetcher.last_progress_at + FETCHER_STALL_TIMEOUT_S, self._trial_until[stripe]
             )
-            if relay.is_complete or now >= deadline:
-                self._relays[stripe] = None
+            if fetcher.is_complete or now >= deadline:
+                self._fetchers[stripe] = None
 
     def _find_available_stripe(self, child: ChildSession) -> int | None:
         """Find a stripe that `child` can take over.
 
-        The stripe is either unassigned, or belongs to a relay that has at least two more stripes
+        The stripe is either unassigned, or belongs to a fetcher that has at least two more stripes
         than `child`.
         """
-        if None in self._relays:
-            return self._relays.index(None)
-        count = Counter(self._relays)
+        if None in self._fetchers:
+            return self._fetchers.index(None)
+        count = Counter(self._fetchers)
         busiest, most = max(count.items(), key=lambda item: item[1])
-        return self._relays.index(busiest) if most >= count[child] + 2 else None
+        return self._fetchers.index(busiest) if most >= count[child] + 2 else None
 
     def _find_lagging_stripe(self, child: ChildSession, now: float) -> int | None:
         """Find a stripe that lags far behind the others.
 
-        No stripe is returned if `child` is itself the relay for a lagging stripe.
+        No stripe is returned if `child` is itself the fetcher for a lagging stripe.
         """
         received = {
-            stripe: self._count_pieces_in_stripe(stripe, relay)
-            for stripe, relay in enumerate(self._relays)
-            if relay is not None
+            stripe: self._count_pieces_in_stripe(stripe, fetcher)
+            for stripe, fetcher in enumerate(self._fetchers)
+            if fetcher is not None
         }
         limit = compute_slow_threshold(received.values())
         lagging = [stripe for stripe, pieces in received.items() if pieces < limit]
-        if any(self._relays[stripe] is child for stripe in lagging):
+        if any(self._fetchers[stripe] is child for stripe in lagging):
             return None
         eligible = (
             stripe for stripe in lagging if now >= self._assigned_at[stripe] + STRIPE_GRACE_PERIOD_S
@@ -153,6 +153,6 @@ class ZoneStripes:
         return next(eligible, None)
 
     @staticmethod
-    def _count_pieces_in_stripe(stripe: int, relay: ChildSession) -> int:
-        pieces = stripes_to_bitmap(1 << stripe, relay.piece_count)
-        return (relay.have & pieces).bit_count()
+    def _count_pieces_in_stripe(stripe: int, fetcher: ChildSession) -> int:
+        pieces = stripes_to_bitmap(1 << stripe, fetcher.piece_count)
+        return (fetcher.have & pieces).bit_count()

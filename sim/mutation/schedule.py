@@ -9,8 +9,8 @@ SCHEDULER_MUTANTS = (
         name="lost-holder-kept",
         breaks="children are directed to a wiped node long after it lost its disk",
         module="gossipcache.schedule.holder_table",
-        old="lease.expires_at = now + LEASE_TTL_S",
-        new="lease.expires_at = now + 3600.0",
+        old="holder.expires_at = now + HEARTBEAT_TIMEOUT_S",
+        new="holder.expires_at = now + 3600.0",
         scenarios=("wiped-holder",),
     ),
     Mutant(
@@ -22,7 +22,7 @@ SCHEDULER_MUTANTS = (
         scenarios=("forged-announcements",),
     ),
     Mutant(
-        name="relayed-announcement-accepted",
+        name="forwarded-announcement-accepted",
         breaks="a member can replay another member's announcements",
         module="gossipcache.schedule.signing",
         old="if request.signed.signer != sender:",

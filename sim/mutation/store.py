@@ -84,6 +84,6 @@ STORE_MUTANTS = (
         old="    if _compute_checksum(prefix[_CHECKSUMMED_SLICE], body) != checksum:\n"
         "        return None\n",
         new="",
-        scenarios=("rotten-index",),
+        scenarios=("rotten-catalog",),
     ),
 )

@@ -34,7 +34,7 @@ GIGABIT_LINK = LinkProfile(host_bytes_per_s=LINK_BYTES_PER_S, piece_weight=PIECE
 SLOW_BYTES_PER_S = LINK_BYTES_PER_S / 10
 SLOW_NODE_FRACTION = 0.1
 CRASH_FRACTION = 0.2
-RELAY_CRASH_FRACTION = 0.1
+FETCHER_CRASH_FRACTION = 0.1
 ZONES = ("a", "b", "c", "d", "e")
 MAX_COPIES_INTO_ZONE = 1.2
 SHARED_HOST_BYTES_PER_S = 1e9
@@ -98,10 +98,10 @@ async def broadcast_zones(ctx: ScenarioContext) -> None:
 async def broadcast_zones_crashes(ctx: ScenarioContext) -> None:
     """Broadcast 1 GiB to five zones while killing 10% of the nodes at random times.
 
-    Other nodes must take over the stripes that the killed zone relays were fetching.
+    Other nodes must take over the stripes that the killed stripe fetchers were fetching.
     """
     trial = _BroadcastTrial(ctx, zones=ZONES)
-    await trial.run(during=trial.make_crash_injector(RELAY_CRASH_FRACTION))
+    await trial.run(during=trial.make_crash_injector(FETCHER_CRASH_FRACTION))
     trial.check_cross_zone_traffic()
 
 

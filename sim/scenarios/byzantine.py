@@ -169,7 +169,7 @@ async def forged_records(ctx: ScenarioContext) -> None:
 
 @scenario("forged-announcements")
 async def forged_announcements(ctx: ScenarioContext) -> None:
-    """Send unsigned, altered, relayed and misdirected announcements; all must be rejected."""
+    """Send unsigned, altered, forwarded and misdirected announcements; all must be rejected."""
     cluster = ctx.cluster
     await cluster.start_cluster(ctx.nodes)
     holder, attacker, replica, reader, *_ = cluster.machines.values()
@@ -184,7 +184,7 @@ async def forged_announcements(ctx: ScenarioContext) -> None:
     forgeries = {
         "unsigned": AnnounceRequest(signed=replace(valid, signature=bytes(len(valid.signature)))),
         "altered": AnnounceRequest(signed=replace(valid, payload=other_payload)),
-        "relayed": sign(withdraw_all, holder.identity),
+        "forwarded": sign(withdraw_all, holder.identity),
         "for another replica": sign(withdraw_all, attacker.identity, replica=NodeId(bytes(16))),
         "for another cluster": sign(withdraw_all, attacker.identity, cluster_id=bytes(8)),
     }

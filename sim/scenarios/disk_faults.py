@@ -188,9 +188,9 @@ async def moved_export(ctx: ScenarioContext) -> None:
             cluster.report_violation(f"n1 modified the user's file after {action!r}")
 
 
-@scenario("rotten-index")
-async def corrupt_index(ctx: ScenarioContext) -> None:
-    """Corrupt one byte of a node's index; the node must restart with all its tasks."""
+@scenario("rotten-catalog")
+async def corrupt_catalog(ctx: ScenarioContext) -> None:
+    """Corrupt one byte of a node's catalog; the node must restart with all its tasks."""
     cluster = ctx.cluster
     await cluster.start_cluster(ctx.nodes)
     cids = [f"part-{number}" for number in range(4)]
@@ -198,11 +198,11 @@ async def corrupt_index(ctx: ScenarioContext) -> None:
         await cluster.import_content("n0", cid, 3 * PIECE_BYTES)
     await ctx.faults.inject(Kill(node="n0"))
     disk = cluster.machines["n0"].disk
-    index = next(path for path in _walk_files(disk, HOME) if "index" in path.name)
-    stat = disk.stat(index)
+    catalog = next(path for path in _walk_files(disk, HOME) if "index" in path.name)
+    stat = disk.stat(catalog)
     assert stat is not None
     offset = cluster.streams.get("scenario").randrange(stat.size)
-    await ctx.faults.inject(BitRot(node="n0", path=str(index), offset=offset))
+    await ctx.faults.inject(BitRot(node="n0", path=str(catalog), offset=offset))
     await ctx.faults.inject(Restart(node="n0"))
     await cluster.wait_converged(ctx.nodes)
     for cid in cids:

@@ -13,12 +13,12 @@ from sim.scenarios.helpers.export_faults import busiest_parent, export_with_faul
 CID = "layers.oci"
 FILE_BYTES = 40 * PIECE_BYTES + 7
 LARGE_FILE_BYTES = 240 * PIECE_BYTES + 7
-LEASE_S = 30.0
+HEARTBEAT_TIMEOUT_S = 30.0
 
 
 @scenario("wiped-holder")
 async def wiped_holder(ctx: ScenarioContext) -> None:
-    """Wipe a holder's disk; it must not be listed as a holder once its lease expires."""
+    """Wipe a holder's disk; it must not be listed as a holder once its announcements expire."""
     cluster = ctx.cluster
     await cluster.start_cluster(ctx.nodes)
     await cluster.import_content("n0", CID, FILE_BYTES)
@@ -27,7 +27,7 @@ async def wiped_holder(ctx: ScenarioContext) -> None:
     await ctx.faults.inject(Kill(node="n1"))
     await ctx.faults.inject(Restart(node="n1", wiped=True))
     await cluster.wait_converged(ctx.nodes)
-    await trio.sleep(LEASE_S + 5.0)
+    await trio.sleep(HEARTBEAT_TIMEOUT_S + 5.0)
     found = await cluster.stat("n2", CID)
     holders = [cluster.name_of(holder.node) for holder in found.holders]
     if holders != ["n0"]:
@@ -58,7 +58,7 @@ async def two_parents(ctx: ScenarioContext) -> None:
     await cluster.start_cluster(ctx.nodes)
     await cluster.import_content("n0", CID, LARGE_FILE_BYTES)
     await cluster.export("n1", CID)
-    await trio.sleep(LEASE_S + 5.0)  # Let n1's download session expire.
+    await trio.sleep(HEARTBEAT_TIMEOUT_S + 5.0)  # Let n1's download session expire.
     sent_before = _sent_bytes(cluster, "n0", "n1")
     result = await cluster.export("n2", CID)
     final_checks.check_no_duplicate_fetch(cluster, result, LARGE_FILE_BYTES)

@@ -54,7 +54,7 @@ from gossipcache.protocol.messages.direct import (
     EndOfTransfer,
     PartHeader,
     ResumeOffset,
-    TransferOffer,
+    TransferInfo,
 )
 from gossipcache.system.disk import OsDirHandle, OsDisk, OsFile
 from gossipcache.transfer.files.atomic_write import OutputOptions
@@ -495,10 +495,10 @@ def test_output_defaults_to_name_from_sender(
 
 
 @pytest.mark.parametrize("name", [b"", b"..", b"a/b", b"a\0"])
-def test_path_traversal_in_offered_name_is_rejected(tmp_path: Path, name: bytes) -> None:
+def test_path_traversal_in_incoming_name_is_rejected(tmp_path: Path, name: bytes) -> None:
     write_random_file(tmp_path / "file", 10)
     send_source = SendSource([str(tmp_path / "file")], follow_links=False)
-    send_source.offer = msgspec.structs.replace(send_source.offer, name=name)
+    send_source.info = msgspec.structs.replace(send_source.info, name=name)
     sender = ListeningSide(partial(run_sender, source=send_source, progress=ignore), ttl_s=0.5)
     with pytest.raises(ProtocolError, match="invalid file name"):
         get(sender.code, tmp_path)
@@ -546,7 +546,7 @@ def test_send_fails_when_first_receiver_never_confirms_and_second_is_refused(
     sender = send(tmp_path / "file", ttl_s=2 * LIMIT_S)
 
     async def steal(peer: PeerConnection) -> None:
-        await peer.receive(TransferOffer)
+        await peer.receive(TransferInfo)
         await peer.send(ResumeOffset(size=0))
         await peer.receive_bytes((await peer.receive(PartHeader)).size)
         await peer.receive(EndOfTransfer)
@@ -660,7 +660,7 @@ def test_send_times_out_when_receiver_freezes(
     thawed = threading.Event()
 
     async def freeze(peer: PeerConnection) -> None:
-        await peer.receive(TransferOffer)
+        await peer.receive(TransferInfo)
         monkeypatch.setattr(rendezvous, "CONNECT_TIMEOUT_S", 0.1)
         await peer.send(ResumeOffset(size=0))
         thawed.wait(LIMIT_S)
@@ -876,17 +876,17 @@ def test_get_rejects_symlink_when_it_leaves_one_of_several_paths(
 ) -> None:
     listing = encode_listing(build_listing([SymlinkEntry(path, target)]))
     size = len(listing)
-    offer = TransferOffer(
+    transfer = TransferInfo(
         name=b"", size=size, disk_bytes=0, listing_size=size, executable=False, times=b""
     )
 
-    async def offer_symlink(peer: PeerConnection) -> None:
-        await peer.send(offer, listing)
+    async def send_symlink(peer: PeerConnection) -> None:
+        await peer.send(transfer, listing)
         with suppress(ConnectionLost):
             await peer.receive(ResumeOffset)
 
     with pytest.raises(ProtocolError):
-        get(ListeningSide(offer_symlink).code, tmp_path)
+        get(ListeningSide(send_symlink).code, tmp_path)
     assert os.listdir(tmp_path) == []
 
 

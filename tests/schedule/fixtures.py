@@ -60,7 +60,7 @@ def make_entry(signed: SignedManifest, pieces: int | None = None, **fields: Any)
 
 
 def make_child_session(number: int = 0, **fields: Any) -> ChildSession:
-    defaults: dict[str, Any] = {"piece_count": 8, "have": 0, "lease_until": 1e9}
+    defaults: dict[str, Any] = {"piece_count": 8, "have": 0, "expires_at": 1e9}
     return ChildSession(
         node_id=NodeId(bytes([number]) * 16),
         task_id=TaskId(bytes(32)),

@@ -22,8 +22,8 @@ from gossipcache.protocol.messages.schedule import (
 from gossipcache.schedule.announcer import (
     CHANGE_NOTICE_TTL_S,
     HEARTBEAT_GRACE_S,
+    HEARTBEAT_INTERVAL_S,
     INITIAL_BACKOFF_S,
-    LEASE_RENEWAL_INTERVAL_S,
     MAX_BACKOFF_S,
     MAX_REANNOUNCE_DELAY_S,
     MAX_REJECTION_BACKOFF_S,
@@ -354,7 +354,7 @@ def test_task_is_confirmed_after_record_is_restored(holder: AnnouncerHarness) ->
 
 def report_change(holder: AnnouncerHarness, *task_ids: TaskId) -> list[AnnouncerEffect]:
     """Respond to the next heartbeats, one of them with a change notice."""
-    holder.now += 2 * LEASE_RENEWAL_INTERVAL_S
+    holder.now += 2 * HEARTBEAT_INTERVAL_S
     first, second = (effect for effect in holder.poll() if isinstance(effect, SendToReplica))
     holder.acknowledge(first)
     return holder.respond(second, HeartbeatResponse(changed=task_ids))
@@ -394,7 +394,7 @@ def test_heartbeats_continue_when_batches_never_stop(holder: AnnouncerHarness) -
 def test_failed_batch_is_retried_before_heartbeat(holder: AnnouncerHarness) -> None:
     holder.announcer.announce(make_entry(OTHER_TASK), holder.now)
     holder.announcer.on_failure(get_single_batch(holder.poll()), holder.now)
-    holder.now += 2 * LEASE_RENEWAL_INTERVAL_S
+    holder.now += 2 * HEARTBEAT_INTERVAL_S
     get_single_batch(holder.poll())
 
 
@@ -433,7 +433,7 @@ def test_is_flushed_is_false_without_replicas() -> None:
 
 def test_is_confirmed_expires_without_responses(holder: AnnouncerHarness) -> None:
     assert holder.announcer.is_recently_acknowledged(TASK.task_id, holder.now)
-    later = holder.now + 2 * LEASE_RENEWAL_INTERVAL_S
+    later = holder.now + 2 * HEARTBEAT_INTERVAL_S
     assert not holder.announcer.is_recently_acknowledged(TASK.task_id, later), (
         "a stale response should not count"
     )

@@ -20,7 +20,7 @@ from gossipcache.protocol.messages.schedule import (
     ReportPiecesRequest,
 )
 from gossipcache.protocol.swarm import PieceReport
-from gossipcache.schedule.announcer import LEASE_RENEWAL_INTERVAL_S
+from gossipcache.schedule.announcer import HEARTBEAT_INTERVAL_S
 from gossipcache.schedule.client import (
     SLOW_REPLICA_QUORUM_WAIT_S,
     SLOW_REPLICA_WAIT_S,
@@ -186,7 +186,7 @@ async def test_holder_of_replaced_task_loses_confirmation(
     assert scenario.count_requests(AnnounceRequest, REPLICA_1) == 1
 
 
-async def test_heartbeats_renew_lease_until_holder_dies(
+async def test_heartbeats_renew_expires_at_holder_dies(
     nursery: trio.Nursery, autojump_clock: MockClock
 ) -> None:
     scenario = await start_scenario(nursery)
@@ -197,7 +197,7 @@ async def test_heartbeats_renew_lease_until_holder_dies(
     assert (await scenario.child.find_holders(TASK.task_id, 5.0)).online == ()
 
 
-async def test_heartbeats_renew_lease_with_single_scheduler(
+async def test_heartbeats_keep_holder_listed_with_single_scheduler(
     nursery: trio.Nursery, autojump_clock: MockClock
 ) -> None:
     cluster = SchedulerCluster()
@@ -513,7 +513,7 @@ async def test_change_backlog_drains_within_one_heartbeat_interval(
     await seed.flush_all(task_ids, 5.0)
     for task_id in task_ids:
         cluster.write_record(task_id, FakeRecord(TASK, renewals=1))
-    await trio.sleep(1.3 * LEASE_RENEWAL_INTERVAL_S)
+    await trio.sleep(1.3 * HEARTBEAT_INTERVAL_S)
     assert cluster.changed == [(SEED, task_id) for task_id in task_ids]
 
 

@@ -1,4 +1,4 @@
-"""Tests for the sans-I/O `Scheduler`: announcements, leases, sessions and assignments."""
+"""Tests for the sans-I/O `Scheduler`: announcements, expiry, sessions and assignments."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ from gossipcache.schedule.assignments import (
     STRAGGLER_EXTRA_PARENTS,
 )
 from gossipcache.schedule.holder_table import (
-    LEASE_TTL_S,
+    HEARTBEAT_TIMEOUT_S,
     MAX_OFFLINE_HOLDERS_PER_TASK,
     RECOUNT_BATCH_SIZE,
     SPARE_SAMPLE_SIZE,
@@ -57,7 +57,7 @@ from gossipcache.schedule.scheduler import (
 )
 from gossipcache.schedule.session import MIN_REPORT_INTERVAL_S
 from gossipcache.schedule.swarm_state import STARVATION_TIMEOUT_S
-from gossipcache.schedule.zone_stripes import RELAY_STALL_TIMEOUT_S
+from gossipcache.schedule.zone_stripes import FETCHER_STALL_TIMEOUT_S
 from tests.fakes.identities import identity
 from tests.fakes.manifests import PUBLISHER, make_signed_manifest, make_signed_tombstone
 from tests.schedule.fixtures import FakeRecord, SchedulerHarness, make_entry
@@ -302,9 +302,9 @@ class TestAnnouncements:
         assert replica.scheduler.find_holders(TASK.task_id).covered
 
 
-class TestLeases:
-    def test_holder_is_removed_when_lease_expires(self, replica: SchedulerHarness) -> None:
-        advance(replica, LEASE_TTL_S - 1)
+class TestExpiry:
+    def test_holder_is_removed_when_heartbeats_stop(self, replica: SchedulerHarness) -> None:
+        advance(replica, HEARTBEAT_TIMEOUT_S - 1)
         assert list_holders(replica)
         advance(replica, 1)
         assert list_holders(replica) == []
@@ -313,7 +313,7 @@ class TestLeases:
         other = make_entry(make_signed_manifest("b"))
         replica.announce(SEED, other)
         for _ in range(4):
-            advance(replica, LEASE_TTL_S - 1)
+            advance(replica, HEARTBEAT_TIMEOUT_S - 1)
             assert not send_heartbeat(replica, SEED, other, make_entry(TASK)).resync
         assert list_holders(replica)
 
@@ -322,7 +322,7 @@ class TestLeases:
         assert send_heartbeat(replica, SEED).resync
         assert send_heartbeat(replica, identity(3)).resync
 
-    def test_renewing_one_lease_does_not_delay_expiry_of_another(
+    def test_heartbeat_of_one_holder_does_not_delay_expiry_of_another(
         self, replica: SchedulerHarness
     ) -> None:
         silent = identity(3)
@@ -330,7 +330,7 @@ class TestLeases:
         replica.announce(silent, make_entry(TASK))
         advance(replica, 1)
         send_heartbeat(replica, SEED, make_entry(TASK))
-        advance(replica, LEASE_TTL_S - 1)
+        advance(replica, HEARTBEAT_TIMEOUT_S - 1)
         assert list_holders(replica) == [(SEED.node_id, 8)]
 
     def test_heartbeat_delivers_missed_deletion(self, replica: SchedulerHarness) -> None:
@@ -518,7 +518,7 @@ class TestZones:
         assert left.message.shares ^ second.shares == 0b1111_1111
         assert left.message.shares.bit_count() == second.shares.bit_count() == 4
 
-    def test_relay_fetches_other_stripes_from_own_zone(self, zoned: SchedulerHarness) -> None:
+    def test_fetcher_fetches_other_stripes_from_own_zone(self, zoned: SchedulerHarness) -> None:
         zoned.register(CHILDREN[0], TASK)
         zoned.register(CHILDREN[1], TASK)
         send_report(zoned, CHILDREN[0], 0)
@@ -553,7 +553,7 @@ class TestZones:
             zoned.scheduler.on_member_down(child.node_id, zoned.now)
         assert not zoned.scheduler._assigner._zone_stripes
 
-    def test_relay_keeps_its_stripes_when_another_leaves(self, zoned: SchedulerHarness) -> None:
+    def test_fetcher_keeps_its_stripes_when_another_leaves(self, zoned: SchedulerHarness) -> None:
         zoned.register(CHILDREN[0], TASK)
         zoned.register(CHILDREN[1], TASK)
         advance(zoned, 1.0)
@@ -570,17 +570,17 @@ class TestZones:
             == before
         )
 
-    def test_stripes_of_dead_relay_are_reassigned(self, zoned: SchedulerHarness) -> None:
+    def test_stripes_of_dead_fetcher_are_reassigned(self, zoned: SchedulerHarness) -> None:
         zoned.register(CHILDREN[0], TASK)
         zoned.register(CHILDREN[1], TASK)
         zoned.dead.add(CHILDREN[0].node_id)
         zoned.scheduler.on_member_down(CHILDREN[0].node_id, zoned.now)
         assert get_last_stripes(advance(zoned, 1.0), CHILDREN[1]) == 0b1111_1111
 
-    def test_stripes_of_stalled_relay_are_reassigned(self, zoned: SchedulerHarness) -> None:
+    def test_stripes_of_stalled_fetcher_are_reassigned(self, zoned: SchedulerHarness) -> None:
         zoned.register(CHILDREN[0], TASK)
         zoned.register(CHILDREN[1], TASK)
-        advance(zoned, RELAY_STALL_TIMEOUT_S - 1)
+        advance(zoned, FETCHER_STALL_TIMEOUT_S - 1)
         send_report(zoned, CHILDREN[1], 0)
         assert get_last_stripes(advance(zoned, 2.0), CHILDREN[1]) == 0b1111_1111
 
@@ -594,7 +594,7 @@ class TestZones:
         assert response.far == (CHILDREN[0].node_id,)
         assert response.shares
 
-    def test_relay_gets_cross_zone_parents_that_have_its_stripes(
+    def test_fetcher_gets_cross_zone_parents_that_have_its_stripes(
         self, zoned: SchedulerHarness
     ) -> None:
         zoned.register(CHILDREN[0], TASK)
@@ -673,7 +673,7 @@ class TestZones:
         assert SEED.node_id in zoned.register(CHILDREN[0], TASK).parents
 
     @pytest.mark.parametrize("claimed", [range(1), range(63), range(64)])
-    def test_relay_that_fakes_progress_does_not_stall_zone(
+    def test_fetcher_that_fakes_progress_does_not_stall_zone(
         self, zoned: SchedulerHarness, claimed: range
     ) -> None:
         malicious, honest = CHILDREN[:2]
@@ -977,17 +977,17 @@ class TestSessions:
             task_id=TASK.task_id, blob_id=TASK.blob_id, session=1, complete=True
         )
         replica.scheduler.on_leave(leave_message, CHILDREN[0].node_id, replica.now)
-        advance(replica, LEASE_TTL_S)
+        advance(replica, HEARTBEAT_TIMEOUT_S)
         assert list_holders(replica) == []
 
-    def test_finishing_renews_lease(self, replica: SchedulerHarness) -> None:
+    def test_finishing_extends_session(self, replica: SchedulerHarness) -> None:
         replica.register(CHILDREN[0], TASK)
-        advance(replica, LEASE_TTL_S - 1)
+        advance(replica, HEARTBEAT_TIMEOUT_S - 1)
         leave_message = LeaveTask(
             task_id=TASK.task_id, blob_id=TASK.blob_id, session=1, complete=True
         )
         replica.scheduler.on_leave(leave_message, CHILDREN[0].node_id, replica.now)
-        advance(replica, LEASE_TTL_S - 1)
+        advance(replica, HEARTBEAT_TIMEOUT_S - 1)
         assert list_holders(replica) == [(CHILDREN[0].node_id, 8)]
 
     def test_child_that_leaves_incomplete_is_removed(self, replica: SchedulerHarness) -> None:
@@ -1002,7 +1002,7 @@ class TestSessions:
 
     def test_session_expires_without_reports(self, replica: SchedulerHarness) -> None:
         replica.register(CHILDREN[0], TASK, 1)
-        advance(replica, LEASE_TTL_S + 1)
+        advance(replica, HEARTBEAT_TIMEOUT_S + 1)
         assert send_report(replica, CHILDREN[0], 2).status == "unregistered"
         assert replica.scheduler.next_timeout() is None
 

@@ -17,7 +17,7 @@ from gossipcache.protocol.messages.schedule import (
     SessionResponse,
 )
 from gossipcache.protocol.swarm import PieceReport
-from gossipcache.schedule.announcer import LEASE_RENEWAL_INTERVAL_S
+from gossipcache.schedule.announcer import HEARTBEAT_INTERVAL_S
 from gossipcache.schedule.session import (
     FIRST_ATTEMPT_TIMEOUT_S,
     INITIAL_BACKOFF_S,
@@ -72,7 +72,7 @@ def test_session_registers_with_owner_and_stores_parents() -> None:
 
 def test_pieces_and_statistics_are_batched_into_one_report() -> None:
     state = SessionHarness().register()
-    assert state.next_timeout() == LEASE_RENEWAL_INTERVAL_S, "only the lease renewal is due"
+    assert state.next_timeout() == HEARTBEAT_INTERVAL_S, "only the heartbeat is due"
     for piece in (1, 2, 4):
         state.report_pieces((piece,), (PieceReport(SEED, (piece,), 1024, 0.25, 0),))
     assert state.next_timeout() == MIN_REPORT_INTERVAL_S
@@ -111,7 +111,7 @@ def test_first_piece_is_reported_immediately() -> None:
 def test_stale_assignment_is_ignored() -> None:
     harness = SessionHarness()
     state = harness.register()
-    harness.expect_request(LEASE_RENEWAL_INTERVAL_S)
+    harness.expect_request(HEARTBEAT_INTERVAL_S)
     pushed = AssignParents(task_id=TASK.task_id, session=7, version=3, parents=(OTHER,))
     state.on_assignment(pushed, OWNER)
     state.on_response(SessionResponse(status="assigned", version=2, parents=(SEED,)), 6.0)
@@ -134,7 +134,7 @@ def test_redirect_count_resets_after_successful_registration() -> None:
     harness.replicas = (OWNER,)
     harness.register()
     for number, target in enumerate((SECOND, THIRD, SEED), start=1):
-        now = number * LEASE_RENEWAL_INTERVAL_S
+        now = number * HEARTBEAT_INTERVAL_S
         harness.expect_request(now)
         harness.state.on_response(SessionResponse(status="not_replica", replicas=(target,)), now)
         assert harness.expect_request(now).replica == target
@@ -233,7 +233,7 @@ def test_assignment_is_accepted_only_from_current_replica(sender: NodeId) -> Non
 def test_session_reregisters_when_replica_forgets_it() -> None:
     harness = SessionHarness()
     state = harness.register()
-    assert isinstance(harness.expect_request(LEASE_RENEWAL_INTERVAL_S).message, ReportPiecesRequest)
+    assert isinstance(harness.expect_request(HEARTBEAT_INTERVAL_S).message, ReportPiecesRequest)
     state.on_response(SessionResponse(status="unregistered"), 5.0)
     request = harness.expect_request(5.0)
     assert request.replica == OWNER

@@ -1,4 +1,4 @@
-"""Tests for the assignment of stripes to zone relays."""
+"""Tests for the assignment of stripes to stripe fetchers."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def test_starved_child_takes_over_one_stripe_on_trial() -> None:
     assert stripes.get_stripe_mask(starving).bit_count() == STRIPE_COUNT / 2 + 1
     stripes.rebalance(other, STARVATION_TIMEOUT_S + 1)
     assert stripes.get_stripe_mask(starving).bit_count() == 1, (
-        "a stalled relay keeps only its trial stripe"
+        "a stalled fetcher keeps only its trial stripe"
     )
 
 
@@ -38,7 +38,7 @@ def test_stripes_are_divided_evenly_among_children() -> None:
     for count in range(1, 12):
         stripes, children = make_balanced_zone(count)
         masks = [stripes.get_stripe_mask(child) for child in children]
-        assert sum(masks) == (1 << STRIPE_COUNT) - 1, "each stripe needs exactly one relay"
+        assert sum(masks) == (1 << STRIPE_COUNT) - 1, "each stripe needs exactly one fetcher"
         parts = [mask.bit_count() for mask in masks]
         assert max(parts[:STRIPE_COUNT]) - min(parts[:STRIPE_COUNT]) <= 1
 

@@ -11,7 +11,7 @@ from gossipcache.node.content.replication import request_copies
 from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.protocol.messages.replication import ReplicationMode
 from gossipcache.protocol.messages.transfer import OpenBlobRequest
-from gossipcache.transfer.upload.server import UPLOAD_LEASE_S
+from gossipcache.transfer.upload.server import UPLOAD_PROTECTION_S
 from sim.cluster.client import SimNode
 from tests.node.content.helpers import (
     get_current,
@@ -115,7 +115,7 @@ def test_upload_protects_blob_from_eviction_for_limited_time() -> None:
             channel = await node.services.transport.open_channel(cluster.node_id(small))
             await channel.send(OpenBlobRequest(blob_id=blob_id, follow=False))
             await channel.receive()
-            with trio.fail_after(UPLOAD_LEASE_S + 30.0), pytest.raises(trio.EndOfChannel):
+            with trio.fail_after(UPLOAD_PROTECTION_S + 30.0), pytest.raises(trio.EndOfChannel):
                 await channel.receive()
             await channel.aclose()
 
@@ -124,7 +124,7 @@ def test_upload_protects_blob_from_eviction_for_limited_time() -> None:
             await trio.sleep(5.0)
             with pytest.raises(NoSpace):
                 await world.import_content(small, "mine", SIZE)
-            await trio.sleep(UPLOAD_LEASE_S)
+            await trio.sleep(UPLOAD_PROTECTION_S)
             await world.import_content(small, "mine", SIZE)
 
     run_scenario(test)
@@ -139,12 +139,12 @@ def test_import_keeps_copy_when_local_reader_has_it_open() -> None:
 
         async def read_slowly(node: SimNode) -> None:
             async with node.open_reader(query("model")) as reader:
-                await trio.sleep(2 * UPLOAD_LEASE_S)
+                await trio.sleep(2 * UPLOAD_PROTECTION_S)
                 assert len(await reader.read(0, reader.size)) == 16 * SIZE
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(world.run_on_node, small, read_slowly)
-            await trio.sleep(UPLOAD_LEASE_S + 5.0)
+            await trio.sleep(UPLOAD_PROTECTION_S + 5.0)
             with pytest.raises(NoSpace):
                 await world.import_content(small, "mine", SIZE)
         await world.import_content(small, "mine", SIZE)

@@ -21,11 +21,11 @@ from gossipcache.protocol.messages.membership import Ack, IndirectPing, Nack, Pi
 
 INDIRECT_PROBE_COUNT = 3
 """How many members are asked to probe a target that missed a direct probe."""
-MAX_RELAYED_PINGS = 256
+MAX_FORWARDED_PINGS = 256
 _DIRECT_TIMEOUT_FRACTION = 0.5
 """The part of a probe interval after which we probe through other members."""
 _NACK_TIMEOUT_FRACTION = 0.8
-"""The fraction of the probe timeout that a relay waits, so that its nack still arrives in time."""
+"""The fraction of the probe timeout that a helper waits, so that its nack still arrives in time."""
 
 
 class LocalHealth:
@@ -57,13 +57,13 @@ class _PendingProbe:
     indirect_timeout_s: float
     """The minimum time allowed for the indirect phase."""
     timer: TimerKey
-    relays: tuple[NodeId, ...] = ()
+    helpers: tuple[NodeId, ...] = ()
     nacks: tuple[NodeId, ...] = ()
     was_alive: bool = True
 
 
 @dataclass(frozen=True, slots=True)
-class _RelayedPing:
+class _ForwardedPing:
     target: NodeId
     origin: NodeId
     origin_address: Address
@@ -71,10 +71,10 @@ class _RelayedPing:
 
 
 class Prober:
-    """The probes in flight, both our own and those that we relay for other nodes.
+    """The probes in flight, both our own and those that we forward for other nodes.
 
     Owns the timers `(kind, sequence)`, where "direct" ends the direct phase of a probe, "probe"
-    ends the whole probe, and "relay" ends a relayed ping.
+    ends the whole probe, and "forward" ends a forwarded ping.
     """
 
     def __init__(
@@ -97,7 +97,7 @@ class Prober:
         self._emit = emit
         self._probes: dict[int, _PendingProbe] = {}
         self._sequences: dict[NodeId, int] = {}
-        self._relayed_pings: dict[int, _RelayedPing] = {}
+        self._forwarded_pings: dict[int, _ForwardedPing] = {}
 
     def start_probe(self, target: Member, now: float, *, urgent: bool = False) -> None:
         """Ping `target` unless a probe is already in flight.
@@ -113,34 +113,34 @@ class Prober:
     def on_port_unreachable(self, target: Member, now: float) -> None:
         """Escalate a probe immediately after an ICMP port unreachable error from `target`.
 
-        Only the first member to notice uses relays. If their pings are rejected too, they probe
+        Only the first member to notice uses helpers. If their pings are rejected too, they probe
         over TCP themselves, which quickly produces several independent accusations.
         """
-        relayed = [
+        forwarded = [
             sequence
-            for sequence, relay in self._relayed_pings.items()
-            if relay.target == target.node_id
+            for sequence, ping in self._forwarded_pings.items()
+            if ping.target == target.node_id
         ]
-        for sequence in relayed:
-            self._timers.cancel(("relay", sequence))
-            self.on_relay_timeout(sequence)
+        for sequence in forwarded:
+            self._timers.cancel(("forward", sequence))
+            self.on_forward_timeout(sequence)
         self.start_probe(target, now)
-        tcp_only = bool(relayed) or target.state != "alive"
+        tcp_only = bool(forwarded) or target.state != "alive"
         self._escalate_to_indirect_probe(self._sequences[target.node_id], now, tcp_only=tcp_only)
 
     def start_indirect_probe(self, sequence: int, now: float, *, tcp_only: bool = False) -> None:
-        """Ping the target over TCP and, unless `tcp_only`, through relays."""
+        """Ping the target over TCP and, unless `tcp_only`, through helpers."""
         probe = self._probes[sequence]
         probe.timer = ("probe", sequence)
         self._timers.set(probe.timer, max(probe.deadline, now + probe.indirect_timeout_s))
         if self._table.get(probe.target) is None:
             return
         count = 0 if tcp_only else INDIRECT_PROBE_COUNT
-        relays = self._table.sample_schedulers(count, exclude=(probe.target,))
-        probe.relays = tuple(relay.node_id for relay in relays)
-        for relay in relays:
+        helpers = self._table.sample_schedulers(count, exclude=(probe.target,))
+        probe.helpers = tuple(helper.node_id for helper in helpers)
+        for helper in helpers:
             self._writer.send(
-                IndirectPing, relay.address, relay, sequence=sequence, target=probe.target
+                IndirectPing, helper.address, helper, sequence=sequence, target=probe.target
             )
         self._emit(SendTcpPing(probe.target, sequence))
 
@@ -150,49 +150,55 @@ class Prober:
         if probe is None:
             return None
         if probe.was_alive:
-            missing = len(probe.relays) - len(probe.nacks)
-            self._health.record_failure(missing if probe.relays else 1)
+            missing = len(probe.helpers) - len(probe.nacks)
+            self._health.record_failure(missing if probe.helpers else 1)
         return probe.target
 
-    def relay_ping(
+    def forward_ping(
         self, request: IndirectPing, origin: NodeId, source: Address, now: float
     ) -> None:
         """Ping the target of `request` on behalf of `origin`."""
         target = self._table.get(NodeId(request.target))
-        if target is None or not target.is_live or len(self._relayed_pings) >= MAX_RELAYED_PINGS:
+        if (
+            target is None
+            or not target.is_live
+            or len(self._forwarded_pings) >= MAX_FORWARDED_PINGS
+        ):
             self._send_reply(Nack, source, origin, request.sequence)
             return
         sequence = self._allocate_sequence()
-        self._relayed_pings[sequence] = _RelayedPing(
+        self._forwarded_pings[sequence] = _ForwardedPing(
             target.node_id, origin, source, request.sequence
         )
         self._send_ping(target, sequence)
-        self._timers.set(("relay", sequence), now + self._direct_timeout_s * _NACK_TIMEOUT_FRACTION)
+        self._timers.set(
+            ("forward", sequence), now + self._direct_timeout_s * _NACK_TIMEOUT_FRACTION
+        )
 
-    def on_relay_timeout(self, sequence: int) -> None:
-        """Send a nack to the origin of a relayed ping that timed out."""
-        relay = self._relayed_pings.pop(sequence)
-        self._send_reply(Nack, relay.origin_address, relay.origin, relay.origin_sequence)
+    def on_forward_timeout(self, sequence: int) -> None:
+        """Send a nack to the origin of a forwarded ping that timed out."""
+        ping = self._forwarded_pings.pop(sequence)
+        self._send_reply(Nack, ping.origin_address, ping.origin, ping.origin_sequence)
 
     def handle_ack(self, sequence: int, sender: NodeId) -> NodeId | None:
         """Handle an ack, and return the probed node if the ack completes one of our own probes."""
-        relay = self._relayed_pings.get(sequence)
-        if relay is not None and relay.target == sender:
-            del self._relayed_pings[sequence]
-            self._timers.cancel(("relay", sequence))
-            self._send_reply(Ack, relay.origin_address, relay.origin, relay.origin_sequence)
+        ping = self._forwarded_pings.get(sequence)
+        if ping is not None and ping.target == sender:
+            del self._forwarded_pings[sequence]
+            self._timers.cancel(("forward", sequence))
+            self._send_reply(Ack, ping.origin_address, ping.origin, ping.origin_sequence)
             return None
         probe = self._probes.get(sequence)
-        if probe is None or (sender != probe.target and sender not in probe.relays):
+        if probe is None or (sender != probe.target and sender not in probe.helpers):
             return None
         self._finish_probe(sequence)
         self._health.record_success()
         return probe.target
 
     def handle_nack(self, sequence: int, sender: NodeId) -> None:
-        """Record that a relay could not reach the target either."""
+        """Record that a helper could not reach the target either."""
         probe = self._probes.get(sequence)
-        if probe is not None and sender in probe.relays and sender not in probe.nacks:
+        if probe is not None and sender in probe.helpers and sender not in probe.nacks:
             probe.nacks += (sender,)
 
     def handle_tcp_ack(self, sequence: int) -> NodeId | None:
@@ -253,5 +259,5 @@ class Prober:
         while True:
             # Unpredictable, so that an off-path attacker cannot forge the ack.
             sequence = self._rng.getrandbits(32)
-            if sequence not in self._probes and sequence not in self._relayed_pings:
+            if sequence not in self._probes and sequence not in self._forwarded_pings:
                 return sequence

@@ -176,7 +176,7 @@ class SwimCore:
                 if self._leases.has_valid_lease(NodeId(message.target), now):
                     self._writer.send(Ack, source, sender_member, sequence=message.sequence)
                 else:
-                    self._prober.relay_ping(message, sender, source, now)
+                    self._prober.forward_ping(message, sender, source, now)
             case Ack():
                 if (reached := self._prober.handle_ack(message.sequence, sender)) is not None:
                     self.state.extend_suspicion(reached, now)
@@ -527,8 +527,8 @@ class SwimCore:
             case "probe", int(sequence):
                 if (failed := self._prober.on_probe_timeout(sequence)) is not None:
                     self.state.mark_suspect(failed, now)
-            case "relay", int(sequence):
-                self._prober.on_relay_timeout(sequence)
+            case "forward", int(sequence):
+                self._prober.on_forward_timeout(sequence)
             case "suspicion", bytes(node):
                 self.state.on_suspicion_timeout(NodeId(node), now)
             case "forget", bytes(node):

@@ -1,4 +1,4 @@
-"""The table of known members and its indexes."""
+"""The table of known members."""
 
 from __future__ import annotations
 
@@ -90,7 +90,7 @@ class MemberTable:
         elif old.is_live:
             self._digest -= old.digest_term
         if old is not None and old.addresses != member.addresses:
-            self._unindex_address(old)
+            self._forget_address(old)
         self._members[node] = member
         self._short_digest = None
         if member.is_live:
@@ -132,7 +132,7 @@ class MemberTable:
     def remove(self, node: NodeId) -> None:
         """Remove a member. The member must not be live."""
         member = self._members.pop(node)
-        self._unindex_address(member)
+        self._forget_address(member)
         del self._sorted_ids[bisect_left(self._sorted_ids, node)]
         self._move_between_id_lists(node, member, None)
 
@@ -220,7 +220,7 @@ class MemberTable:
             return self._live_schedulers if member.is_scheduler else self.live_peers
         return self._dead_schedulers if member.is_dead and member.is_scheduler else None
 
-    def _unindex_address(self, member: Member) -> None:
+    def _forget_address(self, member: Member) -> None:
         for address in member.addresses:
             if self._by_address.get(address) == member.node_id:
                 del self._by_address[address]

@@ -9,12 +9,12 @@ only the TLS key of its first client.
 Each message has a 4-byte length prefix. A length of 0 is a heartbeat, which both sides send every 5
 seconds. A side that waits for 30 seconds without receiving anything disconnects.
 
-The sender starts with `TransferOffer`, and the receiver responds with `ResumeOffset`. The sender
+The sender starts with `TransferInfo`, and the receiver responds with `ResumeOffset`. The sender
 then sends the parts that are missing or differ, in ascending order, followed by `EndOfTransfer`.
 Once the output is complete, the receiver sends `TransferAck`. If the connection fails before that,
 the receiver reconnects and resumes. Parts are counted from the end of the listing.
 
-A stream is offered without a size. Its data is sent as it is produced, so a part may be split over
+A stream is sent without a size. Its data is sent as it is produced, so a part may be split over
 several `PartHeader` messages. The sender resumes at the first part that differs, or fails if it no
 longer has that part.
 """
@@ -39,7 +39,7 @@ HEARTBEAT = bytes(LENGTH_PREFIX_BYTES)
 ByteCount = Annotated[int, Meta(ge=0, le=2**63 - 1)]
 
 
-class TransferOffer(Message, frozen=True, kw_only=True, tag="offer"):
+class TransferInfo(Message, frozen=True, kw_only=True, tag="transfer"):
     """The sender's description of the content. For a directory, the listing follows."""
 
     name: Annotated[bytes, Meta(max_length=255)]

@@ -2,7 +2,7 @@
 
 A datagram holds one message, is encrypted between two nodes, and is at most 1,400 bytes long. Its
 field names are single letters to leave space for piggybacked gossip. Members sign their own records
-and accusers sign their accusations, so the nodes that relay them need not be trusted.
+and accusers sign their accusations, so the nodes that forward them need not be trusted.
 """
 
 from __future__ import annotations
@@ -107,7 +107,7 @@ class IndirectPing(Gossip, frozen=True, kw_only=True, tag="h"):
 
 
 class Ack(Gossip, frozen=True, kw_only=True, tag="k"):
-    """The response to a probe, sent by the target or relayed by a helper.
+    """The response to a probe, sent by the target or forwarded by a helper.
 
     `outdated` means that the responder lacks the prober's latest record. `differs` means that the
     member lists have diverged beyond what gossip will repair, so a push/pull is needed.

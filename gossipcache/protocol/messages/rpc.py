@@ -5,7 +5,7 @@ prefix. All further traffic consists of WebSocket messages (RFC 6455). On a cont
 is an RPC envelope of at most 66 KiB, with map keys in any order.
 
 A node whose firewall blocks inbound connections is reached by asking it to connect outwards. Every
-node stays connected to three schedulers, which relay such requests.
+node stays connected to three schedulers, which forward such requests.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Holder announcements and download scheduling.
 
 Holders announce changes in what they store to each task's replicas, in signed batches. Between
-changes, a heartbeat with a digest of all their announcements renews the lease. Heartbeats make no
+changes, a heartbeat with a digest of all their announcements keeps them alive. Heartbeats make no
 new claims, so they are not signed. Both responses list the tasks whose record has changed since the
 version that the holder announced.
 
@@ -33,7 +33,7 @@ A session is for one blob of one task.
     LeaveTask                 ->
 
 Session messages are not signed, because they use the authenticated control connection and describe
-only the sender. A replica drops a session that has been idle for a lease period. A child that gets
+only the sender. A replica drops a session that has been idle for 30 seconds. A child that gets
 no response registers with the next replica, reporting all the pieces that it has.
 """
 
@@ -138,7 +138,7 @@ class AnnounceResponse(Message, frozen=True, kw_only=True, tag="announce_reply")
 
 
 class HeartbeatRequest(Message, frozen=True, kw_only=True, tag="heartbeat"):
-    """A holder's renewal of all its announcements to a replica, sent once per lease interval."""
+    """A holder's renewal of all its announcements to a replica, sent every five seconds."""
 
     entries: Count
     set_digest: Annotated[
@@ -283,7 +283,7 @@ class RegisterPeerRequest(Message, frozen=True, kw_only=True, tag="register_peer
 class ReportPiecesRequest(Message, frozen=True, kw_only=True, tag="report_pieces"):
     """A child's progress report.
 
-    It is sent once per report interval while pieces arrive, and once per lease interval otherwise.
+    It is sent once per report interval while pieces arrive, and every five seconds otherwise.
     """
 
     task_id: TaskIdBytes
@@ -304,7 +304,7 @@ class SessionResponse(Message, frozen=True, kw_only=True, tag="session_reply"):
     parents: ParentIds = ()
     far: ParentIds = ()
     """The parents in other zones. The child fetches the stripes in `shares` from them, and any
-    pieces that they offer, unless a parent in its own zone has those pieces."""
+    pieces that they suggest, unless a parent in its own zone has those pieces."""
     shares: StripeMask = 0
     """A stripe mask. Bit `i` selects the pieces whose index modulo 8 is `i`."""
     replicas: ReplicaIds = ()

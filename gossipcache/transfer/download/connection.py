@@ -107,7 +107,7 @@ class _BufferedChannel:
             self._flush_needed.set()
 
     def queue_have(self, pieces: int) -> None:
-        """Queue a `Have` message, so that the parent stops offering `pieces`."""
+        """Queue a `Have` message, so that the parent stops suggesting `pieces`."""
         self._pending_have |= pieces
         self._flush_needed.set()
 
@@ -205,7 +205,7 @@ class ParentConnection:
         buffered.send_or_queue(PieceCancel(request_id=request_id))
 
     def send_have(self, pieces: int) -> None:
-        """Tell the parent not to offer the pieces in the bitmap `pieces`."""
+        """Tell the parent not to suggest the pieces in the bitmap `pieces`."""
         self._channels[0].queue_have(pieces)
 
     async def _run_channels(self, connections: int, parent_index: int) -> None:

@@ -8,7 +8,7 @@ caller must apply in order. Times are in seconds on the monotonic clock.
   requests are cancelled.
 - *Endgame*: once every piece has been requested, idle parents duplicate the outstanding requests of
   slower ones.
-- *Super-seeding*: a seed offers a few pieces at a time. We request other pieces from it only when
+- *Super-seeding*: a seed suggests a few pieces at a time. We request other pieces from it only when
   no other parent is delivering.
 - *Coalescing*: on a fast link, one request covers several consecutive pieces, because each request
   costs both nodes a fixed amount of time on the event loop.
@@ -59,7 +59,7 @@ from gossipcache.transfer.download.events import (
 )
 from gossipcache.transfer.download.picker import PiecePicker
 from gossipcache.transfer.download.progress import FaultCause, ParentFault
-from gossipcache.transfer.upload.super_seeding import OFFER_BATCH_PIECES
+from gossipcache.transfer.upload.super_seeding import SUGGESTION_BATCH_PIECES
 
 PIPELINE_DEPTH = 4
 """Piece requests in flight per connection."""
@@ -73,8 +73,8 @@ PARENT_QUEUE_TIMEOUT_S = 240.0
 
 Without this limit, a malicious parent could occupy one of our connections forever.
 """
-SEED_OFFER_TIMEOUT_S = 0.5
-"""How long to wait, with no parent delivering, before requesting unoffered pieces from a seed.
+SEED_SUGGESTION_TIMEOUT_S = 0.5
+"""How long to wait, with no parent delivering, before requesting unsuggested pieces from a seed.
 
 This must be several times the interval at which partial parents batch their `Have` messages.
 """
@@ -320,8 +320,8 @@ class DownloadCore:
         self._last_request_id = 0
         self._idle_since: float | None = None
         """When the last parent stopped delivering while pieces were still needed."""
-        self._may_request_unoffered = False
-        """Whether we may request pieces that a super-seeding parent has not offered."""
+        self._may_request_unsuggested = False
+        """Whether we may request pieces that a super-seeding parent has not suggested."""
         self._stall_detector = StallDetector(config.no_progress_timeout_s, now)
         self._fetch_all = True
         """False if only priority pieces are to be fetched."""
@@ -436,8 +436,8 @@ class DownloadCore:
                 for parent in self._iter_idle_parents()
                 for at, _ in self._iter_endgame_candidates(parent)
             ]
-            if self._idle_since is not None and not self._may_request_unoffered:
-                deadlines.append(self._idle_since + self._offer_timeout_s)
+            if self._idle_since is not None and not self._may_request_unsuggested:
+                deadlines.append(self._idle_since + self._suggestion_timeout_s)
         deadlines.append(self._next_stall_check_at)
         due = min(deadlines, default=inf)
         return None if due == inf else due
@@ -462,7 +462,7 @@ class DownloadCore:
             effects += self._request_priority_pieces(now)
         if self._is_store_ready and self._fetch_all:
             effects += self._request_pieces(now)
-            effects += self._request_unoffered_pieces(now)
+            effects += self._request_unsuggested_pieces(now)
             effects += self._request_endgame_pieces(now)
             effects += self._send_have_to_seeds()
         return effects
@@ -770,7 +770,7 @@ class DownloadCore:
     def _request_priority_pieces(self, now: float) -> list[Effect]:
         """Request each priority piece from the parent that should deliver it soonest.
 
-        These requests may exceed the parent's window, and ignore super-seeding offers.
+        These requests may exceed the parent's window, and ignore super-seeding suggestions.
         """
         picker, effects = self._picker, list[Effect]()
         if not picker.priority & picker.unrequested:
@@ -820,48 +820,50 @@ class DownloadCore:
         ]
         return [self._cancel_request(request) for request in behind]
 
-    # Super-seeding: a seed offers each piece to only one child, and the children trade pieces among
-    # themselves. This saves the seed from uploading everything to every child.
+    # Super-seeding: a seed suggests each piece to only one child, and the children trade pieces
+    # among themselves. This saves the seed from uploading everything to every child.
 
     @property
-    def _offer_timeout_s(self) -> float:
-        """How long to wait for a seed's offers before requesting unoffered pieces.
+    def _suggestion_timeout_s(self) -> float:
+        """How long to wait for a seed's suggestions before requesting unsuggested pieces.
 
         We do not wait for the last few pieces, because by then every parent may be a seed that
-        offers them slowly.
+        suggests them slowly.
         """
-        return SEED_OFFER_TIMEOUT_S if self.missing_piece_count > OFFER_BATCH_PIECES else 0.0
+        return (
+            SEED_SUGGESTION_TIMEOUT_S if self.missing_piece_count > SUGGESTION_BATCH_PIECES else 0.0
+        )
 
-    def _request_unoffered_pieces(self, now: float) -> list[Effect]:
-        """Request unoffered pieces from super-seeding parents if no parent is delivering."""
+    def _request_unsuggested_pieces(self, now: float) -> list[Effect]:
+        """Request unsuggested pieces from super-seeding parents if no parent is delivering."""
         picker, effects = self._picker, list[Effect]()
         seeds = [other for other in self._parents.values() if picker.is_super_seeding(other.node)]
-        self._update_offer_timeout(seeds, now)
-        if not self._may_request_unoffered:
+        self._update_suggestion_timeout(seeds, now)
+        if not self._may_request_unsuggested:
             return effects
         for parent in seeds:
             while self._can_request_from(parent):
                 if not self._check_request_limits(now):
                     return effects
-                index = picker.pick_unoffered(parent.node, parent.requested_pieces)
+                index = picker.pick_unsuggested(parent.node, parent.requested_pieces)
                 if index is None:
                     break
                 effects.append(self._send_request(parent, index, now))
         return effects
 
-    def _update_offer_timeout(self, seeds: list[ParentState], now: float) -> None:
+    def _update_suggestion_timeout(self, seeds: list[ParentState], now: float) -> None:
         serving = [parent for parent in self._parents.values() if parent.is_serving]
         if serving or not (self._picker.unrequested and seeds):
             self._idle_since = None
         elif self._idle_since is None:
             self._idle_since = now
         if any(parent not in seeds for parent in serving):
-            self._may_request_unoffered = False
-        elif self._idle_since is not None and now >= self._idle_since + self._offer_timeout_s:
-            self._may_request_unoffered = True
+            self._may_request_unsuggested = False
+        elif self._idle_since is not None and now >= self._idle_since + self._suggestion_timeout_s:
+            self._may_request_unsuggested = True
 
     def _send_have_to_seeds(self) -> Iterator[SendHave]:
-        """Tell seeds which pieces we obtained elsewhere, so that they offer different ones.
+        """Tell seeds which pieces we obtained elsewhere, so that they suggest different ones.
 
         This is necessary only when every parent is super-seeding.
         """

@@ -47,7 +47,7 @@ class ParentHasPieces(Struct, frozen=True):
 
 
 class SuperSeedingAnnounced(Struct, frozen=True):
-    """A parent is super-seeding, and will offer its pieces gradually through `ParentHasPieces`."""
+    """A parent is super-seeding, and suggests its pieces gradually through `ParentHasPieces`."""
 
     parent: NodeId
 
@@ -199,7 +199,7 @@ class DropParent(Struct, frozen=True):
 
 
 class SendHave(Struct, frozen=True):
-    """Tell a parent not to offer `pieces`."""
+    """Tell a parent not to suggest `pieces`."""
 
     parent: NodeId
     pieces: int

@@ -146,8 +146,8 @@ class PiecePicker:
             self.mark_requested(parent, index + count)
         return count
 
-    def pick_unoffered(self, parent: NodeId, exclude: int = 0) -> int | None:
-        """Pick a piece to request from a seed, whether or not the seed has offered it."""
+    def pick_unsuggested(self, parent: NodeId, exclude: int = 0) -> int | None:
+        """Pick a piece to request from a seed, whether or not the seed has suggested it."""
         pieces = self._stripe_pieces if parent in self._cross_zone_parents else self.all_pieces
         return self._pick_from(parent, self.unrequested & pieces & ~exclude)
 
@@ -181,11 +181,11 @@ class PiecePicker:
         """Return the pieces to report to a super-seeding parent, and mark them as reported.
 
         These are the pieces that we have or are getting elsewhere. The result is 0 if the parent's
-        offers are still useful or there is nothing new to report.
+        suggestions are still useful or there is nothing new to report.
         """
-        offered, known = self._parent_pieces[parent], self._super_seeds[parent]
-        useful = offered & self.unrequested
-        if useful.bit_count() > 1 or not offered & ~self.unrequested & ~known:
+        suggested, known = self._parent_pieces[parent], self._super_seeds[parent]
+        useful = suggested & self.unrequested
+        if useful.bit_count() > 1 or not suggested & ~self.unrequested & ~known:
             return 0
         new_pieces = self.all_pieces & ~self.unrequested & ~known
         self._super_seeds[parent] |= new_pieces

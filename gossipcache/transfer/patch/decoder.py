@@ -20,12 +20,12 @@ from gossipcache.transfer.patch import codecs
 from gossipcache.transfer.patch.codecs import ByteArray, WindowReader
 from gossipcache.transfer.patch.layout import (
     HEADER,
-    INDEX_ENTRY,
     MAGIC,
     MAX_UNITS_PER_LEAF,
+    SEEK_ENTRY,
     UNIT_HEADER,
     UnitKind,
-    locate_index_entry,
+    locate_seek_entry,
 )
 
 MAX_DECODES_PER_LEAF = 4
@@ -79,8 +79,8 @@ class _PatchDecoder:
         self._remaining_decodes = MAX_DECODES_PER_LEAF * target.leaf_count
         self._remaining_record_bytes = MAX_DECODES_PER_LEAF * self._file_size
         self._cache: dict[int, ByteArray] = {}
-        index_end = locate_index_entry(self._leaf_count, self._leaf_count)
-        if magic != MAGIC or index_end > self._file_size:
+        table_end = locate_seek_entry(self._leaf_count, self._leaf_count)
+        if magic != MAGIC or table_end > self._file_size:
             raise ValueError("bad header")
 
     def read_into(self, offset: int, buffer: memoryview) -> int:
@@ -109,11 +109,11 @@ class _PatchDecoder:
         if not self._remaining_decodes or self._remaining_record_bytes < 0:
             raise ValueError("it takes too much work")
         self._remaining_decodes -= 1
-        entry = self._file.read_at(locate_index_entry(self._leaf_count, leaf), INDEX_ENTRY.size)
-        offset, size = INDEX_ENTRY.unpack(entry)
+        entry = self._file.read_at(locate_seek_entry(self._leaf_count, leaf), SEEK_ENTRY.size)
+        offset, size = SEEK_ENTRY.unpack(entry)
         max_size = len(out) + MAX_UNITS_PER_LEAF * UNIT_HEADER.size
         if size > max_size or offset + size > self._file_size:
-            raise ValueError(f"bad index entry for leaf {leaf}")
+            raise ValueError(f"bad seek table entry for leaf {leaf}")
         self._remaining_record_bytes -= size
         record, position = self._file.read_at(offset, size), 0
         for _ in range(MAX_UNITS_PER_LEAF):

@@ -2,7 +2,7 @@
 
     header   magic, and the size of the target
     digests  the digest of each leaf of the target
-    index    the offset and length of each leaf's record
+    table    the seek table: the offset and length of each leaf's record
     records  in any order
 
 A record is a sequence of *units* that cover one leaf. Each unit is decoded from one *window* of the
@@ -18,7 +18,7 @@ from gossipcache.transfer.merkle import DIGEST_BYTES
 
 MAGIC = b"gcpatch1"
 HEADER = struct.Struct("<8sQ")
-INDEX_ENTRY = struct.Struct("<QI")
+SEEK_ENTRY = struct.Struct("<QI")
 UNIT_HEADER = struct.Struct("<BIqI")
 """The kind, the decoded length, the offset of the window, and the length of the body."""
 MAX_UNITS_PER_LEAF = 40
@@ -34,6 +34,6 @@ class UnitKind(IntEnum):
     MATCHES = 4
 
 
-def locate_index_entry(leaf_count: int, leaf: int) -> int:
-    """Return the offset of a leaf's index entry. That of `leaf_count` is the end of the index."""
-    return HEADER.size + leaf_count * DIGEST_BYTES + leaf * INDEX_ENTRY.size
+def locate_seek_entry(leaf_count: int, leaf: int) -> int:
+    """Return the offset of a leaf's seek entry. That of `leaf_count` is the end of the table."""
+    return HEADER.size + leaf_count * DIGEST_BYTES + leaf * SEEK_ENTRY.size

@@ -11,7 +11,7 @@ from gossipcache.transfer.files.chunks import CHUNK_BYTES, read_chunks
 from gossipcache.transfer.files.ingest import LeafHasher
 from gossipcache.transfer.merkle import DigestTree
 from gossipcache.transfer.patch.encoder import PatchPlan
-from gossipcache.transfer.patch.layout import HEADER, INDEX_ENTRY, MAGIC, locate_index_entry
+from gossipcache.transfer.patch.layout import HEADER, MAGIC, SEEK_ENTRY, locate_seek_entry
 
 
 class PatchWriter:
@@ -27,14 +27,14 @@ class PatchWriter:
         self._plan = plan
         self._file = file
         self._reserve = reserve
-        self._index = [b""] * plan.target.leaf_count
-        self._size = locate_index_entry(plan.target.leaf_count, plan.target.leaf_count)
+        self._seek_table = [b""] * plan.target.leaf_count
+        self._size = locate_seek_entry(plan.target.leaf_count, plan.target.leaf_count)
 
     def add_records(self, records: Mapping[int, bytes]) -> None:
         """Append the records of some leaves."""
         offset = self._size
         for leaf, record in records.items():
-            self._index[leaf] = INDEX_ENTRY.pack(self._size, len(record))
+            self._seek_table[leaf] = SEEK_ENTRY.pack(self._size, len(record))
             self._size += len(record)
         if self._size > MAX_PATCH_FRACTION * self._plan.target.size:
             raise ValueError("too much has changed")
@@ -45,7 +45,7 @@ class PatchWriter:
         plan = self._plan
         self.add_records(plan.unchanged_records)
         header = HEADER.pack(MAGIC, plan.target.size)
-        self._write(0, b"".join((header, plan.target_digests, *self._index)))
+        self._write(0, b"".join((header, plan.target_digests, *self._seek_table)))
         hasher = LeafHasher(leaf_size := plan.target.patch_leaf_size)
         for chunk in read_chunks(self._file, 0, self._size, memoryview(bytearray(CHUNK_BYTES))):
             hasher.update(chunk)

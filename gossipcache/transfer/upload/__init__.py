@@ -2,5 +2,5 @@
 
 Start with `server`, which accepts piece channels and runs a `channel.UploadSession` for each. Two
 sans-I/O modules hold the policy: `slots` decides which child is served next, and `super_seeding`
-decides which pieces a seed offers to each child.
+decides which pieces a seed suggests to each child.
 """

@@ -49,7 +49,7 @@ MIN_UPLOAD_BYTES_PER_S = 16 * 1024
 
 
 class SuperSeedingCoordinator:
-    """A wrapper around `SuperSeeder` that wakes a channel when its child needs a new offer."""
+    """A wrapper around `SuperSeeder` that wakes a channel when its child needs a new suggestion."""
 
     def __init__(self, piece_count: int, start: int) -> None:
         self.core = SuperSeeder(piece_count, start)
@@ -64,8 +64,8 @@ class SuperSeedingCoordinator:
         if self.core.record_have(child, pieces):
             self._wake(child)
 
-    async def wait_until_offer_due(self, child: NodeId) -> None:
-        """Wait until `child` has used up its offers, or for at most `HAVE_MESSAGE_INTERVAL_S`."""
+    async def wait_until_suggestion_due(self, child: NodeId) -> None:
+        """Wait until `child` has used up its suggestions, or for `HAVE_MESSAGE_INTERVAL_S`."""
         due = self._wakeups[child] = trio.Event()
         with trio.move_on_after(HAVE_MESSAGE_INTERVAL_S):
             await due.wait()
@@ -127,14 +127,14 @@ class UploadSession:
         self,
         channel: PieceChannel,
         blob: ServedBlob,
-        offers: SuperSeedingCoordinator | None,
+        seeder: SuperSeedingCoordinator | None,
         workers: WorkerPool,
         limits: TransferLimits,
         metrics: Metrics,
     ) -> None:
         self._channel = channel
         self._blob = blob
-        self._offers = offers
+        self._seeder = seeder
         self._child = channel.peer.node_id
         self._workers = workers
         self._limits = limits
@@ -154,7 +154,7 @@ class UploadSession:
         """Serve requests until the channel closes or the blob loses its last reference."""
         is_complete = self._blob.opened.have.complete
         super_seeding = (
-            is_complete and self._offers is not None and not self._offers.core.is_blob_too_small
+            is_complete and self._seeder is not None and not self._seeder.core.is_blob_too_small
         )
         await self._channel.send(
             OpenBlobResponse(complete=is_complete, super_seeding=super_seeding)
@@ -164,7 +164,7 @@ class UploadSession:
                 nursery.start_soon(self._send_loop, nursery.cancel_scope)
                 if follow and (super_seeding or not is_complete):
                     nursery.start_soon(
-                        self._offer_pieces if super_seeding else self._announce_pieces
+                        self._suggest_pieces if super_seeding else self._announce_pieces
                     )
                 await self._receive_loop()
         finally:
@@ -188,8 +188,8 @@ class UploadSession:
                     self._finish_request(cancelled, is_lost=False)
             case Have() as have:
                 pieces = decode_have(have, self._blob.info.piece_count)
-                if self._offers is not None:
-                    self._offers.record_have(self._child, pieces)
+                if self._seeder is not None:
+                    self._seeder.record_have(self._child, pieces)
             case DigestPageRequest(level=level, first=first, count=count):
                 self._queue_page_request(level, range(first, first + count))
             case _:
@@ -204,15 +204,15 @@ class UploadSession:
         self._requests[request_id] = pieces
         if self._idle.is_set():
             self._idle = trio.Event()
-        if self._offers is not None:
+        if self._seeder is not None:
             for index in pieces:
-                self._offers.record_request(self._child, index)
+                self._seeder.record_request(self._child, index)
 
     def _finish_request(self, pieces: range, *, is_lost: bool) -> None:
         """Update the super-seeding state after a request has ended, perhaps undelivered."""
-        if self._offers is not None:
+        if self._seeder is not None:
             for index in pieces:
-                self._offers.core.finish_request(self._child, index if is_lost else None)
+                self._seeder.core.finish_request(self._child, index if is_lost else None)
 
     def _queue_page_request(self, level: int, pages: range) -> None:
         tree = self._blob.tree
@@ -320,11 +320,11 @@ class UploadSession:
                 with trio.move_on_after(HAVE_MESSAGE_INTERVAL_S):
                     await self._idle.wait()
 
-    async def _offer_pieces(self) -> None:
+    async def _suggest_pieces(self) -> None:
         """Advertise a few pieces at a time, as chosen by the `SuperSeeder`."""
-        offers, total = self._offers, self._blob.info.piece_count
-        assert offers is not None
-        while not offers.core.has_offered_all(self._child) and self._blob.find_row() is not None:
-            for message in make_have_messages(offers.core.next_offer(self._child), total):
+        seeder, total = self._seeder, self._blob.info.piece_count
+        assert seeder is not None
+        while not seeder.core.has_suggested_all(self._child) and self._blob.find_row() is not None:
+            for message in make_have_messages(seeder.core.next_suggestion(self._child), total):
                 await self._channel.send(message)
-            await offers.wait_until_offer_due(self._child)
+            await seeder.wait_until_suggestion_due(self._child)

@@ -28,7 +28,7 @@ GUARANTEED_CHANNELS_PER_CHILD = 2
 """Eviction never leaves a child with fewer channels than this."""
 DISK_ERROR_COOLDOWN_S = 10.0
 """How long a blob is refused after a read error, so that reconnecting children learn why."""
-UPLOAD_LEASE_S = 120.0
+UPLOAD_PROTECTION_S = 120.0
 """How long a channel protects its blob from eviction."""
 REMOVAL_POLL_INTERVAL_S = 5.0
 
@@ -61,7 +61,7 @@ class PieceServer:
         self._metrics = metrics
         self._live_pieces = live_pieces
         self._limits = limits
-        self._offers: dict[BlobId, SuperSeedingCoordinator] = {}
+        self._seeders: dict[BlobId, SuperSeedingCoordinator] = {}
         """Super-seeding state for the complete blobs that have children."""
         self._channels: dict[NodeId, dict[trio.CancelScope, None]] = {}
         """The cancel scopes of each child's channels, oldest first."""
@@ -123,40 +123,40 @@ class PieceServer:
     async def _serve_blob(self, channel: PieceChannel, scope: trio.CancelScope) -> None:
         request = await _receive_open_request(channel)
         blob_id = BlobId(request.blob_id)
-        with ExitStack() as lease, ExitStack() as stack:
-            lease.enter_context(self._store.protect(blob_id))
+        with ExitStack() as protection, ExitStack() as stack:
+            protection.enter_context(self._store.protect(blob_id))
             opened = await self._open_blob(blob_id, stack)
             if not isinstance(opened, ServedBlob):
                 await channel.send(BlobRefused(code=opened))
                 return
             self._store.catalog.touch(blob_id, self._scheduler_time())
-            offers = stack.enter_context(
+            seeder = stack.enter_context(
                 self._register_for_super_seeding(
                     opened, channel.peer.node_id, follow=request.follow
                 )
             )
             upload = UploadSession(
-                channel, opened, offers, self._env.workers, self._limits, self._metrics
+                channel, opened, seeder, self._env.workers, self._limits, self._metrics
             )
             try:
                 await run_with_background(
-                    partial(self._expire_lease, blob_id, lease, scope),
+                    partial(self._expire_protection, blob_id, protection, scope),
                     partial(upload.run, follow=request.follow),
                 )
             except* OSError:
                 self._unreadable_until[blob_id] = trio.current_time() + DISK_ERROR_COOLDOWN_S
                 raise
 
-    async def _expire_lease(
-        self, blob_id: BlobId, lease: ExitStack, channel_scope: trio.CancelScope
+    async def _expire_protection(
+        self, blob_id: BlobId, protection: ExitStack, channel_scope: trio.CancelScope
     ) -> None:
-        """End a channel's lease after a while, and close the channel if its blob is then removed.
+        """Stop protecting a blob after a while, and close the channel if the blob is then removed.
 
         Otherwise a slow or idle child could keep the blob from being evicted forever.
         """
         catalog = self._store.catalog
-        await trio.sleep(UPLOAD_LEASE_S)
-        lease.close()
+        await trio.sleep(UPLOAD_PROTECTION_S)
+        protection.close()
         while catalog.is_referenced(blob_id):
             # A replaced version that is in use stays until its space is needed.
             catalog.touch(blob_id, self._scheduler_time())
@@ -176,24 +176,24 @@ class PieceServer:
             yield None
             return
         if not follow:
-            offers = self._offers.get(blob_id)
-            yield offers if offers is not None and offers.core.has_child(child) else None
+            seeder = self._seeders.get(blob_id)
+            yield seeder if seeder is not None and seeder.core.has_child(child) else None
             return
         # The publisher starts at piece 0, so that a sole child can hash the content in order.
         referrers = self._store.catalog.list_referrers(blob_id)
         is_publisher = any(item.signed.publisher == self._node_id for item in referrers)
         start = 0 if is_publisher else self._env.rng.randrange(total)
-        offers = self._offers.setdefault(blob_id, SuperSeedingCoordinator(total, start))
-        offers.core.add_child(child)
+        seeder = self._seeders.setdefault(blob_id, SuperSeedingCoordinator(total, start))
+        seeder.core.add_child(child)
         try:
-            yield offers
+            yield seeder
         finally:
-            offers.core.remove_child(child)
-            if offers.core.is_idle:
-                self._offers.pop(blob_id, None)
+            seeder.core.remove_child(child)
+            if seeder.core.is_idle:
+                self._seeders.pop(blob_id, None)
 
     async def _open_blob(self, blob_id: BlobId, stack: ExitStack) -> ServedBlob | BlobRefusalCode:
-        """Open a leased blob, or return a refusal code if it cannot be served."""
+        """Open a protected blob, or return a refusal code if it cannot be served."""
         store = self._store
         if trio.current_time() < self._unreadable_until.get(blob_id, 0.0):
             return "unreadable"

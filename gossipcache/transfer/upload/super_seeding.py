@@ -1,13 +1,13 @@
-"""Super-seeding (BEP 16): decide which pieces a seed offers to each child.
+"""Super-seeding (BEP 16): decide which pieces a seed suggests to each child.
 
 If all children request the same pieces from a seed, they have nothing to trade, and the seed
-uploads each piece many times. Instead, the seed offers each child a few pieces that no other child
-was offered, and more as the child requests them. Every piece is thus sent once before any is sent
-twice. After that there is no need to offer a piece again, because the children have a full copy
-between them.
+uploads each piece many times. Instead, the seed suggests to each child a few pieces that it has
+suggested to no other, and more as the child requests them. Every piece is thus sent once before any
+is sent twice. After that there is no need to suggest a piece again, because the children have a
+full copy between them.
 
-Offers are advisory: `DownloadCore` requests other pieces when no parent is delivering. This module
-does no I/O.
+Suggestions are advisory: `DownloadCore` requests other pieces when no parent is delivering. This
+module does no I/O.
 """
 
 from __future__ import annotations
@@ -17,35 +17,35 @@ from dataclasses import dataclass, field
 
 from gossipcache.model.ids import NodeId
 
-OFFER_BATCH_PIECES = 4
-"""Pieces per offer. The next offer is sent when the child has requested all but one of them."""
-SOLE_CHILD_OFFER_PIECES = 16
-"""Pieces per offer when there is only one child, enough to fill a high-latency link.
+SUGGESTION_BATCH_PIECES = 4
+"""Pieces per suggestion. The next one is sent when the child has requested all but one piece."""
+SOLE_CHILD_SUGGESTION_PIECES = 16
+"""Pieces per suggestion when there is only one child, enough to fill a high-latency link.
 
-A blob with many pieces is offered in `SOLE_CHILD_OFFER_COUNT` parts instead.
+A blob with many pieces is suggested in `SOLE_CHILD_SUGGESTION_COUNT` parts instead.
 """
-SOLE_CHILD_OFFER_COUNT = 16
+SOLE_CHILD_SUGGESTION_COUNT = 16
 
-MAX_OFFER_PIECES = 128
+MAX_SUGGESTION_PIECES = 128
 MAX_RECENT_REQUESTS = 8
-"""How many of a child's most recent pieces are offered again when it disconnects."""
+"""How many of a child's most recent pieces are suggested again when it disconnects."""
 SLOW_REQUEST_THRESHOLD_PER_CHILD = 12
 """A request counts as slow once this many later requests per child have finished.
 
 This is three times the number of requests that a child keeps pending.
 """
-MAX_IGNORED_OFFER_POLLS = 5
-"""A child that ignores its offer for this many polls is offered different pieces."""
+MAX_IGNORED_SUGGESTION_POLLS = 5
+"""A child that ignores its suggestion for this many polls gets different pieces."""
 
 
 @dataclass(slots=True)
-class _ChildOffers:
+class _ChildSuggestions:
     """Super-seeding state for one child. Sets of pieces are bitmaps."""
 
     start: int
-    """The piece index at which the search for offers starts."""
-    offered: int = 0
-    last_offer: int = 0
+    """The piece index at which the search for suggestions starts."""
+    suggested: int = 0
+    last_suggestion: int = 0
     requested: int = 0
     fetched_elsewhere: int = 0
     """Pieces that the child has or is getting from other parents."""
@@ -57,36 +57,36 @@ class _ChildOffers:
     channels: int = 1
     """The number of subscribed channels. An old one can linger after the child reconnects."""
     idle_polls: int = 0
-    """Consecutive polls at which the child had unused offers but no pending request."""
+    """Consecutive polls at which the child had unused suggestions but no pending request."""
 
     @property
     def known_pieces(self) -> int:
-        return self.offered | self.fetched_elsewhere
+        return self.suggested | self.fetched_elsewhere
 
     @property
-    def needs_offer(self) -> bool:
-        return (self.offered & ~self.requested & ~self.fetched_elsewhere).bit_count() <= 1
+    def needs_suggestion(self) -> bool:
+        return (self.suggested & ~self.requested & ~self.fetched_elsewhere).bit_count() <= 1
 
 
 class SuperSeeder:
-    """The offer policy that distributes the pieces of a complete blob among a seed's children."""
+    """The policy that distributes the pieces of a complete blob among a seed's children."""
 
     def __init__(self, piece_count: int, start: int) -> None:
-        """Start offering pieces at index `start`. Each seed should use a different index."""
+        """Start suggesting pieces at index `start`. Each seed should use a different index."""
         self._all_pieces = (1 << piece_count) - 1
         self._start = start
-        self._unoffered = self._all_pieces
+        self._unsuggested = self._all_pieces
         self._unsent = self._all_pieces
-        self._children: dict[NodeId, _ChildOffers] = {}
-        self._reoffered = 0
-        """Pieces that were offered a second time because their first recipient was slow."""
+        self._children: dict[NodeId, _ChildSuggestions] = {}
+        self._resuggested = 0
+        """Pieces that were suggested a second time because their first recipient was slow."""
         self._finished_requests = 0
         """The number of requests that were served or cancelled."""
 
     @property
     def is_blob_too_small(self) -> bool:
-        """Whether all pieces fit in a single offer, which makes super-seeding pointless."""
-        return not self._all_pieces >> OFFER_BATCH_PIECES
+        """Whether all pieces fit in a single suggestion, which makes super-seeding pointless."""
+        return not self._all_pieces >> SUGGESTION_BATCH_PIECES
 
     @property
     def has_sole_child(self) -> bool:
@@ -95,7 +95,7 @@ class SuperSeeder:
         This is false until the first pieces are sent, to give children that start together time to
         connect.
         """
-        return len(self._children) <= 1 and self._finished_requests >= OFFER_BATCH_PIECES
+        return len(self._children) <= 1 and self._finished_requests >= SUGGESTION_BATCH_PIECES
 
     @property
     def is_idle(self) -> bool:
@@ -103,17 +103,17 @@ class SuperSeeder:
         return not self._children
 
     def add_child(self, child: NodeId) -> None:
-        """Subscribe a channel of `child`, and reset its offers."""
+        """Subscribe a channel of `child`, and reset its suggestions."""
         previous = self._children.get(child)
         self._forget_child(child)
-        self._children[child] = _ChildOffers(
+        self._children[child] = _ChildSuggestions(
             self._start, channels=1 if previous is None else previous.channels + 1
         )
 
     def remove_child(self, child: NodeId) -> None:
         """Unsubscribe one of the channels of `child`.
 
-        If it was the child's last channel, the pieces offered to the child are reclaimed.
+        If it was the child's last channel, the pieces suggested to the child are reclaimed.
         """
         state = self._children.get(child)
         if state is not None and state.channels > 1:
@@ -122,109 +122,118 @@ class SuperSeeder:
             self._forget_child(child)
 
     def _forget_child(self, child: NodeId) -> None:
-        """Forget `child`, and make its unused offers available to others.
+        """Forget `child`, and make its unused suggestions available to others.
 
-        Its most recent pieces are offered again too, since it may not have passed them on.
+        Its most recent pieces are suggested again too, since it may not have passed them on.
         """
-        state = self._children.pop(child, _ChildOffers(0))
+        state = self._children.pop(child, _ChildSuggestions(0))
         for index, _ in state.recent_requests:
             self._unsent |= 1 << index
-        self._unoffered |= (state.offered | state.requested) & self._unsent
+        self._unsuggested |= (state.suggested | state.requested) & self._unsent
 
     def has_child(self, child: NodeId) -> bool:
         return child in self._children
 
-    def has_offered_all(self, child: NodeId) -> bool:
-        """Return whether there is nothing left to offer to `child`."""
+    def has_suggested_all(self, child: NodeId) -> bool:
+        """Return whether there is nothing left to suggest to `child`."""
         return child not in self._children or self._children[child].known_pieces == self._all_pieces
 
     def record_request(self, child: NodeId, index: int) -> bool:
-        """Record a request for piece `index`. Return whether `child` needs a new offer."""
+        """Record a request for piece `index`. Return whether `child` needs a new suggestion."""
         self._unsent &= ~(1 << index)
-        self._unoffered &= ~(1 << index)
+        self._unsuggested &= ~(1 << index)
         state = self._children.get(child)
         if state is None:
             return False
         state.requested |= 1 << index
         state.recent_requests.append((index, self._finished_requests))
         state.open_requests += 1
-        return state.needs_offer
+        return state.needs_suggestion
 
     def record_have(self, child: NodeId, pieces: int) -> bool:
-        """Record pieces that `child` gets elsewhere. Return whether it needs a new offer."""
+        """Record pieces that `child` gets elsewhere. Return whether it needs a new suggestion."""
         state = self._children.get(child)
         if state is None:
             return False
         state.fetched_elsewhere |= pieces & self._all_pieces
-        return state.needs_offer
+        return state.needs_suggestion
 
     def finish_request(self, child: NodeId, lost: int | None = None) -> None:
         """Record that a request was served, was cancelled, or failed.
 
-        If it failed, `lost` is the index of the undelivered piece, which is offered again.
+        If it failed, `lost` is the index of the undelivered piece, which is suggested again.
         """
         self._finished_requests += 1
         if lost is not None:
             self._unsent |= 1 << lost
-            self._unoffered |= 1 << lost
+            self._unsuggested |= 1 << lost
         state = self._children.get(child)
         if state is not None and state.open_requests:  # It may predate a reconnect.
             state.open_requests -= 1
 
-    def next_offer(self, child: NodeId) -> int:
-        """Return the bitmap of the pieces to offer to `child` now, which may be 0.
+    def next_suggestion(self, child: NodeId) -> int:
+        """Return the bitmap of the pieces to suggest to `child` now, which may be 0.
 
-        Call this after requests and periodically. If a child keeps ignoring its offer, we assume
-        that it does not need those pieces, and offer others.
+        Call this after requests and periodically. If a child keeps ignoring its suggestion, we
+        assume that it does not need those pieces, and suggest others.
         """
         state = self._children.get(child)
         if state is None:
             return 0
-        state.idle_polls = 0 if state.needs_offer or state.open_requests else state.idle_polls + 1
-        if not state.needs_offer and state.idle_polls < MAX_IGNORED_OFFER_POLLS:
+        state.idle_polls = (
+            0 if state.needs_suggestion or state.open_requests else state.idle_polls + 1
+        )
+        if not state.needs_suggestion and state.idle_polls < MAX_IGNORED_SUGGESTION_POLLS:
             return 0
         state.idle_polls = 0
-        return self._build_offer(state)
+        return self._build_suggestion(state)
 
-    def _build_offer(self, state: _ChildOffers) -> int:
+    def _build_suggestion(self, state: _ChildSuggestions) -> int:
         count = self._all_pieces.bit_length()
-        if state.last_offer and not state.last_offer & ~state.fetched_elsewhere:
-            # Another seed is offering the same pieces just ahead of us, so jump elsewhere.
+        if state.last_suggestion and not state.last_suggestion & ~state.fetched_elsewhere:
+            # Another seed is suggesting the same pieces just ahead of us, so jump elsewhere.
             state.start = (state.start + count * 2 // 5) % count
-        pieces, sole_child_size = 0, max(SOLE_CHILD_OFFER_PIECES, count // SOLE_CHILD_OFFER_COUNT)
+        pieces, sole_child_size = (
+            0,
+            max(SOLE_CHILD_SUGGESTION_PIECES, count // SOLE_CHILD_SUGGESTION_COUNT),
+        )
         for _ in range(
-            min(sole_child_size, MAX_OFFER_PIECES) if self.has_sole_child else OFFER_BATCH_PIECES
+            min(sole_child_size, MAX_SUGGESTION_PIECES)
+            if self.has_sole_child
+            else SUGGESTION_BATCH_PIECES
         ):
-            candidates = self._find_offer_candidates(state)
+            candidates = self._find_suggestion_candidates(state)
             if not candidates:
                 break
             ahead = candidates >> state.start << state.start or candidates
             piece = ahead & -ahead
-            self._unoffered &= ~piece
-            state.offered |= piece
+            self._unsuggested &= ~piece
+            state.suggested |= piece
             pieces |= piece
-        state.last_offer = pieces
+        state.last_suggestion = pieces
         return pieces
 
-    def _find_offer_candidates(self, state: _ChildOffers) -> int:
-        """Return the pieces that may be offered to a child.
+    def _find_suggestion_candidates(self, state: _ChildSuggestions) -> int:
+        """Return the pieces that may be suggested to a child.
 
-        Prefer pieces that were never offered, then those never requested, then those held up by a
-        slow child. A sole child may be offered any piece.
+        Prefer pieces that were never suggested, then those never requested, then those held up by a
+        slow child. Any piece may be suggested to a sole child.
         """
-        # With few pieces per child, most of the blob is on offer at any time and about to be
-        # requested, so offering those pieces again would upload all of them twice.
-        is_crowded = 2 * OFFER_BATCH_PIECES * len(self._children) > self._all_pieces.bit_length()
-        if not (is_crowded or self._unoffered & ~state.known_pieces):
-            self._unoffered |= self._unsent & ~state.known_pieces
-        candidates = self._unoffered & ~state.known_pieces
+        # With few pieces per child, most of the blob is suggested at any time and about to be
+        # requested, so suggesting those pieces again would upload all of them twice.
+        is_crowded = (
+            2 * SUGGESTION_BATCH_PIECES * len(self._children) > self._all_pieces.bit_length()
+        )
+        if not (is_crowded or self._unsuggested & ~state.known_pieces):
+            self._unsuggested |= self._unsent & ~state.known_pieces
+        candidates = self._unsuggested & ~state.known_pieces
         if candidates or self.has_sole_child:
             return candidates or self._all_pieces & ~state.known_pieces
-        self._unoffered |= self._reclaim_delayed_pieces()
-        return self._unoffered & ~state.known_pieces
+        self._unsuggested |= self._reclaim_delayed_pieces()
+        return self._unsuggested & ~state.known_pieces
 
     def _reclaim_delayed_pieces(self) -> int:
-        """Return the pieces in transit to slow children, so that they can be offered again.
+        """Return the pieces in transit to slow children, so that they can be suggested again.
 
         Each piece is returned at most once.
         """
@@ -237,6 +246,6 @@ class SuperSeeder:
             for index, finished_then in waiting:
                 if self._finished_requests - finished_then > threshold:
                     late |= 1 << index
-        late &= ~self._reoffered
-        self._reoffered |= late
+        late &= ~self._resuggested
+        self._resuggested |= late
         return late

@@ -130,8 +130,8 @@ def _check_pieces(cluster: SimCluster, name: str) -> None:
 
 async def _check_retrievable(cluster: SimCluster, task: TaskKey) -> None:
     cid, tag = task
-    indexes = {name: cluster.node(name).services.store.catalog for name in cluster.running_names()}
-    current = [index.find_current(derive_task_id(cid, tag)) for index in indexes.values()]
+    catalogs = {name: cluster.node(name).services.store.catalog for name in cluster.running_names()}
+    current = [catalog.find_current(derive_task_id(cid, tag)) for catalog in catalogs.values()]
     manifests = [reference.signed for reference in current if reference is not None]
     if (record := cluster.find_newest_record(cid, tag)) and record.manifest:
         manifests.append(record.manifest)
@@ -139,9 +139,9 @@ async def _check_retrievable(cluster: SimCluster, task: TaskKey) -> None:
         return
     newest = max(manifests, key=lambda signed: signed.manifest.generation)
     held = {
-        name: index.get_blob(newest.blob_id)
-        for name, index in indexes.items()
-        if index.is_referenced(newest.blob_id, newest.task_id)
+        name: catalog.get_blob(newest.blob_id)
+        for name, catalog in catalogs.items()
+        if catalog.is_referenced(newest.blob_id, newest.task_id)
     }
     # Pieces on a faulty disk may have been lost, so don't count them.
     intact = [blob for name, blob in held.items() if cluster.machines[name].disk.is_intact]
@@ -150,7 +150,7 @@ async def _check_retrievable(cluster: SimCluster, task: TaskKey) -> None:
         or len({index for blob in intact for index in blob.have}) < newest.manifest.piece_count
     ):
         return  # Some pieces were lost along with their holders.
-    name = min(indexes, key=lambda name: name in held and held[name].is_complete)
+    name = min(catalogs, key=lambda name: name in held and held[name].is_complete)
     try:
         await cluster.export(name, cid, timeout_s=FINAL_EXPORT_TIMEOUT_S)
     except (GossipcacheError, NodeKilled) as error:

@@ -23,7 +23,7 @@ from gossipcache.dht.membership.member import (
     SavedMember,
     sign_accusation,
 )
-from gossipcache.dht.membership.prober import MAX_RELAYED_PINGS
+from gossipcache.dht.membership.prober import MAX_FORWARDED_PINGS
 from gossipcache.errors import NotPermitted
 from gossipcache.model.ids import Address, NodeId
 from gossipcache.protocol.codec import encode
@@ -218,7 +218,7 @@ def test_port_unreachable_triggers_probe_without_suspicion() -> None:
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_relays_accuse_immediately_when_port_is_unreachable(seed: int) -> None:
+def test_helpers_accuse_immediately_when_port_is_unreachable(seed: int) -> None:
     cluster = VirtualCluster(seed=seed)
     cluster.start_converged(8)
     cluster.crash(3)
@@ -817,10 +817,10 @@ def test_node_survives_own_record_with_max_incarnation() -> None:
     assert core.me == before
 
 
-def test_relay_slot_is_freed_when_target_acks() -> None:
+def test_helper_slot_is_freed_when_target_acks() -> None:
     cluster = VirtualCluster()
     cluster.start_converged(3)
-    for sequence in range(MAX_RELAYED_PINGS + 1):
+    for sequence in range(MAX_FORWARDED_PINGS + 1):
         effects = cluster.cores[0].handle_datagram(
             make_indirect_ping(sequence), make_profile(1).address, cluster.now
         )
@@ -830,7 +830,7 @@ def test_relay_slot_is_freed_when_target_acks() -> None:
         cluster.run(0.01)
 
 
-def test_concurrent_relays_are_limited() -> None:
+def test_concurrent_helpers_are_limited() -> None:
     cluster = VirtualCluster()
     cluster.start_converged(3)
     core = cluster.cores[0]
@@ -843,7 +843,7 @@ def test_concurrent_relays_are_limited() -> None:
         assert kinds in ([Ping], [Nack])
         return kinds == [Ping]
 
-    assert sum(map(helps, range(MAX_RELAYED_PINGS + 10))) == MAX_RELAYED_PINGS
+    assert sum(map(helps, range(MAX_FORWARDED_PINGS + 10))) == MAX_FORWARDED_PINGS
     cluster.apply_effects(0, core.handle_timeout(cluster.now))
     cluster.run(1)
     assert helps(1), "the others are over"

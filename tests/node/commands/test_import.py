@@ -26,7 +26,7 @@ from gossipcache.model.ids import derive_task_id
 from gossipcache.model.results import BatchItemResult, ImportResult
 from gossipcache.node.commands.import_ import EARLY_CHECK_THRESHOLD_BYTES
 from gossipcache.requests import ImportRequest
-from gossipcache.schedule.announcer import LEASE_RENEWAL_INTERVAL_S
+from gossipcache.schedule.announcer import HEARTBEAT_INTERVAL_S
 from gossipcache.transfer.files.ingest import IngestResult
 from sim.cluster.client import SimNode
 from sim.cluster.machine import NodeKilled
@@ -506,7 +506,7 @@ def test_ttl_extension_reaches_other_holders() -> None:
     async def test(world: SimCluster) -> None:
         await _import_key(world, "n0", OURS, ttl_s=20)
         second = await _import_key(world, "n1", OURS, ttl_s=100)
-        await trio.sleep(LEASE_RENEWAL_INTERVAL_S + 1)  # The next heartbeat brings the notice.
+        await trio.sleep(HEARTBEAT_INTERVAL_S + 1)  # The next heartbeat brings the notice.
         (task,) = world.node("n0").list_tasks()
         assert task.expires_at == second.expires_at
 

@@ -32,7 +32,7 @@ async def restart(world: SimCluster) -> str:
     return "model"
 
 
-async def lose_index(world: SimCluster) -> str:
+async def lose_catalog(world: SimCluster) -> str:
     await world.stop("n0")
     world.machines["n0"].disk.remove(HOME / "store" / "index")
     await world.start("n0")
@@ -73,7 +73,7 @@ async def replace_and_roll_back(world: SimCluster) -> str:
     "change",
     [
         restart,
-        lose_index,
+        lose_catalog,
         renew_elsewhere,
         move_here,
         move_elsewhere,

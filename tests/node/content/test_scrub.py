@@ -197,14 +197,14 @@ def test_failed_reverification_is_retried_with_backoff() -> None:
     run_in_cluster(test, nodes=1, store=StoreConfig(gc_interval_s=10.0))
 
 
-def test_holder_serves_content_after_index_corruption() -> None:
+def test_holder_serves_content_after_catalog_corruption() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
-        index = world.node("n0").services.config.home / "store" / "index"
+        catalog = world.node("n0").services.config.home / "store" / "index"
         await world.kill("n0")
         disk = world.machines["n0"].disk
         for offset in range(200):
-            disk.flip_bit(index, offset)
+            disk.flip_bit(catalog, offset)
         await world.start("n0")
         await trio.sleep(10.0)
         (holder,) = (await world.stat("n1", "report")).holders

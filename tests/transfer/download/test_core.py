@@ -16,7 +16,7 @@ from gossipcache.transfer.download.core import (
     PARENT_QUEUE_TIMEOUT_S,
     PARENT_STALL_TIMEOUT_S,
     PIPELINE_DEPTH,
-    SEED_OFFER_TIMEOUT_S,
+    SEED_SUGGESTION_TIMEOUT_S,
     DownloadCore,
     InFlightRequest,
     ParentState,
@@ -70,7 +70,7 @@ def test_parents_connect_early_but_requests_wait_for_store() -> None:
     assert core.handle_event(StoreReady(0), 1.0) == [FetchPiece(A, 0, 0, request_id=1)]
 
 
-def test_zone_relay_fetches_only_its_stripe_from_other_zone() -> None:
+def test_stripe_fetcher_fetches_only_its_stripe_from_other_zone() -> None:
     core = SwarmSimulation(16, {}).core
     core.handle_event(StoreReady(0), 0.0)
     core.handle_event(ParentsAssigned((A,), CrossZonePlan(parents=(A,), stripes=0b1)), 0.0)
@@ -467,21 +467,23 @@ def test_have_update_is_withheld_when_regular_parent_is_connected() -> None:
     assert core.handle_event(ParentHasPieces(A, 0b11), 0.0) == []
 
 
-def test_unoffered_pieces_are_requested_after_offer_timeout() -> None:
+def test_unsuggested_pieces_are_requested_after_suggestion_timeout() -> None:
     core = core_with_super_seeder()
-    assert core.next_timeout() == SEED_OFFER_TIMEOUT_S
+    assert core.next_timeout() == SEED_SUGGESTION_TIMEOUT_S
     assert core.handle_timeout(0.0) == []
-    assert {type(effect) for effect in core.handle_timeout(SEED_OFFER_TIMEOUT_S)} == {FetchPiece}
+    assert {type(effect) for effect in core.handle_timeout(SEED_SUGGESTION_TIMEOUT_S)} == {
+        FetchPiece
+    }
     timeout = core.next_timeout()
     assert timeout is not None
-    assert timeout > SEED_OFFER_TIMEOUT_S
+    assert timeout > SEED_SUGGESTION_TIMEOUT_S
 
 
-def test_unoffered_pieces_are_requested_when_other_parents_queue() -> None:
+def test_unsuggested_pieces_are_requested_when_other_parents_queue() -> None:
     core = core_with_super_seeder(B)
     assert core.handle_event(ParentHasPieces(B, 1 << 7), 0.0) == [FetchPiece(B, 0, 7, request_id=1)]
     core.handle_event(RequestQueued(B, 1), 0.0)
-    assert len(requested_pieces(core.handle_timeout(SEED_OFFER_TIMEOUT_S))) == 2
+    assert len(requested_pieces(core.handle_timeout(SEED_SUGGESTION_TIMEOUT_S))) == 2
 
 
 @pytest.mark.parametrize("trickles", [False, True])
@@ -497,14 +499,14 @@ def test_super_seeder_takes_over_when_complete_parent_stalls(
     if trickles:
         core.handle_event(BytesReceived(B, 1), late_s - 1.0)
     core.handle_timeout(late_s)
-    requested = fetch_effects(core.handle_timeout(late_s + SEED_OFFER_TIMEOUT_S))
+    requested = fetch_effects(core.handle_timeout(late_s + SEED_SUGGESTION_TIMEOUT_S))
     assert {item.parent for item in requested} == {A}
 
 
-def test_unoffered_requests_stop_when_other_parent_has_pieces() -> None:
+def test_unsuggested_requests_stop_when_other_parent_has_pieces() -> None:
     core = core_with_super_seeder(B)
     core.handle_timeout(0.0)
-    assert requested_pieces(core.handle_timeout(SEED_OFFER_TIMEOUT_S)) == [0, 1]
+    assert requested_pieces(core.handle_timeout(SEED_SUGGESTION_TIMEOUT_S)) == [0, 1]
     assert core.handle_event(ParentHasPieces(B, 1 << 7), 1.0) == [FetchPiece(B, 0, 7, request_id=3)]
     assert requested_pieces(core.handle_event(PieceReceived(1), 1.0)) == []
 
@@ -877,7 +879,7 @@ def test_priority_piece_is_requested_first() -> None:
     assert swarm.fetched.index(99) <= 12, "about ten pieces came in the first second"
 
 
-def test_priority_piece_is_requested_from_super_seeder_without_offer() -> None:
+def test_priority_piece_is_requested_from_super_seeder_without_suggestion() -> None:
     core = core_with_super_seeder()
     assert requested_pieces(core.handle_event(DemandChanged(1 << 7), 0.0)) == [7]
     assert requested_pieces(core.handle_event(DemandChanged(0), 0.0)) == []

@@ -122,16 +122,16 @@ def test_cross_zone_parent_serves_only_own_stripes_missing_from_zone() -> None:
     assert picker.pick(B) == 9
 
 
-def test_cross_zone_super_seeder_serves_offered_piece_outside_stripe() -> None:
+def test_cross_zone_super_seeder_serves_suggested_piece_outside_stripe() -> None:
     picker = make_picker(18)
     picker.set_cross_zone_plan(CrossZonePlan(parents=(A,), stripes=0b1))
     picker.mark_super_seeding(A)
     picker.add_parent_pieces(A, bitmap(5))
     assert picker.pick(A) == 5
-    assert picker.pick_unoffered(A) in (0, 8, 16)
+    assert picker.pick_unsuggested(A) in (0, 8, 16)
 
 
-def test_have_update_is_sent_when_offers_are_nearly_exhausted() -> None:
+def test_have_update_is_sent_when_suggestions_are_nearly_exhausted() -> None:
     picker = make_picker(18)
     for parent in (A, B):
         picker.mark_super_seeding(parent)
@@ -143,9 +143,9 @@ def test_have_update_is_sent_when_offers_are_nearly_exhausted() -> None:
     )
     assert [picker.pick(A), picker.pop_unreported_pieces(A)] == [1, bitmap(3, 4)]
     assert [picker.pick(A), picker.pop_unreported_pieces(A)] == [2, 0], "it knows"
-    assert picker.pop_unreported_pieces(B) == 0, "nobody gave what it offered"
+    assert picker.pop_unreported_pieces(B) == 0, "nobody gave what it suggested"
     picker.release_piece(4)
-    assert picker.pick(A) == 4, "it was not to offer it, and gives it"
+    assert picker.pick(A) == 4, "it was not to suggest it, and gives it"
 
 
 def test_unassigned_parent_remains_cross_zone() -> None:

@@ -509,13 +509,13 @@ async def test_uncached_download_stores_and_announces_nothing(
     board: FakeRpcNetwork, child: SwarmNode, autojump_clock: MockClock
 ) -> None:
     parent = make_holder(board, "a")
-    swarm, offered = FakeSwarm(parent.node_id), set[int | None]()
-    demand = PieceDemand(lambda _: offered.add(child.downloader.live_pieces.get_bitmap(BLOB)))
+    swarm, advertised = FakeSwarm(parent.node_id), set[int | None]()
+    demand = PieceDemand(lambda _: advertised.add(child.downloader.live_pieces.get_bitmap(BLOB)))
     with closing(child.harness.disk.open(PurePath("/output"), "create")) as file:
         file.truncate(len(CONTENT))
         outcome = await child.downloader.download(SIGNED, swarm, demand, into=file)
         assert file.read_at(0, len(CONTENT)) == CONTENT
-    assert offered == {None}
+    assert advertised == {None}
     assert not outcome.is_cached
     assert list(child.store.catalog.iter_blobs()) == []
     assert swarm.reported == []

@@ -62,7 +62,7 @@ def make_damaged_chain(rng: random.Random) -> list[bytes]:
 
 
 def make_hostile_chain(rng: random.Random) -> list[bytes]:
-    """Return patches with a valid header and index, and with units that are mostly valid."""
+    """Return patches with a valid header and seek table, and with units that are mostly valid."""
     count = rng.choice((0, 0, 1, 2, MAX_PATCHES - 1))
     sizes = [rng.choice((0, 1, LEAF, rng.randrange(12 * LEAF))) for _ in range(count)]
     patches = [assemble_patch(size, _make_records(rng, size)) for size in sizes]

@@ -13,11 +13,11 @@ from gossipcache.transfer.patch.decoder import PatchChain
 from gossipcache.transfer.patch.encoder import LeafEncoder, PatchPlan, VersionContent
 from gossipcache.transfer.patch.layout import (
     HEADER,
-    INDEX_ENTRY,
     MAGIC,
+    SEEK_ENTRY,
     UNIT_HEADER,
     UnitKind,
-    locate_index_entry,
+    locate_seek_entry,
 )
 
 LEAF = 2**14
@@ -46,12 +46,12 @@ def encode_patch(base: bytes, target: bytes, leaf_size: int = LEAF) -> bytes:
 
 def assemble_patch(size: int, records: Sequence[bytes], digests: bytes = b"") -> bytes:
     """Lay out a patch in which equal records are stored once. Digests default to zeros."""
-    offsets, end = {}, locate_index_entry(len(records), len(records))
+    offsets, end = {}, locate_seek_entry(len(records), len(records))
     for record in dict.fromkeys(records):
         offsets[record], end = end, end + len(record)
-    index = (INDEX_ENTRY.pack(offsets[record], len(record)) for record in records)
+    entries = (SEEK_ENTRY.pack(offsets[record], len(record)) for record in records)
     digests = digests or bytes(len(records) * DIGEST_BYTES)
-    return b"".join((HEADER.pack(MAGIC, size), digests, *index, *offsets))
+    return b"".join((HEADER.pack(MAGIC, size), digests, *entries, *offsets))
 
 
 def forge_patch(target: bytes, records: Sequence[bytes], leaf_size: int = LEAF) -> bytes:

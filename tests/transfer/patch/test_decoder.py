@@ -16,12 +16,12 @@ from gossipcache.system.filesystem import BytesFile
 from gossipcache.transfer.patch.decoder import MAX_DECODES_PER_LEAF, PatchChain
 from gossipcache.transfer.patch.layout import (
     HEADER,
-    INDEX_ENTRY,
     MAGIC,
     MAX_UNITS_PER_LEAF,
+    SEEK_ENTRY,
     UNIT_HEADER,
     UnitKind,
-    locate_index_entry,
+    locate_seek_entry,
 )
 from tests.fakes.manifests import random_content
 from tests.transfer.patch import fuzzing
@@ -123,11 +123,11 @@ def test_invalid_record_is_rejected(name: str) -> None:
         (0, b"gcpatch2"),
         *((0, HEADER.pack(MAGIC, size)) for size in (0, INFO.size - 1, 2**40, 2**64 - 1)),
         (HEADER.size, b"another digest"),
-        (locate_index_entry(LEAF_COUNT, 0), INDEX_ENTRY.pack(2**64 - 1, UNIT_HEADER.size)),
-        (locate_index_entry(LEAF_COUNT, 0), INDEX_ENTRY.pack(0, 2**32 - 1)),
+        (locate_seek_entry(LEAF_COUNT, 0), SEEK_ENTRY.pack(2**64 - 1, UNIT_HEADER.size)),
+        (locate_seek_entry(LEAF_COUNT, 0), SEEK_ENTRY.pack(0, 2**32 - 1)),
     ],
 )
-def test_invalid_header_or_index_is_rejected(offset: int, data: bytes) -> None:
+def test_invalid_header_or_seek_table_is_rejected(offset: int, data: bytes) -> None:
     patch = bytearray(forge_patch(CONTENT, IDENTITY))
     patch[offset : offset + len(data)] = data
     with limit_memory(16), pytest.raises(IntegrityError):

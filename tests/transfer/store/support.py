@@ -130,7 +130,7 @@ def truncate(harness: StoreHarness, path: PurePath, size: int) -> None:
         file.truncate(size)
 
 
-def corrupt_index(harness: StoreHarness) -> None:
+def corrupt_catalog(harness: StoreHarness) -> None:
     harness.store.close()
     overwrite(harness, harness.root / "store" / "index", 0)
 
@@ -140,7 +140,7 @@ def list_files(harness: StoreHarness) -> list[str]:
 
 
 def check_invariants(sim: SimHarness) -> None:
-    """Check that every claim of the index is true, and that the quota matches the disk."""
+    """Check that every claim of the catalog is true, and that the quota matches the disk."""
     store, catalog = sim.store, sim.store.catalog
     store.collect_garbage()
     for task_id in catalog.list_task_ids():

@@ -23,7 +23,7 @@ def is_pinned(sim: SimHarness) -> bool:
     return any(item.is_pinned for item in sim.store.catalog.iter_current())
 
 
-def test_secondary_indexes_follow_rows(sim: SimHarness) -> None:
+def test_lookup_tables_follow_rows(sim: SimHarness) -> None:
     def list_members() -> list[object]:
         catalog = sim.store.catalog
         return [

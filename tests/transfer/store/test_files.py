@@ -60,7 +60,9 @@ def test_pack_aligns_members_to_blocks(os_harness: StoreHarness) -> None:
 
 @pytest.mark.parametrize("next_step", ["collect", "crash", "failed punch"])
 @pytest.mark.parametrize("position", range(3))
-def test_pack_frees_member_after_its_lease(sim: SimHarness, position: int, next_step: str) -> None:
+def test_pack_frees_member_after_its_protection(
+    sim: SimHarness, position: int, next_step: str
+) -> None:
     pack = make_pack()
     task_id = import_pack(sim, pack)[position]
     blob, path = sim.blob(task_id), sim.content_path()

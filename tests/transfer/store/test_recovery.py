@@ -29,7 +29,7 @@ from tests.transfer.store.support import (
     build_directory,
     check_invariants,
     complete_download,
-    corrupt_index,
+    corrupt_catalog,
     get_segment_path,
     import_pack,
     list_files,
@@ -168,7 +168,7 @@ SCENARIOS = {
         (import_model, download_tuned_model, damage_shared_segment),
         frozenset((0, 2)),
     ),
-    "rebuild": Scenario(rebuild, (import_packed, download_in_steps, corrupt_index)),
+    "rebuild": Scenario(rebuild, (import_packed, download_in_steps, corrupt_catalog)),
 }
 
 
@@ -279,7 +279,7 @@ def test_startup_finishes_interrupted_deletion_but_keeps_pending_import(sim: Sim
     assert sim.store.catalog.get_references(TASK) == (pending,)
 
 
-# Rebuilding the index
+# Rebuilding the catalog
 
 
 @pytest.mark.parametrize("is_missing", [False, True])
@@ -293,7 +293,7 @@ def test_rebuild_restores_names_and_quota(sim: SimHarness, is_missing: bool) -> 
         {item.signed for item in sim.store.catalog.iter_current()},
         sim.store.catalog.used_bytes,
     )
-    sim.disk.remove(HOME / "store" / "index") if is_missing else corrupt_index(sim)
+    sim.disk.remove(HOME / "store" / "index") if is_missing else corrupt_catalog(sim)
     sim.reopen()
     catalog = sim.store.catalog
     assert ({item.signed for item in catalog.iter_current()}, catalog.used_bytes) == expected
@@ -310,7 +310,7 @@ def test_rebuild_makes_only_published_version_current(sim: SimHarness, is_publis
     sim.commit([make_pending(NEW, generation=2)], [make_blob(NEW)])
     if is_published:
         sim.commit([refer_to(NEW, generation=2)])
-    corrupt_index(sim)
+    corrupt_catalog(sim)
     rebuild(sim)
     states = [(item.state, item.is_pending) for item in sim.store.catalog.get_references(TASK)]
     published = [("current", False), ("superseded", False)]
@@ -322,14 +322,14 @@ def test_rebuild_prefers_newest_file_of_blob(sim: SimHarness) -> None:
         prepare(sim)
     with sim.store.protect(sim.blob().blob_id):
         repair(sim)
-        corrupt_index(sim)
+        corrupt_catalog(sim)
     rebuild(sim)
     assert (sim.content(), list_files(sim)) == (OLD, ["2", "2.meta"])
 
 
 def test_rebuild_never_leads_to_write_to_borrowed_file(sim: SimHarness) -> None:
     import_borrowed(sim)
-    corrupt_index(sim)
+    corrupt_catalog(sim)
     sim.reopen()
     assert sim.store.catalog.used_bytes == 0
     overwrite(sim, HOME / "source", 0, b"edit")
@@ -339,7 +339,7 @@ def test_rebuild_never_leads_to_write_to_borrowed_file(sim: SimHarness) -> None:
 
 def test_rebuild_syncs_download_before_it_counts_as_durable(sim: SimHarness) -> None:
     write_download(sim, NEW, SIGNED)
-    corrupt_index(sim)
+    corrupt_catalog(sim)
     rebuild(sim)
     sim.crash()
     assert sim.content(OTHER) == NEW
@@ -347,7 +347,7 @@ def test_rebuild_syncs_download_before_it_counts_as_durable(sim: SimHarness) -> 
 
 def test_rebuild_succeeds_when_disk_is_full(sim: SimHarness) -> None:
     import_file(sim)
-    corrupt_index(sim)
+    corrupt_catalog(sim)
     sim.leave_free(200)
     sim.reopen()
     sim.leave_free(2**20)

@@ -18,7 +18,7 @@ from tests.transfer.store.support import (
     build_directory,
     check_invariants,
     complete_download,
-    corrupt_index,
+    corrupt_catalog,
     get_segment_path,
     list_files,
     overwrite,
@@ -167,7 +167,7 @@ def test_link_of_unsynced_segment_is_detected_after_power_loss(sim: SimHarness) 
 def test_rebuild_restores_shared_segments(sim: SimHarness) -> None:
     import_both(sim)
     used_bytes = sim.store.catalog.used_bytes
-    corrupt_index(sim)
+    corrupt_catalog(sim)
     sim.reopen()
     assert sim.store.verify(SIGNED.blob_id) == sim.store.verify(TUNED.blob_id) == ()
     assert (sim.content(OTHER), sim.store.catalog.used_bytes) == (TUNED_CONTENT, used_bytes)

@@ -10,7 +10,7 @@ from tests.transfer.store.support import (
     OTHER,
     SimHarness,
     complete_download,
-    corrupt_index,
+    corrupt_catalog,
     refer_to,
     truncate,
 )
@@ -31,7 +31,7 @@ def test_lost_tree_is_restored_from_content_or_by_download(
     assert sim.store.verify(blob_id) == (() if is_intact else (0, 1, 2))
     if not is_intact:
         complete_download(sim, NEW, sim.manifest())
-    corrupt_index(sim)
+    corrupt_catalog(sim)
     sim.reopen()
     assert sim.store.load_tree(blob_id).digests == build_digest_tree(NEW).digests
     assert (sim.store.verify(blob_id), sim.content()) == ((), NEW)
@@ -45,7 +45,7 @@ def test_compaction_bounds_size_and_keeps_live_names(
     for generation in range(2, 40):
         sim.commit([refer_to(NEW, generation=generation)])
     assert sim.disk.room(sim.store.files.get_sidecar_path(1)) < 8192
-    corrupt_index(sim)
+    corrupt_catalog(sim)
     sim.reopen()
     assert sim.manifest().manifest.generation == 39
     assert sim.store.load_tree(sim.blob(OTHER).blob_id).leaf_count == 3

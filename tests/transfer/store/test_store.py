@@ -172,10 +172,10 @@ def test_pending_reference_leaves_current_version_alone(sim: SimHarness) -> None
     assert list(sim.store.catalog.superseded_tasks) == [TASK]
 
 
-# Leases and removal
+# Protection and removal
 
 
-def test_lease_keeps_content_when_last_name_is_deleted(harness: StoreHarness) -> None:
+def test_protection_keeps_content_when_last_name_is_deleted(harness: StoreHarness) -> None:
     harness.import_bytes(NEW)
     with suppress(ZeroDivisionError), harness.store.protect(BLOB), harness.store.protect(BLOB):
         harness.delete()
@@ -189,7 +189,7 @@ def test_lease_keeps_content_when_last_name_is_deleted(harness: StoreHarness) ->
         harness.store.open(BLOB)
 
 
-def test_evict_skips_blob_when_leased_or_changed_since_selection(sim: SimHarness) -> None:
+def test_evict_skips_blob_when_protected_or_changed_since_selection(sim: SimHarness) -> None:
     def select() -> dict[BlobId, list[tuple[Reference, RemovalReason]]]:
         return {BLOB: [(item, "spare") for item in sim.store.catalog.list_referrers(BLOB)]}
 

@@ -41,10 +41,10 @@ from gossipcache.transfer.upload.channel import CHANNEL_IDLE_TIMEOUT_S, MIN_UPLO
 from gossipcache.transfer.upload.server import (
     DISK_ERROR_COOLDOWN_S,
     OPEN_BLOB_TIMEOUT_S,
-    UPLOAD_LEASE_S,
+    UPLOAD_PROTECTION_S,
 )
 from gossipcache.transfer.upload.slots import TARGET_CONCURRENT_UPLOADS
-from gossipcache.transfer.upload.super_seeding import OFFER_BATCH_PIECES
+from gossipcache.transfer.upload.super_seeding import SUGGESTION_BATCH_PIECES
 from sim.storage.disk import SimDisk
 from tests.fakes.channels import BufferSink, FakeChannel, LinkFaults, PieceArrived, channel_pair
 from tests.fakes.links import FakeRpcNetwork
@@ -851,7 +851,7 @@ def test_have_messages_omit_empty_bitmap_ranges() -> None:
     assert list(make_have_messages(0, total)) == []
 
 
-async def test_super_seeding_offers_disjoint_pieces_to_children(parent: SwarmNode) -> None:
+async def test_super_seeding_suggests_disjoint_pieces_to_children(parent: SwarmNode) -> None:
     parent.harness.import_bytes(CONTENT)
     other = NodeId(b"d" * 16)
     async with open_channel(parent) as first, open_channel(parent, child=other) as second:
@@ -861,19 +861,19 @@ async def test_super_seeding_offers_disjoint_pieces_to_children(parent: SwarmNod
         await second.send(make_open_request(follow=True))
         assert await second.receive() == OpenBlobResponse(complete=True, super_seeding=True)
         received = _decode_have(await second.receive())
-        assert received.bit_count() == announced.bit_count() == OFFER_BATCH_PIECES
+        assert received.bit_count() == announced.bit_count() == SUGGESTION_BATCH_PIECES
         assert not received & announced
         asked = [index for index in range(11) if received >> index & 1]
         for request_id, index in enumerate(asked, start=1):
             await second.send(request(request_id, index))
             second.expect_piece(request_id, BufferSink(bytearray(PIECE)))
-        messages = [await second.receive() for _ in range(OFFER_BATCH_PIECES + 1)]
+        messages = [await second.receive() for _ in range(SUGGESTION_BATCH_PIECES + 1)]
         (update,) = [message for message in messages if isinstance(message, Have)]
         assert not _decode_have(update) & received
 
 
 @pytest.mark.parametrize("is_on_its_way", [False, True])
-async def test_piece_lost_with_channel_is_offered_to_other_child(
+async def test_piece_lost_with_channel_is_suggested_to_other_child(
     nursery: trio.Nursery, is_on_its_way: bool, autojump_clock: MockClock
 ) -> None:
     publisher = SwarmNode(FakeRpcNetwork(nursery), "p", identity=PUBLISHER)
@@ -892,7 +892,7 @@ async def test_piece_lost_with_channel_is_offered_to_other_child(
             assert _decode_have(await second.receive()) == 0b11110000
 
 
-async def test_offers_of_departed_child_go_to_next_child(
+async def test_suggestions_of_departed_child_go_to_next_child(
     nursery: trio.Nursery,
 ) -> None:
     publisher = SwarmNode(FakeRpcNetwork(nursery), "p", identity=PUBLISHER)
@@ -906,20 +906,20 @@ async def test_offers_of_departed_child_go_to_next_child(
                 assert _decode_have(await other.receive()) == 0b11110000
 
 
-@pytest.mark.parametrize("pieces", [OFFER_BATCH_PIECES, OFFER_BATCH_PIECES + 1])
+@pytest.mark.parametrize("pieces", [SUGGESTION_BATCH_PIECES, SUGGESTION_BATCH_PIECES + 1])
 async def test_small_blob_is_not_super_seeded(parent: SwarmNode, pieces: int) -> None:
     parent.harness.import_bytes(random_content(pieces * PIECE))
     async with open_channel(parent) as channel:
         await channel.send(
             make_open_request(manifest_for(random_content(pieces * PIECE)), follow=True)
         )
-        is_small = pieces == OFFER_BATCH_PIECES
+        is_small = pieces == SUGGESTION_BATCH_PIECES
         assert await channel.receive() == OpenBlobResponse(
             complete=True, super_seeding=not is_small
         )
 
 
-async def test_offers_exclude_pieces_child_already_has(
+async def test_suggestions_exclude_pieces_child_already_has(
     parent: SwarmNode,
 ) -> None:
     parent.harness.import_bytes(CONTENT)
@@ -934,7 +934,7 @@ async def test_offers_exclude_pieces_child_already_has(
         assert not update & given
 
 
-async def test_child_gets_new_offer_immediately_after_exhausting_previous(
+async def test_child_gets_new_suggestion_immediately_after_exhausting_previous(
     parent: SwarmNode, autojump_clock: MockClock
 ) -> None:
     parent.harness.import_bytes(CONTENT)
@@ -953,7 +953,7 @@ async def test_child_gets_new_offer_immediately_after_exhausting_previous(
         assert trio.current_time() == before
 
 
-async def test_upload_continues_after_its_lease_has_ended(
+async def test_upload_continues_after_its_protection_has_ended(
     parent: SwarmNode, autojump_clock: MockClock
 ) -> None:
     parent.harness.import_bytes(CONTENT)
@@ -961,13 +961,13 @@ async def test_upload_continues_after_its_lease_has_ended(
     async with open_channel(parent) as channel:
         await send_open_blob(channel)
         assert parent.harness.store.catalog.is_protected(blob.blob_id)
-        await trio.sleep(UPLOAD_LEASE_S + 1)
+        await trio.sleep(UPLOAD_PROTECTION_S + 1)
         assert not parent.harness.store.catalog.is_protected(blob.blob_id)
         await channel.send(DigestPageRequest(level=0, first=0, count=1))
         assert isinstance(await channel.receive(), DigestPageResponse)
 
 
-async def test_offers_stop_when_task_is_deleted(
+async def test_suggestions_stop_when_task_is_deleted(
     parent: SwarmNode, autojump_clock: MockClock
 ) -> None:
     parent.harness.import_bytes(CONTENT)
@@ -975,7 +975,7 @@ async def test_offers_stop_when_task_is_deleted(
         await send_open_blob(channel, follow=True)
         assert _decode_have(await channel.receive())
         parent.harness.delete()
-        with trio.fail_after(UPLOAD_LEASE_S + 1), pytest.raises(trio.EndOfChannel):
+        with trio.fail_after(UPLOAD_PROTECTION_S + 1), pytest.raises(trio.EndOfChannel):
             await channel.receive()
 
 
@@ -995,8 +995,8 @@ async def test_request_is_counted_as_finished_on_every_outcome(
         if ending == "is lost":
             await channel.aclose()
         await wait_all_tasks_blocked()
-        (offers,) = parent.server._offers.values()
-        assert (offers.core._finished_requests, offers.core._children[CHILD].open_requests) == (
+        (seeder,) = parent.server._seeders.values()
+        assert (seeder.core._finished_requests, seeder.core._children[CHILD].open_requests) == (
             1,
             0,
         )
@@ -1014,20 +1014,20 @@ async def test_broken_channel_releases_all_resources(parent: SwarmNode) -> None:
             assert parent.store.catalog.is_protected(BLOB), "it must not be evicted now"
         assert disk.open_files == open_before
         assert not parent.server._channels
-        assert not parent.server._offers
+        assert not parent.server._seeders
         assert not parent.limits.slots.has_uploads_for(CHILD)
         assert not parent.store.catalog.is_protected(BLOB)
 
 
 @pytest.mark.parametrize("identity", [PUBLISHER, None])
-async def test_only_publisher_starts_offers_at_first_piece(
+async def test_only_publisher_starts_suggestions_at_first_piece(
     nursery: trio.Nursery, identity: Identity | None
 ) -> None:
     node = SwarmNode(FakeRpcNetwork(nursery), "p", identity=identity)
     node.harness.import_bytes(CONTENT)
     async with open_channel(node) as channel:
         await send_open_blob(channel, follow=True)
-        is_first = _decode_have(await channel.receive()) == (1 << OFFER_BATCH_PIECES) - 1
+        is_first = _decode_have(await channel.receive()) == (1 << SUGGESTION_BATCH_PIECES) - 1
         assert is_first == (identity is PUBLISHER)
 
 
