@@ -16,11 +16,10 @@ from gossipcache.dht.records.client import RecordClient
 from gossipcache.dht.records.mutations import TaskRecord
 from gossipcache.model.config import NodeConfig
 from gossipcache.model.ids import BlobId, NodeId, TaskId
-from gossipcache.model.results import (
-    RecoveryResult,
-)
 from gossipcache.net.interface import RpcTransport
 from gossipcache.node.audit import AuditLog
+from gossipcache.node.cluster.forget import ForgetService
+from gossipcache.node.cluster.health_checks import HealthChecker
 from gossipcache.node.cluster.policy_sync import PolicyService
 from gossipcache.node.content.batcher import Batcher
 from gossipcache.node.content.export_failures import ExportFailures
@@ -31,11 +30,10 @@ from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.protocol.messages.records import TaskName
 from gossipcache.protocol.signing import Identity
 from gossipcache.schedule.client import SchedulerClient
-from gossipcache.system.concurrency import BackgroundTasks, Future
+from gossipcache.system.concurrency import BackgroundTasks
 from gossipcache.system.env import Env
 from gossipcache.system.filesystem import DiskFile
 from gossipcache.system.metrics import Metrics
-from gossipcache.system.rate_limit import TokenBucket
 from gossipcache.transfer.download.manager import DownloadManager
 from gossipcache.transfer.files.tar import VirtualTar
 from gossipcache.transfer.limits import TransferLimits
@@ -43,8 +41,6 @@ from gossipcache.transfer.store.rows import Reference
 from gossipcache.transfer.store.store import Store
 
 MAX_RECORDED_CONFLICTS = 100
-DIAL_BACKS_PER_S = 1.0
-DIAL_BACK_BURST = 20.0
 
 
 @dataclass
@@ -85,6 +81,8 @@ class NodeContext:
     membership: MembershipService
     members: Members
     audit: AuditLog
+    health: HealthChecker
+    forgetter: ForgetService
     export_failures: ExportFailures
     policy: PolicyService
     records: RecordClient
@@ -108,8 +106,6 @@ class NodeContext:
     """Serializes batches of small files, because concurrent ones would contend for the GIL."""
     drain_lock: trio.Lock = field(default_factory=trio.Lock)
     """Acquired when a drain starts, and released only if it fails."""
-    recovery: Future[RecoveryResult] | None = None
-    """The latest `cluster recover` on this node."""
     eviction_retry_at: float = -inf
     """The Trio time until which commands do not evict merely to maintain `min_free`."""
     requested_downloads: list[BlobId] = field(default_factory=list)
@@ -121,12 +117,6 @@ class NodeContext:
     read_cache: ReadCache = field(default_factory=ReadCache)
     recent_manifests: dict[tuple[TaskId, str], SignedManifest] = field(default_factory=dict)
     """The results of `fetch.resolve_for_later_read` by task and hex blob id, oldest first."""
-    pending_dial_backs: dict[bytes, trio.Event] = field(default_factory=dict)
-    """Reachability probes that await a datagram from another member, keyed by nonce."""
-    dial_back_limiter: TokenBucket = field(
-        default_factory=lambda: TokenBucket(DIAL_BACKS_PER_S, DIAL_BACK_BURST)
-    )
-    """Limits how often other members can make this node send a reachability probe."""
     version_polls: dict[TaskId, trio.Event] = field(default_factory=dict)
     """Long polls for a new version that are in flight. The event is set when the poll ends."""
     recent_conflicts: deque[tuple[float, TaskName]] = field(

@@ -10,17 +10,12 @@ from typing import TypeVar
 
 import trio
 
+from gossipcache.auth.invites import MAX_TOKEN_ADDRESSES
 from gossipcache.auth.trust import TrustStore
 from gossipcache.dht.membership.service import MembershipService
-from gossipcache.errors import (
-    GossipcacheError,
-    NodeUnreachable,
-    NotPermitted,
-)
-from gossipcache.model.ids import NodeId, TaskId, format_task_name
-from gossipcache.model.results import (
-    DownloadSource,
-)
+from gossipcache.errors import GossipcacheError, NodeUnreachable, NotFound, NotPermitted
+from gossipcache.model.ids import Address, NodeId, TaskId, format_task_name, parse_node_id
+from gossipcache.model.results import DownloadSource
 from gossipcache.model.timeouts import BULK_RPC_TIMEOUT_S, RPC_TIMEOUT_S
 from gossipcache.model.units import format_time
 from gossipcache.net.interface import RpcTransport
@@ -88,6 +83,46 @@ class Members:
             for member in self._membership.members()
             if member.state == "alive" and member.node_id != self.node_id
         ]
+
+    def resolve_node_id(self, name: str) -> NodeId:
+        """Return the ID of the node with the given name or ID.
+
+        Members are reaped after a day offline, and can then only be referred to by ID.
+
+        Raises:
+            NotFound: No member has this name, or several do.
+        """
+        node_id = parse_node_id(name)
+        if node_id is not None:
+            return node_id
+        members, revoked = self._membership.members(), self._membership.revoked.values()
+        nodes = [member.node_id for member in members if member.name == name]
+        nodes = nodes or [member.node_id for member in revoked if member.name == name]
+        if len(nodes) != 1:
+            reason = "more than one member is named" if nodes else "no member or invite matches"
+            raise NotFound(
+                f"{reason} {name!r}",
+                "pass a node ID instead; 'gossipcache members' lists nodes seen in the last day",
+            )
+        return nodes[0]
+
+    def list_seed_addresses(self) -> list[Address]:
+        """Return the addresses that new nodes can use to join the cluster.
+
+        This node's address comes first, followed by those of the other live schedulers, and then by
+        this node's alternate addresses. A peer omits its own.
+        """
+        membership = self._membership
+        schedulers = [
+            member.node_id
+            for member in map(membership.get_member, self.list_other_alive())
+            if member and member.is_scheduler
+        ]
+        addresses = list(filter(None, map(membership.resolve, schedulers)))
+        if not self._trust.is_trusted(self.node_id):
+            return addresses[:MAX_TOKEN_ADDRESSES]
+        primary, *alternates = membership.me.addresses
+        return [primary, *addresses[: MAX_TOKEN_ADDRESSES - 1], *alternates]
 
     def get_record_replicas(self, task_id: TaskId) -> tuple[NodeId, ...]:
         """Return the schedulers that hold the task's record, owner first."""

@@ -2,48 +2,33 @@
 
 from __future__ import annotations
 
-import math
-from collections import Counter
 from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial, wraps
-from typing import Any, Concatenate, ParamSpec, TypeVar, get_args
+from typing import Any, Concatenate, ParamSpec, TypeVar
 
 import trio
 from msgspec.structs import replace
 
 from gossipcache.auth.credentials import Credentials
 from gossipcache.errors import (
-    Conflict,
     GossipcacheError,
     IntegrityError,
     NodeUnreachable,
     NoSpace,
-    TimedOut,
     normalize_error,
 )
 from gossipcache.model.config import NodeConfig
-from gossipcache.model.ids import Address, TaskId, derive_task_id, format_task_name
+from gossipcache.model.ids import Address, TaskId
 from gossipcache.model.results import (
     BatchItemResult,
-    ClusterOverview,
     DrainResult,
     ImportResult,
-    JoinFailure,
     LimitsInfo,
-    MemberInfo,
-    NodeStatus,
     ProgressCallback,
     PushResult,
-    RingResult,
-    RingShare,
 )
-from gossipcache.model.units import MAX_NAMES_IN_MESSAGE, format_count, format_truncated_list
-from gossipcache.model.version import __version__
 from gossipcache.net.tls import TlsSecurity
-from gossipcache.node.cluster import admin, health_checks, overview
-from gossipcache.node.cluster.forget import forget_members
-from gossipcache.node.cluster.recovery import recover_cluster
 from gossipcache.node.commands import drain, export, import_, once, push, read
 from gossipcache.node.commands import stat as stat_commands
 from gossipcache.node.commands.copy import copy as copy_task
@@ -57,25 +42,13 @@ from gossipcache.node.context import NodeContext
 from gossipcache.node.progress import run_with_progress
 from gossipcache.node.warnings import collect_warnings
 from gossipcache.node.wiring import NodeServices, SecurityFactory
-from gossipcache.protocol.messages.membership import MemberState
 from gossipcache.protocol.signing import Identity
-from gossipcache.requests import (
-    CopyRequest,
-    FetchRequest,
-    ImportRequest,
-    LimitsChange,
-    PushRequest,
-    TaskQuery,
-)
+from gossipcache.requests import CopyRequest, FetchRequest, ImportRequest, LimitsChange, PushRequest
 from gossipcache.system.concurrency import log_errors
 from gossipcache.system.env import BoundPort, Env
 from gossipcache.system.filesystem import DiskFile
 from gossipcache.system.metrics import Metrics
 from gossipcache.transfer.store.recovery import open_store
-
-IMPORT_REACHABILITY_TIMEOUT_S = 1.0
-"""How long an import waits for the check that other members can reach this node."""
-REACHABILITY_CACHE_TTL_S = 300.0
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -100,6 +73,17 @@ def _bind_timed(
     async def method(self: Node, /, *args: P.args, **options: P.kwargs) -> R:
         with time_command(self.metrics, label):
             return await command(self.services, *args, **options)
+
+    return method
+
+
+def _delegate(
+    get_method: Callable[[NodeServices], Callable[P, R]],
+) -> Callable[Concatenate[Node, P], R]:
+    """Turn a method of a service into one of the node. The services exist only while it runs."""
+
+    def method(self: Node, /, *args: P.args, **options: P.kwargs) -> R:
+        return get_method(self._get_running())(*args, **options)
 
     return method
 
@@ -132,10 +116,6 @@ class Node:
             services_class, env, config, identity, credentials, make_security, self.metrics
         )
         self._running: NodeServices | None = None
-        self._started_at = 0.0
-        self._was_ready = False
-        self._reachable_until = 0.0
-        """The Trio time until which imports skip the reachability check."""
         self.node_id = identity.node_id
         self.port = 0
         """The listening port, or 0 before `run` and on a standalone node."""
@@ -164,7 +144,6 @@ class Node:
                 port = await self._env.network.bind(self._config.listen)
                 self.port = port.address.port
             self._running = self._build_services(store)
-            self._started_at = trio.current_time()
             await self._running.run(port, task_status)
         finally:
             self._running = None
@@ -192,19 +171,20 @@ class Node:
         if self._running is not None:
             await self.services.membership.leave()
 
+    def _get_running(self) -> NodeServices:
+        if self._running is None:
+            raise RuntimeError("node is not running")
+        return self._running
+
     @property
     def services(self) -> NodeContext:
         """The node's services. Available only while it is running."""
-        if self._running is None:
-            raise RuntimeError("node is not running")
-        return self._running.services
+        return self._get_running().services
 
     @property
     def subscriptions(self) -> SubscriptionManager:
         """The service that implements `follow`. Available only while the node is running."""
-        if self._running is None:
-            raise RuntimeError("node is not running")
-        return self._running.subscriptions
+        return self._get_running().subscriptions
 
     # Commands
 
@@ -252,15 +232,8 @@ class Node:
                 spool_key=spool_key,
             )
             result = await run_with_progress(progress, work)
-        warnings = list(result.warnings)
-        if trio.current_time() >= self._reachable_until:
-            if warning := await health_checks.probe_for_reachability_warning(
-                self.services, IMPORT_REACHABILITY_TIMEOUT_S
-            ):
-                warnings.append(warning)
-            else:
-                self._reachable_until = trio.current_time() + REACHABILITY_CACHE_TTL_S
-        return replace(result, warnings=tuple(warnings))
+        warning = await self.services.health.probe_for_reachability_warning()
+        return replace(result, warnings=(*result.warnings, warning)) if warning else result
 
     async def import_files(
         self,
@@ -340,163 +313,30 @@ class Node:
 
     # Cluster policy
 
-    cluster_policy = _bind(admin.describe_cluster)
-    change_cluster_policy = _bind(admin.change_policy)
-    create_invite = _bind(admin.create_invite)
-    forget = _bind(forget_members)
-    revoke = _bind(admin.revoke_invite_or_node)
-    recover = _bind(recover_cluster)
+    cluster_policy = _delegate(lambda running: running.admin.describe_policy)
+    change_cluster_policy = _delegate(lambda running: running.admin.change_policy)
+    create_invite = _delegate(lambda running: running.admin.create_invite)
+    revoke = _delegate(lambda running: running.admin.revoke)
+    forget = _delegate(lambda running: running.services.forgetter.forget)
+    recover = _delegate(lambda running: running.recovery.recover)
 
     # Status
 
-    measure_clock_offsets = _bind(health_checks.measure_clock_skews)
-    check_paths = _bind(health_checks.check_paths)
-    check_reachability = _bind(health_checks.check_reachability)
-
-    def members(self) -> tuple[MemberInfo, ...]:
-        """Return all known members, including this node, sorted by id."""
-        return tuple(
-            MemberInfo(
-                id=member.node_id.hex(),
-                name=member.name,
-                address=str(member.address),
-                state=member.state,
-                roles=tuple(sorted(member.roles)),
-                incarnation=member.incarnation,
-                protocol_min=member.protocol_min,
-                protocol_max=member.protocol_max,
-                zone=member.zone,
-                reachable=member.state == "alive",
-                invite=member.invite.hex(),
-                is_trusted=self.services.policy.trust.is_trusted(member.node_id),
-                addresses=tuple(map(str, member.addresses)),
-            )
-            for member in self.services.membership.members()
-        )
-
-    def list_problems(self) -> tuple[JoinFailure, ...]:
-        """Return warnings about join failures, duplicate keys, degraded records and conflicts."""
-        services = self.services
-        problems = list(services.membership.list_problems())
-        if services.records.is_degraded and (offline := services.records.list_offline_members()):
-            problems.append(overview.describe_degraded_records(services, offline))
-        if conflicts := overview.list_recent_conflicts(services):
-            names = [format_task_name(name.cid, name.tag) for name in conflicts]
-            listed = format_truncated_list(names, MAX_NAMES_IN_MESSAGE)
-            message = (
-                f"writes were kept under another tag, because their names had changed: {listed}"
-            )
-            hint = "export or delete them; 'gossipcache ls --all' lists them"
-            problems.append(JoinFailure(Conflict.code, message, hint))
-        return tuple(problems)
-
-    async def collect_overview(self, *, schedulers_only: bool = False) -> ClusterOverview:
-        """Return the cluster's health and the status of its members, within about a second."""
-        if self._running is None:
-            raise RuntimeError("node is not running")
-        poller = self._running.status_poller
-        return await poller.collect(self.list_problems(), schedulers_only=schedulers_only)
+    status = _delegate(lambda running: running.status.describe_node)
+    members = _delegate(lambda running: running.status.list_members)
+    wait_for_members = _delegate(lambda running: running.status.wait_for_members)
+    describe_ring = _delegate(lambda running: running.status.describe_ring)
+    list_problems = _delegate(lambda running: running.status.list_problems)
+    collect_metrics = _delegate(lambda running: running.status.collect_metrics)
+    collect_overview = _delegate(lambda running: running.status_poller.collect)
+    measure_clock_offsets = _delegate(lambda running: running.services.health.measure_clock_skews)
+    check_paths = _delegate(lambda running: running.services.health.check_paths)
+    check_reachability = _delegate(lambda running: running.services.health.check_reachability)
 
     async def wait_for_join(self, timeout_s: float) -> None:
         """Wait up to `timeout_s` for this node's attempt to join the cluster to finish."""
         with trio.move_on_after(timeout_s):
             await self.services.membership.join_attempted.wait()
-
-    async def wait_for_members(self, expect: int, timeout_s: float) -> tuple[MemberInfo, ...]:
-        """Wait until exactly `expect` members are alive, and then return the member list.
-
-        Raises `TimedOut` if that does not happen in time.
-        """
-        membership = self.services.membership
-        with trio.move_on_after(timeout_s):
-            while True:
-                seen = membership.version
-                if self._count_alive_members() == expect:
-                    return self.members()
-                await membership.wait_for_change(seen)
-        alive = format_count(self._count_alive_members(), "member is", "members are")
-        message = f"timed out after {timeout_s:.3g} s: {alive} alive, expected {expect}"
-        if problems := membership.list_problems():
-            raise TimedOut(f"{message}: {problems[0].message}", problems[0].hint)
-        raise TimedOut(
-            message, "run 'gossipcache members', and check the logs of the missing nodes"
-        )
-
-    def _count_alive_members(self) -> int:
-        return sum(member.state == "alive" for member in self.services.membership.members())
-
-    def describe_ring(self, task: TaskQuery | None) -> RingResult:
-        """Return each scheduler's share of the ring, and the record replicas of `task` if given."""
-        services = self.services
-        ring = services.membership.ring()
-        replicas = (
-            ()
-            if task is None
-            else services.members.get_record_replicas(derive_task_id(task.cid, task.tag))
-        )
-        return RingResult(
-            digest=ring.digest.hex(),
-            schedulers=tuple(
-                RingShare(node.hex(), services.members.get_name(node), share)
-                for node, share in ring.compute_ownership().items()
-            ),
-            owner=replicas[0].hex() if replicas else None,
-            replicas=tuple(node.hex() for node in replicas[1:]),
-        )
-
-    async def collect_metrics(self) -> Metrics:
-        """Refresh the gauges and return all metrics. Free disk space is NaN if it is unknown."""
-        services, metrics, config = self.services, self.metrics, self._config
-        store = services.store
-        roles = ",".join(sorted(services.membership.me.claimed_roles))
-        metrics.build_info.info({"version": __version__})
-        metrics.node_info.info(
-            {"node": self.node_id.hex(), "name": config.name, "zone": config.zone, "roles": roles}
-        )
-        metrics.tasks.set(store.catalog.task_count)
-        metrics.store_used_bytes.set(store.catalog.used_bytes)
-        metrics.store_quota_bytes.set(store.quota.limit_bytes)
-        members = Counter(member.state for member in services.membership.members())
-        for state in get_args(MemberState):
-            metrics.members.labels(state).set(members[state])
-        metrics.records_degraded.set(services.records.is_degraded)
-        metrics.records_epoch.set(services.records.epoch_counter)
-        metrics.downloads.set(services.downloads.running_count)
-        metrics.uploads.set(services.limits.slots.running_count)
-        metrics.uploads_waiting.set(services.limits.slots.waiting_count)
-        free_bytes = await overview.measure_free_disk_bytes(services)
-        metrics.disk_free_bytes.set(math.nan if free_bytes is None else free_bytes)
-        return metrics
-
-    def status(self) -> NodeStatus:
-        """Return the node's status. The `pid` field is left as 0 for the daemon to fill in."""
-        services = self.services
-        return NodeStatus(
-            id=self.node_id.hex(),
-            name=self._config.name,
-            version=__version__,
-            listen=None if self.address is None else str(self.address),
-            roles=tuple(sorted(services.membership.me.claimed_roles)),
-            members_alive=self._count_alive_members(),
-            tasks=services.store.catalog.task_count,
-            store_bytes=services.store.catalog.used_bytes,
-            quota_bytes=services.store.quota.limit_bytes,
-            uptime_s=trio.current_time() - self._started_at,
-            pid=0,
-            metrics=self.metrics.snapshot(),
-            records=services.records.record_count,
-            epoch=services.records.epoch_counter,
-            degraded=services.records.is_degraded,
-            ready=self._is_ready(),
-        )
-
-    def _is_ready(self) -> bool:
-        membership = self.services.membership
-        # A scheduler that is still waiting to found a ring is active, but has no records.
-        has_records = self.services.records.ring.number or not membership.me.is_scheduler
-        if membership.joined.is_set() and membership.ring().members and has_records:
-            self._was_ready = True
-        return self._was_ready
 
 
 @contextmanager

@@ -26,20 +26,18 @@ from gossipcache.net.connection import ConnectionLayers
 from gossipcache.net.interface import Peer
 from gossipcache.net.pool import ConnectionManager, LoopbackTransport
 from gossipcache.node.audit import AuditLog
+from gossipcache.node.cluster.admin import ClusterAdmin
 from gossipcache.node.cluster.enrollment import EnrollmentServer
-from gossipcache.node.cluster.forget import auto_forget_loop, handle_forget_request
-from gossipcache.node.cluster.health_checks import (
-    handle_clock_request,
-    handle_dial_back_datagram,
-    handle_dial_back_request,
-    handle_path_probe,
-)
-from gossipcache.node.cluster.overview import StatusPoller, handle_status_request
+from gossipcache.node.cluster.forget import ForgetService
+from gossipcache.node.cluster.health_checks import HealthChecker
+from gossipcache.node.cluster.overview import StatusPoller
 from gossipcache.node.cluster.policy_sync import PolicyService
-from gossipcache.node.cluster.recovery import handle_readmit_request
-from gossipcache.node.cluster.standby import choose_roles, toggle_standby
+from gossipcache.node.cluster.recovery import RecoveryService
+from gossipcache.node.cluster.standby import RoleSelector
+from gossipcache.node.cluster.status import StatusReporter
 from gossipcache.node.commands.delete import tombstone_repair_loop
 from gossipcache.node.commands.follow import SubscriptionManager
+from gossipcache.node.commands.import_ import import_files
 from gossipcache.node.commands.sweep import sweep_for_space, sweep_loop
 from gossipcache.node.content.availability import diagnose_stall, handle_availability_request
 from gossipcache.node.content.batcher import Batcher
@@ -48,6 +46,7 @@ from gossipcache.node.content.conflicts import (
     conflict_loop,
     handle_conflict_copy_request,
     keep_conflicts,
+    list_recent_conflicts,
 )
 from gossipcache.node.content.export_failures import ExportFailures
 from gossipcache.node.content.indexes import load_retained_members
@@ -61,14 +60,7 @@ from gossipcache.node.content.replication_queue import ReplicationQueue
 from gossipcache.node.content.spool import handle_spool_read
 from gossipcache.node.context import NodeContext
 from gossipcache.node.members import Members
-from gossipcache.protocol.messages.diagnostics import (
-    AvailabilityRequest,
-    ClockRequest,
-    DialBackDatagram,
-    DialBackRequest,
-    PathProbeRequest,
-    StatusRequest,
-)
+from gossipcache.protocol.messages.diagnostics import AvailabilityRequest, StatusRequest
 from gossipcache.protocol.messages.enrollment import ReadmitRequest, RecoveryDatagram
 from gossipcache.protocol.messages.records import ForgetRequest
 from gossipcache.protocol.messages.replication import ConfirmCopiesRequest, ConflictCopyRequest
@@ -131,7 +123,7 @@ class NodeServices:
             security,
             metrics,
             rate_limiter,
-            enrollment_handler=lambda stream: self._enrollment.serve_connection(stream),
+            enrollment_handler=lambda stream: self.enrollment.serve_connection(stream),
         )
         me = Peer(
             identity.node_id,
@@ -269,6 +261,12 @@ class NodeServices:
             downloads.on_references_changed,
         )
         background = BackgroundTasks(metrics)
+        membership, records = self._membership, self._records
+        members = Members(env, identity.node_id, membership, trust, transport)
+        audit = AuditLog(config.name)
+        forgetter = ForgetService(
+            trust, membership, members, records, audit, reconciler.confirm_references
+        )
         self.services = NodeContext(
             env=env,
             config=config,
@@ -277,8 +275,10 @@ class NodeServices:
             metrics=metrics,
             transport=transport,
             membership=self._membership,
-            members=Members(env, identity.node_id, self._membership, trust, transport),
-            audit=AuditLog(config.name),
+            members=members,
+            audit=audit,
+            health=HealthChecker(env, trust, transport, membership, members),
+            forgetter=forgetter,
             export_failures=ExportFailures(env),
             policy=policy,
             records=self._records,
@@ -291,14 +291,47 @@ class NodeServices:
             sweep_for_space=lambda: sweep_for_space(self.services),
             limits=limits,
         )
-        self._enrollment = EnrollmentServer(self.services)
+        self.admin = ClusterAdmin(env, policy, membership, members, audit)
+        self.enrollment = EnrollmentServer(
+            env, policy, membership, members, records, audit, partial(import_files, self.services)
+        )
+        self.recovery = RecoveryService(
+            env,
+            config,
+            transport,
+            policy,
+            membership,
+            members,
+            records,
+            audit,
+            background,
+            forgetter,
+        )
+        self.status = StatusReporter(
+            env,
+            config,
+            metrics,
+            trust,
+            membership,
+            members,
+            records,
+            store,
+            downloads,
+            limits,
+            partial(list_recent_conflicts, self.services),
+        )
+        self.status_poller = StatusPoller(
+            env, transport, membership, records, background, self.status
+        )
+        self._role_selector = RoleSelector(
+            config, policy, membership, members, records, lambda: self.services.is_draining
+        )
         self._credentials_changed = Wakeup()
         self._ring_join_attempted = trio.Event()
-        self._set_roles(choose_roles(self.services))
+        self._set_roles(self._role_selector.choose_roles())
         self._register_handlers()
         self._replication_queue = ReplicationQueue(self.services)
         self.subscriptions = SubscriptionManager(self.services)
-        self.status_poller = StatusPoller(self.services)
         self._last_live_members: dict[NodeId, Member] = {}
         """The live members as of the last iteration of `_watch_membership`."""
 
@@ -307,12 +340,9 @@ class NodeServices:
         register = services.transport.register_handler
         register(ConfirmCopiesRequest, partial(handle_confirm_copies, services))
         register(ConflictCopyRequest, partial(handle_conflict_copy_request, services))
-        register(ForgetRequest, partial(handle_forget_request, services))
-        register(ReadmitRequest, partial(handle_readmit_request, services))
-        register(ClockRequest, partial(handle_clock_request, services))
-        register(PathProbeRequest, handle_path_probe)
-        register(StatusRequest, partial(handle_status_request, services))
-        register(DialBackRequest, partial(handle_dial_back_request, services))
+        register(ForgetRequest, services.forgetter.handle_request)
+        register(ReadmitRequest, self.recovery.handle_readmit_request)
+        register(StatusRequest, self.status.handle_status_request)
         register(
             InlineContentRequest, partial(handle_inline_request, services, scheduler.sample_holders)
         )
@@ -321,9 +351,6 @@ class NodeServices:
         register(
             AvailabilityRequest,
             partial(handle_availability_request, services, scheduler.list_offline_holders),
-        )
-        self._membership.register_datagram_handler(
-            DialBackDatagram, partial(handle_dial_back_datagram, services)
         )
         self._membership.register_datagram_handler(RecoveryDatagram, self._policy.handle_update)
 
@@ -489,10 +516,10 @@ class NodeServices:
         while True:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._serve_current_roles)
-                while choose_roles(services) == self._roles:
+                while self._role_selector.choose_roles() == self._roles:
                     await self._credentials_changed.wait_until(None)
                 nursery.cancel_scope.cancel()
-            self._set_roles(choose_roles(services))
+            self._set_roles(self._role_selector.choose_roles())
             is_promoted = "scheduler" in self._roles
             services.audit.log_event(
                 "promoted to scheduler" if is_promoted else "scheduler stepped down"
@@ -513,12 +540,12 @@ class NodeServices:
                 keepalive = partial(
                     keepalive_loop, services.transport, self._membership, services.node_id
                 )
-                auto_forget = partial(auto_forget_loop, services)
+                auto_forget = services.forgetter.auto_forget_loop
                 nursery.start_soon(supervise, services.metrics, "keepalive loop", keepalive)
                 nursery.start_soon(supervise, services.metrics, "forget loop", auto_forget)
             await self._join_ring(nursery)
             self._ring_join_attempted.set()
-            await toggle_standby(services)
+            await self._role_selector.toggle_standby()
 
     async def _join_ring(self, nursery: trio.Nursery) -> None:
         """Join the ring once this node is a member and has synced its records.

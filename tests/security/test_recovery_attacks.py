@@ -21,8 +21,7 @@ from gossipcache.dht.membership.member import MemberProfile
 from gossipcache.errors import NotPermitted
 from gossipcache.model.config import ALL_ROLES
 from gossipcache.model.ids import Address, derive_task_id
-from gossipcache.node import wiring
-from gossipcache.node.cluster.recovery import handle_readmit_request
+from gossipcache.node.cluster.recovery import RecoveryService
 from gossipcache.protocol.messages.membership import SyncPush
 from gossipcache.protocol.messages.paxos import (
     Ballot,
@@ -37,11 +36,7 @@ from gossipcache.protocol.signing import Identity
 from tests.fakes.authority import FakeCluster
 from tests.node.cluster.test_recovery import recover
 from tests.security.scenario import SIZE, AttackScenario, run_scenario
-from tests.security.test_write_permissions import (
-    READER,
-    WRITER,
-    start_peer,
-)
+from tests.security.test_write_permissions import READER, WRITER, start_peer
 
 MAX_COUNT = 2**63 - 1
 
@@ -108,13 +103,15 @@ def test_join_keeps_credentials_when_issuer_has_retired_key() -> None:
 def test_recover_reports_member_as_peer_when_it_keeps_credentials_and_refuses(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    async def keep_and_refuse(services: Any, *args: Any) -> Any:
-        response = await handle_readmit_request(services, *args)
-        if services.config.name == "n3":
+    handle_readmit_request = RecoveryService.handle_readmit_request
+
+    async def keep_and_refuse(service: RecoveryService, *args: Any) -> Any:
+        response = await handle_readmit_request(service, *args)
+        if service.config.name == "n3":
             raise NotPermitted("refused")
         return response
 
-    monkeypatch.setattr(wiring, "handle_readmit_request", keep_and_refuse)
+    monkeypatch.setattr(RecoveryService, "handle_readmit_request", keep_and_refuse)
 
     async def test(cluster: AttackScenario) -> None:
         world = cluster.world

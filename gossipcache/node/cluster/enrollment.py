@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass, field
 from typing import Any
 
 import trio
@@ -13,6 +15,8 @@ from gossipcache.auth.invites import (
     verify_invite_claims,
 )
 from gossipcache.auth.trust import NodeClaims, hash_root_certificate
+from gossipcache.dht.membership.service import MembershipService
+from gossipcache.dht.records.client import RecordClient
 from gossipcache.errors import (
     Busy,
     Conflict,
@@ -24,9 +28,10 @@ from gossipcache.errors import (
 )
 from gossipcache.model.config import ALL_ROLES
 from gossipcache.model.ids import INVITE_USE_PREFIX, NodeId, derive_task_id
-from gossipcache.node.cluster.admin import seed_addresses
-from gossipcache.node.commands.import_ import import_files
-from gossipcache.node.context import NodeContext
+from gossipcache.model.results import BatchItemResult
+from gossipcache.node.audit import AuditLog
+from gossipcache.node.cluster.policy_sync import PolicyService
+from gossipcache.node.members import Members
 from gossipcache.protocol.codec import Message, decode, encode
 from gossipcache.protocol.messages.enrollment import (
     JOIN_DOMAIN,
@@ -41,7 +46,7 @@ from gossipcache.protocol.messages.enrollment import (
 from gossipcache.protocol.messages.rpc import HandshakeRefusal
 from gossipcache.protocol.signing import Signed, verify
 from gossipcache.requests import ImportRequest
-from gossipcache.system.env import ByteStream
+from gossipcache.system.env import ByteStream, Env
 from gossipcache.system.rate_limit import TokenBucket
 
 _REQUEST_TYPES: Any = RootCertificateRequest | EnrollmentRequest
@@ -54,15 +59,23 @@ USE_RECORD_MARGIN_S = 3600.0
 """How long the uses of an invite are recorded after its expiry, in case clocks disagree."""
 
 
+@dataclass
 class EnrollmentServer:
     """The server side of enrollment, which runs on connections without a client certificate."""
 
-    def __init__(self, services: NodeContext) -> None:
-        self._services = services
-        self._pending_schedulers: dict[NodeId, float] = {}
-        """Enrollment times of new schedulers, so that concurrent joins cannot exceed the limit."""
-        self._rate_limiters: dict[bytes, TokenBucket] = {}
-        """Keyed by invite ID. Growth is bounded, because only trusted members sign invites."""
+    env: Env
+    policy: PolicyService
+    membership: MembershipService
+    members: Members
+    records: RecordClient
+    audit: AuditLog
+    import_files: Callable[
+        [Sequence[ImportRequest], Sequence[bytes]], Awaitable[Sequence[BatchItemResult]]
+    ]
+    _pending_schedulers: dict[NodeId, float] = field(default_factory=dict)
+    """Enrollment times of new schedulers, so that concurrent joins cannot exceed the limit."""
+    _rate_limiters: dict[bytes, TokenBucket] = field(default_factory=dict)
+    """Keyed by invite ID. Growth is bounded, because only trusted members sign invites."""
 
     async def serve_connection(self, stream: ByteStream) -> None:
         """Handle a limited number of requests from one joining node."""
@@ -81,7 +94,7 @@ class EnrollmentServer:
             await stream.send_all(len(data).to_bytes(LENGTH_PREFIX_BYTES) + data)
 
     async def _handle_request(self, request: RootCertificateRequest | EnrollmentRequest) -> Message:
-        credentials = self._services.policy.credentials
+        credentials = self.policy.credentials
         if credentials is None:
             raise NotPermitted("the contacted node is not in a cluster")
         if isinstance(request, RootCertificateRequest):
@@ -90,15 +103,13 @@ class EnrollmentServer:
         return await self._enroll(request.request, hash_root_certificate(credentials.root))
 
     async def _enroll(self, signed: Signed, own_root_hash: bytes) -> EnrollmentResponse:
-        authority, trust = self._services.policy.authority, self._services.policy.trust
+        authority, trust = self.policy.authority, self.policy.trust
         request = decode(verify(signed, JOIN_DOMAIN), EnrollmentClaim)
         if request.root_hash != own_root_hash:
             raise IntegrityError("enrollment request is for a different cluster")
         policy = trust.policy
         assert policy is not None
-        token = verify_invite_claims(
-            request.token, authority.signing_key, self._services.env.wall_time()
-        )
+        token = verify_invite_claims(request.token, authority.signing_key, self.env.wall_time())
         if policy.admission == "closed":
             raise NotPermitted("the cluster is closed to new nodes (admission = closed)")
         if signed.signer in policy.revoked_nodes:
@@ -112,7 +123,7 @@ class EnrollmentServer:
             # Rejected attempts are not charged, or retrying nodes would lock each other out.
             raise Busy("too many nodes are joining with this invite token")
         limiter.consume(1.0, trio.current_time())
-        await record_invite_use(self._services, token, signed.signer)
+        await self.record_invite_use(token, signed.signer)
         is_volunteer = token.role == InviteRole.AUTO
         is_trusted = token.role != InviteRole.PEER
         is_standby = is_volunteer and not self._is_scheduler_needed(signed.signer)
@@ -123,11 +134,11 @@ class EnrollmentServer:
         signed_keys, signed_policy = trust.signed_keys, trust.signed_policy
         assert signed_keys is not None
         assert signed_policy is not None
-        credentials = await self._services.env.workers.run(
+        credentials = await self.env.workers.run(
             lambda: authority.issue_credentials(signed.key, claims, signed_keys, signed_policy)
         )
         fields = {"admitted": signed.signer, "invite": token.invite, "trusted": is_trusted}
-        self._services.audit.log_event("node admitted", **fields)
+        self.audit.log_event("node admitted", **fields)
         return EnrollmentResponse(
             credentials=credentials,
             members=self._list_seeds(),
@@ -136,7 +147,7 @@ class EnrollmentServer:
         )
 
     def _list_seeds(self) -> tuple[str, ...]:
-        return tuple(map(str, seed_addresses(self._services)))
+        return tuple(map(str, self.members.list_seed_addresses()))
 
     def _is_scheduler_needed(self, node: NodeId) -> bool:
         pending = {
@@ -144,37 +155,39 @@ class EnrollmentServer:
             for scheduler, enrolled_at in self._pending_schedulers.items()
             if trio.current_time() < enrolled_at + PENDING_SCHEDULER_TTL_S
         }
-        known = {*self._services.membership.schedulers(), *pending}
+        known = {*self.membership.schedulers(), *pending}
         return node in known or len(known) < WANTED_SCHEDULERS
 
+    async def record_invite_use(self, token: InviteClaims, node: NodeId) -> None:
+        """Count `node` against the invite's limit. A node that joins again is counted once.
 
-async def record_invite_use(services: NodeContext, token: InviteClaims, node: NodeId) -> None:
-    """Take one of an invite's uses for `node`, unless it has one. Raises if none is left.
-
-    Each use is a task that is created conditionally, so concurrent joins cannot share one.
-    """
-    if token.max_uses is None:
-        return
-    cid, metadata = INVITE_USE_PREFIX + token.invite.hex(), (("node", node.hex()),)
-    tags = {derive_task_id(cid, str(use)): str(use) for use in range(token.max_uses)}
-    for task_id, record in (await services.records.read_many(list(tags))).items():
-        if (used := services.get_live_manifest(record)) is not None:
+        Each use is a task that is created conditionally, so concurrent joins cannot share one.
+        Raises `NotPermitted` if no use is left.
+        """
+        if token.max_uses is None:
+            return
+        cid, metadata = INVITE_USE_PREFIX + token.invite.hex(), (("node", node.hex()),)
+        tags = {derive_task_id(cid, str(use)): str(use) for use in range(token.max_uses)}
+        for task_id, record in (await self.records.read_many(list(tags))).items():
+            used = None if record is None else record.get_live_manifest(self.records.clock.now())
+            if used is None:
+                continue
             if used.manifest.metadata == metadata:
                 return
             del tags[task_id]
-    ttl_s = None
-    if token.expires_at is not None:
-        ttl_s = token.expires_at - services.env.wall_time() + USE_RECORD_MARGIN_S
-    for tag in services.env.rng.sample(list(tags.values()), len(tags)):
-        request = ImportRequest(
-            None, cid, tag, ttl_s, copies=2, no_wait=True, if_digest="none", metadata=metadata
-        )
-        (outcome,) = await import_files(services, [request], [node])
-        if not isinstance(outcome, GossipcacheError):
-            return
-        if not isinstance(outcome, Conflict):
-            raise outcome
-    raise NotPermitted("the invite token has no uses left")
+        ttl_s = None
+        if token.expires_at is not None:
+            ttl_s = token.expires_at - self.env.wall_time() + USE_RECORD_MARGIN_S
+        for tag in self.env.rng.sample(list(tags.values()), len(tags)):
+            request = ImportRequest(
+                None, cid, tag, ttl_s, copies=2, no_wait=True, if_digest="none", metadata=metadata
+            )
+            (outcome,) = await self.import_files([request], [node])
+            if not isinstance(outcome, GossipcacheError):
+                return
+            if not isinstance(outcome, Conflict):
+                raise outcome
+        raise NotPermitted("the invite token has no uses left")
 
 
 async def _receive_request(stream: ByteStream) -> RootCertificateRequest | EnrollmentRequest | None:

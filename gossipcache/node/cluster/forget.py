@@ -3,17 +3,21 @@
 from __future__ import annotations
 
 import shlex
-from collections.abc import Collection, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
+from dataclasses import dataclass
 
 import trio
 
+from gossipcache.auth.trust import TrustStore
+from gossipcache.dht.membership.service import MembershipService
+from gossipcache.dht.records.client import RecordClient
 from gossipcache.errors import Conflict, NotPermitted, QuorumLost, TimedOut
 from gossipcache.model.ids import NodeId
 from gossipcache.model.results import ForgetResult, NamedNode
 from gossipcache.model.timeouts import RPC_RETRY_INTERVAL_S, RPC_TIMEOUT_S
 from gossipcache.net.interface import Peer
-from gossipcache.node.cluster.admin import resolve_node_id
-from gossipcache.node.context import NodeContext
+from gossipcache.node.audit import AuditLog
+from gossipcache.node.members import Members
 from gossipcache.protocol.messages.records import ForgetRequest, ForgetResponse
 
 RECOVERY_TIMEOUT_S = 60.0
@@ -22,110 +26,118 @@ REPLAY_TIMEOUT_S = 10.0
 AUTO_FORGET_INTERVAL_S = 5.0
 
 
-async def forget_members(services: NodeContext, names: Sequence[str]) -> ForgetResult:
-    """Forget the members with these names or IDs, and wait until no record is degraded.
+@dataclass
+class ForgetService:
+    """Tells the members to forget machines, and forgets those that others report."""
 
-    If a quorum needs them, the remaining schedulers start a new epoch from the records they have.
+    trust: TrustStore
+    membership: MembershipService
+    members: Members
+    records: RecordClient
+    audit: AuditLog
+    confirm_references: Callable[[], Awaitable[object]]
+    """Replays the local references that the records have lost."""
 
-    Raises:
-        NotPermitted: This node is not a scheduler.
-        NotFound: A name matches no member, or several.
-        Conflict: One of the members is online.
-        QuorumLost: The records also need other offline schedulers. Nothing was changed.
-        TimedOut: The remaining schedulers are still copying records.
-    """
-    membership = services.membership
-    if not membership.me.is_scheduler:
-        raise NotPermitted(
-            "cannot forget members: this node is not a scheduler",
-            "run the command on a scheduler; 'gossipcache members' lists them",
-        )
-    nodes = {resolve_node_id(services, name): name for name in names}
-    with trio.move_on_after(RECOVERY_TIMEOUT_S):
-        while any(m.state == "suspect" and m.node_id in nodes for m in membership.members()):
-            await membership.wait_for_change(membership.version)
-    if online := [name for node, name in nodes.items() if membership.is_alive(node)]:
-        raise Conflict(
-            f"cannot forget {', '.join(online)}: still online",
-            "run 'gossipcache node drain' on a machine to remove it safely",
-        )
-    _check_no_other_offline_member(services, nodes)
-    named = tuple(NamedNode(node.hex(), services.members.get_name(node)) for node in nodes)
-    services.audit.log_event("members forgotten", members=",".join(names))
-    await forget_and_wait(services, nodes)
-    return ForgetResult(named, services.records.epoch_counter)
+    async def forget(self, names: Sequence[str]) -> ForgetResult:
+        """Forget the members with these names or IDs, and wait until no record is degraded.
 
+        If a quorum needs them, the remaining schedulers start a new epoch from their own records.
 
-async def forget_and_wait(services: NodeContext, nodes: Collection[NodeId]) -> None:
-    """Have every member forget `nodes`, and wait until the records are complete again."""
-    records, request = services.records, ForgetRequest(nodes=tuple(nodes))
-    await broadcast_forget(services, nodes)
-    with trio.move_on_after(RECOVERY_TIMEOUT_S):
-        # A scheduler that misses the request, or restarts, may be the one that has to act on it.
-        while records.is_degraded or any(node in nodes for node in records.list_offline_members()):
-            await trio.sleep(RPC_RETRY_INTERVAL_S)
-            schedulers = services.membership.schedulers()
-            await services.members.request_all(schedulers, request, ForgetResponse, RPC_TIMEOUT_S)
-        await broadcast_forget(services, nodes, replays=True)
-        return
-    raise TimedOut(
-        "forgot the members, but the remaining schedulers are still copying records",
-        "run 'gossipcache doctor' to check on them",
-    )
+        Raises:
+            NotPermitted: This node is not a scheduler.
+            NotFound: A name matches no member, or several.
+            Conflict: One of the members is online.
+            QuorumLost: The records also need other offline schedulers. Nothing was changed.
+            TimedOut: The remaining schedulers are still copying records.
+        """
+        membership = self.membership
+        if not membership.me.is_scheduler:
+            raise NotPermitted(
+                "cannot forget members: this node is not a scheduler",
+                "run the command on a scheduler; 'gossipcache members' lists them",
+            )
+        nodes = {self.members.resolve_node_id(name): name for name in names}
+        with trio.move_on_after(RECOVERY_TIMEOUT_S):
+            while any(
+                member.state == "suspect" and member.node_id in nodes
+                for member in membership.members()
+            ):
+                await membership.wait_for_change(membership.version)
+        online = [name for node, name in nodes.items() if membership.is_alive(node)]
+        if online:
+            raise Conflict(
+                f"cannot forget {', '.join(online)}: still online",
+                "run 'gossipcache node drain' on a machine to remove it safely",
+            )
+        self._check_no_other_offline_member(nodes)
+        named = tuple(NamedNode(node.hex(), self.members.get_name(node)) for node in nodes)
+        self.audit.log_event("members forgotten", members=",".join(names))
+        await self.forget_and_wait(nodes)
+        return ForgetResult(named, self.records.epoch_counter)
 
-
-async def broadcast_forget(
-    services: NodeContext, nodes: Collection[NodeId], *, replays: bool = False
-) -> None:
-    members = [services.node_id, *services.members.list_other_alive()]
-    request = ForgetRequest(nodes=tuple(nodes), replays=replays)
-    timeout_s = REPLAY_TIMEOUT_S if replays else RPC_TIMEOUT_S
-    await services.members.request_all(members, request, ForgetResponse, timeout_s)
-
-
-async def auto_forget_loop(services: NodeContext) -> None:
-    """Forget the offline schedulers that the ring needs, once the setting `forget_after` allows.
-
-    Only a majority of the ring may do so, or both sides of a partition would start an epoch.
-    """
-    records, offline_since = services.records, dict[NodeId, float]()
-    while True:
-        await trio.sleep(AUTO_FORGET_INTERVAL_S)
-        now, policy = trio.current_time(), services.policy.trust.policy
-        offline_since = {
-            node: offline_since.get(node, now) for node in records.list_offline_members()
-        }
-        if not (offline_since and policy and policy.forget_after_s):
-            continue
-        ring = records.ring.members
-        has_majority = 2 * sum(node not in offline_since for node in ring) > len(ring)
-        if has_majority and now >= max(offline_since.values()) + policy.forget_after_s:
-            names = ",".join(map(services.members.get_name, offline_since))
-            services.audit.log_event("members forgotten", members=names)
-            await broadcast_forget(services, offline_since)
-
-
-def _check_no_other_offline_member(services: NodeContext, nodes: dict[NodeId, str]) -> None:
-    others = [
-        services.members.get_name(node)
-        for node in services.records.list_offline_members()
-        if node not in nodes and not services.membership.is_forgotten(node)
-    ]
-    if others and nodes.keys() & services.records.list_offline_members():
-        arguments = shlex.join([*nodes.values(), *others])
-        raise QuorumLost(
-            f"cannot forget {', '.join(nodes.values())}: the records are also on"
-            f" {', '.join(others)}, which must be online",
-            f"start them, or run 'gossipcache cluster forget {arguments}'",
+    async def forget_and_wait(self, nodes: Collection[NodeId]) -> None:
+        """Have every member forget `nodes`, and wait until the records are complete again."""
+        records, request = self.records, ForgetRequest(nodes=tuple(nodes))
+        await self.broadcast(nodes)
+        with trio.move_on_after(RECOVERY_TIMEOUT_S):
+            # A scheduler that misses the request, or restarts, may be the one that must act on it.
+            while records.is_degraded or set(nodes) & set(records.list_offline_members()):
+                await trio.sleep(RPC_RETRY_INTERVAL_S)
+                schedulers = self.membership.schedulers()
+                await self.members.request_all(schedulers, request, ForgetResponse, RPC_TIMEOUT_S)
+            await self.broadcast(nodes, replays=True)
+            return
+        raise TimedOut(
+            "forgot the members, but the remaining schedulers are still copying records",
+            "run 'gossipcache doctor' to check on them",
         )
 
+    async def broadcast(self, nodes: Collection[NodeId], *, replays: bool = False) -> None:
+        members = [self.members.node_id, *self.members.list_other_alive()]
+        request = ForgetRequest(nodes=tuple(nodes), replays=replays)
+        timeout_s = REPLAY_TIMEOUT_S if replays else RPC_TIMEOUT_S
+        await self.members.request_all(members, request, ForgetResponse, timeout_s)
 
-async def handle_forget_request(
-    services: NodeContext, peer: Peer, request: ForgetRequest
-) -> ForgetResponse:
-    if "scheduler" not in peer.roles and request.nodes != (peer.node_id,):
-        raise NotPermitted("only schedulers may forget other members")
-    services.membership.forget(map(NodeId, request.nodes))
-    if request.replays and "scheduler" in peer.roles:
-        await services.reconciler.confirm_references()
-    return ForgetResponse()
+    async def auto_forget_loop(self) -> None:
+        """Forget the offline schedulers that the ring needs, once `forget_after` allows.
+
+        Only a majority of the ring may do so, or both sides of a partition would start an epoch.
+        """
+        records, offline_since = self.records, dict[NodeId, float]()
+        while True:
+            await trio.sleep(AUTO_FORGET_INTERVAL_S)
+            now, policy = trio.current_time(), self.trust.policy
+            offline_since = {
+                node: offline_since.get(node, now) for node in records.list_offline_members()
+            }
+            if not (offline_since and policy and policy.forget_after_s):
+                continue
+            ring = records.ring.members
+            has_majority = 2 * sum(node not in offline_since for node in ring) > len(ring)
+            if has_majority and now >= max(offline_since.values()) + policy.forget_after_s:
+                names = ",".join(map(self.members.get_name, offline_since))
+                self.audit.log_event("members forgotten", members=names)
+                await self.broadcast(offline_since)
+
+    def _check_no_other_offline_member(self, nodes: dict[NodeId, str]) -> None:
+        offline = self.records.list_offline_members()
+        others = [
+            self.members.get_name(node)
+            for node in offline
+            if node not in nodes and not self.membership.is_forgotten(node)
+        ]
+        if others and nodes.keys() & offline:
+            arguments = shlex.join([*nodes.values(), *others])
+            raise QuorumLost(
+                f"cannot forget {', '.join(nodes.values())}: the records are also on"
+                f" {', '.join(others)}, which must be online",
+                f"start them, or run 'gossipcache cluster forget {arguments}'",
+            )
+
+    async def handle_request(self, peer: Peer, request: ForgetRequest) -> ForgetResponse:
+        if "scheduler" not in peer.roles and request.nodes != (peer.node_id,):
+            raise NotPermitted("only schedulers may forget other members")
+        self.membership.forget(map(NodeId, request.nodes))
+        if request.replays and "scheduler" in peer.roles:
+            await self.confirm_references()
+        return ForgetResponse()

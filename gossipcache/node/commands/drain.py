@@ -15,7 +15,6 @@ from gossipcache.model.ids import NodeId, TaskId, format_task_name
 from gossipcache.model.results import DrainResult, UnreplicatedTask, UnreplicatedTasks
 from gossipcache.model.timeouts import RPC_TIMEOUT_S
 from gossipcache.model.units import MAX_NAMES_IN_MESSAGE, format_truncated_list
-from gossipcache.node.cluster.forget import broadcast_forget
 from gossipcache.node.content.confirmations import (
     CopyCheck,
     ask_holders,
@@ -79,7 +78,7 @@ async def drain(
         with suppress(*ignored):
             await _hand_off_records(services)
         if leave:
-            await broadcast_forget(services, [services.node_id])
+            await services.forgetter.broadcast([services.node_id])
         return result
     except BaseException:
         services.drain_lock.release()

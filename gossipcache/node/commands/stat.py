@@ -36,7 +36,6 @@ from gossipcache.model.timeouts import (
     RPC_TIMEOUT_S,
 )
 from gossipcache.model.warnings import STALE_READ_WARNING
-from gossipcache.node.cluster.health_checks import measure_clock_skew
 from gossipcache.node.content.availability import (
     ANNOUNCE_DELAY_S,
     UnavailableCopy,
@@ -202,7 +201,7 @@ async def _probe_holders(
 
     async def probe(node: NodeId) -> None:
         try:
-            await measure_clock_skew(services, node, force_dial=True)
+            await services.health.measure_clock_skew(node, force_dial=True)
         except NodeUnreachable:
             faults[node] = "unreachable"
             return
@@ -493,7 +492,7 @@ async def diagnose_availability(services: NodeContext, query: TaskQuery) -> Task
     async def probe(node: NodeId) -> ProbedNode:
         member, failure = services.membership.get_member(node), ""
         try:
-            await measure_clock_skew(services, node)
+            await services.health.measure_clock_skew(node)
         except GossipcacheError as error:
             failure = error.message
         address = "" if member is None else str(member.address)

@@ -31,7 +31,6 @@ from gossipcache.model.ids import (
 from gossipcache.model.timeouts import RECORD_TIMEOUT_S, RPC_RETRY_INTERVAL_S, RPC_TIMEOUT_S
 from gossipcache.model.units import format_count, format_time
 from gossipcache.net.interface import Peer
-from gossipcache.node.cluster.health_checks import measure_clock_skew
 from gossipcache.node.content.relay import request_relay_copy
 from gossipcache.node.context import NodeContext
 from gossipcache.protocol.manifest import SignedManifest
@@ -455,7 +454,7 @@ async def _probe_holder(
     if cause is not None:
         return UnavailableCopy(holder, _CAUSES[cause])
     try:
-        await measure_clock_skew(services, node, force_dial=True)
+        await services.health.measure_clock_skew(node, force_dial=True)
     except NodeUnreachable:
         return UnavailableCopy(holder, _CAUSES["unreachable"])
     except GossipcacheError:

@@ -26,10 +26,18 @@ from gossipcache.protocol.messages.replication import ConflictCopyRequest, Confl
 from gossipcache.transfer.store.rows import Reference
 
 CONFLICT_TAG_PREFIX = "conflict-"
+CONFLICT_NOTICE_DURATION_S = 3600.0
+"""How long a node reports a conflict copy."""
 TAG_HASH_BYTES = 6
 MIN_RETRY_INTERVAL_S, MAX_RETRY_INTERVAL_S = 5.0, 300.0
 
 _log = logging.getLogger(__name__)
+
+
+def list_recent_conflicts(services: NodeContext) -> list[TaskName]:
+    """Return the conflict copies that this node has recently created, oldest first."""
+    since = trio.current_time() - CONFLICT_NOTICE_DURATION_S
+    return [name for at, name in services.recent_conflicts if at > since]
 
 
 async def conflict_loop(services: NodeContext) -> None:

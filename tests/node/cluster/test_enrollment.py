@@ -5,25 +5,20 @@ from __future__ import annotations
 import dataclasses
 from functools import partial
 from types import SimpleNamespace
-from typing import Any, cast
+from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import trio
 from trio.testing import MockClock
 
-from gossipcache.auth.invites import (
-    InviteClaims,
-    InviteRole,
-    sign_invite_claims,
-)
+from gossipcache.auth.invites import InviteClaims, InviteRole, sign_invite_claims
 from gossipcache.auth.trust import hash_root_certificate, load_trust_store
 from gossipcache.errors import NotPermitted, QuorumLost
 from gossipcache.model.ids import Address, NodeId
-from gossipcache.node.cluster.enrollment import (
-    PENDING_SCHEDULER_TTL_S,
-    EnrollmentServer,
-    record_invite_use,
-)
+from gossipcache.node.audit import AuditLog
+from gossipcache.node.cluster.enrollment import PENDING_SCHEDULER_TTL_S, EnrollmentServer
+from gossipcache.node.members import Members
 from gossipcache.protocol.codec import Message, decode, encode
 from gossipcache.protocol.messages.enrollment import (
     JOIN_DOMAIN,
@@ -36,7 +31,6 @@ from gossipcache.protocol.messages.enrollment import (
 from gossipcache.protocol.messages.rpc import HandshakeRefusal
 from gossipcache.protocol.signing import Identity
 from gossipcache.system.concurrency import map_concurrent, result_or_error
-from gossipcache.system.metrics import Metrics
 from gossipcache.system.real_env import create_real_env
 from tests.fakes.authority import FakeCluster
 from tests.net.memory import stream_pair
@@ -57,18 +51,12 @@ def make_server(schedulers: int = 1, **settings: Any) -> EnrollmentServer:
     trust = load_trust_store(credentials)
     trust.verify_claims(identity.node_id, credentials.admission)
     known = [Identity(bytes((number,)) * 32).node_id for number in range(schedulers)]
-    services = SimpleNamespace(
-        node_id=identity.node_id,
-        config=SimpleNamespace(name="scheduler"),
-        env=dataclasses.replace(create_real_env(), wall_time=lambda: NOW),
-        metrics=Metrics(),
-        policy=SimpleNamespace(credentials=credentials, trust=trust, authority=CLUSTER.authority),
-        membership=SimpleNamespace(
-            schedulers=known.copy, me=SimpleNamespace(addresses=[Address("10.0.0.1", 1)])
-        ),
-        other_alive_members=list,
-    )
-    return EnrollmentServer(cast(Any, services))
+    env = dataclasses.replace(create_real_env(), wall_time=lambda: NOW)
+    policy: Any = SimpleNamespace(credentials=credentials, trust=trust, authority=CLUSTER.authority)
+    me = SimpleNamespace(addresses=[Address("10.0.0.1", 1)])
+    membership = Mock(schedulers=known.copy, members=tuple, me=me)
+    members = Members(env, identity.node_id, membership, trust, Mock())
+    return EnrollmentServer(env, policy, membership, members, Mock(), AuditLog("scheduler"), Mock())
 
 
 async def send_request(server: EnrollmentServer, message: Message) -> Any:
@@ -188,8 +176,9 @@ async def use_invite(world: SimCluster, number: int) -> object:
     """Take one of an invite's three uses for joining node `number`, and return any error."""
     claims, node = InviteClaims(b"12345", InviteRole.PEER, max_uses=3), NodeId(bytes([number]) * 16)
     name = world.running_names()[number % len(world.running_names())]
+    record_use = world.node(name)._get_running().enrollment.record_invite_use
     return await world.run_on_node(
-        name, lambda it: result_or_error(partial(record_invite_use, it.services, claims, node))
+        name, lambda _: result_or_error(partial(record_use, claims, node))
     )
 
 

@@ -11,10 +11,8 @@ from gossipcache.errors import GossipcacheError, TaskNotFound, TimedOut
 from gossipcache.model.config import TransferConfig
 from gossipcache.model.ids import NodeId
 from gossipcache.model.results import ClockOffset
-from gossipcache.node.cluster.health_checks import measure_clock_skew
-from gossipcache.node.commands import stat as stat_command
+from gossipcache.node.cluster.health_checks import HealthChecker
 from gossipcache.node.content import availability
-from gossipcache.node.context import NodeContext
 from gossipcache.requests import TaskQuery
 from gossipcache.schedule.client import HolderInfo
 from sim.faults import AnyFault
@@ -23,10 +21,7 @@ from sim.faults.disk import ReadError
 from sim.faults.injection.injector import FaultInjector
 from sim.faults.network import Isolation, StreamsBlocked
 from sim.faults.process import Kill, Pause
-from tests.node.content.helpers import (
-    flip_bit,
-    get_current,
-)
+from tests.node.content.helpers import flip_bit, get_current
 from tests.node.harness import (
     PIECE_BYTES,
     SimCluster,
@@ -326,16 +321,17 @@ def test_stat_marks_crashed_holder_unreachable() -> None:
 
 def test_stat_skips_probe_of_recently_seen_holder(monkeypatch: pytest.MonkeyPatch) -> None:
     probed: list[NodeId] = []
+    measure_clock_skew = HealthChecker.measure_clock_skew
 
     async def count(
-        services: NodeContext, node: NodeId, *, force_dial: bool = False
+        health: HealthChecker, node: NodeId, *, force_dial: bool = False
     ) -> ClockOffset:
         probed.append(node)
-        return await measure_clock_skew(services, node, force_dial=force_dial)
+        return await measure_clock_skew(health, node, force_dial=force_dial)
 
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
-        monkeypatch.setattr(stat_command, "measure_clock_skew", count)
+        monkeypatch.setattr(HealthChecker, "measure_clock_skew", count)
         await world.stat("n1", "report")
         probed.clear()
         for _ in range(5):

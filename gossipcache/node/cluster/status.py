@@ -1,0 +1,241 @@
+"""Report this node's state, and its view of the members and the ring."""
+
+from __future__ import annotations
+
+import math
+import shlex
+from collections import Counter
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from typing import get_args
+
+import trio
+
+from gossipcache.auth.trust import TrustStore
+from gossipcache.dht.membership.service import MembershipService
+from gossipcache.dht.records.client import RecordClient
+from gossipcache.errors import Conflict, QuorumLost, TimedOut
+from gossipcache.model.config import NodeConfig
+from gossipcache.model.ids import NodeId, derive_task_id, format_task_name
+from gossipcache.model.results import JoinFailure, MemberInfo, NodeStatus, RingResult, RingShare
+from gossipcache.model.units import MAX_NAMES_IN_MESSAGE, format_count, format_truncated_list
+from gossipcache.model.version import __version__
+from gossipcache.net.interface import Peer
+from gossipcache.node.members import Members
+from gossipcache.protocol.messages.diagnostics import (
+    MAX_LISTED_CONFLICTS,
+    MAX_OFFLINE_SCHEDULERS,
+    MirrorCounts,
+    PatchCounts,
+    StatusRequest,
+    StatusResponse,
+)
+from gossipcache.protocol.messages.membership import MemberState
+from gossipcache.protocol.messages.records import TaskName
+from gossipcache.requests import TaskQuery
+from gossipcache.system.env import Env
+from gossipcache.system.metrics import Metrics
+from gossipcache.transfer.download.manager import DownloadManager
+from gossipcache.transfer.limits import TransferLimits
+from gossipcache.transfer.store.store import Store
+
+
+@dataclass
+class StatusReporter:
+    """Describes this node to its users, to Prometheus and to the other members."""
+
+    env: Env
+    config: NodeConfig
+    metrics: Metrics
+    trust: TrustStore
+    membership: MembershipService
+    members: Members
+    records: RecordClient
+    store: Store
+    downloads: DownloadManager
+    limits: TransferLimits
+    list_recent_conflicts: Callable[[], list[TaskName]]
+    _started_at: float = field(default_factory=trio.current_time)
+    _was_ready: bool = False
+
+    def list_members(self) -> tuple[MemberInfo, ...]:
+        """Return all known members, including this node, sorted by id."""
+        return tuple(
+            MemberInfo(
+                id=member.node_id.hex(),
+                name=member.name,
+                address=str(member.address),
+                state=member.state,
+                roles=tuple(sorted(member.roles)),
+                incarnation=member.incarnation,
+                protocol_min=member.protocol_min,
+                protocol_max=member.protocol_max,
+                zone=member.zone,
+                reachable=member.state == "alive",
+                invite=member.invite.hex(),
+                is_trusted=self.trust.is_trusted(member.node_id),
+                addresses=tuple(map(str, member.addresses)),
+            )
+            for member in self.membership.members()
+        )
+
+    def list_problems(self) -> tuple[JoinFailure, ...]:
+        """Return warnings about join failures, duplicate keys, degraded records and conflicts."""
+        problems = list(self.membership.list_problems())
+        offline = self.records.list_offline_members()
+        if offline and self.records.is_degraded:
+            problems.append(self.describe_degraded_records(offline))
+        conflicts = self.list_recent_conflicts()
+        if conflicts:
+            names = [format_task_name(name.cid, name.tag) for name in conflicts]
+            listed = format_truncated_list(names, MAX_NAMES_IN_MESSAGE)
+            message = (
+                f"writes were kept under another tag, because their names had changed: {listed}"
+            )
+            hint = "export or delete them; 'gossipcache ls --all' lists them"
+            problems.append(JoinFailure(Conflict.code, message, hint))
+        return tuple(problems)
+
+    def describe_degraded_records(self, offline: Sequence[NodeId]) -> JoinFailure:
+        """Return the warning that records have no quorum without the `offline` schedulers."""
+        names = [self.members.get_name(node) for node in offline]
+        return JoinFailure(
+            QuorumLost.code,
+            "some records have no quorum, so reads may be stale and writes provisional:"
+            f" schedulers offline: {', '.join(names)}",
+            f"start them, or run 'gossipcache cluster forget {shlex.join(names)}'",
+        )
+
+    async def wait_for_members(self, expect: int, timeout_s: float) -> tuple[MemberInfo, ...]:
+        """Wait until exactly `expect` members are alive, and then return the member list.
+
+        Raises `TimedOut` if that does not happen in time.
+        """
+        membership = self.membership
+        with trio.move_on_after(timeout_s):
+            while True:
+                seen = membership.version
+                if self._count_alive_members() == expect:
+                    return self.list_members()
+                await membership.wait_for_change(seen)
+        alive = format_count(self._count_alive_members(), "member is", "members are")
+        message = f"timed out after {timeout_s:.3g} s: {alive} alive, expected {expect}"
+        problems = membership.list_problems()
+        if problems:
+            raise TimedOut(f"{message}: {problems[0].message}", problems[0].hint)
+        raise TimedOut(
+            message, "run 'gossipcache members', and check the logs of the missing nodes"
+        )
+
+    def _count_alive_members(self) -> int:
+        return sum(member.state == "alive" for member in self.membership.members())
+
+    def describe_ring(self, task: TaskQuery | None) -> RingResult:
+        """Return each scheduler's share of the ring, and the record replicas of `task` if given."""
+        ring = self.membership.ring()
+        replicas: tuple[NodeId, ...] = ()
+        if task is not None:
+            replicas = ring.replicas(derive_task_id(task.cid, task.tag))
+        return RingResult(
+            digest=ring.digest.hex(),
+            schedulers=tuple(
+                RingShare(node.hex(), self.members.get_name(node), share)
+                for node, share in ring.compute_ownership().items()
+            ),
+            owner=replicas[0].hex() if replicas else None,
+            replicas=tuple(node.hex() for node in replicas[1:]),
+        )
+
+    async def collect_metrics(self) -> Metrics:
+        """Refresh the gauges and return all metrics. Free disk space is NaN if it is unknown."""
+        metrics, config, store = self.metrics, self.config, self.store
+        roles = ",".join(sorted(self.membership.me.claimed_roles))
+        metrics.build_info.info({"version": __version__})
+        metrics.node_info.info(
+            {
+                "node": self.members.node_id.hex(),
+                "name": config.name,
+                "zone": config.zone,
+                "roles": roles,
+            }
+        )
+        metrics.tasks.set(store.catalog.task_count)
+        metrics.store_used_bytes.set(store.catalog.used_bytes)
+        metrics.store_quota_bytes.set(store.quota.limit_bytes)
+        members = Counter(member.state for member in self.membership.members())
+        for state in get_args(MemberState):
+            metrics.members.labels(state).set(members[state])
+        metrics.records_degraded.set(self.records.is_degraded)
+        metrics.records_epoch.set(self.records.epoch_counter)
+        metrics.downloads.set(self.downloads.running_count)
+        metrics.uploads.set(self.limits.slots.running_count)
+        metrics.uploads_waiting.set(self.limits.slots.waiting_count)
+        free_bytes = await self._measure_free_disk_bytes()
+        metrics.disk_free_bytes.set(math.nan if free_bytes is None else free_bytes)
+        return metrics
+
+    def describe_node(self) -> NodeStatus:
+        """Return the node's status. The `pid` field is left as 0 for the daemon to fill in."""
+        address = self.membership.resolve(self.members.node_id)
+        return NodeStatus(
+            id=self.members.node_id.hex(),
+            name=self.config.name,
+            version=__version__,
+            listen=None if address is None else str(address),
+            roles=tuple(sorted(self.membership.me.claimed_roles)),
+            members_alive=self._count_alive_members(),
+            tasks=self.store.catalog.task_count,
+            store_bytes=self.store.catalog.used_bytes,
+            quota_bytes=self.store.quota.limit_bytes,
+            uptime_s=trio.current_time() - self._started_at,
+            pid=0,
+            metrics=self.metrics.snapshot(),
+            records=self.records.record_count,
+            epoch=self.records.epoch_counter,
+            degraded=self.records.is_degraded,
+            ready=self._is_ready(),
+        )
+
+    def _is_ready(self) -> bool:
+        membership = self.membership
+        # A scheduler that is still waiting to found a ring is active, but has no records.
+        has_records = self.records.ring.number or not membership.me.is_scheduler
+        if membership.joined.is_set() and membership.ring().members and has_records:
+            self._was_ready = True
+        return self._was_ready
+
+    async def handle_status_request(self, _peer: Peer, _message: StatusRequest) -> StatusResponse:
+        """Respond with this node's status."""
+        records, conflicts = self.records, self.list_recent_conflicts()
+        metrics = self.metrics
+        return StatusResponse(
+            version=__version__,
+            store_bytes=self.store.catalog.used_bytes,
+            quota_bytes=self.store.quota.limit_bytes,
+            disk_free_bytes=await self._measure_free_disk_bytes(),
+            send_rates=metrics.sent.list_rates(),
+            receive_rates=metrics.received.list_rates(),
+            conflicts=tuple(conflicts[-MAX_LISTED_CONFLICTS:]),
+            conflict_count=len(conflicts),
+            epoch=records.epoch_counter,
+            is_degraded=records.is_degraded,
+            offline=tuple(records.list_offline_members()[:MAX_OFFLINE_SCHEDULERS]),
+            mirror=MirrorCounts(
+                hits=metrics.value("mirror_downloads", result="hit"),
+                misses=metrics.value("mirror_downloads", result="miss"),
+                sent_bytes=metrics.value("mirror_sent_bytes"),
+                peer_bytes=metrics.value("mirror_sent_bytes", source="peer"),
+                origin_bytes=metrics.value("mirror_origin_bytes"),
+            ),
+            patches=PatchCounts(
+                received_bytes=metrics.value("patch_received_bytes"),
+                rebuilt_bytes=metrics.value("patch_rebuilt_bytes"),
+            ),
+        )
+
+    async def _measure_free_disk_bytes(self) -> int | None:
+        """Return the free space on the disk of the node's home, or None if it cannot be read."""
+        try:
+            return await self.env.workers.run(lambda: self.env.disk.free_bytes(self.config.home))
+        except OSError:
+            return None
