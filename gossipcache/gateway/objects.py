@@ -18,6 +18,9 @@ from typing import TypeVar
 import trio
 from msgspec.structs import replace
 
+from gossipcache.dht.records.reads import (
+    select_reachable,
+)
 from gossipcache.errors import (
     Busy,
     Conflict,
@@ -172,11 +175,11 @@ class ObjectStore:
             for cid in cids
             if 0 < len(cid.encode()) <= MAX_CID_BYTES and is_permitted(cid)
         ]
-        records = await self._node.services.records.read_many(task_ids)
-        if len(records) < len(task_ids):
+        reads = select_reachable(await self._node.services.records.read_many(task_ids))
+        if len(reads) < len(task_ids):
             raise Busy("cannot look up the path: too few schedulers responded", "try again")
-        found = [record.manifest for task_id in task_ids if (record := records[task_id])]
-        return [signed for signed in found if signed]
+        records = (reads[task_id].record for task_id in task_ids)
+        return [record.manifest for record in records if record and record.manifest]
 
     async def find_verified(self, digest: str) -> SignedManifest | None:
         """Return the manifest of a `sha256:` task if a client need not upload its content.

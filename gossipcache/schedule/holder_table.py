@@ -273,7 +273,7 @@ class HolderTable:
             if is_changed:
                 changed.append(task_id)
             elif held.is_current and (
-                record is None or record.is_degraded or record.version < held.version
+                record is None or record.is_offered or record.version < held.version
             ):
                 unknown.append(task_id)
         return AnnounceResponse(

@@ -39,7 +39,7 @@ class RecordView(Protocol):
         """A number that increases with every write."""
 
     @property
-    def is_degraded(self) -> bool:
+    def is_offered(self) -> bool:
         """Whether this is a holder's offer, which stands in for a record without a quorum."""
 
 

@@ -227,9 +227,10 @@ async def _check_not_found(storm: _DeleteStormState, name: str) -> None:
     if not dead or storm.has_rolled_back_node():
         return
     with suppress(GossipcacheError, NodeKilled):
-        found = await storm.cluster.run_on_node(
+        read = await storm.cluster.run_on_node(
             name, lambda node: node.services.records.read(storm.task_id, timeout_s=0.5)
         )
+        found = read.record
         if found is not None and found.manifest is not None and found.generation <= dead:
             storm.cluster.report_violation(
                 f"{name} found generation {found.generation} after {dead} was deleted"

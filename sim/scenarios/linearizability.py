@@ -112,7 +112,8 @@ def _find_history_entry(
 
 
 async def _read_record(node: SimNode, cid: str) -> TaskRecord | None:
-    return await node.services.records.read(derive_task_id(cid, ""), timeout_s=OPERATION_TIMEOUT_S)
+    read = await node.services.records.read(derive_task_id(cid, ""), timeout_s=OPERATION_TIMEOUT_S)
+    return read.record
 
 
 async def _write_record(node: SimNode, cid: str, content: str) -> None:

@@ -196,9 +196,10 @@ async def read_with_outdated_ring(ctx: ScenarioContext) -> None:
 async def _check_record_readable(cluster: SimCluster, reader: str, cid: str) -> None:
     started = cluster.clock.now
     try:
-        found = await cluster.run_on_node(
+        read = await cluster.run_on_node(
             reader, lambda node: node.services.records.read(derive_task_id(cid, ""), timeout_s=5.0)
         )
+        found = read.record
     except TimedOut:
         found = None
     if found is None or found.manifest is None:

@@ -40,7 +40,7 @@ class FakeRecord:
     tombstone: SignedTombstone | None = None
     previous: SignedManifest | None = None
     renewals: int = 0
-    is_degraded: bool = False
+    is_offered: bool = False
 
     @property
     def version(self) -> int:

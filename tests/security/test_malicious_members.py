@@ -218,9 +218,10 @@ def test_accusations_from_unadmitted_keys_are_ignored() -> None:
 
 
 async def read_manifest(cluster: AttackScenario) -> SignedManifest:
-    record = await cluster.world.run_on_node(
+    read = await cluster.world.run_on_node(
         "n1", lambda node: node.services.records.read(derive_task_id(CID, ""), timeout_s=10.0)
     )
+    record = read.record
     assert record is not None
     assert record.manifest is not None
     return record.manifest

@@ -28,6 +28,14 @@ from gossipcache.dht.records.clock import ClusterClock
 from gossipcache.dht.records.epoch import get_epoch_counter
 from gossipcache.dht.records.mutations import TaskRecord, decode_record, is_unauthorized_offer
 from gossipcache.dht.records.proposer import compute_backoff_s, make_quorum_timeout_error
+from gossipcache.dht.records.reads import (
+    Confirmed,
+    Degraded,
+    ReachableRead,
+    RecordRead,
+    Unreachable,
+    require_reachable,
+)
 from gossipcache.dht.records.round_trips import RoundTripEstimator
 from gossipcache.dht.records.server import (
     RecordDependencies,
@@ -61,6 +69,7 @@ from gossipcache.protocol.messages.records import (
     ListTasksResponse,
     OfferRecordsRequest,
     OfferRecordsResponse,
+    PeekedRecord,
     PeekRecordsRequest,
     PeekRecordsResponse,
     ReadRecordsRequest,
@@ -103,7 +112,6 @@ WATCH_POLL_INTERVAL_S = 5.0
 """The polling interval for watches beyond `MAX_WATCHES`."""
 
 _TRANSIENT_ERRORS = (Busy, NodeUnreachable, NotReady, ProtocolError, TimedOut)
-_MISSING_RECORD = TaskRecord(None, None, 0, ())
 ResponseT = TypeVar("ResponseT", ReadRecordsResponse, WriteRecordsResponse)
 
 
@@ -180,7 +188,7 @@ class RecordClient:
         self._own_server = self._server
         self._ring_changed = trio.Event()
         """Set when schedulers join or leave, which may give a record a new owner."""
-        self._cache: dict[TaskId, TaskRecord] = {}
+        self._cache: dict[TaskId, ReachableRead] = {}
         """Recently read records, oldest first."""
         self.clock = ClusterClock(env.wall_time, trio.lowlevel.current_clock().current_time)
         """The cluster time, updated by every read."""
@@ -306,23 +314,15 @@ class RecordClient:
 
     # Reading
 
-    async def read(self, task_id: TaskId, *, timeout_s: float) -> TaskRecord | None:
-        """Return a task's record, or None if it does not exist or has expired.
-
-        A degraded record is never None, so that callers can tell that it may be stale.
-
-        Raises:
-            TimedOut: A quorum did not respond in time.
-        """
-        found = await self.read_many((task_id,), timeout_s)
-        if task_id not in found:
-            raise make_quorum_timeout_error()
-        return found[task_id]
+    async def read(self, task_id: TaskId, *, timeout_s: float) -> ReachableRead:
+        """Read one record like `read_many`, but raise `TimedOut` if it is unreachable."""
+        reads = await self.read_many((task_id,), timeout_s)
+        return require_reachable(reads[task_id])
 
     async def read_manifest(self, task_id: TaskId, *, timeout_s: float) -> SignedManifest | None:
         """Return a task's manifest, or None if the task is missing, deleted or expired."""
-        record = await self.read(task_id, timeout_s=timeout_s)
-        return None if record is None else record.manifest
+        read = await self.read(task_id, timeout_s=timeout_s)
+        return None if read.record is None else read.record.manifest
 
     async def read_many(
         self,
@@ -330,42 +330,49 @@ class RecordClient:
         timeout_s: float = BATCH_TIMEOUT_S,
         *,
         include_expired: bool = False,
-    ) -> dict[TaskId, TaskRecord | None]:
-        """Read several records. Tasks whose read timed out are omitted from the result."""
-        found: dict[TaskId, TaskRecord | None] = {}
+    ) -> dict[TaskId, RecordRead]:
+        """Read the record of each task. An expired one counts as missing, unless included."""
+        reads: dict[TaskId, RecordRead] = {}
         deadline = trio.current_time() + timeout_s
         remaining, attempts = list(dict.fromkeys(task_ids)), count()
         with suppress(TimedOut):
             while remaining:
                 batch = tuple(remaining[:MAX_TASKS_PER_MESSAGE])
-                sent_at = trio.current_time()
-                response = await self._send_hedged(
-                    ReadRecordsRequest(task_ids=batch), ReadRecordsResponse, deadline
-                )
-                self.clock.update(
-                    estimate_remote_time(self._env, response.wall_s, sent_at),
-                    estimate_remote_time(self._env, response.latest_wall_s, sent_at),
-                    is_confirmed=response.is_time_confirmed,
-                )
-                records = {
-                    task_id: _decode_record(value, response.epoch)
-                    for task_id, value in zip(batch, response.values, strict=False)
-                    if value is not None
-                }
-                if degraded := [task_id for task_id in batch if task_id in response.degraded]:
-                    records |= await self._peek_records(degraded)
-                for task_id, record in records.items():
-                    unexpired = _hide_expired(record, response.wall_s)
-                    found[task_id] = record if include_expired else unexpired
-                    self._update_cache(task_id, unexpired)
-                if batch[0] not in found:
+                reads |= await self._read_batch(batch, deadline, include_expired=include_expired)
+                if batch[0] not in reads:
                     await self._sleep_before_retry(next(attempts), deadline)
-                remaining = [task_id for task_id in remaining if task_id not in found]
-        return found
+                remaining = [task_id for task_id in remaining if task_id not in reads]
+        return reads | {task_id: Unreachable() for task_id in remaining if task_id not in reads}
 
-    async def _peek_records(self, task_ids: Sequence[TaskId]) -> dict[TaskId, TaskRecord]:
+    async def _read_batch(
+        self, batch: tuple[TaskId, ...], deadline: float, *, include_expired: bool
+    ) -> dict[TaskId, ReachableRead]:
+        """Send one request, and return the records that it has yielded."""
+        sent_at = trio.current_time()
+        response = await self._send_hedged(
+            ReadRecordsRequest(task_ids=batch), ReadRecordsResponse, deadline
+        )
+        self.clock.update(
+            estimate_remote_time(self._env, response.wall_s, sent_at),
+            estimate_remote_time(self._env, response.latest_wall_s, sent_at),
+            is_confirmed=response.is_time_confirmed,
+        )
+        reads: dict[TaskId, ReachableRead] = {
+            task_id: Confirmed(_decode_record(value, response.epoch))
+            for task_id, value in zip(batch, response.values, strict=False)
+            if value is not None
+        }
+        degraded = [task_id for task_id in batch if task_id in response.degraded]
+        if degraded:
+            reads |= await self._peek_records(degraded)
+        unexpired = {key: _hide_expired(read, response.wall_s) for key, read in reads.items()}
+        for task_id, read in unexpired.items():
+            self._update_cache(task_id, read)
+        return reads if include_expired else unexpired
+
+    async def _peek_records(self, task_ids: Sequence[TaskId]) -> dict[TaskId, Degraded]:
         """Return the newest reachable version of degraded records, if any scheduler responds."""
-        found: dict[TaskId, list[TaskRecord]] = {}
+        found: dict[TaskId, list[PeekedRecord]] = {}
 
         async def peek(node: NodeId, batch: list[TaskId]) -> None:
             while batch:
@@ -374,25 +381,24 @@ class RecordClient:
                     node, request, PeekRecordsResponse, PEEK_TIMEOUT_S
                 )
                 for task_id, item in zip(batch, response.records, strict=False):
-                    record = decode_record(item.value) or _MISSING_RECORD
-                    found.setdefault(task_id, []).append(
-                        dataclasses.replace(record, epoch=item.epoch, is_offered=item.is_offered)
-                    )
+                    found.setdefault(task_id, []).append(item)
                 del batch[: len(response.records) or None]
 
         await self._query_live_replicas(task_ids, peek)
-        return {
-            task_id: self._choose_newest([*records, *filter(None, [self.get_cached(task_id)])])
-            for task_id, records in found.items()
-        }
+        return {task_id: self._choose_newest(task_id, peeked) for task_id, peeked in found.items()}
 
-    def _choose_newest(self, records: Sequence[TaskRecord]) -> TaskRecord:
-        def rank(record: TaskRecord) -> tuple[bool, bool, int, int]:
+    def _choose_newest(self, task_id: TaskId, peeked: Sequence[PeekedRecord]) -> Degraded:
+        decoded = (_decode_record(item.value, item.epoch, item.is_offered) for item in peeked)
+        records = [record for record in (*decoded, self.get_cached(task_id)) if record]
+        if not records:
+            return Degraded(None, is_vacant=any(item.epoch for item in peeked))
+
+        def rank(record: TaskRecord) -> tuple[bool, int, int]:
             others = (other.get_live_manifest(self.clock.now()) for other in records)
             is_authorized = not any(self.is_unauthorized_offer(record, item) for item in others)
-            return bool(record.version), is_authorized, record.version, record.epoch
+            return is_authorized, record.version, record.epoch
 
-        return dataclasses.replace(max(records, key=rank), is_degraded=True)
+        return Degraded(max(records, key=rank))
 
     def is_unauthorized_offer(self, record: TaskRecord, other: SignedManifest | None) -> bool:
         """Return whether `record` is an offer whose signer may not replace `other`."""
@@ -432,9 +438,14 @@ class RecordClient:
             for node, assigned in by_node.items():
                 nursery.start_soon(result_or_error, partial(query, node, assigned))
 
-    def get_cached(self, task_id: TaskId) -> TaskRecord | None:
-        """Return the record from this node's last read, if it is still cached."""
+    def get_cached_read(self, task_id: TaskId) -> ReachableRead | None:
+        """Return this node's last read of a task, if it found a record and is still cached."""
         return self._cache.get(task_id)
+
+    def get_cached(self, task_id: TaskId) -> TaskRecord | None:
+        """Return the record from `get_cached_read`, confirmed or not."""
+        read = self._cache.get(task_id)
+        return None if read is None else read.record
 
     def get_cached_age_s(self, task_id: TaskId) -> float:
         """Return the time since the cached record was written, or infinity if none is cached."""
@@ -447,10 +458,10 @@ class RecordClient:
         """Update `clock` by reading an arbitrary record. Raises `TimedOut`."""
         await self.read(derive_task_id(self._me.hex(), ""), timeout_s=timeout_s)
 
-    def _update_cache(self, task_id: TaskId, record: TaskRecord | None) -> None:
+    def _update_cache(self, task_id: TaskId, read: ReachableRead) -> None:
         self._cache.pop(task_id, None)
-        if record is not None and record.version:
-            self._cache[task_id] = record
+        if read.record is not None:
+            self._cache[task_id] = read
         if len(self._cache) > RECORD_CACHE_SIZE:
             del self._cache[next(iter(self._cache))]
 
@@ -536,8 +547,10 @@ class RecordClient:
                 for name, task in found.items()
                 if sum(item.version == task.version for item in listed[name]) < 2
             }
-            for task_id, record in (await self.read_many(tuple(unconfirmed))).items():
-                if record is None or record.manifest is None:
+            for task_id, read in (await self.read_many(tuple(unconfirmed))).items():
+                if isinstance(read, Unreachable):
+                    continue
+                if read.record is None or read.record.manifest is None:
                     del found[unconfirmed[task_id]]
         return TaskListPage(tuple(found.values()), until, unresponsive, is_degraded)
 
@@ -843,17 +856,19 @@ def _estimate_offer_size(offer: RecordOffer) -> int:
     return sum(item.encoded_size_bound for item in (offer.manifest, offer.renewal) if item)
 
 
-def _decode_record(value: bytes, epoch: int) -> TaskRecord | None:
+def _decode_record(value: bytes, epoch: int, is_offered: bool = False) -> TaskRecord | None:
     record = decode_record(value)
-    return None if record is None else dataclasses.replace(record, epoch=epoch)
+    return record and dataclasses.replace(record, epoch=epoch, is_offered=is_offered)
 
 
-def _hide_expired(record: TaskRecord | None, now_s: float) -> TaskRecord | None:
+def _hide_expired(read: ReachableRead, now_s: float) -> ReachableRead:
+    record = read.record
     if record is None or record.manifest is None or record.get_live_manifest(now_s):
-        return record
-    if record.is_degraded:
-        return dataclasses.replace(_MISSING_RECORD, epoch=record.epoch, is_degraded=True)
-    return None
+        return read
+    if isinstance(read, Degraded):
+        # A provisional write says nothing about what the replicas hold.
+        return Degraded(None, is_vacant=bool(record.epoch))
+    return Confirmed(None)
 
 
 def _build_publish_result(

@@ -134,18 +134,8 @@ class TaskRecord:
     """The manifest that `manifest` replaced."""
     epoch: int = 0
     """The epoch in which the record was read or written, or 0 if it is provisional."""
-    is_degraded: bool = False
-    """Whether this is only the newest version within reach. If there is none, `version` is 0."""
     is_offered: bool = False
     """Whether this comes from a holder, so that no replica may have checked it."""
-
-    @property
-    def base(self) -> bytes | None:
-        """The `Manifest.base` of a write that replaces this record."""
-        if self.manifest is not None and self.is_degraded and not self.epoch:
-            return self.manifest.manifest.base
-        head = self.manifest or self.tombstone
-        return None if head is None else head.hash
 
     @property
     def generation(self) -> int:

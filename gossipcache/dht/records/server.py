@@ -478,7 +478,7 @@ class RecordServer:
         record = decode_record(offer.value)
         if record is None or record.version <= self.acceptor.get_register(key).version:
             return None
-        return dataclasses.replace(record, epoch=offer.epoch, is_degraded=True, is_offered=True)
+        return dataclasses.replace(record, epoch=offer.epoch, is_offered=True)
 
     def _accepts_offers(self, key: TaskId) -> bool:
         return self.reconfigurer.is_degraded(key) or self.reconfigurer.is_transfer_blocked
@@ -545,7 +545,7 @@ class RecordServer:
             if may_replay(permissions, signed, sender, live):
                 known = decode_record(self.acceptor.get_register(key).value)
         live = None if known is None else known.get_live_manifest(now_s)
-        is_repeated = known is not None and known.is_degraded and live == signed
+        is_repeated = known is not None and known.is_offered and live == signed
         if known is not None and known.version >= generation and not is_repeated:
             return True
         if not (is_repeated or may_replay(permissions, signed, sender, live)):

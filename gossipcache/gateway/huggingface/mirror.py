@@ -89,8 +89,8 @@ class HubMirror:
     async def find_previous(self, current: SignedManifest) -> SignedManifest | None:
         """Return the directory that `current` has replaced, if it is just as trusted."""
         records = self._node.services.records
-        record = await records.read(current.task_id, timeout_s=LOOKUP_TIMEOUT_S)
-        previous = None if record is None else record.previous
+        read = await records.read(current.task_id, timeout_s=LOOKUP_TIMEOUT_S)
+        previous = None if read.record is None else read.record.previous
         if previous is None or previous.manifest.kind != "tree":
             return None
         if self._origin is None or previous.publisher == current.publisher:

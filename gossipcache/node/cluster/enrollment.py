@@ -17,6 +17,9 @@ from gossipcache.auth.invites import (
 from gossipcache.auth.trust import NodeClaims, hash_root_certificate
 from gossipcache.dht.membership.service import MembershipService
 from gossipcache.dht.records.client import RecordClient
+from gossipcache.dht.records.reads import (
+    select_reachable,
+)
 from gossipcache.errors import (
     Busy,
     Conflict,
@@ -168,7 +171,9 @@ class EnrollmentServer:
             return
         cid, metadata = INVITE_USE_PREFIX + token.invite.hex(), (("node", node.hex()),)
         tags = {derive_task_id(cid, str(use)): str(use) for use in range(token.max_uses)}
-        for task_id, record in (await self.records.read_many(list(tags))).items():
+        reads = await self.records.read_many(list(tags))
+        for task_id, read in select_reachable(reads).items():
+            record = read.record
             used = None if record is None else record.get_live_manifest(self.records.clock.now())
             if used is None:
                 continue

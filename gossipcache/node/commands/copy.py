@@ -116,9 +116,10 @@ async def rollback(
         NotPermitted, TimedOut
     """
     with _fail_after(timeout_s, "roll back", query):
-        record = await read_record(services, replace(query, consistent=True), LOOKUP_TIMEOUT_S)
+        read = await read_record(services, replace(query, consistent=True), LOOKUP_TIMEOUT_S)
+        record = read.record
         if record is None or record.manifest is None:
-            raise await explain_not_found(services, query, record)
+            raise await explain_not_found(services, query, read)
         if (previous := record.get_live_previous(services.records.clock.now())) is None:
             raise not_found_error(query, "it has no previous version", format_history_hint(query))
         expected = (

@@ -10,6 +10,10 @@ from msgspec.structs import replace
 
 from gossipcache.dht.membership.member import INCARNATION_COUNTER_BITS
 from gossipcache.dht.records.mutations import TaskRecord
+from gossipcache.dht.records.reads import (
+    Confirmed,
+    select_reachable,
+)
 from gossipcache.errors import (
     GossipcacheError,
     IntegrityError,
@@ -71,7 +75,7 @@ async def delete_manifest(
     version = services.store.catalog.get_known_version(signed.task_id)
     version = max(version, signed.manifest.generation)
     record = TaskRecord(None, tombstone, version, (), epoch=services.records.epoch)
-    await services.reconciler.apply({signed.task_id: record})
+    await services.reconciler.apply({signed.task_id: Confirmed(record)})
     others = [holder for holder in holders if holder != services.node_id]
     failures = await _notify_holders(services, signed.task_id, others, deadline)
     online = [_describe_deleted_copy(services, node, failures.get(node, "")) for node in holders]
@@ -187,9 +191,9 @@ def _get_scheduler_start_times(services: NodeContext) -> frozenset[tuple[NodeId,
 async def _restore_lost_tombstones(services: NodeContext) -> None:
     catalog, is_trusted = services.store.catalog, services.policy.trust.is_trusted(services.node_id)
     latest = catalog.list_deleted_tasks()[-MAX_TOMBSTONES_CHECKED:]
-    records = await services.records.read_many(latest) if latest else {}
-    for task_id, record in records.items():
-        current = None if record is None else record.manifest
+    reads = await services.records.read_many(latest)
+    for task_id, read in select_reachable(reads).items():
+        current = None if read.record is None else read.record.manifest
         if current is None or current.manifest.generation > catalog.get_deleted_generation(task_id):
             continue
         tombstone = await services.env.workers.run(

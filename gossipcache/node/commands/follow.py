@@ -18,7 +18,9 @@ from functools import partial
 
 import trio
 
-from gossipcache.dht.records.proposer import make_quorum_timeout_error
+from gossipcache.dht.records.reads import (
+    require_reachable,
+)
 from gossipcache.errors import (
     Busy,
     GossipcacheError,
@@ -194,10 +196,9 @@ class SubscriptionManager:
 
     async def _fetch_latest_version(self, entry: _Subscription) -> None:
         services = self._services
-        records = await services.reconciler.reconcile([entry.task_id], RECONCILE_TIMEOUT_S)
-        if entry.task_id not in records:
-            raise make_quorum_timeout_error()
-        record = records[entry.task_id]
+        reads = await services.reconciler.reconcile([entry.task_id], RECONCILE_TIMEOUT_S)
+        read = require_reachable(reads[entry.task_id])
+        record = read.record
         current = services.get_live_manifest(record)
         entry.version = 0 if record is None else record.version
         digest = "" if current is None else current.manifest.digest
@@ -205,12 +206,12 @@ class SubscriptionManager:
             entry.digest, entry.network_bytes = digest, 0
         entry.size = 0 if current is None else current.manifest.reported_size
         entry.state, entry.cause = "waiting" if current is None else "fetching", ""
-        if record is None or current is None:
+        if current is None:
             return
         is_cached = services.store.catalog.has_complete_blob(current.blob_id)
         if services.is_draining and not is_cached:
             raise Busy("the node is being drained")
-        reference = create_reference(current, record)
+        reference = create_reference(current, read)
         download = await self._fetch_or_displace(reference)
         entry.network_bytes += sum(download.bytes_by_source.values())
         entry.network_bytes += await retain_members(services, reference)

@@ -289,10 +289,10 @@ async def history(
     services: NodeContext, query: TaskQuery, timeout_s: float = STAT_TIMEOUT_S
 ) -> HistoryResult:
     """Return the recent versions of a task. Raises `TaskNotFound` if it has no record."""
-    record = await read_record(services, query, timeout_s)
-    if record is None or not record.version:
-        raise await explain_not_found(services, query, record)
-    versions = tuple(_describe_version(services, revision) for revision in record.history)
+    read = await read_record(services, query, timeout_s)
+    if read.record is None:
+        raise await explain_not_found(services, query, read)
+    versions = tuple(_describe_version(services, revision) for revision in read.record.history)
     return HistoryResult(query.cid, query.tag, versions)
 
 
@@ -331,7 +331,7 @@ async def wait_for_version(
 async def _try_read_record(services: NodeContext, task_id: TaskId) -> TaskRecord | None:
     """Read a task's record. Return None if it is missing or the schedulers time out."""
     with suppress(TimedOut):
-        return await services.records.read(task_id, timeout_s=RECORD_TIMEOUT_S)
+        return (await services.records.read(task_id, timeout_s=RECORD_TIMEOUT_S)).record
     return None
 
 

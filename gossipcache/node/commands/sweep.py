@@ -193,7 +193,7 @@ class _Marker:
         task_id, publisher = derive_task_id(task.name.cid, task.name.tag), NodeId(task.publisher)
         if self._failure_counts[publisher] >= MAX_UNREADABLE_PER_PUBLISHER:
             return
-        record = await self._services.records.read(task_id, timeout_s=LOOKUP_TIMEOUT_S)
+        record = (await self._services.records.read(task_id, timeout_s=LOOKUP_TIMEOUT_S)).record
         if record is None or record.manifest is None:
             return
         if not await self._mark(record.manifest, MARK_TIMEOUT_S):

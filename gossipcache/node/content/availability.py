@@ -11,7 +11,11 @@ from math import inf
 
 import trio
 
-from gossipcache.dht.records.mutations import TaskRecord
+from gossipcache.dht.records.reads import (
+    Degraded,
+    ReachableRead,
+    Unreachable,
+)
 from gossipcache.errors import (
     GossipcacheError,
     IntegrityError,
@@ -135,10 +139,11 @@ async def query_availability(services: NodeContext, cid: str, tag: str) -> Avail
 
 
 async def explain_not_found(
-    services: NodeContext, query: TaskQuery, record: TaskRecord | None
+    services: NodeContext, query: TaskQuery, read: ReachableRead
 ) -> GossipcacheError:
-    """Build the error for a query that selects nothing in `record`."""
-    if record is not None and record.is_degraded and services.get_live_manifest(record) is None:
+    """Build the error for a query that selects nothing in the record of `read`."""
+    record = read.record
+    if isinstance(read, Degraded) and services.get_live_manifest(record) is None:
         cause = "the reachable schedulers do not list it, but they have no quorum"
         return not_found_error(query, cause, QuorumLost.default_hint)
     if record is not None and record.tombstone is not None:
@@ -371,8 +376,9 @@ def _may_become_available(
 
 
 async def _is_replaced(services: NodeContext, signed: SignedManifest) -> bool:
-    records = await services.reconciler.reconcile([signed.task_id], RECORD_TIMEOUT_S)
-    record = records.get(signed.task_id)
+    reads = await services.reconciler.reconcile([signed.task_id], RECORD_TIMEOUT_S)
+    read = reads[signed.task_id]
+    record = None if isinstance(read, Unreachable) else read.record
     return bool(record and record.manifest and record.manifest.blob_id != signed.blob_id)
 
 

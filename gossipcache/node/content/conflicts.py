@@ -13,6 +13,9 @@ import trio
 from msgspec.structs import replace
 
 from gossipcache.dht.records.mutations import apply_permitted_renewal
+from gossipcache.dht.records.reads import (
+    Confirmed,
+)
 from gossipcache.errors import GossipcacheError, NotPermitted, NotReady
 from gossipcache.model.ids import INTERNAL_PREFIX, derive_task_id, format_task_name
 from gossipcache.model.timeouts import RPC_TIMEOUT_S
@@ -101,13 +104,16 @@ async def handle_conflict_copy_request(
         raise NotPermitted("this node may not write the name, and the publisher is not trusted")
     signed = apply_permitted_renewal(trust, signed, request.renewal)
     copy_id = derive_task_id(signed.manifest.cid, _build_copy_manifest(signed).tag)
-    record = await services.records.read(signed.task_id, timeout_s=RPC_TIMEOUT_S)
-    copy = await services.records.read(copy_id, timeout_s=RPC_TIMEOUT_S)
-    # Do not bring back what a writer has knowingly replaced or deleted. Without a record,
-    # nothing can have conflicted, but a deletion may have been purged.
-    if record is None or record.has_revision(signed.manifest) or (copy and copy.tombstone):
+    read = await services.records.read(signed.task_id, timeout_s=RPC_TIMEOUT_S)
+    copy = (await services.records.read(copy_id, timeout_s=RPC_TIMEOUT_S)).record
+    # Without a record, nothing can have conflicted, but a deletion may have been purged.
+    if read == Confirmed(None):
         return ConflictCopyResponse()
-    history = record.history
+    # Do not bring back what a writer has knowingly replaced or deleted.
+    record = read.record
+    if (record and record.has_revision(signed.manifest)) or (copy and copy.tombstone):
+        return ConflictCopyResponse()
+    history = () if record is None else record.history
     if len(history) == MAX_HISTORY_ENTRIES and signed.manifest.generation < history[0].version:
         raise NotPermitted("this node may not write the name, and the version is too old")
     await _publish_copy(services, signed)

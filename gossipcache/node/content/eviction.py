@@ -27,6 +27,9 @@ from typing import NamedTuple, TypeVar
 
 import trio
 
+from gossipcache.dht.records.reads import (
+    select_reachable,
+)
 from gossipcache.errors import NoSpace, TimedOut
 from gossipcache.model.ids import BlobId, TaskId
 from gossipcache.model.results import GcResult
@@ -255,7 +258,8 @@ class _Eviction:
         blobs = {item.blob_id: catalog.find_blob(item.blob_id) for item in due}
         if due and not self._dry_run:
             names = list({item.task_id: None for item in due})
-            if not await self._services.reconciler.reconcile(names, RPC_TIMEOUT_S):
+            reads = await self._services.reconciler.reconcile(names, RPC_TIMEOUT_S)
+            if not select_reachable(reads):
                 return False
         for item in due:
             if self._dry_run or not catalog.is_referenced(item.blob_id, item.task_id):
@@ -338,7 +342,8 @@ class _Eviction:
         services, catalog = self._services, self._catalog
         names = [item.task_id for blob in blobs for item in catalog.list_referrers(blob.blob_id)]
         # We may have missed a rollback, a renewal or a deletion.
-        records = await services.reconciler.reconcile(list(dict.fromkeys(names)), RPC_TIMEOUT_S)
+        reads = await services.reconciler.reconcile(list(dict.fromkeys(names)), RPC_TIMEOUT_S)
+        reached = select_reachable(reads)
         plans: dict[BlobId, dict[Reference, _Removal]] = {}
         for seen in blobs:
             blob = catalog.find_blob(seen.blob_id)
@@ -346,7 +351,7 @@ class _Eviction:
                 self._count_evicted(seen)
                 continue
             plan = self._plan_removals(blob, eviction_class)
-            if plan and (not blob.is_complete or all(item.task_id in records for item in plan)):
+            if plan and (not blob.is_complete or all(item.task_id in reached for item in plan)):
                 plans[blob.blob_id] = plan
 
         async def drop(blob_ids: list[BlobId]) -> None:

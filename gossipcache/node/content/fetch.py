@@ -18,6 +18,14 @@ import trio
 
 from gossipcache.dht.records.mutations import TaskRecord
 from gossipcache.dht.records.proposer import make_quorum_lost_error, make_quorum_timeout_error
+from gossipcache.dht.records.reads import (
+    Confirmed,
+    Degraded,
+    ReachableRead,
+    RecordRead,
+    Unreachable,
+    require_reachable,
+)
 from gossipcache.errors import (
     Conflict,
     GossipcacheError,
@@ -68,13 +76,17 @@ class Resolution:
     task_id: TaskId
     reference: Reference | None = None
     """The selected content, which may not be stored yet."""
-    record: TaskRecord | None = None
-    has_response: bool = False
-    """Whether a scheduler responded, though `record` may be degraded."""
-    is_stale: bool = False
-    """Whether the outcome may be out of date, because no quorum has vouched for it."""
+    read: RecordRead | None = None
+    """None if there was no need to read the record."""
     inline: InlineContent | None = None
     """The content, if it is small and has just been fetched."""
+
+    @property
+    def is_stale(self) -> bool:
+        """Whether the outcome may be out of date, because no quorum has vouched for it."""
+        if isinstance(self.read, Confirmed):
+            return self.reference is not None and self.reference.is_provisional
+        return self.read is not None
 
 
 # Resolving names
@@ -106,19 +118,10 @@ async def resolve_many(
         timeout_s = min(timeout_s, services.config.records.request_timeout_s)
 
     async def read_records() -> None:
-        records = await services.reconciler.reconcile(task_ids, timeout_s) if task_ids else {}
-        wanted = set(task_ids)
+        reads = await services.reconciler.reconcile(task_ids, timeout_s) if task_ids else {}
         for item in unresolved:
-            item.record, item.has_response = records.get(item.task_id), item.task_id in records
-            if not item.has_response and (known := catalog.get_known_version(item.task_id)):
-                # Our references may reflect a version whose content we do not have.
-                cached = services.records.get_cached(item.task_id)
-                item.record = cached if cached and cached.version >= known else None
-            item.reference = reference = _select_reference(services, item, local=local)
-            is_degraded = item.record is not None and item.record.is_degraded
-            is_provisional = reference is not None and reference.is_provisional
-            is_read = item.task_id in wanted
-            item.is_stale = is_read and (is_degraded or is_provisional or not item.has_response)
+            item.read = reads.get(item.task_id)
+            item.reference = _select_reference(services, item, local=local)
 
     if local or not fetch_inline:
         await read_records()
@@ -153,31 +156,34 @@ async def resolve(
     )
     key = ("resolve", local, fetch_inline, timeout_s, is_cached)
     found = await services.batcher.submit(key, resolve_batch, query)
-    if not local and found.reference is None and _is_unknown(found.record):
+    if not local and found.reference is None and _is_unknown(found.read):
         await read_record(services, query, timeout_s)
         found = await services.batcher.submit(key, resolve_batch, query)
     if found.reference is None and local:
         hint = "omit --local to fetch it from other nodes"
         raise not_found_error(query, "it is not fully cached on this node", hint)
-    if found.is_stale:
-        if not found.has_response and (query.consistent or found.reference is None):
-            raise make_quorum_timeout_error()
-        _accept_stale_read(query, found.record if found.reference is None else None)
     if found.reference is None:
-        raise await explain_not_found(services, query, found.record)
+        read = require_reachable(found.read or Unreachable())
+        if found.is_stale:
+            _accept_stale_read(query, is_unknown=_is_unknown(read))
+        raise await explain_not_found(services, query, read)
+    if query.consistent and isinstance(found.read, Unreachable):
+        raise make_quorum_timeout_error()
+    if found.is_stale:
+        _accept_stale_read(query, is_unknown=False)
     return found.reference, found.inline
 
 
-def _accept_stale_read(query: TaskQuery, record: TaskRecord | None) -> None:
-    """Warn, or raise `QuorumLost` if that is not enough or if nothing is known of `record`."""
-    if query.consistent or _is_unknown(record):
+def _accept_stale_read(query: TaskQuery, *, is_unknown: bool) -> None:
+    """Warn, or raise `QuorumLost` if that is not enough or if nothing is known of the task."""
+    if query.consistent or is_unknown:
         raise make_quorum_lost_error()
     warn(STALE_READ_WARNING)
 
 
-def _is_unknown(record: TaskRecord | None) -> bool:
+def _is_unknown(read: RecordRead | None) -> bool:
     """Return whether a record is degraded, and neither a replica nor a holder has supplied it."""
-    return record is not None and record.is_degraded and not (record.version or record.epoch)
+    return read == Degraded(record=None, is_vacant=False)
 
 
 async def resolve_for_later_read(
@@ -197,22 +203,20 @@ async def resolve_for_later_read(
     return reference.signed
 
 
-async def read_record(
-    services: NodeContext, query: TaskQuery, timeout_s: float
-) -> TaskRecord | None:
+async def read_record(services: NodeContext, query: TaskQuery, timeout_s: float) -> ReachableRead:
     """Read a task's record, with a warning if it is degraded. Raises `TimedOut`."""
     task_id = derive_task_id(query.cid, query.tag)
     deadline = trio.current_time() + min(timeout_s, OFFER_WAIT_S)
-    record = await services.records.read(task_id, timeout_s=timeout_s)
-    while _is_unknown(record) and trio.current_time() < deadline:
+    read = await services.records.read(task_id, timeout_s=timeout_s)
+    while _is_unknown(read) and trio.current_time() < deadline:
         await trio.sleep(RPC_RETRY_INTERVAL_S)
-        record = await services.records.read(task_id, timeout_s=timeout_s)
-    if record is not None and record.is_degraded:
-        _accept_stale_read(query, record)
+        read = await services.records.read(task_id, timeout_s=timeout_s)
+    if isinstance(read, Degraded):
+        _accept_stale_read(query, is_unknown=_is_unknown(read))
     elif any(item.is_provisional for item in services.store.catalog.get_references(task_id)):
         await services.reconciler.reconcile([task_id], timeout_s)  # The quorum has just returned.
-        record = await services.records.read(task_id, timeout_s=timeout_s)
-    return record
+        read = await services.records.read(task_id, timeout_s=timeout_s)
+    return read
 
 
 async def read_manifest(
@@ -222,11 +226,11 @@ async def read_manifest(
 
     Raises `TaskNotFound` or `TimedOut`.
     """
-    record = await read_record(services, query, timeout_s)
-    for reference in _iter_recorded(services, query, record):
-        if _matches(query, reference, record):
+    read = await read_record(services, query, timeout_s)
+    for reference in _iter_recorded(services, query, read):
+        if _matches(query, reference, read.record):
             return reference.signed
-    raise await explain_not_found(services, query, record)
+    raise await explain_not_found(services, query, read)
 
 
 def find_local(services: NodeContext, query: TaskQuery) -> Reference | None:
@@ -259,19 +263,33 @@ def _find_immutable(services: NodeContext, resolution: Resolution) -> Reference 
     return None
 
 
+def _choose_read(services: NodeContext, resolution: Resolution) -> ReachableRead:
+    """Return the read to select from. If no scheduler has responded, fall back to a cached one."""
+    if isinstance(resolution.read, ReachableRead):
+        return resolution.read
+    # Our references may reflect a version whose content we do not have.
+    known_version = services.store.catalog.get_known_version(resolution.task_id)
+    cached = services.records.get_cached_read(resolution.task_id)
+    if known_version and cached and cached.record and cached.record.version >= known_version:
+        return cached
+    return Degraded(None)
+
+
 def _select_reference(
     services: NodeContext, resolution: Resolution, *, local: bool
 ) -> Reference | None:
     """Choose the content for a query, after its record has been applied."""
-    query, task_id, record = resolution.query, resolution.task_id, resolution.record
+    query, task_id = resolution.query, resolution.task_id
+    read = _choose_read(services, resolution)
+    record = read.record
     catalog, now_s = services.store.catalog, services.records.clock.confirmed_time()
     references = catalog.get_references(task_id)
-    recorded = list(_iter_recorded(services, query, record))
+    recorded = list(_iter_recorded(services, query, read))
     # Our current reference may be newer than the record. It may also be older, if a slow download
     # has just added it.
     generation = 0 if record is None else record.generation
     candidates = [item for item in references if item.is_current and item.generation >= generation]
-    if record is not None and not record.is_degraded:
+    if record is not None and isinstance(read, Confirmed):
         candidates = [item for item in candidates if not item.is_provisional]
     candidates = candidates or recorded[:1]
     if query.version is not None or query.blob_id is not None:
@@ -291,16 +309,16 @@ def _select_reference(
 
 
 def _iter_recorded(
-    services: NodeContext, query: TaskQuery, record: TaskRecord | None
+    services: NodeContext, query: TaskQuery, read: ReachableRead
 ) -> Iterator[Reference]:
     """Yield the record's current content, and its previous content if `query` can select that."""
-    now_s = services.records.clock.now()
+    record, now_s = read.record, services.records.clock.now()
     if record is None or (current := record.get_live_manifest(now_s)) is None:
         return
-    yield create_reference(current, record)
+    yield create_reference(current, read)
     selects_version = query.version is not None or query.blob_id is not None
     if selects_version and (previous := record.get_live_previous(now_s)) is not None:
-        yield create_reference(previous, record, "previous")
+        yield create_reference(previous, read, "previous")
 
 
 def _matches(query: TaskQuery, reference: Reference, record: TaskRecord | None) -> bool:

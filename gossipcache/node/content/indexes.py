@@ -159,7 +159,7 @@ async def renew_member(services: NodeContext, digest: str) -> TaskRecord | None:
             return await records.renew(renewed, LOOKUP_TIMEOUT_S)
         except QuorumLost:
             # We cannot renew without a quorum, but no sweep can delete without one either.
-            return await records.read(task_id, timeout_s=LOOKUP_TIMEOUT_S)
+            return (await records.read(task_id, timeout_s=LOOKUP_TIMEOUT_S)).record
         except Conflict:
             failed, current = current, await read()
             if current == failed:

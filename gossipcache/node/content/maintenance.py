@@ -13,6 +13,9 @@ from operator import attrgetter
 import trio
 from msgspec.structs import replace
 
+from gossipcache.dht.records.reads import (
+    select_reachable,
+)
 from gossipcache.errors import GossipcacheError, IntegrityError, NodeUnreachable
 from gossipcache.model.ids import BlobId, TaskId
 from gossipcache.model.results import (
@@ -88,8 +91,8 @@ async def look_up(services: NodeContext, hex_ids: Sequence[str]) -> StoreLookup:
                 else:
                     superseded[key] = (*superseded.get(key, ()), digest)
     missing = [task_id for task_id in task_ids if task_id.hex() not in digests]
-    records = await services.records.read_many(missing, RECORD_TIMEOUT_S)
-    deleted = (task_id.hex() for task_id, record in records.items() if record and record.tombstone)
+    reads = select_reachable(await services.records.read_many(missing, RECORD_TIMEOUT_S))
+    deleted = (key.hex() for key, read in reads.items() if read.record and read.record.tombstone)
     return StoreLookup(digests, services.store.quota.limit_bytes, tuple(deleted), superseded)
 
 

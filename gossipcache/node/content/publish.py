@@ -26,7 +26,13 @@ from msgspec.structs import replace
 
 from gossipcache.dht.records.client import ManifestWrite
 from gossipcache.dht.records.mutations import TaskRecord, check_condition, is_takeover
-from gossipcache.dht.records.proposer import make_quorum_lost_error, make_quorum_timeout_error
+from gossipcache.dht.records.proposer import make_quorum_lost_error
+from gossipcache.dht.records.reads import (
+    Confirmed,
+    Degraded,
+    ReachableRead,
+    require_reachable,
+)
 from gossipcache.errors import (
     Conflict,
     GossipcacheError,
@@ -99,7 +105,7 @@ class Publication:
     """Whether the record may or may not have been written."""
     replaced: SignedManifest | None = None
     """The content that was found under the name."""
-    record: TaskRecord | None = None
+    read: ReachableRead = field(init=False)
     """The latest known record."""
     goal: CopyGoal = field(init=False)
     """The signed manifest, and the nodes that hold it."""
@@ -110,11 +116,11 @@ class Publication:
 
     @property
     def record_version(self) -> int:
-        return 0 if self.record is None else self.record.version
+        return 0 if self.read.record is None else self.read.record.version
 
     @property
     def is_degraded(self) -> bool:
-        return self.record is not None and self.record.is_degraded
+        return isinstance(self.read, Degraded)
 
     @property
     def may_be_provisional(self) -> bool:
@@ -239,9 +245,18 @@ def _track_goals(
     return track_copies(tracker, total_bytes) if goals else None
 
 
-def _build_provisional_record(item: Publication) -> TaskRecord:
+def _find_base(read: ReachableRead) -> bytes | None:
+    """Return the `Manifest.base` of a write that follows `read`."""
+    match read:
+        case Degraded(TaskRecord(manifest=SignedManifest() as provisional, epoch=0)):
+            return provisional.manifest.base
+    head = None if read.record is None else read.record.manifest or read.record.tombstone
+    return None if head is None else head.hash
+
+
+def _build_provisional_record(item: Publication) -> Degraded:
     signed = item.goal.signed
-    return TaskRecord(signed, None, signed.manifest.generation, (), is_degraded=True)
+    return Degraded(TaskRecord(signed, None, signed.manifest.generation, ()))
 
 
 def _is_disputed(live: Manifest, new: Manifest) -> bool:
@@ -324,11 +339,11 @@ class _PublishBatch:
 
     async def _check_and_sign(self) -> None:
         services = self._services
-        await self._read_records()
+        await self._reconcile_records()
         unsigned: dict[Publication, Manifest] = {}
         for item in self._active:
             with _record_failure([item]):
-                item.replaced = live = services.get_live_manifest(item.record)
+                item.replaced = live = services.get_live_manifest(item.read.record)
                 item.manifest = self._complete_manifest(item, live)
                 if not item.is_forged:
                     if live and not item.condition and _is_disputed(live.manifest, item.manifest):
@@ -353,15 +368,14 @@ class _PublishBatch:
             item.manifest = raise_guarantees(item.manifest, old.expires_at, 1, old.retention)
             item.is_redundant = False
 
-    async def _read_records(self) -> None:
+    async def _reconcile_records(self) -> None:
         task_ids = [item.task_id for item in self._items]
-        records = await self._services.reconciler.reconcile(task_ids, PUBLISH_TIMEOUT_S)
+        reads = await self._services.reconciler.reconcile(task_ids, PUBLISH_TIMEOUT_S)
         for item in self._items:
-            item.record = records.get(item.task_id)
-            if item.task_id not in records:
-                item.error = make_quorum_timeout_error()
-            elif item.is_degraded and not item.may_be_provisional:
-                item.error = make_quorum_lost_error()
+            with _record_failure([item]):
+                item.read = require_reachable(reads[item.task_id])
+                if item.is_degraded and not item.may_be_provisional:
+                    raise make_quorum_lost_error()
 
     def _complete_manifest(self, item: Publication, live: SignedManifest | None) -> Manifest:
         records, template = self._services.records, item.manifest
@@ -370,7 +384,7 @@ class _PublishBatch:
         manifest = replace(
             template,
             generation=records.next_version(max(deleted, item.record_version)),
-            base=None if item.record is None else item.record.base,
+            base=_find_base(item.read),
             created_at=int(now_s),
             expires_at=template.expires_at if item.ttl_s is None else int(now_s + item.ttl_s),
             copies=item.copies or max(template.copies, live.manifest.copies if live else 1),
@@ -529,14 +543,14 @@ class _PublishBatch:
             item.is_in_doubt = isinstance(outcome, TimedOut)
             if isinstance(outcome, QuorumLost) and item.may_be_provisional:
                 # If an earlier attempt took effect, the replay will find it in the history.
-                item.is_in_doubt, item.record = False, _build_provisional_record(item)
+                item.is_in_doubt, item.read = False, _build_provisional_record(item)
                 item.goal.holders = [services.node_id]
             elif isinstance(outcome, GossipcacheError):
                 item.error = outcome
             elif outcome.is_written:
-                item.record = dataclasses.replace(outcome.record, previous=item.replaced)
+                item.read = Confirmed(dataclasses.replace(outcome.record, previous=item.replaced))
             else:
-                self._adopt_record(item, outcome.record)
+                self._adopt_record(item, Confirmed(outcome.record))
 
     async def _write_provisionally(self) -> None:
         reconciler = self._services.reconciler
@@ -544,16 +558,16 @@ class _PublishBatch:
         if not items:
             return
         for item in items:
-            item.record = _build_provisional_record(item)
-        await reconciler.apply({item.task_id: item.record for item in items}, durability="required")
+            item.read = _build_provisional_record(item)
+        await reconciler.apply({item.task_id: item.read for item in items}, durability="required")
         unknown = {item.task_id: item for item in items}
         with trio.move_on_after(ANNOUNCE_TIMEOUT_S):
             while True:
                 for task_id in await reconciler.offer(unknown):
                     unknown.pop(task_id, None)
                 # If the quorum has returned, offers are refused, and this replays the writes.
-                for task_id, record in (await reconciler.reconcile(list(unknown))).items():
-                    if record is not None and not record.is_degraded:
+                for task_id, read in (await reconciler.reconcile(list(unknown))).items():
+                    if isinstance(read, Confirmed) and read.record is not None:
                         del unknown[task_id]
                 if not unknown:
                     return
@@ -561,9 +575,10 @@ class _PublishBatch:
         for item in unknown.values():
             item.error = make_announce_timeout_error()
 
-    def _adopt_record(self, item: Publication, record: TaskRecord) -> None:
+    def _adopt_record(self, item: Publication, read: ReachableRead) -> None:
         """Take over the record's manifest if another node published the same content first."""
-        item.record, current = record, record.manifest
+        item.read = read
+        current = None if read.record is None else read.record.manifest
         if current is not None and current.manifest.is_equivalent(item.manifest):
             item.is_redundant = current.hash != item.goal.signed.hash
             item.goal.signed = current
@@ -576,9 +591,10 @@ class _PublishBatch:
             cause = "".join(f"; {error.message}" for error in failures.values())
             if not failures and node not in item.goal.holders:
                 item.goal.add_holder(services, node)
-            record = await services.records.read(item.task_id, timeout_s=PUBLISH_TIMEOUT_S)
-            if record and record.manifest and record.manifest.manifest.is_equivalent(item.manifest):
-                self._adopt_record(item, record)
+            read = await services.records.read(item.task_id, timeout_s=PUBLISH_TIMEOUT_S)
+            current = None if read.record is None else read.record.manifest
+            if current is not None and current.manifest.is_equivalent(item.manifest):
+                self._adopt_record(item, read)
                 return
         raise _make_forgery_error(services, forged, cause)
 
@@ -612,9 +628,8 @@ class _PublishBatch:
                         raise
                     item.goal.signed = latest
                     continue
-                item.record = dataclasses.replace(
-                    record, previous=item.record.previous if item.record else None
-                )
+                previous = None if item.read.record is None else item.read.record.previous
+                item.read = Confirmed(dataclasses.replace(record, previous=previous))
                 item.goal.signed = renewed
                 return
 
@@ -641,7 +656,7 @@ class _PublishBatch:
     async def _reconcile(self) -> None:
         services = self._services
         decided = [item for item in self._held if not item.is_in_doubt]
-        await services.reconciler.apply({item.task_id: item.record for item in decided})
+        await services.reconciler.apply({item.task_id: item.read for item in decided})
         services.reconciler.announce([item.task_id for item in decided])
         for blob_id in self._changed_blobs:
             services.reconciler.announce_blob(blob_id)

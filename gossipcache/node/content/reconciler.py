@@ -24,6 +24,14 @@ from msgspec.structs import replace
 
 from gossipcache.dht.records.client import BATCH_TIMEOUT_S, RecordClient
 from gossipcache.dht.records.mutations import TaskRecord
+from gossipcache.dht.records.reads import (
+    Confirmed,
+    Degraded,
+    ReachableRead,
+    RecordRead,
+    Unreachable,
+    select_reachable,
+)
 from gossipcache.errors import Conflict, GossipcacheError, NotPermitted, QuorumLost, TaskNotFound
 from gossipcache.model.ids import BlobId, NodeId, TaskId
 from gossipcache.protocol.manifest import SignedManifest
@@ -50,8 +58,6 @@ BATCH_SIZE = 512
 PROBE_BATCH_SIZE = 32
 """How many unconfirmed tasks are polled to find out whether their quorum has returned."""
 MAX_CONCURRENT_REPLAYS = 16
-
-Records = dict[TaskId, TaskRecord | None]
 
 
 @dataclass(frozen=True, slots=True)
@@ -147,16 +153,20 @@ class Reconciler:
 
     async def reconcile(
         self, task_ids: Sequence[TaskId], timeout_s: float = BATCH_TIMEOUT_S
-    ) -> Records:
-        """Read the records of some tasks, apply them, and return them, even if expired.
+    ) -> dict[TaskId, RecordRead]:
+        """Read some tasks' records, apply them to the references, and replay what they lack.
 
-        Tasks whose read timed out are omitted from the result. For a degraded record, the result is
-        the newest version that this node or a reachable scheduler knows.
+        Returns the records afterwards, even if expired. A degraded one is the newest version that
+        this node or a reachable scheduler knows.
         """
         deadline = trio.current_time() + timeout_s
-        records = await self._read_and_apply(task_ids, timeout_s)
-        degraded = {key: item for key, item in records.items() if item and item.is_degraded}
-        held = [task_id for task_id in records if self._catalog.get_references(task_id)]
+        reads = await self._read_and_apply(task_ids, timeout_s)
+        degraded = {key: read for key, read in reads.items() if isinstance(read, Degraded)}
+        held = [
+            task_id
+            for task_id, read in reads.items()
+            if not isinstance(read, Unreachable) and self._catalog.get_references(task_id)
+        ]
         replayable = [
             task_id
             for task_id in held
@@ -169,40 +179,49 @@ class Reconciler:
             self._poll_unconfirmed(replayable)
             with trio.move_on_at(deadline):
                 await for_each_concurrent(replayable, self._replay, limit=MAX_CONCURRENT_REPLAYS)
-                records |= await self._read_and_apply(replayable, timeout_s)
-        newer = {
-            task_id: TaskRecord(
-                item.signed, None, item.generation, (), epoch=item.epoch, is_degraded=True
-            )
-            for task_id, record in degraded.items()
-            if (item := self._catalog.find_current(task_id)) and item.generation > record.generation
-        }
+                reads |= select_reachable(await self._read_and_apply(replayable, timeout_s))
+        newer: dict[TaskId, RecordRead] = {}
+        for task_id, read in degraded.items():
+            own = self._catalog.find_current(task_id)
+            if own is not None and own.generation > (read.record.generation if read.record else 0):
+                record = TaskRecord(own.signed, None, own.generation, (), epoch=own.epoch)
+                newer[task_id] = Degraded(record)
         if newer:
             await self.offer(newer)
-        return records | newer
+        return reads | newer
 
-    async def _read_and_apply(self, task_ids: Sequence[TaskId], timeout_s: float) -> Records:
+    async def _read_and_apply(
+        self, task_ids: Sequence[TaskId], timeout_s: float
+    ) -> dict[TaskId, RecordRead]:
         known = {task_id: self._catalog.get_known_version(task_id) for task_id in task_ids}
-        records = await self._records.read_many(task_ids, timeout_s, include_expired=True)
-        for task_id, record in records.items():
-            own = self._catalog.find_current(task_id) if record and record.is_offered else None
-            if record and own and self._records.is_unauthorized_offer(record, own.signed):
-                records[task_id] = TaskRecord(None, None, 0, (), is_degraded=True)
-        # Without a quorum, a record that another command has read is better than none.
-        cached: Records = {
-            task_id: record
-            for task_id in task_ids
-            if task_id not in records and (record := self._records.get_cached(task_id))
-            if record.version > known[task_id] and not record.is_degraded
-        }
-        await self.apply(records | cached, known)
+        reads = await self._records.read_many(task_ids, timeout_s, include_expired=True)
+        applicable: dict[TaskId, ReachableRead] = {}
+        for task_id, read in reads.items():
+            match read:
+                case Unreachable():
+                    # A record that another command has read is better than none.
+                    match self._records.get_cached_read(task_id):
+                        case Confirmed(TaskRecord(version=version)) as cached:
+                            if version > known[task_id]:
+                                applicable[task_id] = cached
+                case Degraded(TaskRecord() as record) if self._is_unauthorized_offer(
+                    task_id, record
+                ):
+                    reads[task_id] = applicable[task_id] = Degraded(None)
+                case _:
+                    applicable[task_id] = read
+        await self.apply(applicable, known)
         if self._records.epoch != self._scanned_epoch:
             self._unconfirmed_wakeup.notify()
-        return records
+        return reads
+
+    def _is_unauthorized_offer(self, task_id: TaskId, record: TaskRecord) -> bool:
+        own = self._catalog.find_current(task_id)
+        return own is not None and self._records.is_unauthorized_offer(record, own.signed)
 
     async def apply(
         self,
-        records: Records,
+        reads: Mapping[TaskId, ReachableRead],
         known_versions: Mapping[TaskId, int] = {},
         durability: Durability = "lazy",
     ) -> None:
@@ -212,6 +231,7 @@ class Reconciler:
         loss only if the references had their version, `known_versions`, before the read began.
         """
         catalog, now_s = self._catalog, self._records.clock.confirmed_time()
+        records = {task_id: read.record for task_id, read in reads.items()}
         for task_id, record in records.items():
             self._expire_holds(task_id, record)
         postponed: list[TaskId] = []
@@ -222,7 +242,7 @@ class Reconciler:
             record, version = records[task_id], catalog.get_known_version(task_id)
             pending = [hold.blob_id for hold in self._holds.get(task_id, ())]
             is_older = version > (0 if record is None else record.version)
-            if record is not None and record.is_degraded:
+            if isinstance(reads[task_id], Degraded):
                 planned = plan_degraded_references(references, record, pending)
             elif is_older and version != known_versions.get(task_id):
                 postponed.append(task_id)
@@ -256,7 +276,9 @@ class Reconciler:
         deleted = [
             record.tombstone
             for task_id in outdated
-            if (record := records[task_id]) and record.tombstone and not record.is_degraded
+            if (record := records[task_id])
+            and record.tombstone
+            and isinstance(reads[task_id], Confirmed)
         ]
         if outdated:
             with trio.CancelScope(shield=True):  # Every change must be announced.
@@ -313,12 +335,12 @@ class Reconciler:
             if not batch:
                 await self._timer_wakeup.wait_until(self._timers[0][0] if self._timers else None)
                 continue
-            records: Records = {}
+            reached: dict[TaskId, ReachableRead] = {}
             try:
                 with suppress(GossipcacheError):  # For example, this node has been revoked.
-                    records = await self.reconcile(batch)
+                    reached = select_reachable(await self.reconcile(batch))
             finally:
-                self.schedule([key for key in batch if key not in records], RETRY_INTERVAL_S)
+                self.schedule([key for key in batch if key not in reached], RETRY_INTERVAL_S)
 
     # Pending references
 
@@ -632,7 +654,7 @@ def plan_references(
 
 
 def plan_degraded_references(
-    references: Sequence[Reference], record: TaskRecord, pending: Collection[BlobId]
+    references: Sequence[Reference], record: TaskRecord | None, pending: Collection[BlobId]
 ) -> list[Reference | RemovalReason]:
     """Make the reference to a degraded record's blob current, and leave confirmed ones alone."""
     # Only a quorum can tell whether the write of an unpublished reference has succeeded.
@@ -640,8 +662,9 @@ def plan_degraded_references(
         replace(item, is_pending=item.blob_id in pending or item.state == "unpublished")
         for item in references
     ]
-    if (signed := record.manifest) is None:
+    if record is None or record.manifest is None:
         return list(planned)
+    signed = record.manifest
     for position, old in enumerate(planned):
         is_newer = signed.manifest.generation > old.generation
         if old.blob_id == signed.blob_id and (is_newer or old.state in ("unpublished", "previous")):
@@ -666,9 +689,9 @@ def _adopt_equal_content(signed: SignedManifest, item: Reference) -> Reference:
 
 
 def create_reference(
-    signed: SignedManifest, record: TaskRecord, state: ReferenceState = "current"
+    signed: SignedManifest, read: ReachableRead, state: ReferenceState = "current"
 ) -> Reference:
-    """Return a reference to a manifest that was found in `record`."""
-    return Reference.create(
-        signed, state, 0 if record.is_degraded else record.version, record.epoch
-    )
+    """Return a reference to a manifest that was found in the record of `read`."""
+    assert read.record is not None
+    version = read.record.version if isinstance(read, Confirmed) else 0
+    return Reference.create(signed, state, version, read.record.epoch)

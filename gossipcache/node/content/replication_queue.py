@@ -13,8 +13,11 @@ from dataclasses import dataclass, field
 import trio
 from msgspec.structs import replace
 
-from gossipcache.dht.records.mutations import TaskRecord
-from gossipcache.dht.records.proposer import make_quorum_timeout_error
+from gossipcache.dht.records.reads import (
+    Confirmed,
+    ReachableRead,
+    require_reachable,
+)
 from gossipcache.errors import (
     Busy,
     Conflict,
@@ -115,8 +118,9 @@ class ReplicationQueue:
             reconciler.release(task_id, peer.node_id)
         held = [task_id for task_id in task_ids if services.store.catalog.get_references(task_id)]
         reconciler.schedule(held, RECORD_TIMEOUT_S)  # In case this request is cancelled or fails.
-        if held and len(await reconciler.reconcile(held, RECORD_TIMEOUT_S)) < len(set(held)):
-            raise make_quorum_timeout_error()
+        if held:
+            for read in (await reconciler.reconcile(held, RECORD_TIMEOUT_S)).values():
+                require_reachable(read)
         await services.announcer.flush_all(held, ANNOUNCE_TIMEOUT_S)
         return ReconcileResponse()
 
@@ -127,9 +131,8 @@ class ReplicationQueue:
         ]
         known = [self._jobs.get(signed.hash) for signed in manifests]
         new_ids = [item.task_id for item, job in zip(manifests, known, strict=True) if job is None]
-        records = await services.reconciler.reconcile(new_ids, BULK_RPC_TIMEOUT_S)
-        if len(records) < len(set(new_ids)):
-            raise make_quorum_timeout_error()
+        reads = await services.reconciler.reconcile(new_ids, BULK_RPC_TIMEOUT_S)
+        reached = {task_id: require_reachable(read) for task_id, read in reads.items()}
         jobs: list[_Job] = []
         stored: list[_Job] = []
         for signed, job in zip(manifests, known, strict=True):
@@ -137,7 +140,7 @@ class ReplicationQueue:
                 reference = Reference.create(signed, "unpublished", 0)
                 job = _Job(signed.hash, peer.node_id, reference, mode)
                 try:
-                    if self._admit(job, records[signed.task_id]):
+                    if self._admit(job, reached[signed.task_id]):
                         self._jobs[signed.hash] = job
                         self._enqueue(job)
                     else:
@@ -172,20 +175,20 @@ class ReplicationQueue:
         cutoff = now - MIN_STALL_S - longest_step_s
         return {job for job in jobs if max(job.requested_at, self._progressed_at) < cutoff}
 
-    def _admit(self, job: _Job, record: TaskRecord | None) -> bool:
+    def _admit(self, job: _Job, read: ReachableRead) -> bool:
         """Return whether a job needs a worker, or raise the reason for refusing it."""
         services, requested = self._services, job.reference.signed
         catalog = services.store.catalog
-        live = services.get_live_manifest(record)
-        version = record.version if record and not record.is_degraded else 0
+        live = services.get_live_manifest(read.record)
+        version = read.record.version if read.record and isinstance(read, Confirmed) else 0
         if job.mode in ("pending", "link"):
             job.disproves = self._authorize_unpublished(job, live)
             job.reference = replace(job.reference, version=version, is_pending=True)
-        elif record is None or live is None or live.blob_id != requested.blob_id:
+        elif live is None or live.blob_id != requested.blob_id:
             # Only content that the record names may fill this node's disk.
             raise Conflict("the entry has been replaced or deleted")
         else:
-            job.reference = create_reference(live, record)
+            job.reference = create_reference(live, read)
         blob = catalog.find_blob(requested.blob_id)
         is_stored = blob is not None and blob.state == "complete"
         is_new = not catalog.is_referenced(requested.blob_id, requested.task_id)

@@ -18,6 +18,9 @@ import trio
 from msgspec.structs import replace
 
 from gossipcache.dht.membership.member import INCARNATION_COUNTER_BITS, Member
+from gossipcache.dht.records.reads import (
+    Degraded,
+)
 from gossipcache.errors import (
     Busy,
     Conflict,
@@ -142,9 +145,10 @@ class _ClaimChain:
         services, name = self._services, build_claim_name(self._name)
         for _ in range(MAX_ABANDONED_CLAIMS):
             task_id = derive_task_id(name.cid, name.tag)
-            record = await services.records.read(task_id, timeout_s=LOOKUP_TIMEOUT_S)
-            if record is not None and record.is_degraded:
+            read = await services.records.read(task_id, timeout_s=LOOKUP_TIMEOUT_S)
+            if isinstance(read, Degraded):
                 return None
+            record = read.record
             slot = _ClaimSlot(name, 0 if record is None else record.version)
             if (claim := services.get_live_manifest(record)) is None:
                 return slot

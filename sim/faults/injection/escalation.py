@@ -142,9 +142,10 @@ async def _look_up_published_manifest(
     if injection.running_instance(name) is None:
         return None
     task_id = derive_task_id(cid, "")
-    record = await injection.cluster.run_on_node(
+    read = await injection.cluster.run_on_node(
         name, lambda node: node.services.records.read(task_id, timeout_s=REQUEST_TIMEOUT_S)
     )
+    record = read.record
     return None if record is None else record.manifest
 
 

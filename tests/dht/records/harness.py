@@ -140,7 +140,7 @@ class Node:
 
     async def delete(self, cid: str) -> int:
         """Delete a task with a tombstone that this node signs."""
-        record = await self.service.read(derive_task_id(cid, ""), timeout_s=10.0)
+        record = (await self.service.read(derive_task_id(cid, ""), timeout_s=10.0)).record
         assert record is not None
         assert record.manifest is not None
         tombstone = sign_tombstone(record.manifest, self.identity, deleted_at=0)
@@ -154,7 +154,7 @@ class Node:
 
     async def read(self, cid: str) -> str | None:
         """Return the digest of a task's content, or None if the task does not exist."""
-        record = await self.service.read(derive_task_id(cid, ""), timeout_s=10.0)
+        record = (await self.service.read(derive_task_id(cid, ""), timeout_s=10.0)).record
         return None if record is None or not record.manifest else record.manifest.manifest.digest
 
 

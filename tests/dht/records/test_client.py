@@ -15,6 +15,11 @@ from trio.testing import MockClock
 from gossipcache.dht.records.acceptor import get_replicas
 from gossipcache.dht.records.client import MAX_WATCHES, PublishResult
 from gossipcache.dht.records.mutations import MAX_CLOCK_SKEW_MS
+from gossipcache.dht.records.reads import (
+    Confirmed,
+    Degraded,
+    select_reachable,
+)
 from gossipcache.dht.records.server import estimate_clock_offset_s
 from gossipcache.errors import Conflict, NotPermitted, QuorumLost, TimedOut
 from gossipcache.model.ids import derive_task_id
@@ -133,7 +138,7 @@ async def test_deleted_task_stays_deleted_until_republished(
         one, two, three = cluster.nodes
         old = await one.publish("model")
         assert await two.delete("model") == 2
-        record = await three.service.read(derive_task_id("model", ""), timeout_s=1.0)
+        record = (await three.service.read(derive_task_id("model", ""), timeout_s=1.0)).record
         assert record is not None
         assert record.tombstone is not None
         assert record.generation == old.manifest.generation
@@ -320,8 +325,8 @@ async def test_publish_batches_messages(
         sent = [message for _, _, message in cluster.board.sent[before:]]
         assert sum(isinstance(one, WriteRecordsRequest) for one in sent) == 1
         assert sum(isinstance(one, PaxosPrepareRequest | PaxosAcceptRequest) for one in sent) == 4
-        found = await peer.service.read_many([one.task_id for one in manifests])
-        assert all(one is not None and one.manifest is not None for one in found.values())
+        found = select_reachable(await peer.service.read_many([one.task_id for one in manifests]))
+        assert all(one.record and one.record.manifest for one in found.values())
         assert len(found) == 40
 
 
@@ -358,7 +363,8 @@ async def test_batch_is_completed_when_response_exceeds_size_limit(
             for number in range(MAX_TASKS_PER_MESSAGE)
         ]
         assert len(await cluster.nodes[0].publish_many(tasks)) == MAX_TASKS_PER_MESSAGE
-        assert len(await service.read_many([one.task_id for one in tasks])) == MAX_TASKS_PER_MESSAGE
+        reads = await service.read_many([one.task_id for one in tasks])
+        assert len(select_reachable(reads)) == MAX_TASKS_PER_MESSAGE
 
 
 async def test_overlapping_batches_do_not_deadlock(
@@ -383,7 +389,7 @@ async def test_expired_record_is_dropped_from_cache(autojump_clock: MockClock) -
         )
         await cluster.nodes[0].publish_many([short])
         for is_there in (True, False):
-            assert (await service.read(short.task_id, timeout_s=1.0) is not None) == is_there
+            assert (await service.read(short.task_id, timeout_s=1.0) != Confirmed(None)) == is_there
             assert (service.get_cached(short.task_id) is not None) == is_there
             await trio.sleep(60.0)
 
@@ -501,7 +507,7 @@ async def test_deletion_version_exceeds_earlier_version_of_another_task(
         content = (await node.publish("content")).manifest.generation
         await trio.sleep(0.01)
         await node.delete("name")
-        record = await node.service.read(derive_task_id("name", ""), timeout_s=10.0)
+        record = (await node.service.read(derive_task_id("name", ""), timeout_s=10.0)).record
         assert record is not None
         assert record.version > content
 
@@ -551,9 +557,10 @@ async def test_minority_is_degraded_until_others_are_forgotten(autojump_clock: M
             other.crash()
         await trio.sleep(600.0)
         assert one.service.ring == ring
-        record = await one.service.read(written.task_id, timeout_s=1.0)
-        assert record is not None
-        assert (record.is_degraded, record.manifest) == (True, written)
+        read = await one.service.read(written.task_id, timeout_s=1.0)
+        assert isinstance(read, Degraded)
+        assert read.record is not None
+        assert read.record.manifest == written
         with pytest.raises(QuorumLost):
             await one.delete("model")
         cluster.forget(*others)

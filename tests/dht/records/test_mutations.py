@@ -61,7 +61,7 @@ async def test_retry_is_rejected_when_history_no_longer_covers_first_attempt(
         task_id = derive_task_id("model", "")
         for number in range(MAX_HISTORY_ENTRIES + 1):
             await node.publish("model", f"content {number}", condition="any")
-        record = await node.service.read(task_id, timeout_s=5.0)
+        record = (await node.service.read(task_id, timeout_s=5.0)).record
         assert record is not None
         assert record.history[-1].version == record.version
         oldest = record.history[0].version
@@ -203,12 +203,12 @@ async def test_record_keeps_previous_manifest_until_deleted(autojump_clock: Mock
     async with open_cluster(1) as cluster:
         (node,) = cluster.nodes
         *_, previous, current = [await node.publish("model", text, "any") for text in "abc"]
-        record = await node.service.read(current.task_id, timeout_s=5.0)
+        record = (await node.service.read(current.task_id, timeout_s=5.0)).record
         assert record is not None
         assert (record.manifest, record.previous) == (current, previous)
         await node.delete("model")
         await node.publish("model")
-        record = await node.service.read(current.task_id, timeout_s=5.0)
+        record = (await node.service.read(current.task_id, timeout_s=5.0)).record
         assert record is not None
         assert record.previous is None
 
@@ -244,7 +244,7 @@ async def test_conditional_delete_fails_after_concurrent_renewal(autojump_clock:
         tombstone = sign_tombstone(current, one.identity, deleted_at=0)
         with pytest.raises(Conflict, match="modified"):
             await one.service.delete(tombstone, 5.0, seen)
-        renewed = await one.service.read(layer.task_id, timeout_s=5.0)
+        renewed = (await one.service.read(layer.task_id, timeout_s=5.0)).record
         assert renewed is not None
         await one.service.delete(tombstone, 5.0, renewed.version)
         assert await one.read("layer") is None

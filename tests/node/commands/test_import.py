@@ -278,7 +278,9 @@ def test_interrupted_import_is_recovered_from_current_record(
             await world.start("n1")
         await wait_for_recovery(world, "n1")
         stored = world.node("n1").services.store.catalog.find_current(derive_task_id("k", ""))
-        record = await world.node("n1").services.records.read(derive_task_id("k", ""), timeout_s=10)
+        record = (
+            await world.node("n1").services.records.read(derive_task_id("k", ""), timeout_s=10)
+        ).record
         if stored is not None:
             assert record is not None
             assert record.manifest is not None

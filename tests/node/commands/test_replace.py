@@ -11,8 +11,12 @@ from unittest.mock import DEFAULT, patch
 import pytest
 import trio
 
+from gossipcache.dht.records.reads import (
+    Unreachable,
+)
 from gossipcache.errors import Conflict
 from gossipcache.model.config import TransferConfig
+from gossipcache.model.ids import derive_task_id
 from gossipcache.node.content.fetch import resolve
 from gossipcache.requests import ImportRequest
 from sim.cluster.client import SimNode
@@ -82,7 +86,9 @@ def test_export_does_not_return_known_stale_version_on_record_timeout() -> None:
             "n1", lambda node: node.wait_for_version(query("latest"), 0, timeout_s=10.0)
         )
         records = world.node("n1").services.records
-        results: Iterator[object] = chain([{}], repeat(DEFAULT))
+        results: Iterator[object] = chain(
+            [{derive_task_id("latest", ""): Unreachable()}], repeat(DEFAULT)
+        )
         with patch.object(records, "read_many", wraps=records.read_many, side_effect=results):
             assert await export_content(world, "n1") == make_content(1)
 

@@ -7,6 +7,9 @@ from collections.abc import Awaitable, Callable
 import pytest
 import trio
 
+from gossipcache.dht.records.reads import (
+    Confirmed,
+)
 from gossipcache.errors import GossipcacheError, TaskNotFound, TimedOut
 from gossipcache.model.config import TransferConfig
 from gossipcache.model.ids import NodeId
@@ -250,7 +253,10 @@ def test_not_found_does_not_mention_tags_for_untagged_task() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "model", SIZE)
         absent = await world.run_on_node(
-            "n0", lambda node: availability.explain_not_found(node.services, query("model"), None)
+            "n0",
+            lambda node: availability.explain_not_found(
+                node.services, query("model"), Confirmed(None)
+            ),
         )
         assert "no such file in the cluster" in str(absent)
 

@@ -157,9 +157,10 @@ def test_peer_cannot_replace_genuine_manifest(content: bytes) -> None:
         for name in cluster.honest:
             request = ReplicateRequest(manifests=(forged.signed,), mode="pending", wait=True)
             await cluster.request(attacker.name, name, request, ReplicateResponse)
-        record = await cluster.world.run_on_node(
+        read = await cluster.world.run_on_node(
             "n0", lambda node: node.services.records.read(forged.task_id, timeout_s=5.0)
         )
+        record = read.record
         assert record is not None
         assert record.manifest is not None
         await write_record(
