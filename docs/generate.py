@@ -80,7 +80,9 @@ def _render_docstring(subject: object) -> str:
 def _render_struct(kind: type[Struct]) -> str:
     info = types.type_info(kind)
     assert isinstance(info, types.StructType)
-    form = f'message `"{info.tag}"`' if issubclass(kind, Message) else "part"
+    form = "message" if issubclass(kind, Message) else "part"
+    if info.tag is not None:
+        form += f' `"{info.tag}"`'
     if info.array_like:
         form += ", compact"
     lines = [f"#### {kind.__name__} ({form})\n", _render_docstring(kind)]

@@ -13,6 +13,9 @@ from gossipcache.dht.records.mutations import TaskRecord
 from gossipcache.errors import GossipcacheError
 from gossipcache.model.ids import derive_task_id
 from gossipcache.protocol.manifest import Manifest, SignedManifest, sign_manifest
+from gossipcache.protocol.messages.records import (
+    Unconditional,
+)
 from sim.cluster.client import SimNode
 from sim.cluster.cluster import SimCluster
 from sim.cluster.machine import NodeKilled
@@ -139,7 +142,7 @@ async def _write_record(node: SimNode, cid: str, content: str) -> None:
     before = await _read_record(node, cid)
     seen = 0 if before is None else before.version
     first = sign(services.records.next_version(seen))
-    write = ManifestWrite(first, sign, "any", seen)
+    write = ManifestWrite(first, sign, Unconditional(), seen)
     (outcome,) = await services.records.publish([write], OPERATION_TIMEOUT_S)
     if isinstance(outcome, GossipcacheError):
         raise outcome

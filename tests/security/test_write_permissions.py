@@ -17,6 +17,7 @@ from gossipcache.protocol.messages.records import (
     OfferRecordsResponse,
     RecordChange,
     RecordOffer,
+    Unconditional,
     WriteRecordsRequest,
     WriteRecordsResponse,
 )
@@ -73,7 +74,7 @@ async def write(
         write_id=signed.hash[:8],
         manifest=None if signed.renewal else signed.signed,
         renewal=signed.renewal,
-        condition="any",
+        condition=Unconditional(),
         is_replay=is_replay,
     )
     request = WriteRecordsRequest(changes=(change,))

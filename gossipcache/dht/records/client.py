@@ -13,7 +13,7 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from itertools import count
 from math import inf
@@ -64,6 +64,8 @@ from gossipcache.protocol.messages.paxos import NO_RING, VersionedRing
 from gossipcache.protocol.messages.records import (
     MAX_TASKS_PER_MESSAGE,
     WRITE_ID_BYTES,
+    IfAbsentOrSame,
+    IfVersion,
     ListedTask,
     ListTasksRequest,
     ListTasksResponse,
@@ -77,8 +79,10 @@ from gossipcache.protocol.messages.records import (
     RecordChange,
     RecordOffer,
     TaskName,
+    Unconditional,
     WatchRecordRequest,
     WatchRecordResponse,
+    WriteCondition,
     WriteRecordsRequest,
     WriteRecordsResponse,
     WriteResult,
@@ -122,8 +126,7 @@ class ManifestWrite:
     manifest: SignedManifest
     sign_for_version: Callable[[int], SignedManifest]
     """Signs the manifest again if its version turns out to be stale."""
-    condition: str = ""
-    """What the record may currently hold; see `RecordChange`."""
+    condition: WriteCondition = field(default_factory=IfAbsentOrSame)
     seen_version: int | None = None
     """The record version that the caller last read."""
 
@@ -699,7 +702,7 @@ class RecordClient:
             NotPermitted: The cluster policy forbids the deletion.
             TimedOut: The outcome is unknown, and the write may still take effect.
         """
-        condition = "" if version is None else str(version)
+        condition = Unconditional() if version is None else IfVersion(version)
         change = self._build_change(
             tombstone.task_id,
             tombstone=tombstone.signed,

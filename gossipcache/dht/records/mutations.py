@@ -41,9 +41,15 @@ from gossipcache.protocol.manifest import (
 from gossipcache.protocol.messages.paxos import Register
 from gossipcache.protocol.messages.records import (
     MAX_HISTORY_ENTRIES,
+    IfAbsent,
+    IfAbsentOrSame,
+    IfDigest,
+    IfVersion,
     RecordChange,
     RecordRevision,
     RecordValue,
+    Unconditional,
+    WriteCondition,
 )
 from gossipcache.protocol.signing import Signed
 
@@ -378,7 +384,8 @@ class RecordMutation:
             raise Conflict("the entry does not exist")
         if value.tombstone is not None:
             return None
-        if self.change.condition not in ("", str(value.version)):
+        condition = self.change.condition
+        if isinstance(condition, IfVersion) and condition.version != value.version:
             raise Conflict("the record was modified concurrently")
         target_hash = decode(
             self.change.tombstone.payload, Tombstone, MAX_TOMBSTONE_BYTES
@@ -393,23 +400,37 @@ class RecordMutation:
         return RecordValue(version=version, manifest=value.manifest, tombstone=tombstone.signed)
 
 
-def check_condition(condition: str, live: SignedManifest | None, new: Manifest) -> bool:
-    """Check the precondition for publishing `new`, and return whether that would change anything.
+def is_condition_met(condition: WriteCondition, old: Manifest | None, new: Manifest) -> bool:
+    """Return whether `condition` allows writing `new` over the live manifest `old`."""
+    match condition:
+        case IfAbsentOrSame():
+            return old is None or old.is_equivalent(new)
+        case IfAbsent():
+            return old is None
+        case IfDigest(digest):
+            return old is not None and old.digest == digest
+        case IfVersion(version):
+            return old is not None and old.generation == version
+        case Unconditional():
+            return True
 
-    `live` is the task's current manifest, and `condition` is described in `RecordChange`. Raises
-    `Conflict` if the condition does not hold.
+
+def check_condition(condition: WriteCondition, live: SignedManifest | None, new: Manifest) -> bool:
+    """Return whether publishing `new` over `live` would change anything.
+
+    Raises `Conflict` if the condition does not hold.
     """
-    if live is None:
-        if condition not in ("", "none", "any"):
-            raise Conflict(f"expected {condition}, but the entry does not exist")
-        return True
-    old = live.manifest
-    if not condition and old.is_equivalent(new):
-        return False
-    if condition not in ("any", old.digest, str(old.generation)):
+    old = None if live is None else live.manifest
+    if not is_condition_met(condition, old, new):
+        if old is None:
+            raise Conflict("the entry does not exist")
         raise Conflict(f"the entry already exists with digest {old.digest}")
+    if old is None or not old.is_equivalent(new):
+        return True
+    if isinstance(condition, IfAbsentOrSame):
+        return False
     attributes = attrgetter("kind", "metadata", "executable")
-    return not old.is_equivalent(new) or attributes(old) != attributes(new)
+    return attributes(old) != attributes(new)
 
 
 def find_purgeable(acceptor: Acceptor, keys: Iterable[TaskId], cutoff_s: float) -> list[TaskId]:

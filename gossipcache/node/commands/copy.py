@@ -33,6 +33,9 @@ from gossipcache.node.content.replication import CopyGoal, request_copies
 from gossipcache.node.context import NodeContext
 from gossipcache.node.progress import ProgressTracker
 from gossipcache.protocol.manifest import SignedManifest, is_digest_cid
+from gossipcache.protocol.messages.records import (
+    IfVersion,
+)
 from gossipcache.requests import CopyRequest, DeleteRequest, TaskQuery
 
 
@@ -128,7 +131,7 @@ async def rollback(
         item = Publication(
             manifest=previous.manifest,
             content=previous,
-            condition=str(expected),
+            condition=IfVersion(expected),
             action="rollback",
         )
         return await _publish_existing(services, item)

@@ -24,7 +24,11 @@ from gossipcache.node.content.publish import PUBLISH_TIMEOUT_S, Publication, pub
 from gossipcache.node.context import NodeContext
 from gossipcache.node.progress import ProgressTracker
 from gossipcache.protocol.manifest import Manifest, SignedManifest, verify_manifest
-from gossipcache.protocol.messages.records import MAX_HISTORY_ENTRIES, TaskName
+from gossipcache.protocol.messages.records import (
+    MAX_HISTORY_ENTRIES,
+    IfAbsentOrSame,
+    TaskName,
+)
 from gossipcache.protocol.messages.replication import ConflictCopyRequest, ConflictCopyResponse
 from gossipcache.transfer.store.rows import Reference
 
@@ -132,7 +136,7 @@ async def _publish_copy(
     item = Publication(
         manifest=_build_copy_manifest(signed),
         content=signed,
-        condition="",
+        condition=IfAbsentOrSame(),
         pin=pin,
         action="conflict copy",
     )

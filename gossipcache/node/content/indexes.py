@@ -33,6 +33,9 @@ from gossipcache.protocol.index import (
     decode_index,
 )
 from gossipcache.protocol.manifest import SignedManifest, renew_manifest
+from gossipcache.protocol.messages.records import (
+    IfAbsentOrSame,
+)
 from gossipcache.requests import TaskQuery
 from gossipcache.system.concurrency import map_concurrent
 from gossipcache.transfer.store.integrity import verify_digest
@@ -196,7 +199,9 @@ async def _take_over_member(services: NodeContext, signed: SignedManifest) -> No
     """
     reference, _ = await resolve(services, select_blob(signed))
     await fetch_blob(services, reference, needs_digest=True)
-    item = Publication(manifest=replace(signed.manifest, patches=()), content=signed, condition="")
+    item = Publication(
+        manifest=replace(signed.manifest, patches=()), content=signed, condition=IfAbsentOrSame()
+    )
     await publish(services, [item], ProgressTracker())
     if item.error is not None:
         raise item.error

@@ -17,6 +17,10 @@ from gossipcache.node.content.publish import Publication
 from gossipcache.node.context import NodeContext
 from gossipcache.node.progress import ProgressTracker
 from gossipcache.protocol.manifest import Manifest, Patch, SignedManifest, limit_patches
+from gossipcache.protocol.messages.records import (
+    IfAbsent,
+    IfAbsentOrSame,
+)
 from gossipcache.system.filesystem import DiskFile
 from gossipcache.transfer.store.files import Staging
 from gossipcache.transfer.store.store import NewBlob
@@ -43,7 +47,7 @@ async def attach_patch(
     base = store.catalog.find_current(item.task_id)
     if (
         not services.config.transfer.patches
-        or item.condition in ("", "none")
+        or isinstance(item.condition, IfAbsentOrSame | IfAbsent)
         or not isinstance(new, NewBlob)
         or new.info.leaf_count < MIN_PATCHED_LEAVES
         or not new.info.can_be_patched

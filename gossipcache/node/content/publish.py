@@ -68,6 +68,14 @@ from gossipcache.protocol.manifest import (
     sign_manifests,
     validate_manifest,
 )
+from gossipcache.protocol.messages.records import (
+    IfAbsent,
+    IfAbsentOrSame,
+    IfDigest,
+    IfVersion,
+    Unconditional,
+    WriteCondition,
+)
 from gossipcache.schedule.client import make_announce_timeout_error
 from gossipcache.system.concurrency import for_each_concurrent, result_or_error
 from gossipcache.transfer.store.rows import Reference
@@ -86,8 +94,7 @@ class Publication:
     """The template of the manifest. Its generation and creation time are ignored."""
     content: NewBlob | SignedManifest
     """New content, or the manifest under which the cluster already has the blob."""
-    condition: str
-    """See `RecordChange.condition`."""
+    condition: WriteCondition
     copies: int | None = None
     """By default, the larger number of the template and of the content being replaced."""
     ttl_s: float | None = None
@@ -125,7 +132,8 @@ class Publication:
     @property
     def may_be_provisional(self) -> bool:
         """Whether this write can be acknowledged without a quorum."""
-        return self.condition in ("", "any") and isinstance(self.content, NewBlob)
+        is_unconditional = isinstance(self.condition, IfAbsentOrSame | Unconditional)
+        return is_unconditional and isinstance(self.content, NewBlob)
 
     @property
     def is_forged(self) -> bool:
@@ -138,18 +146,19 @@ class Publication:
         )
 
 
-def build_condition(replace: bool, if_digest: str | None, if_version: int | None) -> str:
-    """Translate the options of a request to a `RecordChange.condition`."""
+def build_condition(replace: bool, if_digest: str | None, if_version: int | None) -> WriteCondition:
+    """Translate the options of a request to the condition of its write."""
     if if_version is not None:
-        return str(if_version)
-    if if_digest is None:
-        return "any" if replace else ""
-    # A malformed digest, such as an unset variable, must not turn into another kind of condition.
-    return if_digest if if_digest == "none" or ":" in if_digest else f"digest {if_digest!r}"
+        return IfVersion(if_version)
+    if if_digest == "none":
+        return IfAbsent()
+    if if_digest is not None:
+        return IfDigest(if_digest)
+    return Unconditional() if replace else IfAbsentOrSame()
 
 
 def check_publishable(
-    services: NodeContext, new: Manifest, live: SignedManifest | None, condition: str
+    services: NodeContext, new: Manifest, live: SignedManifest | None, condition: WriteCondition
 ) -> bool:
     """Return whether `new` differs from `live`. Raises `Conflict` or `NotPermitted`."""
     name = format_task_name(new.cid, new.tag)
@@ -157,13 +166,15 @@ def check_publishable(
         is_change = check_condition(condition, live, new)
     except Conflict:
         if live is None:
+            assert isinstance(condition, IfDigest | IfVersion)
+            expected = condition.digest if isinstance(condition, IfDigest) else condition.version
             raise Conflict(
-                f"cannot replace {name}: expected {condition}, but it does not exist"
+                f"cannot replace {name}: expected {expected}, but it does not exist"
             ) from None
         raise Conflict(
             f"{name} already exists with content {live.manifest.digest}, published by"
             f" {services.members.get_name(live.publisher)}",
-            None if condition else "use --replace to replace it",
+            "use --replace to replace it" if isinstance(condition, IfAbsentOrSame) else None,
         ) from None
     if live is None:
         services.members.check_write_permission(new, None, "create")
@@ -346,7 +357,8 @@ class _PublishBatch:
                 item.replaced = live = services.get_live_manifest(item.read.record)
                 item.manifest = self._complete_manifest(item, live)
                 if not item.is_forged:
-                    if live and not item.condition and _is_disputed(live.manifest, item.manifest):
+                    is_plain = isinstance(item.condition, IfAbsentOrSame)
+                    if live and is_plain and _is_disputed(live.manifest, item.manifest):
                         raise _make_forgery_error(services, live)
                     item.is_redundant = not check_publishable(
                         services, item.manifest, live, item.condition

@@ -104,6 +104,34 @@ class RecordValue(CompactRecord, frozen=True, kw_only=True):
     """The most recent revisions, ending with this one."""
 
 
+class IfAbsentOrSame(CompactRecord, frozen=True, tag="absent_or_same"):
+    """The condition that the task does not exist, or has the same content already."""
+
+
+class IfAbsent(CompactRecord, frozen=True, tag="absent"):
+    """The condition that the task does not exist."""
+
+
+class IfDigest(CompactRecord, frozen=True, tag="digest"):
+    """The condition that the task's content has this digest."""
+
+    digest: Annotated[str, Meta(max_length=80)]
+
+
+class IfVersion(CompactRecord, frozen=True, tag="version"):
+    """The condition that the task is at this version."""
+
+    version: Count
+    """The generation of the manifest to replace, or the version of the record to delete."""
+
+
+class Unconditional(CompactRecord, frozen=True, tag="any"):
+    """The condition that always holds."""
+
+
+WriteCondition = IfAbsentOrSame | IfAbsent | IfDigest | IfVersion | Unconditional
+
+
 class RecordChange(MapRecord, frozen=True, kw_only=True):
     """A write of a manifest, renewal or tombstone to one task's record."""
 
@@ -113,13 +141,8 @@ class RecordChange(MapRecord, frozen=True, kw_only=True):
     manifest: Signed | None = None
     renewal: Signed | None = None
     tombstone: Signed | None = None
-    condition: Annotated[str, Meta(max_length=80)] = ""
-    """The precondition.
-
-    For a manifest: empty (no record, or the same content), "none" (no record), "any"
-    (unconditional), the expected content digest, or the expected generation in decimal. For a
-    tombstone: the expected record version, or empty.
-    """
+    condition: WriteCondition = IfAbsentOrSame()
+    """What the record may hold. A tombstone heeds only `IfVersion`, and a renewal no condition."""
     is_replay: bool = False
     """Whether a holder is submitting an unconfirmed `manifest`, and its `renewal` if any."""
     disproves: Digest | None = None

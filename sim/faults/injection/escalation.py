@@ -14,7 +14,9 @@ from gossipcache.protocol.manifest import SignedManifest, sign_manifest, sign_to
 from gossipcache.protocol.messages.enrollment import PolicyUpdate
 from gossipcache.protocol.messages.membership import SyncPush
 from gossipcache.protocol.messages.records import (
+    IfAbsentOrSame,
     RecordChange,
+    Unconditional,
     WriteRecordsRequest,
     WriteRecordsResponse,
 )
@@ -74,7 +76,7 @@ async def _inject_rival_manifest(injection: Injection, fault: RivalManifest) -> 
             digest="blake3:" + "0" * 64,
         )
         signed = sign_manifest(other, attacker.identity).signed
-        for condition in ("", "any"):
+        for condition in (IfAbsentOrSame(), Unconditional()):
             change = RecordChange(
                 task_id=other.task_id, write_id=b"a rival!", manifest=signed, condition=condition
             )

@@ -19,6 +19,10 @@ from gossipcache.model.config import RecordConfig
 from gossipcache.model.ids import NodeId, TaskId, derive_task_id
 from gossipcache.net.pool import LoopbackTransport
 from gossipcache.protocol.manifest import SignedManifest, sign_tombstone
+from gossipcache.protocol.messages.records import (
+    IfAbsentOrSame,
+    WriteCondition,
+)
 from gossipcache.system.metrics import Metrics
 from sim.storage.disk import SimDisk
 from tests.fakes.env import START_S, fake_env
@@ -103,7 +107,11 @@ class Node:
         self.cluster.set_live([node for node in self.cluster.live if node != self.node_id])
 
     async def publish(
-        self, cid: str, content: str = "content", condition: str = "", **fields: Any
+        self,
+        cid: str,
+        content: str = "content",
+        condition: WriteCondition | None = None,
+        **fields: Any,
     ) -> SignedManifest:
         """Publish a manifest signed by this node, and return the one that is now current."""
 
@@ -112,7 +120,9 @@ class Node:
                 content.encode(), cid=cid, generation=version, publisher=self.identity, **fields
             )
 
-        write = ManifestWrite(sign(self.service.next_version()), sign, condition)
+        write = ManifestWrite(
+            sign(self.service.next_version()), sign, condition or IfAbsentOrSame()
+        )
         (outcome,) = await self.service.publish([write], timeout_s=10.0)
         if isinstance(outcome, GossipcacheError):
             raise outcome

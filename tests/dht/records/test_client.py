@@ -35,6 +35,7 @@ from gossipcache.protocol.messages.paxos import (
 from gossipcache.protocol.messages.records import (
     MAX_HISTORY_ENTRIES,
     MAX_TASKS_PER_MESSAGE,
+    Unconditional,
     WatchRecordRequest,
     WriteRecordsRequest,
 )
@@ -76,7 +77,7 @@ async def test_request_is_hedged_when_first_scheduler_is_unresponsive(
         cluster.board.silence(first)
         took_s, _ = await time_of(peer.read("model"))
         assert 0.2 < took_s < 0.3
-        took_s, _ = await time_of(peer.publish("model", "other", condition="any"))
+        took_s, _ = await time_of(peer.publish("model", "other", condition=Unconditional()))
         assert 0.5 < took_s < 0.6
 
 
@@ -104,7 +105,7 @@ async def test_retried_write_succeeds_when_history_is_full(
     async with open_cluster(3) as cluster:
         peer = cluster.add(is_scheduler=False)
         for number in range(MAX_HISTORY_ENTRIES + 1):
-            signed = await peer.publish("model", f"version {number}", condition="any")
+            signed = await peer.publish("model", f"version {number}", condition=Unconditional())
         first, *_ = get_replicas(cluster.nodes[0].service.ring.members, signed.task_id)
         cluster.board.silence(first)
         if action == "delete":
@@ -127,7 +128,7 @@ async def test_publish_adopts_same_content_and_rejects_different_content(
         assert again.hash == first.hash
         with pytest.raises(Conflict, match="already exists"):
             await two.publish("model", "other")
-        replaced = await two.publish("model", "other", condition="any")
+        replaced = await two.publish("model", "other", condition=Unconditional())
         assert await one.read("model") == replaced.manifest.digest
 
 
@@ -156,10 +157,10 @@ async def test_write_is_rejected_when_not_permitted(
         one, two, _ = cluster.nodes
         await one.publish("model")
         with pytest.raises(NotPermitted):
-            await two.publish("model", "other", condition="any")
+            await two.publish("model", "other", condition=Unconditional())
         with pytest.raises(NotPermitted):
             await two.delete("model")
-        await one.publish("model", "other", condition="any")
+        await one.publish("model", "other", condition=Unconditional())
         await one.delete("model")
 
 
@@ -192,7 +193,7 @@ async def test_each_change_notifies_every_replica(
         assert [node.changed for node in cluster.nodes] == [[task_id]] * 3, (
             "a no-op is not reported"
         )
-        await two.publish("model", "other", condition="any")
+        await two.publish("model", "other", condition=Unconditional())
         await trio.sleep(1.0)
         assert [node.changed for node in cluster.nodes] == [[task_id] * 2] * 3
         await one.delete("model")

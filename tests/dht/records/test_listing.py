@@ -19,6 +19,7 @@ from gossipcache.protocol.messages.records import (
     ListTasksResponse,
     ReadRecordsRequest,
     TaskName,
+    Unconditional,
 )
 from tests.dht.records.harness import Cluster, Node, open_cluster
 from tests.fakes.env import START_S
@@ -128,7 +129,7 @@ async def test_name_index_drops_deleted_tasks(autojump_clock: MockClock) -> None
         (node,) = cluster.nodes
         await publish(cluster, "deleted", "kept")
         assert await list_cids(node) == ["deleted", "kept"]
-        await node.publish("kept", "new content", condition="any")
+        await node.publish("kept", "new content", condition=Unconditional())
         assert await list_cids(node) == ["deleted", "kept"]
         await node.delete("deleted")
         assert await list_cids(node) == ["kept"]
@@ -140,7 +141,7 @@ async def test_listing_shows_latest_version(autojump_clock: MockClock) -> None:
     async with open_cluster(3) as cluster:
         one, two, _ = cluster.nodes
         await one.publish("model")
-        replaced = await two.publish("model", "longer content", condition="any")
+        replaced = await two.publish("model", "longer content", condition=Unconditional())
         (task,) = (await one.service.list_tasks("", None)).tasks
         assert task.size == len("longer content")
         assert task.publisher == two.node_id

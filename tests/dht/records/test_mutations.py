@@ -25,7 +25,11 @@ from gossipcache.protocol.manifest import renew_manifest, sign_tombstone
 from gossipcache.protocol.messages.records import (
     MAX_HISTORY_ENTRIES,
     MAX_TASKS_PER_MESSAGE,
+    IfAbsent,
+    IfDigest,
+    IfVersion,
     RecordChange,
+    Unconditional,
     WriteRecordsRequest,
     WriteRecordsResponse,
 )
@@ -43,7 +47,7 @@ async def test_change_without_manifest_is_rejected(autojump_clock: MockClock) ->
         publisher, attacker = cluster.nodes[0], cluster.add(is_scheduler=False)
         await publisher.publish("model")
         wanted = RecordChange(
-            task_id=derive_task_id("model", ""), write_id=bytes(8), condition="any"
+            task_id=derive_task_id("model", ""), write_id=bytes(8), condition=Unconditional()
         )
         request = WriteRecordsRequest(changes=(wanted,))
         response = await attacker.links.request(
@@ -60,7 +64,7 @@ async def test_retry_is_rejected_when_history_no_longer_covers_first_attempt(
         (node,) = cluster.nodes
         task_id = derive_task_id("model", "")
         for number in range(MAX_HISTORY_ENTRIES + 1):
-            await node.publish("model", f"content {number}", condition="any")
+            await node.publish("model", f"content {number}", condition=Unconditional())
         record = (await node.service.read(task_id, timeout_s=5.0)).record
         assert record is not None
         assert record.history[-1].version == record.version
@@ -70,7 +74,11 @@ async def test_retry_is_rejected_when_history_no_longer_covers_first_attempt(
                 b"last", cid="model", generation=record.version + 1, publisher=node.identity
             )
             again = RecordChange(
-                task_id=task_id, write_id=bytes(8), manifest=mine.signed, condition="any", seen=seen
+                task_id=task_id,
+                write_id=bytes(8),
+                manifest=mine.signed,
+                condition=Unconditional(),
+                seen=seen,
             )
             request = WriteRecordsRequest(changes=(again,))
             response = await node.links.request(node.node_id, request, WriteRecordsResponse, 5.0)
@@ -157,13 +165,13 @@ async def test_publish_enforces_condition(autojump_clock: MockClock) -> None:
     async with open_cluster(3) as cluster:
         one, two, _ = cluster.nodes
         with pytest.raises(Conflict, match="does not exist"):
-            await one.publish("model", condition=f"blake3:{'0' * 64}")
-        first = await one.publish("model", condition="none")
+            await one.publish("model", condition=IfDigest(f"blake3:{'0' * 64}"))
+        first = await one.publish("model", condition=IfAbsent())
         with pytest.raises(Conflict, match="already exists"):
-            await two.publish("model", condition="none")
+            await two.publish("model", condition=IfAbsent())
         with pytest.raises(Conflict, match="already exists"):
-            await two.publish("model", "second", condition=f"blake3:{'0' * 64}")
-        second = await two.publish("model", "second", condition=first.manifest.digest)
+            await two.publish("model", "second", condition=IfDigest(f"blake3:{'0' * 64}"))
+        second = await two.publish("model", "second", condition=IfDigest(first.manifest.digest))
         assert await one.read("model") == second.manifest.digest
 
 
@@ -202,7 +210,9 @@ async def test_renew_never_weakens_retention(autojump_clock: MockClock) -> None:
 async def test_record_keeps_previous_manifest_until_deleted(autojump_clock: MockClock) -> None:
     async with open_cluster(1) as cluster:
         (node,) = cluster.nodes
-        *_, previous, current = [await node.publish("model", text, "any") for text in "abc"]
+        *_, previous, current = [
+            await node.publish("model", text, Unconditional()) for text in "abc"
+        ]
         record = (await node.service.read(current.task_id, timeout_s=5.0)).record
         assert record is not None
         assert (record.manifest, record.previous) == (current, previous)
@@ -217,16 +227,16 @@ async def test_publish_is_noop_only_when_blob_and_metadata_match(autojump_clock:
     async with open_cluster(1) as cluster:
         (node,) = cluster.nodes
         first = await node.publish("model")
-        assert await node.publish("model", condition="any") == first
+        assert await node.publish("model", condition=Unconditional()) == first
         metadata = (("content-type", "text/plain"),)
-        second = await node.publish("model", condition="any", metadata=metadata)
+        second = await node.publish("model", condition=Unconditional(), metadata=metadata)
         assert second.manifest.metadata == metadata
 
 
 async def test_publish_enforces_version_condition(autojump_clock: MockClock) -> None:
     async with open_cluster(1) as cluster:
         (node,) = cluster.nodes
-        version = str((await node.publish("model")).manifest.generation)
+        version = IfVersion((await node.publish("model")).manifest.generation)
         await node.publish("model", "second", condition=version)
         with pytest.raises(Conflict):
             await node.publish("model", "third", condition=version)
@@ -317,7 +327,7 @@ async def test_renew_and_delete_raise_conflict_after_replacement(
     async with open_cluster(3) as cluster:
         one, two, _ = cluster.nodes
         old = await one.publish("model")
-        new = await two.publish("model", "other", condition="any")
+        new = await two.publish("model", "other", condition=Unconditional())
         stone = sign_tombstone(old, one.identity, deleted_at=0)
         with pytest.raises(Conflict, match="replaced"):
             await one.service.delete(stone, 5.0)

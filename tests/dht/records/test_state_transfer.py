@@ -9,6 +9,9 @@ from trio.testing import MockClock
 from gossipcache.net.interface import Peer
 from gossipcache.protocol.codec import Message
 from gossipcache.protocol.messages.paxos import StateTransferRequest, StateTransferResponse
+from gossipcache.protocol.messages.records import (
+    Unconditional,
+)
 from tests.dht.records.harness import Node, open_cluster
 from tests.fakes.manifests import make_signed_manifest
 
@@ -44,7 +47,7 @@ async def test_restarted_scheduler_copies_only_missed_records(
         await trio.sleep(5)
         assert (restarted.node_id not in writer.service.ring.members) == is_replaced
         missed = [
-            await writer.publish(f"{age} {number}", "other", condition="any")
+            await writer.publish(f"{age} {number}", "other", condition=Unconditional())
             for age in ("old", "new")
             for number in range(5)
         ]
