@@ -30,9 +30,8 @@ async def migrate_local_tasks(services: NodeContext) -> list[TaskId]:
     cluster_id, store = services.cluster.cluster_id, services.store
     if cluster_id == LOOPBACK_CLUSTER.cluster_id:
         return []
-    # Searching the encoded manifest is much faster than decoding it.
     foreign = [
-        item.task_id for item in store.catalog.iter_current() if cluster_id not in item.payload
+        item.task_id for item in store.catalog.iter_current() if item.cluster_id != cluster_id
     ]
     if not foreign:
         return []

@@ -413,7 +413,7 @@ class Reconciler:
         """Return False if the name would refer to content that we lack, or to another cluster's."""
         blob = self._catalog.find_blob(reference.blob_id)
         is_stored = blob is not None and blob.state != "partial"
-        return is_stored and reference.signed.manifest.cluster_id == self._cluster_id
+        return is_stored and reference.cluster_id == self._cluster_id
 
     def _list_replayable(self, task_id: TaskId) -> list[Reference]:
         return [

@@ -97,9 +97,8 @@ class LocalDedup:
                 ]
 
     def _has_same_cid(self, blob: Blob) -> bool:
-        # Search the raw payload, because decoding every manifest can take seconds.
-        cid = self._manifest.cid.encode()
-        return any(cid in item.payload for item in self._store.catalog.list_referrers(blob.blob_id))
+        referrers = self._store.catalog.list_referrers(blob.blob_id)
+        return any(item.cid == self._manifest.cid for item in referrers)
 
     def find_duplicate_files(self, file: DiskFile) -> None:
         """Find local copies of a directory's files; `file` must already contain the listing."""
@@ -190,7 +189,7 @@ class LocalDedup:
     def _find_manifest(self, blob: Blob, *, may_be_file: bool) -> Manifest | None:
         """Return a manifest that gives the BLAKE3 digests of the files in `blob`."""
         for item in self._store.catalog.list_referrers(blob.blob_id):
-            if b"tree:" in item.payload or (may_be_file and b"blake3:" in item.payload):
+            if item.digest_scheme == "tree" or (may_be_file and item.digest_scheme == "blake3"):
                 return item.signed.manifest
         return None
 

@@ -31,7 +31,7 @@ from gossipcache.transfer.store.rows import Blob, LinkStamp, Location, Reference
 from gossipcache.transfer.store.sidecars import SidecarEntry
 from gossipcache.transfer.store.store import Store
 
-FORMAT_VERSION = 3
+FORMAT_VERSION = 4
 DEFAULT_QUOTA_FRACTION = 0.8
 _MAX_FORMAT_BYTES = 4096
 

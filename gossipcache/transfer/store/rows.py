@@ -178,6 +178,10 @@ class Reference(Struct, frozen=True, kw_only=True, array_like=True, gc=False):
     signature: bytes
     renewal: Signed | None
     # Copied from the manifest, which is slow to decode.
+    cluster_id: bytes
+    cid: str
+    digest_scheme: str
+    """The part of the digest before the colon, or empty for a patch."""
     size: int
     generation: int
     expires_at: int | None
@@ -205,6 +209,9 @@ class Reference(Struct, frozen=True, kw_only=True, array_like=True, gc=False):
             key=signed.signed.key,
             signature=signed.signed.signature,
             renewal=signed.renewal,
+            cluster_id=manifest.cluster_id,
+            cid=manifest.cid,
+            digest_scheme=manifest.digest.partition(":")[0],
             size=manifest.size,
             generation=manifest.generation,
             expires_at=manifest.expires_at,
