@@ -383,14 +383,14 @@ class NodeServices:
             if interrupted:
                 # Wait briefly, so that local users see their tasks as soon as the node is ready.
                 with log_errors(metrics, "import recovery"):
-                    await services.reconciler.reconcile(interrupted, STARTUP_RECOVERY_WAIT_S)
+                    await services.reconciler.apply_and_replay(interrupted, STARTUP_RECOVERY_WAIT_S)
             if migrated:
                 # Wait briefly, so that `join` can report the names that were taken.
                 with (
                     trio.move_on_after(STARTUP_MIGRATION_WAIT_S),
                     log_errors(metrics, "publishing migrated tasks"),
                 ):
-                    await services.reconciler.reconcile(migrated)
+                    await services.reconciler.apply_and_replay(migrated)
                     await keep_conflicts(services)
             for description, loop in (
                 ("store cleanup loop", cleanup_loop),

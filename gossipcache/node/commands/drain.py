@@ -268,7 +268,7 @@ class _DrainOperation:
 
     async def _filter_current(self, references: Sequence[Reference]) -> list[Reference]:
         """Drop the references that the records show to be replaced, deleted or expired."""
-        await self._services.reconciler.reconcile([item.task_id for item in references])
+        await self._services.reconciler.apply_and_replay([item.task_id for item in references])
         catalog = self._services.store.catalog
         latest = ((item, catalog.find_current(item.task_id)) for item in references)
         return [new for old, new in latest if new is not None and new.generation == old.generation]

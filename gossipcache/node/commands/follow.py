@@ -196,7 +196,7 @@ class SubscriptionManager:
 
     async def _fetch_latest_version(self, entry: _Subscription) -> None:
         services = self._services
-        reads = await services.reconciler.reconcile([entry.task_id], RECONCILE_TIMEOUT_S)
+        reads = await services.reconciler.apply_and_replay([entry.task_id], RECONCILE_TIMEOUT_S)
         read = require_reachable(reads[entry.task_id])
         record = read.record
         current = services.get_live_manifest(record)

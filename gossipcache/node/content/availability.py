@@ -376,7 +376,7 @@ def _may_become_available(
 
 
 async def _is_replaced(services: NodeContext, signed: SignedManifest) -> bool:
-    reads = await services.reconciler.reconcile([signed.task_id], RECORD_TIMEOUT_S)
+    reads = await services.reconciler.apply_and_replay([signed.task_id], RECORD_TIMEOUT_S)
     read = reads[signed.task_id]
     record = None if isinstance(read, Unreachable) else read.record
     return bool(record and record.manifest and record.manifest.blob_id != signed.blob_id)

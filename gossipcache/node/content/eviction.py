@@ -258,7 +258,7 @@ class _Eviction:
         blobs = {item.blob_id: catalog.find_blob(item.blob_id) for item in due}
         if due and not self._dry_run:
             names = list({item.task_id: None for item in due})
-            reads = await self._services.reconciler.reconcile(names, RPC_TIMEOUT_S)
+            reads = await self._services.reconciler.apply_and_replay(names, RPC_TIMEOUT_S)
             if not select_reachable(reads):
                 return False
         for item in due:
@@ -302,7 +302,7 @@ class _Eviction:
         references = filter(None, map(self._catalog.find_current, task_ids))
         originals = [item.task_id for item in references if item.is_original]
         if originals:
-            await self._services.reconciler.reconcile(originals, RPC_TIMEOUT_S)
+            await self._services.reconciler.apply_and_replay(originals, RPC_TIMEOUT_S)
         return task_ids
 
     def _draw(self, keys: Iterable[K]) -> list[K]:
@@ -342,7 +342,9 @@ class _Eviction:
         services, catalog = self._services, self._catalog
         names = [item.task_id for blob in blobs for item in catalog.list_referrers(blob.blob_id)]
         # We may have missed a rollback, a renewal or a deletion.
-        reads = await services.reconciler.reconcile(list(dict.fromkeys(names)), RPC_TIMEOUT_S)
+        reads = await services.reconciler.apply_and_replay(
+            list(dict.fromkeys(names)), RPC_TIMEOUT_S
+        )
         reached = select_reachable(reads)
         plans: dict[BlobId, dict[Reference, _Removal]] = {}
         for seen in blobs:

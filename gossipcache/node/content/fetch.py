@@ -117,16 +117,16 @@ async def resolve_many(
     if local or all(map(catalog.find_current, task_ids)):
         timeout_s = min(timeout_s, services.config.records.request_timeout_s)
 
-    async def read_records() -> None:
-        reads = await services.reconciler.reconcile(task_ids, timeout_s) if task_ids else {}
+    async def reconcile_records() -> None:
+        reads = await services.reconciler.apply_and_replay(task_ids, timeout_s) if task_ids else {}
         for item in unresolved:
             item.read = reads.get(item.task_id)
             item.reference = _select_reference(services, item, local=local)
 
     if local or not fetch_inline:
-        await read_records()
+        await reconcile_records()
     else:
-        await _fetch_inline_during(services, unresolved, read_records, inline_wait_s)
+        await _fetch_inline_during(services, unresolved, reconcile_records, inline_wait_s)
     return resolutions
 
 
@@ -214,7 +214,9 @@ async def read_record(services: NodeContext, query: TaskQuery, timeout_s: float)
     if isinstance(read, Degraded):
         _accept_stale_read(query, is_unknown=_is_unknown(read))
     elif any(item.is_provisional for item in services.store.catalog.get_references(task_id)):
-        await services.reconciler.reconcile([task_id], timeout_s)  # The quorum has just returned.
+        await services.reconciler.apply_and_replay(
+            [task_id], timeout_s
+        )  # The quorum has just returned.
         read = await services.records.read(task_id, timeout_s=timeout_s)
     return read
 
@@ -334,10 +336,10 @@ def _matches(query: TaskQuery, reference: Reference, record: TaskRecord | None) 
 async def _fetch_inline_during(
     services: NodeContext,
     resolutions: Sequence[Resolution],
-    read_records: Callable[[], Awaitable[None]],
+    reconcile_records: Callable[[], Awaitable[None]],
     wait_s: float,
 ) -> None:
-    """Run `read_records`, and fetch and store the small content that it selects."""
+    """Run `reconcile_records`, and fetch and store the small content that it selects."""
     catalog = services.store.catalog
     guessed = {item.task_id: None for item in resolutions if not catalog.find_current(item.task_id)}
     missing: list[tuple[Resolution, Reference]] = []
@@ -350,7 +352,7 @@ async def _fetch_inline_during(
             item.inline = fetch.verify(item.task_id, reference.signed)
 
     async def read_and_collect() -> None:
-        await read_records()
+        await reconcile_records()
         missing.extend(
             (item, reference)
             for item in resolutions

@@ -382,7 +382,7 @@ class _PublishBatch:
 
     async def _reconcile_records(self) -> None:
         task_ids = [item.task_id for item in self._items]
-        reads = await self._services.reconciler.reconcile(task_ids, PUBLISH_TIMEOUT_S)
+        reads = await self._services.reconciler.apply_and_replay(task_ids, PUBLISH_TIMEOUT_S)
         for item in self._items:
             with _record_failure([item]):
                 item.read = require_reachable(reads[item.task_id])
@@ -578,7 +578,7 @@ class _PublishBatch:
                 for task_id in await reconciler.offer(unknown):
                     unknown.pop(task_id, None)
                 # If the quorum has returned, offers are refused, and this replays the writes.
-                for task_id, read in (await reconciler.reconcile(list(unknown))).items():
+                for task_id, read in (await reconciler.apply_and_replay(list(unknown))).items():
                     if isinstance(read, Confirmed) and read.record is not None:
                         del unknown[task_id]
                 if not unknown:

@@ -151,7 +151,7 @@ class Reconciler:
 
     # Reconciling
 
-    async def reconcile(
+    async def apply_and_replay(
         self, task_ids: Sequence[TaskId], timeout_s: float = BATCH_TIMEOUT_S
     ) -> dict[TaskId, RecordRead]:
         """Read some tasks' records, apply them to the references, and replay what they lack.
@@ -338,7 +338,7 @@ class Reconciler:
             reached: dict[TaskId, ReachableRead] = {}
             try:
                 with suppress(GossipcacheError):  # For example, this node has been revoked.
-                    reached = select_reachable(await self.reconcile(batch))
+                    reached = select_reachable(await self.apply_and_replay(batch))
             finally:
                 self.schedule([key for key in batch if key not in reached], RETRY_INTERVAL_S)
 
@@ -482,7 +482,7 @@ class Reconciler:
                     if self._catalog.get_references(task_id):
                         self._unconfirmed[task_id] = None
                 with suppress(GossipcacheError):
-                    await self.reconcile([key for key in batch if key in self._unconfirmed])
+                    await self.apply_and_replay([key for key in batch if key in self._unconfirmed])
                 if all(task_id in self._unconfirmed for task_id in batch):
                     break
                 batch_size = BATCH_SIZE
@@ -492,7 +492,7 @@ class Reconciler:
         await self._records.sync_clock(BATCH_TIMEOUT_S)  # This also reveals the epoch.
         outdated = await self._workers.run(partial(self._find_outside_epoch, self._records.epoch))
         for start in range(0, len(outdated), BATCH_SIZE):
-            await self.reconcile(outdated[start : start + BATCH_SIZE])
+            await self.apply_and_replay(outdated[start : start + BATCH_SIZE])
 
     def _find_outside_epoch(self, epoch: int) -> list[TaskId]:
         return [item.task_id for item in self._catalog.iter_current() if item.epoch != epoch]

@@ -119,7 +119,7 @@ class ReplicationQueue:
         held = [task_id for task_id in task_ids if services.store.catalog.get_references(task_id)]
         reconciler.schedule(held, RECORD_TIMEOUT_S)  # In case this request is cancelled or fails.
         if held:
-            for read in (await reconciler.reconcile(held, RECORD_TIMEOUT_S)).values():
+            for read in (await reconciler.apply_and_replay(held, RECORD_TIMEOUT_S)).values():
                 require_reachable(read)
         await services.announcer.flush_all(held, ANNOUNCE_TIMEOUT_S)
         return ReconcileResponse()
@@ -131,7 +131,7 @@ class ReplicationQueue:
         ]
         known = [self._jobs.get(signed.hash) for signed in manifests]
         new_ids = [item.task_id for item, job in zip(manifests, known, strict=True) if job is None]
-        reads = await services.reconciler.reconcile(new_ids, BULK_RPC_TIMEOUT_S)
+        reads = await services.reconciler.apply_and_replay(new_ids, BULK_RPC_TIMEOUT_S)
         reached = {task_id: require_reachable(read) for task_id, read in reads.items()}
         jobs: list[_Job] = []
         stored: list[_Job] = []
