@@ -49,7 +49,6 @@ DRIVERS = {
 }  # fmt: skip
 # These await only objects that the caller passes in, so a model checker runs them without Trio.
 ASYNC_CORES = {
-    "transfer.download.parents",
     "dht.records.proposer",
     "dht.records.reconfiguration",
     "net.interface",

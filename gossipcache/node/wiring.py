@@ -39,7 +39,7 @@ from gossipcache.node.commands.delete import tombstone_repair_loop
 from gossipcache.node.commands.follow import SubscriptionManager
 from gossipcache.node.commands.import_ import import_files
 from gossipcache.node.commands.sweep import sweep_for_space, sweep_loop
-from gossipcache.node.content.availability import diagnose_stall, handle_availability_request
+from gossipcache.node.content.availability import handle_availability_request
 from gossipcache.node.content.batcher import Batcher
 from gossipcache.node.content.confirmations import handle_confirm_copies
 from gossipcache.node.content.conflicts import (
@@ -236,7 +236,6 @@ class NodeServices:
             store,
             metrics,
             limits,
-            lambda *args: diagnose_stall(self.services, *args),
         )
         server = PieceServer(
             identity.node_id,

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Collection
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
 from pathlib import PurePath
 from typing import TypeVar
 
@@ -65,8 +65,9 @@ class SwarmNode:
         self, signed: SignedManifest, swarm: ParentSource, demand: PieceDemand | None = None
     ) -> DownloadResult:
         """Download a blob as the current version of its task."""
-        references = [make_reference(signed)]
-        return await self.downloader.download(signed, swarm, demand, references=references)
+        return await self.downloader.download(
+            make_reference(signed), lambda *_args: nullcontext(swarm), demand or PieceDemand()
+        )
 
     def serve(self, wire: LinkFaults | None = None) -> None:
         """Start accepting piece channels."""

@@ -22,8 +22,8 @@ from gossipcache.model.units import format_size
 from gossipcache.node.content.fetch import (
     drop_corrupt_pieces,
     fetch_blob,
+    open_uncached,
     read_with_failover,
-    report_progress,
     requires_digest,
     resolve_many,
     store_references,
@@ -77,7 +77,9 @@ async def open_export(
         except NoSpace:
             if fallback_file is None:
                 raise
-            download = await _download_uncached(services, request, signed, fallback_file, tracker)
+            download = await _download_uncached(
+                services, request, reference, fallback_file, tracker
+            )
             return ExportHandle(fallback_file, _build_result(services, signed, download))
 
     query, timeout_s = request.task, request.timeout_s
@@ -289,10 +291,11 @@ def _get_link_mode(is_executable: bool, umask: int) -> int:
 async def _download_uncached(
     services: NodeContext,
     request: FetchRequest,
-    signed: SignedManifest,
+    reference: Reference,
     file: DiskFile,
     tracker: ProgressTracker,
 ) -> DownloadResult:
+    signed = reference.signed
     manifest, run = signed.manifest, services.env.workers.run
 
     def allocate() -> None:
@@ -307,8 +310,8 @@ async def _download_uncached(
             " destination disk",
             "free up space, or export to another disk",
         ) from error
-    on_progress = partial(report_progress, services, tracker)
-    result = await services.downloads.download_uncached(signed, file, on_progress=on_progress)
+    async with open_uncached(services, reference, file, tracker) as download:
+        result = await download.wait_durable()
     if requires_digest(request.task, signed):
         await run(partial(verify_digest, file, manifest))
     return result

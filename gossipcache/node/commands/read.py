@@ -24,8 +24,8 @@ from gossipcache.model.results import DirectoryFile, DownloadSource
 from gossipcache.node.content.eviction import has_space_for
 from gossipcache.node.content.fetch import (
     open_blob,
+    open_uncached,
     read_with_failover,
-    report_progress,
     requires_digest,
     verify_digest,
 )
@@ -391,9 +391,8 @@ class _UncachedReader(TaskReader):
         stack.push_async_callback(clean_up, staging.discard)
         self._scratch = await run(partial(staging.create, reference.size, ()))
         stack.push_async_callback(clean_up, self._scratch.close)
-        on_progress = partial(report_progress, services, self.tracker)
         self._download = await stack.enter_async_context(
-            services.downloads.open_uncached(self.signed, self._scratch, on_progress)
+            open_uncached(services, reference, self._scratch, self.tracker, fetch_all=False)
         )
         with trio.move_on_after(MIN_REPORTED_STALL_S):
             await self._download.wait_started()

@@ -23,6 +23,7 @@ from gossipcache.errors import (
     QuorumLost,
     TaskNotFound,
     TimedOut,
+    normalize_error,
 )
 from gossipcache.model.ids import (
     BlobId,
@@ -48,7 +49,7 @@ from gossipcache.protocol.messages.diagnostics import (
 from gossipcache.requests import TaskQuery
 from gossipcache.schedule.client import HolderInfo, HolderLookup
 from gossipcache.system.concurrency import map_concurrent
-from gossipcache.transfer.download.progress import FaultCause, ParentFault, StallVerdict
+from gossipcache.transfer.download.progress import FaultCause, ParentFault, Stall
 
 REANNOUNCE_DELAY_S = 4.0
 """The time that holders need to announce themselves to new replicas after a ring change."""
@@ -324,20 +325,26 @@ class UnavailableCopy:
     """How long it has been unavailable, or infinity if it will not recover by itself."""
 
 
-async def diagnose_stall(
-    services: NodeContext,
-    signed: SignedManifest,
-    faults: Sequence[ParentFault],
-    stalled_s: float,
-    timed_out: bool,
-) -> StallVerdict:
-    """Explain a stalled download; see `StallDiagnoser`.
+def on_stall(services: NodeContext, stall: Stall) -> None:
+    services.background.start_soon("a stall", _handle_stall, services, stall)
+
+
+async def _handle_stall(services: NodeContext, stall: Stall) -> None:
+    try:
+        await _diagnose_stall(services, stall)
+    except (GossipcacheError, OSError) as error:
+        stall.abort(normalize_error(error))
+
+
+async def _diagnose_stall(services: NodeContext, stall: Stall) -> None:
+    """Explain a stalled download, or raise the error to abort it with.
 
     The download fails early if waiting is pointless: all copies are corrupt, their nodes have been
     offline for as long as a download waits, or no node has announced a copy for several seconds.
     A blob that is no longer current fails as soon as it has no live holder. If the holders are
     alive but unreachable, another node is asked to relay the blob.
     """
+    signed, faults = stall.signed, stall.faults
     try:
         holders = await services.announcer.find_holders(
             signed.task_id, HOLDER_LOOKUP_TIMEOUT_S, signed.blob_id
@@ -353,10 +360,11 @@ async def diagnose_stall(
         copies = [UnavailableCopy("its schedulers", "did not report any copies")]
     error = make_unavailable_error(signed.manifest.cid, signed.manifest.tag, copies)
     if holders is not None and not holders.has_all_pieces and await _is_replaced(services, signed):
-        return StallVerdict("", error)
-    is_fatal = timed_out or not _may_become_available(services, holders, copies, stalled_s)
+        raise error
+    if stall.timed_out or not _may_become_available(services, holders, copies, stall.duration_s):
+        raise error
     waits_for = "; ".join(f"{copy.holder} ({copy.cause})" for copy in copies)
-    return StallVerdict(waits_for or "a node with a copy", error if is_fatal else None)
+    stall.explain(waits_for or "a node with a copy")
 
 
 def _may_become_available(

@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
-from contextlib import ExitStack, asynccontextmanager, suppress
+from contextlib import AbstractAsyncContextManager, ExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import TypeVar
@@ -42,6 +42,7 @@ from gossipcache.node.content.availability import (
     explain_not_found,
     matches_query,
     not_found_error,
+    on_stall,
 )
 from gossipcache.node.content.eviction import evict_for, evict_for_directory
 from gossipcache.node.content.inline_fetch import InlineContent, InlineFetch, is_inline_size
@@ -53,8 +54,13 @@ from gossipcache.node.warnings import warn
 from gossipcache.protocol.manifest import SignedManifest, is_digest_cid
 from gossipcache.requests import TaskQuery
 from gossipcache.system.concurrency import run_with_background
+from gossipcache.system.filesystem import DiskFile
 from gossipcache.transfer.download.manager import DownloadHandle
-from gossipcache.transfer.download.progress import DownloadProgress, DownloadResult
+from gossipcache.transfer.download.progress import (
+    DownloadProgress,
+    DownloadResult,
+    abort_on_timeout,
+)
 from gossipcache.transfer.store.integrity import make_corruption_error
 from gossipcache.transfer.store.rows import Reference
 from gossipcache.transfer.store.store import NewBlob
@@ -451,7 +457,9 @@ async def open_blob(
             # A user may modify these files at any time, so wait for the store's own copy. If that
             # fails, we download what is missing.
             with suppress(IntegrityError, NoSpace):
-                async with services.downloads.join(reference, on_progress=on_progress) as download:
+                async with services.downloads.join(
+                    reference, on_progress=on_progress, on_stall=partial(on_stall, services)
+                ) as download:
                     await download.wait_durable()
         blob = catalog.find_blob(blob_id)
         if blob is not None and (blob.state == "complete" if needs_sync else blob.is_complete):
@@ -482,6 +490,7 @@ async def open_blob(
         async with services.downloads.join(
             reference,
             on_progress=on_progress,
+            on_stall=abort_on_timeout if source else partial(on_stall, services),
             compute_digest=scheme if hashes else None,
             reclaim_space=reclaim_space,
             fetch_all=fetch_all,
@@ -525,6 +534,24 @@ async def fetch_blob(
             await verify_digest(services, reference.signed)
         # We may have joined a download that had only its sync left.
         return cached if was_cached else result
+
+
+def open_uncached(
+    services: NodeContext,
+    reference: Reference,
+    file: DiskFile,
+    tracker: ProgressTracker | None = None,
+    *,
+    fetch_all: bool = True,
+) -> AbstractAsyncContextManager[DownloadHandle]:
+    """Download a blob into `file`, for when the store is full."""
+    return services.downloads.join(
+        reference,
+        on_progress=partial(report_progress, services, tracker),
+        on_stall=partial(on_stall, services),
+        fetch_all=fetch_all,
+        into=file,
+    )
 
 
 def requires_digest(query: TaskQuery, signed: SignedManifest) -> bool:

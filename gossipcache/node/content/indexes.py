@@ -20,7 +20,7 @@ from gossipcache.errors import (
 )
 from gossipcache.model.ids import derive_task_id
 from gossipcache.model.timeouts import LOOKUP_TIMEOUT_S
-from gossipcache.node.content.fetch import fetch_blob, read_with_failover, resolve
+from gossipcache.node.content.fetch import fetch_blob, open_uncached, read_with_failover, resolve
 from gossipcache.node.content.inline_fetch import InlineContent
 from gossipcache.node.content.publish import Publication, publish
 from gossipcache.node.context import NodeContext
@@ -65,7 +65,7 @@ async def read_document(services: NodeContext, query: TaskQuery, *, local: bool 
             try:
                 await fetch_blob(services, reference, needs_sync=False)
             except NoSpace:  # A sweep is needed most when the store is full.
-                return await _read_uncached(services, reference.signed)
+                return await _read_uncached(services, reference)
             return await services.env.workers.run(
                 partial(services.store.read_small, reference.blob_id)
             )
@@ -75,11 +75,13 @@ async def read_document(services: NodeContext, query: TaskQuery, *, local: bool 
     raise TimedOut(f"cannot read the index {query.cid!r}: timed out after {READ_TIMEOUT_S:g} s")
 
 
-async def _read_uncached(services: NodeContext, signed: SignedManifest) -> bytes:
+async def _read_uncached(services: NodeContext, reference: Reference) -> bytes:
+    signed = reference.signed
     run, staging = services.env.workers.run, services.store.stage()
     try:
         with closing(await run(partial(services.env.disk.open, staging.path, "create"))) as file:
-            await services.downloads.download_uncached(signed, file)
+            async with open_uncached(services, reference, file) as download:
+                await download.wait_durable()
             if signed.manifest.is_content_addressed:
                 await run(partial(verify_digest, file, signed.manifest))
             return await run(partial(file.read_at, 0, signed.manifest.size))

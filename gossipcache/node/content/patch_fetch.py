@@ -7,7 +7,7 @@ Nothing here can make a read fail: without its patches, a version is downloaded 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from contextlib import ExitStack
 from functools import partial
 
@@ -25,7 +25,7 @@ from gossipcache.node.context import NodeContext
 from gossipcache.node.progress import ProgressTracker
 from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.system.concurrency import map_concurrent
-from gossipcache.transfer.download.progress import DownloadProgress, ParentFault, StallVerdict
+from gossipcache.transfer.download.progress import DownloadProgress, Stall
 from gossipcache.transfer.patch.route import PatchRoute, find_route
 from gossipcache.transfer.store.rows import Reference
 
@@ -72,7 +72,9 @@ async def fetch_patches(
             Reference.create(patch, "patch", reference.version),
             on_progress=partial(record_progress, patch.blob_id),
             source=source,
-            diagnose_stall=partial(_diagnose_stall, services, stall_timeout_s),
+            on_stall=partial(
+                services.background.start_soon, "a stall", _handle_stall, services, stall_timeout_s
+            ),
         ) as download:
             received[patch.blob_id] = Counter((await download.wait_written()).bytes_by_source)
 
@@ -116,24 +118,20 @@ def _choose_route(
     return route if is_patch_faster(rate, missing_bytes, patch_bytes, len(route.patches)) else None
 
 
-async def _diagnose_stall(
-    services: NodeContext,
-    timeout_s: float,
-    patch: SignedManifest,
-    faults: Sequence[ParentFault],
-    stalled_s: float,
-    timed_out: bool,
-) -> StallVerdict:
-    """Abandon a patch as soon as no working node has it; see `StallDiagnoser`."""
-    failed = (fault.parent for fault in faults if fault.cause not in _CONGESTION_CAUSES)
-    excluded = {services.node_id, *failed}
-    if not timed_out and stalled_s < timeout_s:
-        try:
-            holders = await services.announcer.find_holders(
-                patch.task_id, HOLDER_LOOKUP_TIMEOUT_S, patch.blob_id
-            )
-        except GossipcacheError:
-            return StallVerdict("", None)  # A congested link delays the lookup too.
-        if holders.has_all_pieces and {item.node_id for item in holders.online} - excluded:
-            return StallVerdict("", None)
-    return StallVerdict("", NodeUnreachable("cannot download a patch: no node is sending it"))
+async def _handle_stall(services: NodeContext, timeout_s: float, stall: Stall) -> None:
+    """Abandon a patch as soon as no working node has it."""
+    if stall.timed_out or stall.duration_s >= timeout_s or await _has_no_sender(services, stall):
+        stall.abort(NodeUnreachable("cannot download a patch: no node is sending it"))
+
+
+async def _has_no_sender(services: NodeContext, stall: Stall) -> bool:
+    patch = stall.signed
+    try:
+        holders = await services.announcer.find_holders(
+            patch.task_id, HOLDER_LOOKUP_TIMEOUT_S, patch.blob_id
+        )
+    except GossipcacheError:
+        return False  # A congested link delays the lookup too.
+    failed = (fault.parent for fault in stall.faults if fault.cause not in _CONGESTION_CAUSES)
+    senders = {item.node_id for item in holders.online} - {services.node_id, *failed}
+    return not (holders.has_all_pieces and senders)

@@ -1,4 +1,4 @@
-"""Run at most one download per blob, shared among its callers whatever name they use."""
+"""Run at most one download per blob, shared among the callers that read it under one name."""
 
 from __future__ import annotations
 
@@ -9,46 +9,38 @@ from collections.abc import (
     Callable,
     Collection,
     Iterable,
-    Iterator,
     Mapping,
-    Sequence,
 )
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
 from dataclasses import dataclass
 from functools import partial
 
 import trio
 
-from gossipcache.errors import GossipcacheError, Interrupted, TaskNotFound
+from gossipcache.errors import Interrupted, TaskNotFound
 from gossipcache.model.ids import BlobId, NodeId, TaskId
 from gossipcache.protocol.bitmap import PieceSet, range_to_bitmap
-from gossipcache.protocol.manifest import SignedManifest
-from gossipcache.protocol.swarm import ParentSource
-from gossipcache.system.concurrency import BackgroundTasks, Wakeup, unwrap_single_error
+from gossipcache.protocol.swarm import NO_CROSS_ZONE_PLAN, PieceReport
+from gossipcache.system.concurrency import BackgroundTasks, unwrap_single_error
 from gossipcache.system.filesystem import DiskFile
-from gossipcache.transfer.download.parents import ParentUnion
 from gossipcache.transfer.download.progress import (
     DownloadProgress,
     DownloadProgressCallback,
     DownloadResult,
-    ParentFault,
-    StallDiagnoser,
-    StallVerdict,
+    Stall,
+    StallCallback,
+    abort_on_timeout,
 )
 from gossipcache.transfer.download.runner import (
     Downloader,
     PieceDemand,
+    SessionFactory,
     SpaceReclaimer,
-    fail_on_stall_timeout,
 )
 from gossipcache.transfer.store.rows import Reference
 
 DOWNLOAD_LINGER_S = 5.0
 """How long a download continues after its last reader leaves, since readers often return."""
-
-SchedulerSessionFactory = Callable[
-    [SignedManifest, Collection[int]], AbstractAsyncContextManager[ParentSource]
-]
 
 _log = logging.getLogger(__name__)
 
@@ -67,7 +59,7 @@ class DownloadHandle:
     ) -> None:
         self.fetch_all = fetch_all
         self.may_seek = may_seek
-        self.is_started = False
+        self._is_started = False
         """Whether the blob and this caller's reference are in the store."""
         self.priority_pieces = 0
         """The bitmap of the pieces that this caller is blocked on."""
@@ -107,7 +99,7 @@ class DownloadHandle:
 
     async def wait_started(self) -> None:
         """Wait until the tree and the reference are stored, or raise the download's error."""
-        while isinstance(self._outcome, BaseException) or not self.is_started:
+        while isinstance(self._outcome, BaseException) or not self._is_started:
             await self._wait_for_change()
 
     async def wait_for_piece(self, index: int) -> None:
@@ -135,11 +127,13 @@ class DownloadHandle:
             raise self._outcome
         await self._changed.wait()
 
-    def notify_pieces_available(
-        self, present: int, progress: DownloadProgress | None = None
+    def notify_progress(
+        self, present: int | None, progress: DownloadProgress | None = None
     ) -> None:
-        """Mark the bitmap `present` as readable, and report `progress` to the caller."""
-        self._present |= present
+        """Mark the bitmap `present` as readable, unless the download has not started yet."""
+        if present is not None:
+            self._is_started = True
+            self._present |= present
         if progress is not None and self._on_progress is not None:
             self._on_progress(progress)
         self._wake_waiters()
@@ -147,11 +141,14 @@ class DownloadHandle:
     def notify_written(self, outcome: DownloadResult) -> None:
         """Mark the blob as complete but not yet durable."""
         self._written = outcome
+        self._is_started = True
         self._present = (1 << self._piece_count) - 1
         self._wake_waiters()
 
     def notify_finished(self, outcome: DownloadResult | BaseException) -> None:
-        """Deliver the final result or error of the download."""
+        """Deliver the final result or error of the download. The first one counts."""
+        if self._outcome is not None:
+            return
         self._outcome = outcome
         if isinstance(outcome, DownloadResult):
             self.notify_written(outcome)
@@ -162,98 +159,117 @@ class DownloadHandle:
         self._changed = trio.Event()
 
 
+class _FixedParent:
+    """A `ParentSource` that needs no scheduler."""
+
+    cross_zone_plan = NO_CROSS_ZONE_PLAN
+
+    def __init__(self, parent: NodeId) -> None:
+        self._parent = parent
+        self._is_assigned = False
+
+    async def next_parents(self) -> tuple[NodeId, ...]:
+        if self._is_assigned:
+            await trio.sleep_forever()
+        self._is_assigned = True
+        return (self._parent,)
+
+    def report_pieces(self, have: Collection[int], reports: tuple[PieceReport, ...]) -> None:
+        pass
+
+    def report_failure(self, parent: NodeId, reason: str) -> None:
+        pass
+
+
 @dataclass(frozen=True, slots=True, eq=False)
 class _Caller:
+    """The arguments of `DownloadManager.join` that each caller has its own values for."""
+
     handle: DownloadHandle
     reference: Reference
     source: NodeId | None
+    into: DiskFile | None
     output_device: int | None
-    diagnose_stall: StallDiagnoser
+    on_stall: StallCallback
 
     @property
-    def origin(self) -> tuple[TaskId, NodeId | None]:
-        """Identifies where the caller's parents come from: a task's schedulers, or a fixed node."""
-        return self.reference.task_id, self.source
+    def origin(self) -> tuple[TaskId, int, NodeId | None, DiskFile | None]:
+        """Callers can share a download only if this is equal."""
+        return self.reference.task_id, self.reference.generation, self.source, self.into
 
 
 class _SharedDownload:
-    """The download of one blob, along with its callers and their scheduler sessions."""
+    """The download of a blob under one version of one name, along with its callers."""
 
-    def __init__(
-        self,
-        downloader: Downloader,
-        open_session: SchedulerSessionFactory,
-        signed: SignedManifest,
-        compute_digest: str | None = None,
-        reclaim_space: SpaceReclaimer | None = None,
-        patch_sources: Mapping[NodeId, int] = {},
-    ) -> None:
+    def __init__(self, downloader: Downloader, first: _Caller, demand: PieceDemand) -> None:
         self._downloader = downloader
-        self._store = downloader.store
-        self._open_session = open_session
-        self._signed = signed
-        self.blob_id = signed.blob_id
+        self._catalog = downloader.catalog
+        self._first = first
+        self._reference = first.reference
+        self.task_id = first.reference.task_id
+        self.blob_id = first.reference.blob_id
         self._callers: list[_Caller] = []
-        self._added: dict[TaskId, Reference] = {}
-        """The latest reference that was added to the store for each task."""
-        self._stall_errors: dict[_Caller, Exception] = {}
-        self._parents = ParentUnion()
-        self._sessions: dict[TaskId, trio.CancelScope] = {}
-        self._demand = PieceDemand(
-            self._on_progress,
-            self._on_written,
-            compute_digest=compute_digest,
-            reclaim_space=reclaim_space,
-            patch_sources=patch_sources,
-        )
-        self._present: int | None = None
-        """The bitmap of the readable pieces, or None until the blob has a row in the store."""
+        self._waiters: list[_Caller] = []
+        """Those who need the blob under another name, and so wait for this download to end."""
+        self._demand = demand
+        demand.on_progress = self._on_progress
+        demand.on_written = self._on_written
+        demand.on_stall = self._on_stall
         self._written: DownloadResult | None = None
         """Set once the blob is complete and only the final sync remains."""
         self._progress = DownloadProgress(0, 0, {})
         self._transfer_scope = trio.CancelScope()
         """Cancelled if an import completes the blob first."""
-        self._callers_waiting = Wakeup()
-        self._nursery: trio.Nursery | None = None
         self.scope = trio.CancelScope()
         self.finished = trio.Event()
 
     @property
-    def is_abandoned(self) -> bool:
-        """Whether the download is incomplete and has no callers left."""
-        return not self._callers and self._written is None
+    def _is_started(self) -> bool:
+        return self._demand.present_pieces is not None
 
     @property
-    def is_joinable(self) -> bool:
-        """False if the download is stopping, or its content was found to be corrupt."""
-        is_intact = self._written is None or self._store.catalog.has_complete_blob(self.blob_id)
-        return is_intact and not (self.scope.cancel_called or self._demand.has_failed)
+    def _is_abandoned(self) -> bool:
+        return not self._callers and self._written is None
+
+    def can_attach(self, caller: _Caller) -> bool:
+        if caller.origin != self._first.origin:
+            return False
+        if self.scope.cancel_called or self._demand.has_failed:
+            return False
+        # The content may have been found to be corrupt while it was being synced.
+        return self._written is None or self._catalog.has_complete_blob(self.blob_id)
 
     # Callers
 
     def attach(self, caller: _Caller) -> None:
         self._callers.append(caller)
         self.scope.deadline = math.inf
-        if caller.source is not None:
-            self._parents.add_fixed_parent(caller.source)
         self.update_demand()
-        self._start_sessions()
-        self._start_or_queue([caller])
+        caller.handle.notify_progress(self._demand.present_pieces)
+        if self._written is not None:
+            caller.handle.notify_written(self._written)
 
-    def detach(self, caller: _Caller, linger_s: float = 0.0) -> None:
-        if caller not in self._callers:
-            return
+    def detach(self, caller: _Caller, linger_s: float) -> None:
         self._callers.remove(caller)
         self.update_demand()
-        if self.is_abandoned and linger_s and self._added:
+        if not self._is_abandoned:
+            return
+        if linger_s and self._is_started and not self._waiters:
             self.scope.deadline = trio.current_time() + linger_s
-        elif self.is_abandoned:
+        else:
             self.scope.cancel()
 
-    def _fail_callers(self, callers: Iterable[_Caller], error: BaseException) -> None:
-        for caller in list(callers):
-            caller.handle.notify_finished(error)
-            self.detach(caller)
+    async def wait_finished(self, waiter: _Caller) -> None:
+        """Wait for the end of the download, and see to it that an idle reader cannot delay that."""
+        if self._is_abandoned:
+            self.scope.cancel()
+        self._waiters.append(waiter)
+        try:
+            self.update_demand()
+            await self.finished.wait()
+        finally:
+            self._waiters.remove(waiter)
+            self.update_demand()
 
     def update_demand(self) -> None:
         """Combine the piece demands of all callers. Without callers, `fetch_all` is unchanged."""
@@ -261,202 +277,83 @@ class _SharedDownload:
         for caller in self._callers:
             pieces |= caller.handle.priority_pieces
             fetch_all |= caller.handle.fetch_all
+        if self._waiters and self._first.into is None:
+            fetch_all = True
         may_seek = any(caller.handle.may_seek for caller in self._callers) or not self._callers
-        is_sole_caller = len(self._callers) == 1
+        is_sole_caller = len(self._callers) == 1 and not self._waiters
         self._demand.output_device = self._callers[0].output_device if is_sole_caller else None
         self._demand.update(pieces, fetch_all=fetch_all, may_seek=may_seek)
 
     def _on_progress(self, progress: DownloadProgress) -> None:
-        was_open, self._progress = self._present is not None, progress
-        self._present = self._downloader.live_pieces.get_bitmap(self.blob_id)
+        self._progress = progress
         for caller in self._callers:
-            present = self._present if caller.handle.is_started else 0
-            caller.handle.notify_pieces_available(present or 0, progress)
-        if not was_open:
-            self._start_or_queue(self._callers)
+            caller.handle.notify_progress(self._demand.present_pieces, progress)
+        for waiter in self._waiters:
+            waiter.handle.notify_progress(None, progress)
+
+    def _on_stall(self, stall: Stall) -> None:
+        """Report a stall only to the oldest caller, because each would ask the same holders."""
+        on_stall = self._callers[0].on_stall if self._callers else abort_on_timeout
+        on_stall(stall)
 
     def _on_written(self, result: DownloadResult) -> None:
-        self.drop_removed_references(self._added)
+        self.cancel_if_removed()
         self._written = result
         for caller in self._callers:
-            if caller.handle.is_started:
-                caller.handle.notify_written(result)
+            caller.handle.notify_written(result)
+
+    # Changes in the store
+
+    def cancel_if_removed(self) -> None:
+        """Fail the download if its reference has been removed from the store."""
+        if not self._is_started or self._first.into is not None:
+            return
+        if not self._catalog.is_referenced(self.blob_id, self.task_id):
+            self._finish_callers(TaskNotFound("the file was deleted during the download"))
+            self.scope.cancel()
 
     def finish_if_imported(self) -> None:
         """Stop fetching pieces if the blob has become complete by other means."""
-        blob = self._store.catalog.find_blob(self.blob_id)
-        if self._written is None and blob is not None and blob.state == "complete":
+        if self._written is not None or self._first.into is not None:
+            return
+        blob = self._catalog.find_blob(self.blob_id)
+        if blob is not None and blob.state == "complete":
             self._transfer_scope.cancel()
-
-    # References
-
-    def _iter_initial_references(self) -> Iterator[Reference]:
-        """Yield the references of the callers, including those that join in the meantime."""
-        tried: list[Reference] = []
-        while caller := next((c for c in self._callers if c.reference not in tried), None):
-            tried.append(caller.reference)
-            yield caller.reference
-
-    def _start_or_queue(self, callers: Iterable[_Caller]) -> None:
-        """Start the callers whose reference is stored already, since a commit costs an fsync."""
-        if self._present is None:
-            return
-        for caller in callers:
-            reference = caller.reference
-            stored = self._store.catalog.find_reference(reference.task_id, self.blob_id)
-            # A commit may have merged the reference, and its flags may have been cleared since.
-            has_flags = reference.is_pending or reference.is_pinned
-            was_merged = not has_flags and reference == self._added.get(reference.task_id)
-            if stored is not None and (stored == reference or was_merged):
-                self._start_caller(caller)
-            else:
-                self._callers_waiting.notify()
-
-    def _start_caller(self, caller: _Caller) -> None:
-        self._added[caller.reference.task_id] = caller.reference
-        caller.handle.is_started = True
-        caller.handle.notify_pieces_available(self._present or 0)
-        if self._written is not None:
-            caller.handle.notify_written(self._written)
-
-    async def _commit_loop(self) -> None:
-        while True:
-            await self._callers_waiting.wait_until(None)
-            await self._commit_references()
-
-    async def _commit_references(self) -> None:
-        """Add the references of the waiting callers to the store, and start those callers."""
-        while callers := [caller for caller in self._callers if not caller.handle.is_started]:
-            commit = partial(self._store.commit, [caller.reference for caller in callers])
-            try:
-                errors = await self._downloader.env.workers.run(commit)
-            except (GossipcacheError, OSError) as error:
-                self._fail_callers(callers, error)
-                continue
-            for position, caller in enumerate(callers):
-                if position in errors:
-                    self._fail_callers([caller], errors[position])
-                elif caller in self._callers:
-                    self._start_caller(caller)
-            # A removal that overtook us found none of these references in `_added`.
-            self.drop_removed_references([caller.reference.task_id for caller in callers])
-
-    def drop_removed_references(self, task_ids: Collection[TaskId]) -> None:
-        """Fail the callers among `task_ids` whose reference has been removed from the store."""
-        for task_id in [task_id for task_id in self._added if task_id in task_ids]:
-            if self._store.catalog.is_referenced(self.blob_id, task_id):
-                continue
-            del self._added[task_id]
-            callers = [caller for caller in self._callers if caller.reference.task_id == task_id]
-            self._fail_callers(
-                [caller for caller in callers if caller.handle.is_started],
-                TaskNotFound("the file was deleted during the download"),
-            )
-            if task_id in self._sessions:
-                self._sessions[task_id].cancel()
-            if self.is_abandoned and not self._added:
-                self.scope.cancel()
-
-    # Parents
-
-    def _start_sessions(self) -> None:
-        """Open a scheduler session for each task that lacks one. It outlives the task's callers."""
-        if self._nursery is None or self._written is not None:
-            return
-        for caller in self._callers:
-            if caller.source is None and caller.reference.task_id not in self._sessions:
-                scope = self._sessions[caller.reference.task_id] = trio.CancelScope()
-                self._nursery.start_soon(self._run_session, caller.reference.signed, scope)
-
-    async def _run_session(self, signed: SignedManifest, scope: trio.CancelScope) -> None:
-        await self._demand.needs_parents.wait()
-        if self._present is not None:
-            have: Collection[int] = PieceSet(self._present, signed.manifest.piece_count)
-        else:
-            stored = self._store.catalog.find_blob(self.blob_id)
-            have = () if stored is None else stored.have
-        try:
-            with scope:
-                async with self._open_session(signed, have) as session:
-                    await self._parents.follow_session(session)
-        except Exception as error:
-            # A later generation may have been published since this one was deleted.
-            failed = [
-                caller
-                for caller in self._callers
-                if caller.origin == (signed.task_id, None)
-                and caller.reference.generation <= signed.manifest.generation
-            ]
-            self._fail_callers(failed, unwrap_single_error(error))
-        del self._sessions[signed.task_id]
-        if self.is_abandoned and not self._sessions:
-            self.scope.cancel()
-        self._start_sessions()
-
-    async def _judge_stall(
-        self, faults: Sequence[ParentFault], stalled_s: float, timed_out: bool
-    ) -> StallVerdict:
-        """Diagnose a stall under each name. It is fatal only if it is fatal for all of them."""
-        if not self._callers:
-            return await fail_on_stall_timeout(self._signed, faults, stalled_s, timed_out)
-        verdicts: dict[tuple[TaskId, NodeId | None], StallVerdict] = {}
-        while caller := next((c for c in self._callers if c.origin not in verdicts), None):
-            verdict = await caller.diagnose_stall(
-                caller.reference.signed, faults, stalled_s, timed_out
-            )
-            if verdict.error is None:
-                return verdict
-            verdicts[caller.origin] = verdict
-        self._stall_errors = {
-            caller: error for caller in self._callers if (error := verdicts[caller.origin].error)
-        }
-        return verdicts[self._callers[0].origin] if self._callers else StallVerdict("", None)
 
     # Running
 
-    async def run(self) -> None:
+    async def run(self, open_session: SessionFactory) -> None:
         """Download the blob, and deliver the result or error to every caller."""
         outcome: DownloadResult | BaseException = Interrupted("the download was cancelled")
         try:
-            with self.scope, self._store.protect(self.blob_id):
-                result = await self._download()
-                await self._commit_references()
-                self.drop_removed_references(self._added)
+            with self.scope, self._downloader.store.protect(self.blob_id):
+                result = await self._download(open_session)
+                self.cancel_if_removed()
                 outcome = result
         except Exception as error:
             outcome = unwrap_single_error(error)
             if self._written is not None:
-                fields = {"task": self._signed.task_id, "cause": str(outcome)}
+                fields = {"task": self.task_id, "cause": str(outcome)}
                 _log.warning("failed to sync completed download", extra={"fields": fields})
         finally:
-            # Each caller gets the diagnosis for its own name.
-            errors = self._stall_errors if outcome in self._stall_errors.values() else {}
-            for caller in self._callers:
-                caller.handle.notify_finished(errors.get(caller, outcome))
+            self._finish_callers(outcome)
 
-    async def _download(self) -> DownloadResult:
+    async def _download(self, open_session: SessionFactory) -> DownloadResult:
+        downloader, reference = self._downloader, self._reference
         with self._transfer_scope:
-            return await self._transfer()
+            return await downloader.download(
+                reference, open_session, self._demand, self._first.into
+            )
+        if not self._is_started:
+            errors = await downloader.env.workers.run(partial(downloader.store.commit, [reference]))
+            if errors:
+                raise errors[0]
         received = dict(self._progress.bytes_by_source)
-        return DownloadResult(received, self._signed.manifest.size - sum(received.values()))
+        return DownloadResult(received, reference.size - sum(received.values()))
 
-    async def _transfer(self) -> DownloadResult:
-        async with trio.open_nursery() as nursery:
-            self._nursery = nursery
-            nursery.start_soon(self._commit_loop)
-            self._start_sessions()
-            try:
-                result = await self._downloader.download(
-                    self._signed,
-                    self._parents,
-                    self._demand,
-                    references=self._iter_initial_references(),
-                    judge_stall=self._judge_stall,
-                )
-            finally:
-                self._nursery = None
-            nursery.cancel_scope.cancel()
-        return result
+    def _finish_callers(self, outcome: DownloadResult | BaseException) -> None:
+        for caller in self._callers:
+            caller.handle.notify_finished(outcome)
 
 
 class DownloadManager:
@@ -469,7 +366,7 @@ class DownloadManager:
     def __init__(
         self,
         downloader: Downloader,
-        session: SchedulerSessionFactory,
+        session: SessionFactory,
         on_end: Callable[[BlobId], None] = lambda _blob_id: None,
     ) -> None:
         """Create a manager, which starts no downloads until `run` is called.
@@ -502,10 +399,11 @@ class DownloadManager:
         return self._downloader.measured_rates.get(publisher, 0.0)
 
     def on_references_changed(self, task_ids: Iterable[TaskId]) -> None:
-        """Fail the callers whose reference is gone, and finish downloads of imported blobs."""
+        """Fail the downloads whose reference is gone, and finish those of imported blobs."""
         changed = frozenset(task_ids)
         for shared in self._running.values():
-            shared.drop_removed_references(changed)
+            if shared.task_id in changed:
+                shared.cancel_if_removed()
             shared.finish_if_imported()
 
     @asynccontextmanager
@@ -514,151 +412,78 @@ class DownloadManager:
         reference: Reference,
         *,
         on_progress: DownloadProgressCallback | None = None,
+        on_stall: StallCallback = abort_on_timeout,
         compute_digest: str | None = None,
         reclaim_space: SpaceReclaimer | None = None,
         fetch_all: bool = True,
         linger_s: float = 0.0,
         source: NodeId | None = None,
+        into: DiskFile | None = None,
         output_device: int | None = None,
         patch_sources: Mapping[NodeId, int] = {},
-        diagnose_stall: StallDiagnoser | None = None,
     ) -> AsyncIterator[DownloadHandle]:
         """Attach to the download of a blob, starting it if necessary, and protect the blob.
 
-        Leaving the block does not affect other callers. When the last caller leaves an incomplete
-        download, it is cancelled, and a later download resumes from its pieces.
+        If the blob is being downloaded under another name or version, this first waits for that
+        download to end. When the last caller leaves an incomplete download, it is cancelled, and a
+        later download resumes from its pieces.
 
         Args:
             reference: Added to the store before the handle reports any piece.
             on_progress: See `PieceDemand`.
+            on_stall: Likewise.
             compute_digest: See `PieceDemand`. Ignored if the download is running.
             reclaim_space: Likewise.
             fetch_all: If false, this caller needs only the pieces that it passes to
                 `DownloadHandle.prioritize_pieces`.
-            linger_s: How long to keep downloading if this caller is the last to leave. Only
-                readers linger, so this also keeps requests short enough for seeking.
+            linger_s: How long to keep downloading if this caller is the last to leave.
             source: A parent to use instead of asking the task's schedulers.
+            into: A file to write instead of the store. Such a download is not shared.
             output_device: See `PieceDemand`.
             patch_sources: See `PieceDemand`. Ignored if the download is running.
-            diagnose_stall: Replaces that of the `Downloader` for this caller.
         """
-        shared = await self._get_or_start_download(
-            reference.signed, compute_digest, reclaim_space, patch_sources
-        )
-        piece_count = reference.signed.manifest.piece_count
         handle = DownloadHandle(
-            piece_count,
+            reference.signed.manifest.piece_count,
             on_progress,
-            shared.update_demand,
+            lambda: shared.update_demand(),
             fetch_all=fetch_all,
-            may_seek=linger_s > 0,
+            may_seek=linger_s > 0 or not fetch_all,  # Only readers do either.
         )
-        default = fail_on_stall_timeout if source else self._downloader.diagnose_stall
-        caller = _Caller(handle, reference, source, output_device, diagnose_stall or default)
+        caller = _Caller(handle, reference, source, into, output_device, on_stall)
+        demand = PieceDemand(
+            compute_digest=compute_digest, reclaim_space=reclaim_space, patch_sources=patch_sources
+        )
         with self._downloader.store.protect(reference.blob_id):
+            shared = await self._get_or_start_download(caller, demand)
+            shared.attach(caller)
             try:
-                shared.attach(caller)
                 yield handle
             finally:
                 shared.detach(caller, linger_s)
+                if into is not None:
+                    with trio.CancelScope(shield=True):  # The caller is about to close the file.
+                        await shared.finished.wait()
 
-    async def download_uncached(
-        self,
-        signed: SignedManifest,
-        into: DiskFile,
-        *,
-        on_progress: DownloadProgressCallback | None = None,
-    ) -> DownloadResult:
-        """Download a blob directly into the file `into`, for when the store is full.
-
-        Other downloads of the blob must wait, because a node can have only one scheduler session
-        for each task and blob.
-        """
-        return await self._download_into(signed, into, PieceDemand(on_progress))
-
-    @asynccontextmanager
-    async def open_uncached(
-        self, signed: SignedManifest, into: DiskFile, on_progress: DownloadProgressCallback
-    ) -> AsyncIterator[DownloadHandle]:
-        """Download like `download_uncached`, but only the pieces that the handle prioritizes."""
-
-        def update_demand() -> None:
-            demand.update(handle.priority_pieces, fetch_all=handle.fetch_all)
-
-        def report(progress: DownloadProgress) -> None:
-            handle.is_started = True
-            handle.notify_pieces_available(demand.present_pieces, progress)
-
-        async def run() -> None:
-            outcome: DownloadResult | BaseException = Interrupted("the download was cancelled")
-            try:
-                with scope:
-                    outcome = await self._download_into(signed, into, demand)
-            except Exception as error:
-                outcome = unwrap_single_error(error)
-            finally:
-                handle.notify_finished(outcome)
-                finished.set()
-
-        scope, finished, demand = trio.CancelScope(), trio.Event(), PieceDemand(report)
-        piece_count = signed.manifest.piece_count
-        handle = DownloadHandle(piece_count, on_progress, update_demand, fetch_all=False)
-        update_demand()
-        self._background.start_soon("a download", run)
-        try:
-            yield handle
-        finally:
-            scope.cancel()
-            with trio.CancelScope(shield=True):  # The caller is about to close `into`.
-                await finished.wait()
-
-    async def _download_into(
-        self, signed: SignedManifest, into: DiskFile, demand: PieceDemand
-    ) -> DownloadResult:
-        while (running := self._running.get(signed.blob_id)) is not None:
-            if running.is_abandoned:
-                running.scope.cancel()
-            await running.finished.wait()
-        placeholder = _SharedDownload(self._downloader, self._open_session, signed)
-        placeholder.scope.cancel()  # Prevents other callers from joining.
-        self._running[signed.blob_id] = placeholder
-        try:
-            async with self._open_session(signed, ()) as swarm:
-                return await self._downloader.download(signed, swarm, demand, into=into)
-        finally:
-            self._unregister(placeholder)
-
-    async def _get_or_start_download(
-        self,
-        signed: SignedManifest,
-        compute_digest: str | None,
-        reclaim_space: SpaceReclaimer | None,
-        patch_sources: Mapping[NodeId, int],
-    ) -> _SharedDownload:
-        while (shared := self._running.get(signed.blob_id)) is not None:
-            shared.drop_removed_references([signed.task_id])
-            if shared.is_joinable:
+    async def _get_or_start_download(self, caller: _Caller, demand: PieceDemand) -> _SharedDownload:
+        blob_id = caller.reference.blob_id
+        while blob_id in self._running:
+            shared = self._running[blob_id]
+            shared.cancel_if_removed()
+            if shared.can_attach(caller):
                 return shared
-            await shared.finished.wait()
-        shared = _SharedDownload(
-            self._downloader,
-            self._open_session,
-            signed,
-            compute_digest,
-            reclaim_space,
-            patch_sources,
-        )
-        self._background.start_soon("a download", self._run_download, shared)
-        self._running[signed.blob_id] = shared
+            await shared.wait_finished(caller)
+        shared = _SharedDownload(self._downloader, caller, demand)
+        self._background.start_soon("a download", self._run_download, shared, caller.source)
+        self._running[blob_id] = shared
         return shared
 
-    async def _run_download(self, shared: _SharedDownload) -> None:
+    async def _run_download(self, shared: _SharedDownload, source: NodeId | None) -> None:
         try:
-            await shared.run()
+            if source is None:
+                await shared.run(self._open_session)
+            else:
+                await shared.run(lambda _signed, _have: nullcontext(_FixedParent(source)))
         finally:
-            self._unregister(shared)
-
-    def _unregister(self, shared: _SharedDownload) -> None:
-        del self._running[shared.blob_id]
-        shared.finished.set()
-        self._on_end(shared.blob_id)
+            del self._running[shared.blob_id]
+            shared.finished.set()
+            self._on_end(shared.blob_id)

@@ -1,12 +1,12 @@
-"""Progress reports, stall diagnoses and results of downloads."""
+"""Progress reports, stall reports and results of downloads."""
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Literal
 
-from gossipcache.errors import GossipcacheError
+from gossipcache.errors import GossipcacheError, NodeUnreachable
 from gossipcache.model.ids import NodeId
 from gossipcache.protocol.manifest import SignedManifest
 
@@ -37,22 +37,31 @@ class ParentFault:
 
 
 @dataclass(frozen=True, slots=True)
-class StallVerdict:
-    """The reason for a stalled download, and whether to abort it."""
+class Stall:
+    """A report that a download is receiving nothing. It recurs, at growing intervals.
 
-    waits_for: str
-    """A user-facing description of the nodes that hold pieces, and why they are not sending."""
-    error: GossipcacheError | None
-    """The error to fail the download with, or None to keep waiting."""
+    The download keeps trying until its owner calls `abort`. Both `explain` and `abort` do nothing
+    if the download has ended or advanced since the report.
+    """
+
+    signed: SignedManifest
+    faults: Sequence[ParentFault]
+    duration_s: float
+    timed_out: bool
+    """Whether the stall has lasted for `no_progress_timeout_s`. If so, the owner must abort."""
+    explain: Callable[[str], None]
+    """Sets `DownloadProgress.waits_for`."""
+    abort: Callable[[GossipcacheError], None]
+    """Fails the download for all of its callers."""
 
 
-StallDiagnoser = Callable[
-    [SignedManifest, Sequence[ParentFault], float, bool], Awaitable[StallVerdict]
-]
-"""Callback that explains a stall, called as `(signed, faults, stalled_s, timed_out)`.
-
-If `timed_out` is true, the verdict must include an error.
-"""
+def abort_on_timeout(stall: Stall) -> None:
+    """Handle a stall without looking for its cause."""
+    if stall.timed_out:
+        cid = stall.signed.manifest.cid
+        stall.abort(NodeUnreachable(f"cannot download {cid!r}: no node is sending data"))
+    else:
+        stall.explain("any holder")
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,7 +72,7 @@ class DownloadProgress:
     resumed_bytes: int
     bytes_by_source: Mapping[NodeId, int]
     waits_for: str = ""
-    """The reason for a stall (see `StallVerdict`), or empty while pieces are arriving."""
+    """The nodes that a stalled download is waiting for, or empty while pieces are arriving."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,4 +86,5 @@ class DownloadResult:
 
 
 DownloadProgressCallback = Callable[[DownloadProgress], None]
+StallCallback = Callable[[Stall], None]
 DownloadWrittenCallback = Callable[[DownloadResult], None]

@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
-from contextlib import ExitStack
+from collections.abc import Awaitable, Callable, Collection, Mapping
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, ExitStack
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import TYPE_CHECKING
 
 import trio
 
-from gossipcache.errors import IntegrityError, NodeUnreachable
+from gossipcache.errors import GossipcacheError, IntegrityError
 from gossipcache.model.config import TransferConfig
 from gossipcache.model.ids import BlobId, NodeId
 from gossipcache.net.interface import RpcTransport
@@ -53,9 +53,9 @@ from gossipcache.transfer.download.progress import (
     DownloadProgressCallback,
     DownloadResult,
     DownloadWrittenCallback,
-    ParentFault,
-    StallDiagnoser,
-    StallVerdict,
+    Stall,
+    StallCallback,
+    abort_on_timeout,
 )
 from gossipcache.transfer.download.writer import IncomingPiece, PieceWriter
 from gossipcache.transfer.limits import TransferLimits
@@ -74,17 +74,11 @@ REQUESTS_PER_THREAD = 16
 BUFFER_BYTES_PER_THREAD = 40 * 2**20
 """Bounds the requests of all downloads. Each may occupy a connection, which buffers two leaves."""
 
-StallJudge = Callable[[Sequence[ParentFault], float, bool], Awaitable[StallVerdict]]
-"""A `StallDiagnoser` for a whole download, which may serve several manifests."""
+SessionFactory = Callable[
+    [SignedManifest, Collection[int]], AbstractAsyncContextManager[ParentSource]
+]
+"""Opens the source of a download's parents, given the pieces that it already has."""
 SpaceReclaimer = Callable[[DigestTree], Awaitable[None]]
-
-
-async def fail_on_stall_timeout(
-    signed: SignedManifest, _faults: Sequence[ParentFault], _waited_s: float, timed_out: bool
-) -> StallVerdict:
-    """Fail a stalled download when it times out. This is the default `StallDiagnoser`."""
-    error = NodeUnreachable(f"cannot download {signed.manifest.cid!r}: no node is sending data")
-    return StallVerdict("any holder", error if timed_out else None)
 
 
 class PieceDemand:
@@ -95,6 +89,7 @@ class PieceDemand:
     Args:
         on_progress: Called when the store has been opened, for each piece, and during stalls.
         on_written: Called when the blob is complete and readable, but not yet durable.
+        on_stall: Called while no data is arriving.
         compute_digest: "sha256" or "blake3", to hash the content as it arrives. The store remembers
             the result, so that `Store.verify_digest` need not read the blob again.
         reclaim_space: Awaited with the digest tree, before the blob is created in the store.
@@ -107,17 +102,17 @@ class PieceDemand:
         on_progress: DownloadProgressCallback | None = None,
         on_written: DownloadWrittenCallback | None = None,
         *,
+        on_stall: StallCallback = abort_on_timeout,
         compute_digest: str | None = None,
         reclaim_space: SpaceReclaimer | None = None,
         patch_sources: Mapping[NodeId, int] = {},
     ) -> None:
         self.on_progress = on_progress
         self.on_written = on_written
+        self.on_stall = on_stall
         self.compute_digest = compute_digest
         self.reclaim_space = reclaim_space
         self.patch_sources = patch_sources
-        self.needs_parents = trio.Event()
-        """Set once it is clear that patches will not supply every piece."""
         self.priority_pieces = 0
         """The bitmap of the pieces to fetch first."""
         self.fetch_all = True
@@ -126,8 +121,8 @@ class PieceDemand:
         """See `DemandChanged`."""
         self.output_device: int | None = None
         """Set if the only caller is an export to this device; see `Store.finish_download`."""
-        self.present_pieces = 0
-        """The bitmap of the pieces that were written when `on_progress` was last called."""
+        self.present_pieces: int | None = None
+        """The bitmap of the pieces written as of `on_progress`, or None before the file is open."""
         self.has_failed = False
         """Set as soon as the download fails. It raises the error once it has saved its pieces."""
         self._changed = trio.Event()
@@ -263,15 +258,14 @@ class Downloader:
         store: Store,
         metrics: Metrics,
         limits: TransferLimits,
-        diagnose_stall: StallDiagnoser = fail_on_stall_timeout,
     ) -> None:
         self.env = env
         self.config = config
         self.transport = transport
         self.store = store
+        self.catalog = store.catalog
         self.metrics = metrics
         self.limits = limits
-        self.diagnose_stall = diagnose_stall
         self.live_pieces = LivePieces()
         """The pieces written so far, shared with `PieceServer` so that it can serve them early."""
         self.measured_rates: dict[NodeId, float] = {}
@@ -286,13 +280,10 @@ class Downloader:
 
     async def download(
         self,
-        signed: SignedManifest,
-        swarm: ParentSource,
-        demand: PieceDemand | None = None,
-        *,
-        references: Iterable[Reference] = (),
+        reference: Reference,
+        open_session: SessionFactory,
+        demand: PieceDemand,
         into: DiskFile | None = None,
-        judge_stall: StallJudge | None = None,
     ) -> DownloadResult:
         """Download a blob into the store, and return once it is complete and durable.
 
@@ -300,27 +291,21 @@ class Downloader:
         piece is fetched again from another parent. The manifest's digest is not checked.
 
         Args:
-            signed: A manifest of the blob.
-            swarm: Supplies the parents.
-            demand: The pieces to fetch. The default is all of them.
-            references: The blob is stored under the first of these that has not been deleted. They
-                are consumed only once the digest tree has arrived.
+            reference: Is added to the store once the digest tree has arrived.
+            open_session: Is not called if stored patches supply every piece.
+            demand: The pieces to fetch.
             into: A file of the right size, to be written instead of the store. Such a download
                 cannot be resumed, and its pieces are not served to other nodes.
-            judge_stall: Replaces `diagnose_stall` for this download.
 
         Raises:
-            TaskNotFound: If all of `references` were deleted.
+            TaskNotFound: If the task was deleted.
             NoSpace: If the store or the disk is full.
             OSError: If a write fails.
         """
-        demand = demand or PieceDemand()
-        judge_stall = judge_stall or partial(self.diagnose_stall, signed)
         self._running_count += 1
         try:
-            with self.store.protect(signed.blob_id):
-                runner = _DownloadRunner(self, signed, swarm, demand, references, into, judge_stall)
-                return await runner.run()
+            with self.store.protect(reference.blob_id):
+                return await _DownloadRunner(self, reference, open_session, demand, into).run()
         finally:
             self._running_count -= 1
 
@@ -331,28 +316,28 @@ class _DownloadRunner:
     All of their events reach the core through `_dispatch`.
     """
 
+    _parent_source: ParentSource
+    """Set before the first event."""
+
     def __init__(
         self,
         downloader: Downloader,
-        signed: SignedManifest,
-        swarm: ParentSource,
+        reference: Reference,
+        open_session: SessionFactory,
         demand: PieceDemand,
-        references: Iterable[Reference],
         into: DiskFile | None,
-        judge_stall: StallJudge,
     ) -> None:
         self._downloader = downloader
         self._demand = demand
-        self._references = references
-        self._judge_stall = judge_stall
+        self._reference = reference
+        self._open_session = open_session
         self._stall_reason = ""
         """The stall reason that was last reported to callers."""
         self._workers = downloader.env.workers
         self._config = downloader.config
         self._metrics = downloader.metrics
-        self._signed = signed
-        self._blob = signed.manifest.blob
-        self._parent_source = swarm
+        self._signed = reference.signed
+        self._blob = self._signed.manifest.blob
         self._budget = downloader.compute_request_budget(self._blob)
         limiter = downloader.limits.download.create_limiter()
         rng = downloader.env.rng
@@ -380,34 +365,37 @@ class _DownloadRunner:
         self._started_at = trio.current_time()
 
     async def run(self) -> DownloadResult:
-        try:
-            async with trio.open_nursery() as checkpoint_nursery:
-                # Checkpoints have their own nursery, so that a slow fsync cannot delay callers once
-                # the last piece is written.
-                checkpoint_nursery.start_soon(self._run_or_fail_download, self._checkpoint_loop)
-                await self._run_or_fail_download(self._fetch_pieces)
-                checkpoint_nursery.cancel_scope.cancel()
-            if self._error is not None:
-                raise self._error
-            await self._writer.sync()
-        finally:
-            with trio.CancelScope(shield=True):
-                await self._close()
+        async with AsyncExitStack() as session:
+            try:
+                async with trio.open_nursery() as checkpoint_nursery:
+                    # Checkpoints have their own nursery, so that a slow fsync cannot delay callers
+                    # once the last piece is written.
+                    checkpoint_nursery.start_soon(self._run_or_fail_download, self._checkpoint_loop)
+                    await self._run_or_fail_download(partial(self._fetch_pieces, session))
+                    checkpoint_nursery.cancel_scope.cancel()
+                if self._error is not None:
+                    raise self._error
+                await self._writer.sync()
+            finally:
+                self._nursery = None
+                with trio.CancelScope(shield=True):
+                    await self._close()
         return self._build_result()
 
-    async def _fetch_pieces(self) -> None:
+    async def _fetch_pieces(self, session: AsyncExitStack) -> None:
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
-            self._spawn(self._choose_sources)
+            self._spawn(partial(self._choose_sources, session))
         if self._error is None:
             await self._finalize()
 
-    async def _choose_sources(self) -> None:
+    async def _choose_sources(self, session: AsyncExitStack) -> None:
         """Take pieces from stored patches, and then from local duplicates and from parents."""
         if self._signed.manifest.patches and self._is_cached and await self._apply_patches():
             self._stop()
             return
-        self._demand.needs_parents.set()
+        parents = self._open_session(self._signed, self._list_stored_pieces())
+        self._parent_source = await session.enter_async_context(parents)
         self._core.restart_stall_timer(trio.current_time())
         self._spawn(self._watch_assignments)
         self._spawn(self._watch_limits)
@@ -415,6 +403,12 @@ class _DownloadRunner:
         self._spawn(self._open_store_and_deduplicate)
         self._spawn(self._report_loop)
         self._spawn(self._timer_loop)
+
+    def _list_stored_pieces(self) -> Collection[int]:
+        if self._writer.is_open:
+            return PieceSet(self._present_pieces, self._blob.piece_count)
+        blob = self._downloader.catalog.find_blob(self._signed.blob_id)
+        return blob.have if blob is not None and self._is_cached else ()
 
     # Background tasks
 
@@ -480,7 +474,7 @@ class _DownloadRunner:
         if self._demand.reclaim_space is not None:
             await self._demand.reclaim_space(self._digest_tree.tree)
         resumed = await self._writer.open(
-            self._digest_tree.tree, self._references, self._demand.compute_digest
+            self._digest_tree.tree, self._reference, self._demand.compute_digest
         )
         self._stats.record_resumed(resumed)
         self._live_pieces.register(self._signed.blob_id, resumed)
@@ -659,8 +653,8 @@ class _DownloadRunner:
                 self._connections[parent].send_have(pieces)
             case DropParent(parent, fault):
                 self._disconnect_from_parent(parent, fault)
-            case DiagnoseStall():
-                self._spawn(partial(self._diagnose_stall, effect))
+            case DiagnoseStall(timed_out):
+                self._report_stall(timed_out)
 
     # Parents
 
@@ -693,17 +687,24 @@ class _DownloadRunner:
             self._stats.record_failure(node)
             self._parent_source.report_failure(node, fault)
 
-    async def _diagnose_stall(self, effect: DiagnoseStall) -> None:
-        """Report the reason for a stall to callers, or raise an error if it is fatal."""
+    def _report_stall(self, timed_out: bool) -> None:
         now, since = trio.current_time(), self._core.stalled_since
+
+        def is_still_stalled() -> bool:
+            is_fetching = self._nursery is not None and not self._nursery.cancel_scope.cancel_called
+            return is_fetching and self._core.stalled_since == since
+
+        def explain(waits_for: str) -> None:
+            if is_still_stalled():
+                self._stall_reason = waits_for
+                self._notify_progress()
+
+        def abort(error: GossipcacheError) -> None:
+            if is_still_stalled():
+                self._fail(error)
+
         faults = self._core.collect_faults(now)
-        verdict = await self._judge_stall(faults, now - since, effect.timed_out)
-        if self._core.stalled_since != since:
-            return  # The download made progress during the diagnosis.
-        if verdict.error is not None:
-            raise verdict.error
-        self._stall_reason = verdict.waits_for
-        self._notify_progress()
+        self._demand.on_stall(Stall(self._signed, faults, now - since, timed_out, explain, abort))
 
     # Pieces
 
@@ -734,7 +735,7 @@ class _DownloadRunner:
         self._notify_progress()
 
     def _notify_progress(self) -> None:
-        self._demand.present_pieces = self._present_pieces
+        self._demand.present_pieces = self._live_pieces.get_bitmap(self._signed.blob_id)
         if self._demand.on_progress is not None:
             self._demand.on_progress(
                 replace(self._stats.build_progress(), waits_for=self._stall_reason)

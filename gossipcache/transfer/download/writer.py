@@ -9,13 +9,13 @@ from __future__ import annotations
 
 import hashlib
 import threading
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from functools import partial
 
 import trio
 from blake3 import blake3
 
-from gossipcache.errors import GossipcacheError, IntegrityError, TaskNotFound
+from gossipcache.errors import GossipcacheError, IntegrityError
 from gossipcache.protocol.bitmap import PieceSet
 from gossipcache.protocol.blob import BlobInfo
 from gossipcache.system.env import WorkerPool
@@ -111,28 +111,16 @@ class PieceWriter:
             return None
 
     async def open(
-        self, tree: DigestTree, references: Iterable[Reference], compute_digest: str | None = None
+        self, tree: DigestTree, reference: Reference, compute_digest: str | None = None
     ) -> PieceSet:
         """Create or resume the partial blob, and return the pieces that are already present.
 
-        See `Downloader.download` for `references`, and `PieceDemand` for `compute_digest`. Errors
-        from `Store.begin_download` propagate.
+        See `PieceDemand` for `compute_digest`. Errors from `Store.begin_download` propagate.
         """
         self._tree = tree
         if self._into is None:
-            await self._begin_download(tree, references)
+            await self._workers.run(partial(self._store.begin_download, reference, tree))
         return await self._workers.run(lambda: self._open_destination(compute_digest))
-
-    async def _begin_download(self, tree: DigestTree, references: Iterable[Reference]) -> None:
-        error = TaskNotFound("the file was deleted during the download")
-        for reference in references:
-            try:
-                await self._workers.run(partial(self._store.begin_download, reference, tree))
-            except TaskNotFound as deleted:
-                error = deleted
-            else:
-                return
-        raise error
 
     def _open_destination(self, compute_digest: str | None) -> PieceSet:
         resumed = PieceSet.empty(self._blob.piece_count)

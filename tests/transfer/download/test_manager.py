@@ -13,8 +13,9 @@ from gossipcache.errors import Interrupted, NodeUnreachable, TaskNotFound
 from gossipcache.model.ids import BlobId, NodeId
 from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.protocol.swarm import ParentSource
+from gossipcache.system.filesystem import DiskFile
 from gossipcache.transfer.download.manager import DownloadManager
-from gossipcache.transfer.download.progress import StallVerdict
+from gossipcache.transfer.download.progress import DownloadResult, Stall
 from gossipcache.transfer.store.rows import Reference
 from sim.storage.disk import SimDisk
 from tests.fakes.channels import LinkFaults
@@ -55,6 +56,10 @@ class ManagerHarness:
         self.announced_pieces: list[int] = []
         """The pieces announced to the schedulers when the most recent session started."""
         self.downloads = DownloadManager(self.child.downloader, self._session)
+
+    async def download(self, reference: Reference, into: DiskFile | None = None) -> DownloadResult:
+        async with self.downloads.join(reference, into=into) as handle:
+            return await handle.wait_durable()
 
     def _session(
         self, signed: SignedManifest, have: Collection[int]
@@ -292,7 +297,8 @@ async def test_join_after_data_loss_during_sync_restores_content(
             await trio.sleep(1)
             blocked_sync.release()
     assert output.is_complete
-    assert bench.sessions == (1 if loss == "a deletion" else 2)
+    was_fetched_again = bench.child.metrics.value("pieces_received") > 21
+    assert was_fetched_again == (loss == "damage")
 
 
 async def test_uncached_download_cancels_idle_download_and_blocks_next(
@@ -312,7 +318,7 @@ async def test_uncached_download_cancels_idle_download_and_blocks_next(
         file.truncate(len(CONTENT))
         async with trio.open_nursery() as nursery:
             nursery.start_soon(come_late)
-            outcome = await bench.downloads.download_uncached(SIGNED, file)
+            outcome = await bench.download(REFERENCE, file)
             assert not bench.child.harness.blob().is_complete
             bench.swarm.assign(bench.parent_id)
         assert file.read_at(0, len(CONTENT)) == CONTENT
@@ -329,7 +335,7 @@ async def test_uncached_download_waits_for_download_with_consumers(
         async with trio.open_nursery() as nursery:
             nursery.start_soon(output.export)
             await trio.sleep(2.5)
-            nursery.start_soon(bench.downloads.download_uncached, SIGNED, file)
+            nursery.start_soon(bench.download, REFERENCE, file)
             await Consumer(bench).export()
             bench.swarm.assign(bench.parent_id)
         assert file.read_at(0, len(CONTENT)) == CONTENT
@@ -425,23 +431,6 @@ async def test_remaining_pieces_are_fetched_only_while_consumer_wants_all(
     assert bench.sessions == 1
 
 
-async def test_names_of_one_blob_share_download(
-    bench: ManagerHarness, autojump_clock: MockClock
-) -> None:
-    async with bench.downloads.join(REFERENCE):
-        await trio.sleep(2.5)
-        async with bench.downloads.join(ALIAS) as late:
-            assert late.have.count == 0, "no piece is reported before the reference is stored"
-            await late.wait_started()
-            assert bench.child.store.catalog.find_current(ALIAS.task_id) == ALIAS
-            assert late.have.count > 0
-            await late.wait_durable()
-    assert bench.child.harness.content(ALIAS.task_id) == CONTENT
-    assert bench.child.metrics.value("pieces_received") == 21
-    assert bench.sessions == 2
-    assert sorted(bench.announced_pieces + bench.alias_swarm.reported) == list(range(21))
-
-
 async def test_versions_of_one_task_download_concurrently(
     bench: ManagerHarness, autojump_clock: MockClock
 ) -> None:
@@ -458,75 +447,79 @@ async def test_versions_of_one_task_download_concurrently(
     assert bench.child.store.read_small(BLOB) == CONTENT
 
 
+@pytest.mark.parametrize("fetch_all", [True, False], ids=["export", "idle reader"])
+async def test_second_name_waits_for_running_download(
+    bench: ManagerHarness, fetch_all: bool, autojump_clock: MockClock
+) -> None:
+    async with bench.downloads.join(REFERENCE, fetch_all=fetch_all) as first:
+        await trio.sleep(2.5)
+        with trio.fail_after(60):
+            await bench.download(ALIAS)
+        assert first.has_all_pieces
+    assert bench.child.store.catalog.find_current(ALIAS.task_id) == ALIAS
+    assert bench.child.harness.content(ALIAS.task_id) == CONTENT
+    assert bench.child.metrics.value("pieces_received") == 21
+
+
 @pytest.mark.parametrize("deleted_by", ["tombstone", "scheduler", "removal"])
-@pytest.mark.parametrize(("first", "second"), [(REFERENCE, ALIAS), (ALIAS, REFERENCE)], ids="12")
-async def test_deletion_fails_only_callers_of_that_name(
-    bench: ManagerHarness,
-    deleted_by: str,
-    first: Reference,
-    second: Reference,
-    autojump_clock: MockClock,
+@pytest.mark.parametrize(
+    "second", [ALIAS, make_reference(manifest_for(CONTENT, generation=2))], ids=["name", "version"]
+)
+async def test_waiter_takes_over_when_running_download_is_deleted(
+    bench: ManagerHarness, deleted_by: str, second: Reference, autojump_clock: MockClock
 ) -> None:
     if deleted_by == "tombstone":
         bench.child.store.add_deletions([make_signed_tombstone(SIGNED)])
-    async with bench.downloads.join(first) as one, bench.downloads.join(second) as other:
-        deleted, kept = (one, other) if first is REFERENCE else (other, one)
+    async with trio.open_nursery() as nursery, bench.downloads.join(REFERENCE) as deleted:
+        nursery.start_soon(bench.download, second)
+        while not bench.sessions:
+            await trio.lowlevel.checkpoint()
+        first_swarm, bench.swarm = bench.swarm, FakeSwarm(bench.parent_id)
         await trio.sleep(2.5)
         if deleted_by == "scheduler":
-            bench.swarm.delete()
+            first_swarm.delete()
         elif deleted_by == "removal":
             bench.child.harness.delete()
             bench.downloads.on_references_changed([TASK, ALIAS.task_id])
         with pytest.raises(TaskNotFound):
             await deleted.wait_written()
-        assert not kept.has_all_pieces
-        await kept.wait_durable()
+    assert bench.child.harness.content(second.task_id) == CONTENT
     assert bench.child.metrics.value("pieces_received") == 21
 
 
-async def test_later_generation_survives_deletion_of_earlier_one(
+async def test_second_name_uses_its_own_parents_when_first_has_no_holders(
     bench: ManagerHarness, autojump_clock: MockClock
 ) -> None:
-    later = make_reference(manifest_for(CONTENT, generation=2))
-    async with bench.downloads.join(REFERENCE) as old, bench.downloads.join(later) as new:
-        await trio.sleep(2.5)
-        bench.swarm.delete()
-        bench.swarm = FakeSwarm(bench.parent_id)
-        with pytest.raises(TaskNotFound):
-            await old.wait_written()
-        await new.wait_durable()
-    assert bench.sessions == 2
-
-
-async def test_name_without_holders_uses_parents_of_other_name(
-    bench: ManagerHarness, autojump_clock: MockClock
-) -> None:
-    offline = NodeId(b"o" * 16)
-    bench.swarm = FakeSwarm(offline)
-    async with bench.downloads.join(REFERENCE) as handle, bench.downloads.join(ALIAS):
-        await handle.wait_durable()
-    assert trio.current_time() < 25
-    assert {parent for parent, _ in bench.swarm.failures} == {offline}
-    assert bench.alias_swarm.failures == []
-
-
-async def test_stall_is_fatal_only_when_fatal_for_every_name(
-    bench: ManagerHarness, autojump_clock: MockClock
-) -> None:
-    async def diagnose(signed: SignedManifest, *facts: object) -> StallVerdict:
-        if signed.task_id == TASK:
-            return StallVerdict("", TaskNotFound("no holder is left"))
-        timed_out = facts[-1]
-        return StallVerdict("", NodeUnreachable("the holder is offline") if timed_out else None)
-
-    bench.child.downloader.diagnose_stall = diagnose
-    bench.swarm, bench.alias_swarm = FakeSwarm(), FakeSwarm()
-    async with bench.downloads.join(REFERENCE) as one, bench.downloads.join(ALIAS) as other:
-        with pytest.raises(TaskNotFound):
-            await one.wait_started()
+    bench.swarm = FakeSwarm(NodeId(b"o" * 16))
+    async with bench.downloads.join(REFERENCE) as first:
+        await bench.download(ALIAS)
         with pytest.raises(NodeUnreachable):
-            await other.wait_started()
-    assert trio.current_time() >= bench.child.config.no_progress_timeout_s
+            await first.wait_started()
+    assert bench.child.harness.content(ALIAS.task_id) == CONTENT
+
+
+async def test_stall_is_reported_to_one_caller_and_aborted_for_all(
+    bench: ManagerHarness, autojump_clock: MockClock
+) -> None:
+    bench.swarm, stalls, others = FakeSwarm(), list[Stall](), list[Stall]()
+    async with (
+        bench.downloads.join(REFERENCE, on_stall=stalls.append) as one,
+        bench.downloads.join(REFERENCE, on_stall=others.append) as other,
+    ):
+        await trio.sleep(10)
+        stalls[-1].abort(TaskNotFound("no holder is left"))
+        for handle in (one, other):
+            with pytest.raises(TaskNotFound):
+                await handle.wait_started()
+    assert others == []
+
+
+async def test_fixed_source_times_out_when_it_is_offline(
+    bench: ManagerHarness, autojump_clock: MockClock
+) -> None:
+    async with bench.downloads.join(REFERENCE, source=NodeId(b"o" * 16)) as handle:
+        with pytest.raises(NodeUnreachable):
+            await handle.wait_started()
 
 
 async def test_fixed_source_replaces_scheduler_session(
@@ -536,18 +529,6 @@ async def test_fixed_source_replaces_scheduler_session(
         await handle.wait_durable()
     assert bench.child.harness.content() == CONTENT
     assert bench.sessions == 0
-
-
-async def test_fixed_source_times_out_without_diagnosis(
-    bench: ManagerHarness, autojump_clock: MockClock
-) -> None:
-    async def diagnose(*_facts: object) -> StallVerdict:
-        return StallVerdict("", TaskNotFound("the task has no record"))
-
-    bench.child.downloader.diagnose_stall = diagnose
-    async with bench.downloads.join(REFERENCE, source=NodeId(b"o" * 16)) as handle:
-        with pytest.raises(NodeUnreachable):
-            await handle.wait_started()
 
 
 @pytest.mark.parametrize("is_synced", [False, True])
@@ -564,21 +545,6 @@ async def test_join_adds_reference_and_syncs_when_blob_is_stored(
     async with bench.downloads.join(ALIAS) as handle:
         assert (await handle.wait_durable()).resumed_bytes == len(CONTENT)
     assert harness.blob(ALIAS.task_id).state == "complete"
-
-
-async def test_failed_commit_fails_only_late_joiner(
-    bench: ManagerHarness, autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    def fail(_references: object) -> None:
-        raise OSError("the journal is unwritable")
-
-    async with bench.downloads.join(REFERENCE) as first:
-        await first.wait_started()
-        monkeypatch.setattr(bench.child.store, "commit", fail)
-        async with bench.downloads.join(ALIAS) as late:
-            with pytest.raises(OSError, match="journal"):
-                await late.wait_started()
-        await first.wait_durable()
 
 
 async def test_join_is_interrupted_when_manager_has_stopped(

@@ -26,13 +26,19 @@ from gossipcache.protocol.messages.transfer import (
 )
 from gossipcache.requests import LimitsChange
 from gossipcache.transfer.download import runner
-from gossipcache.transfer.download.progress import DownloadProgress, StallVerdict
+from gossipcache.transfer.download.progress import DownloadProgress, Stall
 from gossipcache.transfer.download.runner import PieceDemand
 from gossipcache.transfer.upload import server
 from sim.storage.disk import SimDisk
 from tests.fakes.channels import LinkFaults
 from tests.fakes.links import FakeRpcNetwork
-from tests.fakes.manifests import PIECE, build_digest_tree, manifest_for, random_content
+from tests.fakes.manifests import (
+    PIECE,
+    build_digest_tree,
+    make_reference,
+    manifest_for,
+    random_content,
+)
 from tests.transfer.swarm_nodes import FakeSwarm, SwarmNode
 
 CONTENT = random_content(20 * PIECE + 1)
@@ -148,33 +154,29 @@ async def test_progress_is_monotonic(
 async def test_stalled_download_reports_cause_in_progress(
     child: SwarmNode, autojump_clock: MockClock
 ) -> None:
-    async def diagnose(*_facts: object) -> StallVerdict:
-        return StallVerdict("the only holder, which is off", error=None)
+    def on_stall(stall: Stall) -> None:
+        stall.explain("the only holder, which is off")
 
-    child.downloader.diagnose_stall = diagnose
     progress: list[DownloadProgress] = []
     with trio.move_on_after(30.0):
-        await child.download(SIGNED, FakeSwarm(), PieceDemand(progress.append))
+        await child.download(SIGNED, FakeSwarm(), PieceDemand(progress.append, on_stall=on_stall))
     assert progress[-1].waits_for == "the only holder, which is off"
 
 
 async def test_progress_during_stall_diagnosis_cancels_timeout(
-    board: FakeRpcNetwork, child: SwarmNode, autojump_clock: MockClock
+    board: FakeRpcNetwork, child: SwarmNode, autojump_clock: MockClock, nursery: trio.Nursery
 ) -> None:
-    async def diagnose(
-        _signed: object, _faults: object, _waited_s: float, is_over: bool
-    ) -> StallVerdict:
-        if is_over:
+    async def handle(stall: Stall) -> None:
+        if stall.timed_out:
             swarm.assign(parent.node_id)
             await trio.sleep(5)
-        return StallVerdict(
-            "the only holder, which is off", NodeUnreachable("") if is_over else None
-        )
+            stall.abort(NodeUnreachable(""))
+        stall.explain("the only holder, which is off")
 
     parent, swarm = make_holder(board, "a", LinkFaults(piece_s=1.0)), FakeSwarm()
-    child.downloader.diagnose_stall = diagnose
     progress: list[DownloadProgress] = []
-    await child.download(SIGNED, swarm, PieceDemand(progress.append))
+    demand = PieceDemand(progress.append, on_stall=lambda stall: nursery.start_soon(handle, stall))
+    await child.download(SIGNED, swarm, demand)
     assert is_complete(child)
     waits = [step.waits_for for step in progress if not step.done_bytes]
     assert waits[-1] == "the only holder, which is off"
@@ -513,7 +515,9 @@ async def test_uncached_download_stores_and_announces_nothing(
     demand = PieceDemand(lambda _: advertised.add(child.downloader.live_pieces.get_bitmap(BLOB)))
     with closing(child.harness.disk.open(PurePath("/output"), "create")) as file:
         file.truncate(len(CONTENT))
-        outcome = await child.downloader.download(SIGNED, swarm, demand, into=file)
+        outcome = await child.downloader.download(
+            make_reference(SIGNED), swarm.session, demand, file
+        )
         assert file.read_at(0, len(CONTENT)) == CONTENT
     assert advertised == {None}
     assert not outcome.is_cached
