@@ -14,6 +14,7 @@ from gossipcache.auth.trust import ClusterIdentity
 from gossipcache.dht.membership.service import MembershipService
 from gossipcache.dht.records.client import RecordClient
 from gossipcache.dht.records.mutations import TaskRecord
+from gossipcache.dht.records.server import RecordServer
 from gossipcache.model.config import NodeConfig
 from gossipcache.model.ids import BlobId, NodeId, TaskId
 from gossipcache.net.interface import RpcTransport
@@ -86,6 +87,7 @@ class NodeContext:
     export_failures: ExportFailures
     policy: PolicyService
     records: RecordClient
+    record_server: RecordServer
     announcer: SchedulerClient
     store: Store
     downloads: DownloadManager

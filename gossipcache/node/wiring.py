@@ -17,7 +17,7 @@ from gossipcache.dht.membership.service import MembershipService, keepalive_loop
 from gossipcache.dht.membership.snapshot import SNAPSHOT_FILE_NAME, MemberSnapshot
 from gossipcache.dht.records.client import INITIAL_SYNC_TIMEOUT_S, RecordClient
 from gossipcache.dht.records.epoch import get_epoch_floor
-from gossipcache.dht.records.server import RecordDependencies
+from gossipcache.dht.records.server import RecordDependencies, RecordServer
 from gossipcache.dht.records.wal import format_journal_name
 from gossipcache.errors import UnsupportedVersion
 from gossipcache.model.config import NodeConfig
@@ -172,15 +172,13 @@ class NodeServices:
                 if not (self._membership.is_forgotten(node) or trust.is_node_revoked(node))
             }
 
-        self._records = RecordClient(
+        self._record_server = record_server = RecordServer(
             env,
-            config.records,
             identity.node_id,
             cluster.cluster_id,
             transport,
             metrics,
             RecordDependencies(
-                ring=self._membership.ring,
                 is_alive=self._membership.is_alive,
                 schedulers=self._membership.schedulers,
                 is_sole_scheduler=self._is_sole_scheduler,
@@ -190,7 +188,9 @@ class NodeServices:
                 may_found_ring=self._may_found_ring,
                 is_first_join=lambda: self._is_first_join,
                 on_reset=lambda: self._scheduler.reset(),
-                get_epoch_floor=lambda: get_epoch_floor(trust.recovery_count),
+                get_epoch_floor=lambda: max(
+                    self._records.epoch, get_epoch_floor(trust.recovery_count)
+                ),
                 permissions=trust,
                 get_holders=lambda task_id, blob_id: self._scheduler.list_copies(
                     task_id, BlobId(blob_id)
@@ -201,7 +201,11 @@ class NodeServices:
                 ),
             ),
             config.home / format_journal_name(cluster.cluster_id),
-            is_scheduler="scheduler" in config.roles,
+        )
+        if "scheduler" in config.roles:
+            record_server.register_handlers()
+        self._records: RecordClient = RecordClient(
+            env, config.records, identity.node_id, transport, self._membership, trust, record_server
         )
         self._scheduler = SchedulerServer(
             env,
@@ -209,7 +213,7 @@ class NodeServices:
             cluster.cluster_id,
             transport,
             metrics,
-            record_of=self._records.get_local,
+            record_of=self._record_server.get_record,
             ring=self._membership.ring,
             is_alive=self._membership.is_alive,
             zone_of=self._membership.zone_of,
@@ -264,7 +268,7 @@ class NodeServices:
         members = Members(env, identity.node_id, membership, trust, transport)
         audit = AuditLog(config.name)
         forgetter = ForgetService(
-            trust, membership, members, records, audit, reconciler.confirm_references
+            trust, membership, members, records, record_server, audit, reconciler.confirm_references
         )
         self.services = NodeContext(
             env=env,
@@ -281,6 +285,7 @@ class NodeServices:
             export_failures=ExportFailures(env),
             policy=policy,
             records=self._records,
+            record_server=record_server,
             announcer=announcer,
             store=store,
             downloads=downloads,
@@ -302,6 +307,7 @@ class NodeServices:
             membership,
             members,
             records,
+            record_server,
             audit,
             background,
             forgetter,
@@ -314,6 +320,7 @@ class NodeServices:
             membership,
             members,
             records,
+            record_server,
             store,
             downloads,
             limits,
@@ -323,7 +330,7 @@ class NodeServices:
             env, transport, membership, records, background, self.status
         )
         self._role_selector = RoleSelector(
-            config, policy, membership, members, records, lambda: self.services.is_draining
+            config, policy, membership, members, record_server, lambda: self.services.is_draining
         )
         self._credentials_changed = Wakeup()
         self._ring_join_attempted = trio.Event()
@@ -496,6 +503,7 @@ class NodeServices:
             before = self._last_live_members
             self._last_live_members = self._get_live_members()
             self._records.on_members_changed()
+            self._record_server.trigger_reconfiguration()
             self.services.announcer.on_ring_change()
             for node, old in before.items():
                 if (new := self._last_live_members.get(node)) is None:
@@ -526,7 +534,7 @@ class NodeServices:
 
     def _set_roles(self, roles: frozenset[str]) -> None:
         self._roles = roles
-        self._records.set_standby("scheduler" not in roles)
+        self._record_server.set_active("scheduler" in roles)
         self._scheduler.reset()
         self._membership.set_roles(roles)
 
@@ -562,12 +570,13 @@ class NodeServices:
 
         async def run_records() -> None:
             try:
-                await self._records.run()
+                if self._record_server.is_active:
+                    await self._record_server.run()
             finally:
                 attempted.set()  # Serve what we can, even if the records are unreadable.
 
         async def activate() -> None:
-            await self._records.wait_synced()
+            await self._record_server.wait_synced()
             self._membership.mark_active()
             attempted.set()
 

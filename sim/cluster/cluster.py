@@ -393,7 +393,8 @@ class SimCluster(Fleet):
         """Return the newest record that any running replica has accepted for a task."""
         task_id = derive_task_id(cid, tag)
         records = [
-            self.node(name).services.records.get_local(task_id) for name in self.serving_names()
+            self.node(name).services.record_server.get_record(task_id)
+            for name in self.serving_names()
         ]
         return max(filter(None, records), key=lambda record: record.version, default=None)
 

@@ -251,7 +251,7 @@ async def _check_final_state(storm: _DeleteStormState, name: str) -> None:
                 f"{name} cannot find the task imported after the deletion: {error.message}"
             )
         return
-    record = cluster.node(name).services.records.get_local(storm.task_id)
+    record = cluster.node(name).services.record_server.get_record(storm.task_id)
     if record is not None and record.generation <= storm.deleted_generation:
         cluster.report_violation(f"{name} still finds deleted generation {record.generation}")
     elif storm.is_deleted:

@@ -190,7 +190,7 @@ async def _kill_and_expect_repair(
 
     def count_replicas(cid: str) -> int:
         records = [
-            cluster.node(name).services.records.get_local(derive_task_id(cid, ""))
+            cluster.node(name).services.record_server.get_record(derive_task_id(cid, ""))
             for name in cluster.running_names()
         ]
         return sum(record is not None and record.manifest is not None for record in records)

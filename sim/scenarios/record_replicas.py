@@ -51,7 +51,7 @@ async def replicas_die(ctx: ScenarioContext) -> None:
     await cluster.expect_eventually(
         "the record is restored",
         lambda: any(
-            cluster.node(name).services.records.get_local(task_id)
+            cluster.node(name).services.record_server.get_record(task_id)
             for name in cluster.running_names()
         ),
         within_s=RESTORE_TIMEOUT_S,
@@ -315,7 +315,7 @@ def _get_replicas(ring: Ring, cid: str) -> tuple[NodeId, ...]:
 
 def _get_record_payload(cluster: SimCluster, name: str, cid: str) -> bytes | None:
     """Return the payload of a node's tombstone or manifest, or None if it has no record."""
-    stored = cluster.node(name).services.records.get_local(derive_task_id(cid, ""))
+    stored = cluster.node(name).services.record_server.get_record(derive_task_id(cid, ""))
     if stored is None:
         return None
     signed = stored.tombstone.signed if stored.tombstone is not None else None

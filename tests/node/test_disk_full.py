@@ -287,8 +287,8 @@ def test_running_scheduler_recovers_from_journal_corruption() -> None:
         disk.fail_next("sync")
         await world.import_content("n0", "new", SIZE)
         await trio.sleep(20.0)
-        records = world.node("n1").services.records
-        assert all(records.get_local(derive_task_id(cid, "")) for cid in ("old", "new"))
+        record_server = world.node("n1").services.record_server
+        assert all(record_server.get_record(derive_task_id(cid, "")) for cid in ("old", "new"))
 
     run_in_cluster(test)
 

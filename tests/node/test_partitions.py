@@ -200,7 +200,10 @@ def test_one_epoch_keeps_all_writes_when_both_sides_forget_each_other() -> None:
             for machine in ("n0", "n3"):
                 assert not (await put(world, machine, machine.encode())).warnings
                 await put(world, machine, b"unique", f"only on {machine}")
-        assert len({world.node(name).services.records.ring for name in world.running_names()}) == 1
+        assert (
+            len({world.node(name).services.record_server.ring for name in world.running_names()})
+            == 1
+        )
         assert sorted((await read_all_tags(world, "n1")).values()) == [b"n0", b"n3"]
         for machine in ("n0", "n3"):
             assert await read_content(world, "n4", f"only on {machine}") == b"unique"

@@ -179,7 +179,7 @@ def test_peer_cannot_send_paxos_proposals() -> None:
         attacker = await start_with_attacker(cluster, ("peer",))
         await cluster.world.import_content("n0", CID, SIZE)
         record = await read_manifest(cluster)
-        ring = cluster.world.node("n0").services.records.ring
+        ring = cluster.world.node("n0").services.record_server.ring
         proposal = Proposal(record.task_id, 1, b"")
         message = PaxosAcceptRequest(ring=ring, ballot=NO_BALLOT, proposals=(proposal,))
         response = await cluster.request(attacker.name, "n0", message, PaxosResponse)

@@ -161,7 +161,7 @@ def test_recover_keeps_members_when_thief_has_filled_member_table(
 
 async def poison_records(cluster: AttackScenario, field: str) -> None:
     """Have the scheduler n2 raise one counter of the other acceptors to its maximum."""
-    ring = cluster.world.node("n2").services.records.ring
+    ring = cluster.world.node("n2").services.record_server.ring
     key = derive_task_id("decoy", "")
     ballot = Ballot(ring.epoch, ring.number, 10**6, b"thief")
     for name in ("n0", "n1"):
@@ -193,7 +193,7 @@ def test_recover_restores_writes_when_thief_has_maximized_counter(
         await trio.sleep(15.0)
         assert not (await world.import_content("n0", "notes", SIZE)).warnings
         assert not (await world.export("n0", "model")).warnings
-        assert len(world.node("n0").services.records.ring.members) == 2
+        assert len(world.node("n0").services.record_server.ring.members) == 2
 
     run_scenario(test)
     # Until the records are discarded, incrementing the counter overflows it.

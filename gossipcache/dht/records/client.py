@@ -17,16 +17,20 @@ from dataclasses import dataclass, field
 from functools import partial
 from itertools import count
 from math import inf
-from pathlib import PurePath
-from typing import Any, TypeVar
+from typing import Any, Protocol, TypeVar
 
 import trio
 from msgspec.structs import replace
 
 from gossipcache.dht.records.acceptor import quorum_size
-from gossipcache.dht.records.clock import ClusterClock
+from gossipcache.dht.records.clock import ClusterClock, estimate_remote_time
 from gossipcache.dht.records.epoch import get_epoch_counter
-from gossipcache.dht.records.mutations import TaskRecord, decode_record, is_unauthorized_offer
+from gossipcache.dht.records.mutations import (
+    TaskRecord,
+    WritePermissions,
+    decode_record,
+    is_unauthorized_offer,
+)
 from gossipcache.dht.records.proposer import compute_backoff_s, make_quorum_timeout_error
 from gossipcache.dht.records.reads import (
     Confirmed,
@@ -37,12 +41,7 @@ from gossipcache.dht.records.reads import (
     require_reachable,
 )
 from gossipcache.dht.records.round_trips import RoundTripEstimator
-from gossipcache.dht.records.server import (
-    RecordDependencies,
-    RecordServer,
-    estimate_remote_time,
-)
-from gossipcache.dht.ring import RECORD_REPLICAS
+from gossipcache.dht.ring import RECORD_REPLICAS, Ring
 from gossipcache.errors import (
     Busy,
     GossipcacheError,
@@ -60,7 +59,7 @@ from gossipcache.model.ids import NodeId, TaskId, derive_task_id
 from gossipcache.model.timeouts import LONG_POLL_TIMEOUT_S
 from gossipcache.net.interface import RpcTransport
 from gossipcache.protocol.manifest import SignedManifest, SignedTombstone
-from gossipcache.protocol.messages.paxos import NO_RING, VersionedRing
+from gossipcache.protocol.messages.paxos import VersionedRing
 from gossipcache.protocol.messages.records import (
     MAX_TASKS_PER_MESSAGE,
     WRITE_ID_BYTES,
@@ -90,7 +89,6 @@ from gossipcache.protocol.messages.records import (
 )
 from gossipcache.system.concurrency import for_each_concurrent, result_or_error
 from gossipcache.system.env import Env
-from gossipcache.system.metrics import Metrics
 
 READ_HEDGE_DELAY_S, WRITE_HEDGE_DELAY_S = 0.2, 0.5
 """The minimum delay before a request is hedged to the next scheduler."""
@@ -157,38 +155,48 @@ class TaskListPage:
     """Whether some records are degraded, so that the listing may be incomplete or out of date."""
 
 
-class RecordClient:
-    """A node's interface to the task records.
+class SchedulerDirectory(Protocol):
+    """The part of `MembershipService` by which requests are routed."""
 
-    If `is_scheduler`, this owns the `RecordServer`, which has its journal at `journal_path` and
-    registers RPC handlers. Create the client before the transport starts serving.
-    """
+    def ring(self) -> Ring: ...
+
+    def is_alive(self, node: NodeId, /) -> bool: ...
+
+    def schedulers(self) -> Iterable[NodeId]: ...
+
+
+class LocalReplicaStatus(Protocol):
+    """The state of this node's `RecordServer`, which the client reaches only by RPC."""
+
+    is_active: bool
+    is_loading: bool
+
+    @property
+    def ring(self) -> VersionedRing: ...
+
+    async def wait_synced(self) -> None: ...
+
+
+class RecordClient:
+    """A node's interface to the task records."""
 
     def __init__(
         self,
         env: Env,
         config: RecordConfig,
         me: NodeId,
-        cluster_id: bytes,
         rpc: RpcTransport,
-        metrics: Metrics,
-        dependencies: RecordDependencies,
-        journal_path: PurePath,
-        *,
-        is_scheduler: bool,
+        directory: SchedulerDirectory,
+        permissions: WritePermissions,
+        local_replica: LocalReplicaStatus,
     ) -> None:
         self._env = env
         self._config = config
         self._me = me
         self._rpc = rpc
-        self._dependencies = dependencies
-        self._server: RecordServer | None = None
-        """None while this node acts as a peer."""
-        if is_scheduler:
-            self._server = RecordServer(
-                env, me, cluster_id, rpc, metrics, dependencies, journal_path, lambda: self.epoch
-            )
-        self._own_server = self._server
+        self._directory = directory
+        self._permissions = permissions
+        self._local_replica = local_replica
         self._ring_changed = trio.Event()
         """Set when schedulers join or leave, which may give a record a new owner."""
         self._cache: dict[TaskId, ReachableRead] = {}
@@ -201,118 +209,30 @@ class RecordClient:
         """The epoch of the latest response, or 0 before the first."""
         self._epoch_expires_at = -inf
 
-    async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Run the record server until cancelled. On a peer, return immediately."""
-        if self._server is None:
-            task_status.started()
-        else:
-            await self._server.run(task_status)
-
-    def set_standby(self, is_standby: bool) -> None:
-        """Make a scheduler act as a peer, or stop doing so. Call this only outside `run`."""
-        self._server = None if is_standby else self._own_server
-        if self._server is not None:
-            self._server.synced = trio.Event()
-
-    async def wait_synced(self) -> None:
-        """Wait until this scheduler has joined the ring and copied its records.
-
-        On a peer, this returns immediately.
-        """
-        if self._server is not None:
-            await self._server.synced.wait()
-
-    @property
-    def is_stable(self) -> bool:
-        """Whether no ring change is in progress. Always true on a peer."""
-        return self._server is None or self._server.reconfigurer.is_stable
-
-    @property
-    def is_degraded(self) -> bool:
-        """Whether this scheduler knows of degraded records. Always false on a peer."""
-        return self._server is not None and self._server.reconfigurer.is_degraded()
-
     @property
     def epoch_counter(self) -> int:
         """The number of the latest epoch that this node knows of, or 0."""
-        return get_epoch_counter(self.ring.epoch or self.epoch)
-
-    def list_offline_members(self) -> list[NodeId]:
-        """Return the offline schedulers that the ring still needs. Always empty on a peer."""
-        return [] if self._server is None else self._server.reconfigurer.list_offline_members()
-
-    async def leave_ring(self) -> None:
-        """Hand this scheduler's records to the others, and wait until they no longer need it.
-
-        If this is cancelled, the scheduler rejoins. On a peer, it returns immediately.
-        """
-        try:
-            self.set_leaving(True)
-            while self.is_needed:  # noqa: ASYNC110
-                await trio.sleep(RETRY_INTERVAL_S)
-        except BaseException:
-            self.set_leaving(False)
-            raise
+        return get_epoch_counter(self._local_replica.ring.epoch or self.epoch)
 
     def expire_epoch(self) -> None:
         """Accept lower epochs again, because the schedulers of the latest one may be excluded."""
         self._epoch_expires_at = -inf
 
     def discard(self) -> None:
-        """Forget every record and epoch that this node knows, so that the holders replay theirs."""
+        """Forget the cached records and their epoch."""
         self._cache.clear()
         self.epoch = 0
-        if self._own_server is not None:
-            self._own_server.discard()
-
-    def set_leaving(self, is_leaving: bool) -> None:
-        """Start or stop handing this scheduler's records to the others."""
-        if self._server is not None:
-            self._server.acceptor.set_leaving(self._me, is_leaving)
-            self._server.trigger_reconfiguration()
-
-    @property
-    def is_needed(self) -> bool:
-        """Whether the ring may store records on this node."""
-        server = self._server
-        return server is not None and self._me in server.reconfigurer.list_needed_members()
 
     def on_members_changed(self) -> None:
-        """Restart watches and reconfiguration after the set of schedulers has changed."""
+        """Restart the watches, because their records may have new owners."""
         self._ring_changed.set()
         self._ring_changed = trio.Event()
-        if self._server is not None:
-            self._server.trigger_reconfiguration()
-
-    # The local replica (schedulers only)
-
-    def get_local(self, task_id: TaskId) -> TaskRecord | None:
-        """Return this scheduler's newest version of a record, which may be stale or expired."""
-        return None if self._server is None else self._server.get_record(task_id)
-
-    def has_local_members(self) -> bool:
-        """Return whether the local replica has a live task with the retention "indexed"."""
-        return self._server is not None and self._server.has_index_members
-
-    def list_local_tags(self, cid: str) -> tuple[str, ...]:
-        """Return the tags of `cid` found in the local replica."""
-        return () if self._server is None else self._server.list_tags(cid)
-
-    @property
-    def ring(self) -> VersionedRing:
-        """The agreed ring as known to this scheduler, or `NO_RING` on a peer."""
-        return NO_RING if self._server is None else self._server.acceptor.ring
-
-    @property
-    def record_count(self) -> int:
-        """The number of records in the local replica."""
-        return 0 if self._server is None else len(self._server.acceptor.registers)
 
     @property
     def write_quorum(self) -> int:
         """The minimum number of schedulers on which a committed write is durable."""
         # Prefer the agreed ring, because the member list lags behind it.
-        members = self.ring.members or self._dependencies.ring().members
+        members = self._local_replica.ring.members or self._directory.ring().members
         return quorum_size(members[:RECORD_REPLICAS])
 
     # Reading
@@ -355,9 +275,10 @@ class RecordClient:
         response = await self._send_hedged(
             ReadRecordsRequest(task_ids=batch), ReadRecordsResponse, deadline
         )
+        local_s, round_trip_s = self._env.wall_time(), trio.current_time() - sent_at
         self.clock.update(
-            estimate_remote_time(self._env, response.wall_s, sent_at),
-            estimate_remote_time(self._env, response.latest_wall_s, sent_at),
+            estimate_remote_time(response.wall_s, local_s, round_trip_s),
+            estimate_remote_time(response.latest_wall_s, local_s, round_trip_s),
             is_confirmed=response.is_time_confirmed,
         )
         reads: dict[TaskId, ReachableRead] = {
@@ -405,7 +326,7 @@ class RecordClient:
 
     def is_unauthorized_offer(self, record: TaskRecord, other: SignedManifest | None) -> bool:
         """Return whether `record` is an offer whose signer may not replace `other`."""
-        return is_unauthorized_offer(self._dependencies.permissions, record, other)
+        return is_unauthorized_offer(self._permissions, record, other)
 
     async def offer(self, manifests: Mapping[TaskId, tuple[SignedManifest, int]]) -> set[TaskId]:
         """Offer manifests for degraded records, and return the tasks that a scheduler accepted.
@@ -487,7 +408,7 @@ class RecordClient:
         timeout_s = LONG_POLL_TIMEOUT_S + self._config.request_timeout_s
 
         async def long_poll() -> None:
-            for owner in self._dependencies.ring().replicas(TaskId(message.task_id), 1):
+            for owner in self._directory.ring().replicas(TaskId(message.task_id), 1):
                 with suppress(GossipcacheError):
                     await self._rpc.request(owner, message, WatchRecordResponse, timeout_s)
             nursery.cancel_scope.cancel()
@@ -513,10 +434,10 @@ class RecordClient:
         if after is None:
             # We may be the only scheduler and still be loading our records.
             with trio.move_on_after(INITIAL_SYNC_TIMEOUT_S):
-                await self.wait_synced()
-        schedulers = self._dependencies.ring().members or tuple(self._dependencies.schedulers())
+                await self._local_replica.wait_synced()
+        schedulers = self._directory.ring().members or tuple(self._directory.schedulers())
         while True:
-            was_loading = self._server is not None and self._server.is_loading
+            was_loading = self._local_replica.is_loading
             responses = await self._fetch_pages_from_schedulers(
                 schedulers, ListTasksRequest(prefix=prefix, after=after)
             )
@@ -812,7 +733,7 @@ class RecordClient:
 
         async def wait_for_attempt(node: NodeId) -> None:
             while not await self._round_trips.wait(finished, trio.current_time(), delay_s):
-                if not (write_count > 1 and self._dependencies.is_alive(node)):
+                if not (write_count > 1 and self._directory.is_alive(node)):
                     return
 
         async with trio.open_nursery() as nursery:
@@ -845,10 +766,10 @@ class RecordClient:
 
         Routing writes to the owner first serializes competing writers and avoids dueling proposers.
         """
-        replicas = filter(self._dependencies.is_alive, self._dependencies.ring().replicas(task_id))
-        local = [self._me] if self._server is not None else []
+        replicas = filter(self._directory.is_alive, self._directory.ring().replicas(task_id))
+        local = [self._me] if self._local_replica.is_active else []
         order = (*replicas, *local) if owner_first else (*local, *replicas)
-        return list(dict.fromkeys(order)) or list(self._dependencies.schedulers())[:RECORD_REPLICAS]
+        return list(dict.fromkeys(order)) or list(self._directory.schedulers())[:RECORD_REPLICAS]
 
 
 def _is_transient(error: GossipcacheError) -> bool:

@@ -56,3 +56,24 @@ class ClusterClock:
         """Return an upper bound on the cluster time, for use as the start of new TTLs."""
         offset_s = max(self._latest_offset_s, self._confirmed_offset_s)
         return max(self.now(), self._monotonic() + offset_s)
+
+
+def estimate_remote_time(wall_s: int, local_s: float, round_trip_s: float) -> float:
+    """Estimate a remote clock's time from a response that arrived at the local time `local_s`.
+
+    Measure `round_trip_s` with a monotonic clock, because the wall clock may have been stepped.
+    """
+    return local_s + estimate_clock_offset_s(wall_s, local_s - round_trip_s, local_s)
+
+
+def estimate_clock_offset_s(wall_s: int, sent_s: float, received_s: float) -> float:
+    """Return the smallest offset of a remote clock that is consistent with one sample.
+
+    The result is positive if the remote clock is ahead, and 0 if the clocks may agree.
+
+    Args:
+        wall_s: The remote time, truncated to whole seconds.
+        sent_s: The local time at which the request was sent.
+        received_s: The local time at which the response arrived.
+    """
+    return max(wall_s - received_s, min(0.0, wall_s + 1 - sent_s))

@@ -33,6 +33,7 @@ from gossipcache.dht.records.acceptor import (
     decode_value,
     get_replicas,
 )
+from gossipcache.dht.records.clock import estimate_remote_time
 from gossipcache.dht.records.epoch import get_epoch_counter
 from gossipcache.dht.records.mutations import (
     MAX_CLOCK_SKEW_MS,
@@ -59,7 +60,7 @@ from gossipcache.dht.records.proposer import (
 from gossipcache.dht.records.reconfiguration import Reconfigurer, SchedulerView
 from gossipcache.dht.records.round_trips import MAX_ROUND_TRIP_S, RoundTripEstimator
 from gossipcache.dht.records.wal import WriteAheadLog
-from gossipcache.dht.ring import RECORD_REPLICAS, Ring
+from gossipcache.dht.ring import RECORD_REPLICAS
 from gossipcache.errors import GossipcacheError, IntegrityError, NoSpace, NotPermitted, NotReady
 from gossipcache.model.ids import NodeId, TaskId
 from gossipcache.model.timeouts import LONG_POLL_TIMEOUT_S
@@ -73,6 +74,7 @@ from gossipcache.protocol.messages.diagnostics import (
     ListChangesResponse,
 )
 from gossipcache.protocol.messages.paxos import (
+    NO_RING,
     PaxosAcceptRequest,
     PaxosPrepareRequest,
     PaxosReadRequest,
@@ -82,6 +84,7 @@ from gossipcache.protocol.messages.paxos import (
     RingExchangeResponse,
     StateTransferRequest,
     StateTransferResponse,
+    VersionedRing,
 )
 from gossipcache.protocol.messages.records import (
     MAX_TASKS_PER_MESSAGE,
@@ -140,10 +143,8 @@ _RESPONSE_TYPES: dict[type[Message], type[Message]] = {
 
 @dataclass(frozen=True, slots=True)
 class RecordDependencies:
-    """The callbacks through which the record layer reaches the rest of the node."""
+    """The callbacks through which the record server reaches the rest of the node."""
 
-    ring: Callable[[], Ring]
-    """Returns the hash ring of live schedulers, which is used to route requests."""
     is_alive: Callable[[NodeId], bool]
     schedulers: Callable[[], Iterable[NodeId]]
     """Returns the live schedulers, including this node if it is one."""
@@ -169,7 +170,10 @@ class RecordDependencies:
 
 
 class RecordServer:
-    """The service that runs a scheduler's acceptor and proposer, and handles their RPCs."""
+    """The service that runs a scheduler's acceptor and proposer, and handles their RPCs.
+
+    Every node has one. While the node acts as a peer, it is inactive, and reports no records.
+    """
 
     def __init__(
         self,
@@ -180,7 +184,6 @@ class RecordServer:
         metrics: Metrics,
         dependencies: RecordDependencies,
         journal_path: PurePath,
-        get_known_epoch: Callable[[], int],
     ) -> None:
         self._env = env
         self._me = me
@@ -192,7 +195,7 @@ class RecordServer:
             dependencies.schedulers,
             dependencies.is_forgotten,
             dependencies.may_found_ring,
-            lambda: max(get_known_epoch(), dependencies.get_epoch_floor()),
+            dependencies.get_epoch_floor,
         )
         self._offers = OfferTable()
         self._round_trips = RoundTripEstimator()
@@ -212,11 +215,17 @@ class RecordServer:
         self._recent_changes_expire_at = -inf
         self._scan_lock = trio.Lock()
         self._is_journal_void = False
+        self.is_active = False
+        """Whether this node acts as a scheduler."""
         self.is_loading = False
         """Whether the journal is being loaded, which takes time in proportion to its size."""
-        self.synced = trio.Event()
+        self._synced = trio.Event()
         """Set once we have joined the ring and copied our records, or found it degraded."""
         self._reset_paxos_state()
+
+    def register_handlers(self) -> None:
+        """Serve requests. If this node may become a scheduler, call this before it listens."""
+        rpc = self._rpc
         for message_type in _RESPONSE_TYPES:
             rpc.register_handler(message_type, self._handle_paxos_request)
         rpc.register_handler(ReadRecordsRequest, self._handle_read)
@@ -234,7 +243,7 @@ class RecordServer:
         self._proposer = Proposer(self.acceptor, self, self._env.rng)
         self._unreported_changes: list[TaskId] = []
         """The transferred records and expired offers that have yet to be reported."""
-        self.reconfigurer = Reconfigurer(
+        self._reconfigurer = Reconfigurer(
             self._proposer, self._view, on_transferred=self._unreported_changes.extend
         )
 
@@ -271,11 +280,71 @@ class RecordServer:
             self.is_loading = False
             await self._log.close()
 
+    def set_active(self, is_active: bool) -> None:
+        """Start or stop acting as a scheduler. Call this only outside `run`."""
+        self.is_active = is_active
+        self._synced = trio.Event()
+
+    async def wait_synced(self) -> None:
+        """Wait until an active server has joined the ring and copied its records."""
+        if self.is_active:
+            await self._synced.wait()
+
     def discard(self) -> None:
         """Discard the ring and all records, now or when the journal is next loaded."""
         self._is_journal_void = self._nursery is None
         self.acceptor.reset()
         self.trigger_reconfiguration()
+
+    # The ring
+
+    @property
+    def ring(self) -> VersionedRing:
+        """The agreed ring as known to this scheduler, or `NO_RING`."""
+        return self.acceptor.ring if self.is_active else NO_RING
+
+    @property
+    def record_count(self) -> int:
+        """The number of records in the local replica."""
+        return len(self.acceptor.registers) if self.is_active else 0
+
+    @property
+    def is_stable(self) -> bool:
+        """Whether no ring change is in progress."""
+        return not self.is_active or self._reconfigurer.is_stable
+
+    @property
+    def is_degraded(self) -> bool:
+        """Whether this scheduler knows of degraded records."""
+        return self.is_active and self._reconfigurer.is_degraded()
+
+    @property
+    def is_needed(self) -> bool:
+        """Whether the ring may store records on this node."""
+        return self.is_active and self._me in self._reconfigurer.list_needed_members()
+
+    def list_offline_members(self) -> list[NodeId]:
+        """Return the offline schedulers that the ring still needs."""
+        return self._reconfigurer.list_offline_members() if self.is_active else []
+
+    def set_leaving(self, is_leaving: bool) -> None:
+        """Start or stop handing this scheduler's records to the others."""
+        if self.is_active:
+            self.acceptor.set_leaving(self._me, is_leaving)
+            self.trigger_reconfiguration()
+
+    async def leave_ring(self) -> None:
+        """Hand this scheduler's records to the others, and wait until they no longer need it.
+
+        If this is cancelled, the scheduler rejoins.
+        """
+        try:
+            self.set_leaving(True)
+            while self.is_needed:  # noqa: ASYNC110
+                await trio.sleep(MIN_RECONFIGURE_INTERVAL_S)
+        except BaseException:
+            self.set_leaving(False)
+            raise
 
     # Requests between schedulers
 
@@ -303,8 +372,9 @@ class RecordServer:
                 )
                 self._round_trips.record_response(sent_at)
                 if isinstance(response, PaxosResponse):
-                    wall_s = estimate_remote_time(self._env, response.wall_s, sent_at)
-                    self._clock_samples[node] = trio.current_time(), wall_s
+                    now, local_s = trio.current_time(), self._env.wall_time()
+                    wall_s = estimate_remote_time(response.wall_s, local_s, now - sent_at)
+                    self._clock_samples[node] = now, wall_s
             except (GossipcacheError, OSError):
                 pass  # The caller notices that the response is missing.
             finally:
@@ -390,24 +460,24 @@ class RecordServer:
         while True:
             self._wakeup = wakeup = trio.Event()
             ring = self.acceptor.ring
-            await self.reconfigurer.step(self._env.wall_time())
+            await self._reconfigurer.step(self._env.wall_time())
             await self._log.commit()
             state = self.acceptor.state
             if reset_count != self.acceptor.reset_count:
                 reset_count = self.acceptor.reset_count
                 self._dependencies.on_reset()
-            is_degraded = self.reconfigurer.is_degraded()
+            is_degraded = self._reconfigurer.is_degraded()
             _log_ring_change(epoch, state.ring.epoch, was_degraded, is_degraded)
             epoch, was_degraded = state.ring.epoch or epoch, is_degraded
             if is_degraded or (self._me in state.ring.members and state.is_ready):
-                self.synced.set()
+                self._synced.set()
             await self._report_changes()
-            if not has_caught_up and self.reconfigurer.is_stable:
-                missed = await self.reconfigurer.find_missed_writes()
+            if not has_caught_up and self._reconfigurer.is_stable:
+                missed = await self._reconfigurer.find_missed_writes()
                 has_caught_up = missed is not None
                 self._repair_queue |= dict.fromkeys(missed or ())
-            if self.reconfigurer.is_stable and has_caught_up:
-                if not self.reconfigurer.list_offline_members():  # A purge needs every replica.
+            if self._reconfigurer.is_stable and has_caught_up:
+                if not self._reconfigurer.list_offline_members():  # A purge needs every replica.
                     await self._purge_old_records()
                 wait_s = IDLE_RECONFIGURE_INTERVAL_S
             elif self.acceptor.ring != ring or wait_s == IDLE_RECONFIGURE_INTERVAL_S:
@@ -434,9 +504,9 @@ class RecordServer:
             await trio.sleep(REPAIR_INTERVAL_S)
             await self._update_names()
             await self._expire_offers()
-            if not self.reconfigurer.is_stable:
+            if not self._reconfigurer.is_stable:
                 self.trigger_reconfiguration()  # A Paxos response may have revealed a newer ring.
-            if self.reconfigurer.list_offline_members():
+            if self._reconfigurer.list_offline_members():
                 continue  # A repair needs every replica.
             keys = tuple(islice(self._repair_queue, MAX_TASKS_PER_MESSAGE))
             repaired = await self._proposer.repair(keys)
@@ -469,6 +539,8 @@ class RecordServer:
 
     def get_record(self, key: TaskId) -> TaskRecord | None:
         """Return our newest version of a record, which may be stale, expired or offered."""
+        if not self.is_active:
+            return None
         return self._get_offer(key) or decode_record(self.acceptor.get_register(key).value)
 
     def _get_offer(self, key: TaskId) -> TaskRecord | None:
@@ -481,11 +553,11 @@ class RecordServer:
         return dataclasses.replace(record, epoch=offer.epoch, is_offered=True)
 
     def _accepts_offers(self, key: TaskId) -> bool:
-        return self.reconfigurer.is_degraded(key) or self.reconfigurer.is_transfer_blocked
+        return self._reconfigurer.is_degraded(key) or self._reconfigurer.is_transfer_blocked
 
     async def _expire_offers(self) -> None:
         if self._offers:
-            has_recovered = self.reconfigurer.is_stable and not self.reconfigurer.is_degraded()
+            has_recovered = self._reconfigurer.is_stable and not self._reconfigurer.is_degraded()
             now = inf if has_recovered else trio.current_time()
             self._unreported_changes += self._offers.expire(now)
             await self._report_changes()
@@ -568,14 +640,14 @@ class RecordServer:
         return WatchRecordResponse()
 
     async def _handle_list_tasks(self, _peer: Peer, message: ListTasksRequest) -> ListTasksResponse:
-        is_degraded = self.reconfigurer.is_degraded()
+        is_degraded = self._reconfigurer.is_degraded()
         if self._nursery is None or not (self.acceptor.state.is_ready or is_degraded):
             raise NotReady("scheduler is still loading its records")
         await self._update_names()
         page = self._names.list_page(
             message, self._get_cluster_time(), self._dependencies.get_holders
         )
-        offline = tuple(self.reconfigurer.list_offline_members()) if is_degraded else ()
+        offline = tuple(self._reconfigurer.list_offline_members()) if is_degraded else ()
         is_incomplete = len(offline) >= min(RECORD_REPLICAS, len(self.acceptor.ring.members))
         return replace(page, is_degraded=is_degraded, offline=offline if is_incomplete else ())
 
@@ -612,7 +684,7 @@ class RecordServer:
     @property
     def has_index_members(self) -> bool:
         """Whether the local replica has a task with the retention "indexed"."""
-        return self._names.has_index_members
+        return self.is_active and self._names.has_index_members
 
     def list_tags(self, cid: str) -> tuple[str, ...]:
         """Return the tags of `cid` in the local replica.
@@ -620,6 +692,8 @@ class RecordServer:
         To avoid blocking, this processes only one batch. After a burst of writes, it may therefore
         miss some tasks.
         """
+        if not self.is_active:
+            return ()
         self._names.process_next_batch()
         message = ListTasksRequest(prefix=cid, after=None)
         page = self._names.list_page(
@@ -629,7 +703,7 @@ class RecordServer:
 
     async def _handle_read(self, _peer: Peer, message: ReadRecordsRequest) -> ReadRecordsResponse:
         keys, epoch = list(map(TaskId, message.task_ids)), self.acceptor.ring.epoch
-        is_degraded = self.reconfigurer.is_degraded
+        is_degraded = self._reconfigurer.is_degraded
         found = await self._proposer.read([key for key in keys if not is_degraded(key)])
         values = [
             register.value if isinstance(register := found.get(key), Register) else None
@@ -665,7 +739,7 @@ class RecordServer:
         manifests, outcomes = verify() if len(changes) == 1 else await self._env.workers.run(verify)
         self._penalize_invalid_signatures(sender, outcomes)
         epoch = self.acceptor.ring.epoch
-        for key in filter(self.reconfigurer.is_degraded, changes):
+        for key in filter(self._reconfigurer.is_degraded, changes):
             outcomes.setdefault(key, make_quorum_lost_error())
         writes = {
             key: RecordMutation(
@@ -776,30 +850,6 @@ def _log_ring_change(old_epoch: int, epoch: int, was_degraded: bool, is_degraded
         _log.info("records are degraded: too many schedulers are offline")
     elif was_degraded and not is_degraded:
         _log.info("records are no longer degraded")
-
-
-def estimate_remote_time(env: Env, wall_s: int, sent_at: float) -> float:
-    """Estimate a remote clock's current time from its response to a request sent at `sent_at`.
-
-    `sent_at` is monotonic, because the local wall clock may have been stepped since.
-    """
-    local_s = env.wall_time()
-    return local_s + estimate_clock_offset_s(
-        wall_s, local_s - (trio.current_time() - sent_at), local_s
-    )
-
-
-def estimate_clock_offset_s(wall_s: int, sent_s: float, received_s: float) -> float:
-    """Return the smallest offset of a remote clock that is consistent with one sample.
-
-    The result is positive if the remote clock is ahead, and 0 if the clocks may agree.
-
-    Args:
-        wall_s: The remote time, truncated to whole seconds.
-        sent_s: The local time at which the request was sent.
-        received_s: The local time at which the response arrived.
-    """
-    return max(wall_s - received_s, min(0.0, wall_s + 1 - sent_s))
 
 
 def _find_unaccepted_keys(message: PaxosAcceptRequest, response: Message | None) -> list[TaskId]:

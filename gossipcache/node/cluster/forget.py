@@ -11,6 +11,7 @@ import trio
 from gossipcache.auth.trust import TrustStore
 from gossipcache.dht.membership.service import MembershipService
 from gossipcache.dht.records.client import RecordClient
+from gossipcache.dht.records.server import RecordServer
 from gossipcache.errors import Conflict, NotPermitted, QuorumLost, TimedOut
 from gossipcache.model.ids import NodeId
 from gossipcache.model.results import ForgetResult, NamedNode
@@ -34,6 +35,7 @@ class ForgetService:
     membership: MembershipService
     members: Members
     records: RecordClient
+    record_server: RecordServer
     audit: AuditLog
     confirm_references: Callable[[], Awaitable[object]]
     """Replays the local references that the records have lost."""
@@ -77,11 +79,11 @@ class ForgetService:
 
     async def forget_and_wait(self, nodes: Collection[NodeId]) -> None:
         """Have every member forget `nodes`, and wait until the records are complete again."""
-        records, request = self.records, ForgetRequest(nodes=tuple(nodes))
+        server, request = self.record_server, ForgetRequest(nodes=tuple(nodes))
         await self.broadcast(nodes)
         with trio.move_on_after(RECOVERY_TIMEOUT_S):
             # A scheduler that misses the request, or restarts, may be the one that must act on it.
-            while records.is_degraded or set(nodes) & set(records.list_offline_members()):
+            while server.is_degraded or set(nodes) & set(server.list_offline_members()):
                 await trio.sleep(RPC_RETRY_INTERVAL_S)
                 schedulers = self.membership.schedulers()
                 await self.members.request_all(schedulers, request, ForgetResponse, RPC_TIMEOUT_S)
@@ -103,16 +105,16 @@ class ForgetService:
 
         Only a majority of the ring may do so, or both sides of a partition would start an epoch.
         """
-        records, offline_since = self.records, dict[NodeId, float]()
+        record_server, offline_since = self.record_server, dict[NodeId, float]()
         while True:
             await trio.sleep(AUTO_FORGET_INTERVAL_S)
             now, policy = trio.current_time(), self.trust.policy
             offline_since = {
-                node: offline_since.get(node, now) for node in records.list_offline_members()
+                node: offline_since.get(node, now) for node in record_server.list_offline_members()
             }
             if not (offline_since and policy and policy.forget_after_s):
                 continue
-            ring = records.ring.members
+            ring = record_server.ring.members
             has_majority = 2 * sum(node not in offline_since for node in ring) > len(ring)
             if has_majority and now >= max(offline_since.values()) + policy.forget_after_s:
                 names = ",".join(map(self.members.get_name, offline_since))
@@ -120,7 +122,7 @@ class ForgetService:
                 await self.broadcast(offline_since)
 
     def _check_no_other_offline_member(self, nodes: dict[NodeId, str]) -> None:
-        offline = self.records.list_offline_members()
+        offline = self.record_server.list_offline_members()
         others = [
             self.members.get_name(node)
             for node in offline

@@ -28,6 +28,7 @@ from gossipcache.auth.trust import (
 from gossipcache.dht.membership.member import Member
 from gossipcache.dht.membership.service import MembershipService
 from gossipcache.dht.records.client import RecordClient
+from gossipcache.dht.records.server import RecordServer
 from gossipcache.errors import (
     Busy,
     Conflict,
@@ -99,6 +100,7 @@ class RecoveryService:
     membership: MembershipService
     members: Members
     records: RecordClient
+    record_server: RecordServer
     audit: AuditLog
     background: BackgroundTasks
     forgetter: ForgetService
@@ -205,14 +207,19 @@ class RecoveryService:
         self.audit.log_event(
             "cluster recovered", trusted=",".join(node.node for node in result.trusted)
         )
-        await self.forgetter.forget_and_wait(self.records.list_offline_members())
+        await self.forgetter.forget_and_wait(self.record_server.list_offline_members())
         return result
 
     async def _forget_offline_schedulers(self) -> None:
         """Keep schedulers that have not responded from blocking the hand-off."""
         while True:
             await trio.sleep(CONTACT_TIMEOUT_S)
-            await self.forgetter.broadcast(self.records.list_offline_members())
+            await self.forgetter.broadcast(self.record_server.list_offline_members())
+
+    def discard_records(self) -> None:
+        """Forget every record and epoch that this node knows, so that the holders replay theirs."""
+        self.records.discard()
+        self.record_server.discard()
 
     async def handle_readmit_request(self, peer: Peer, request: ReadmitRequest) -> ReadmitResponse:
         trust, issued = self.policy.trust, request.credentials
@@ -221,11 +228,11 @@ class RecoveryService:
         if not (trust.has_current_admission(peer.node_id) and trust.is_trusted(peer.node_id)):
             raise NotPermitted("only a trusted member may readmit this node")
         is_demoted = "scheduler" not in issued.roles
-        self.records.set_leaving(is_demoted)
-        if is_demoted and self.records.is_needed and not request.is_forced:
+        self.record_server.set_leaving(is_demoted)
+        if is_demoted and self.record_server.is_needed and not request.is_forced:
             raise Busy("the scheduler is handing off its records")
         if request.discards_records and not self.membership.me.is_scheduler:
-            self.records.discard()
+            self.discard_records()
         self.install_credentials(issued)
         with suppress(
             GossipcacheError, OSError
@@ -305,7 +312,7 @@ class _Recovery:
         self._policy = sign_policy(self._plan.policy, self._authority.signing_key)
         self._service.policy.apply_update(self._keys, self._policy)
         if self._plan.discards_records:
-            self._service.records.discard()
+            self._service.discard_records()
         await self._service.policy.save()
 
     def _check_not_superseded(self) -> None:

@@ -21,7 +21,7 @@ from gossipcache.dht.membership.machines import count_machines, group_by_machine
 from gossipcache.dht.membership.member import Member
 from gossipcache.dht.membership.service import MembershipService
 from gossipcache.dht.membership.swim import PEER_ISOLATION_INTERVALS
-from gossipcache.dht.records.client import RecordClient
+from gossipcache.dht.records.server import RecordServer
 from gossipcache.dht.ring import RECORD_REPLICAS
 from gossipcache.model.config import ALL_ROLES, NodeConfig
 from gossipcache.model.ids import NodeId
@@ -44,7 +44,7 @@ class RoleSelector:
     policy: PolicyService
     membership: MembershipService
     members: Members
-    records: RecordClient
+    record_server: RecordServer
     is_draining: Callable[[], bool]
 
     def choose_roles(self) -> frozenset[str]:
@@ -126,7 +126,7 @@ class RoleSelector:
         def get_delay_s() -> float:
             nonlocal active
             previous, active = active, membership.ring().members
-            if self.is_draining() or not self.records.is_stable:
+            if self.is_draining() or not self.record_server.is_stable:
                 return inf
             schedulers = list(filter(None, map(membership.get_member, active)))
             colocated = _list_colocated_surplus(schedulers)
@@ -148,7 +148,7 @@ class RoleSelector:
             await _wait_for_turn(get_delay_s)
             membership.mark_inactive()  # The others no longer count us, so they stay.
             with trio.move_on_after(STEP_DOWN_TIMEOUT_S):
-                await self.records.leave_ring()
+                await self.record_server.leave_ring()
                 return
             membership.mark_active()
 

@@ -14,6 +14,7 @@ import trio
 from gossipcache.auth.trust import TrustStore
 from gossipcache.dht.membership.service import MembershipService
 from gossipcache.dht.records.client import RecordClient
+from gossipcache.dht.records.server import RecordServer
 from gossipcache.errors import Conflict, QuorumLost, TimedOut
 from gossipcache.model.config import NodeConfig
 from gossipcache.model.ids import NodeId, derive_task_id, format_task_name
@@ -51,6 +52,7 @@ class StatusReporter:
     membership: MembershipService
     members: Members
     records: RecordClient
+    record_server: RecordServer
     store: Store
     downloads: DownloadManager
     limits: TransferLimits
@@ -82,8 +84,8 @@ class StatusReporter:
     def list_problems(self) -> tuple[JoinFailure, ...]:
         """Return warnings about join failures, duplicate keys, degraded records and conflicts."""
         problems = list(self.membership.list_problems())
-        offline = self.records.list_offline_members()
-        if offline and self.records.is_degraded:
+        offline = self.record_server.list_offline_members()
+        if offline and self.record_server.is_degraded:
             problems.append(self.describe_degraded_records(offline))
         conflicts = self.list_recent_conflicts()
         if conflicts:
@@ -165,7 +167,7 @@ class StatusReporter:
         members = Counter(member.state for member in self.membership.members())
         for state in get_args(MemberState):
             metrics.members.labels(state).set(members[state])
-        metrics.records_degraded.set(self.records.is_degraded)
+        metrics.records_degraded.set(self.record_server.is_degraded)
         metrics.records_epoch.set(self.records.epoch_counter)
         metrics.downloads.set(self.downloads.running_count)
         metrics.uploads.set(self.limits.slots.running_count)
@@ -190,23 +192,23 @@ class StatusReporter:
             uptime_s=trio.current_time() - self._started_at,
             pid=0,
             metrics=self.metrics.snapshot(),
-            records=self.records.record_count,
+            records=self.record_server.record_count,
             epoch=self.records.epoch_counter,
-            degraded=self.records.is_degraded,
+            degraded=self.record_server.is_degraded,
             ready=self._is_ready(),
         )
 
     def _is_ready(self) -> bool:
         membership = self.membership
         # A scheduler that is still waiting to found a ring is active, but has no records.
-        has_records = self.records.ring.number or not membership.me.is_scheduler
+        has_records = self.record_server.ring.number or not membership.me.is_scheduler
         if membership.joined.is_set() and membership.ring().members and has_records:
             self._was_ready = True
         return self._was_ready
 
     async def handle_status_request(self, _peer: Peer, _message: StatusRequest) -> StatusResponse:
         """Respond with this node's status."""
-        records, conflicts = self.records, self.list_recent_conflicts()
+        record_server, conflicts = self.record_server, self.list_recent_conflicts()
         metrics = self.metrics
         return StatusResponse(
             version=__version__,
@@ -217,9 +219,9 @@ class StatusReporter:
             receive_rates=metrics.received.list_rates(),
             conflicts=tuple(conflicts[-MAX_LISTED_CONFLICTS:]),
             conflict_count=len(conflicts),
-            epoch=records.epoch_counter,
-            is_degraded=records.is_degraded,
-            offline=tuple(records.list_offline_members()[:MAX_OFFLINE_SCHEDULERS]),
+            epoch=self.records.epoch_counter,
+            is_degraded=record_server.is_degraded,
+            offline=tuple(record_server.list_offline_members()[:MAX_OFFLINE_SCHEDULERS]),
             mirror=MirrorCounts(
                 hits=metrics.value("mirror_downloads", result="hit"),
                 misses=metrics.value("mirror_downloads", result="miss"),

@@ -140,7 +140,7 @@ def _check_successor(services: NodeContext) -> bool:
         return False
     if membership.schedulers() == [services.node_id]:
         raise _make_last_scheduler_error()
-    if services.records.is_degraded or len(membership.schedulers()) < RECORD_REPLICAS:
+    if services.record_server.is_degraded or len(membership.schedulers()) < RECORD_REPLICAS:
         _check_no_offline_member(services)
     return True
 
@@ -153,15 +153,15 @@ async def _hand_off_records(services: NodeContext) -> None:
 
 
 async def _try_leave_ring(services: NodeContext) -> bool:
-    record_count = services.records.record_count
+    record_count = services.record_server.record_count
     with trio.move_on_after(HANDOFF_TIMEOUT_S + record_count / MIN_HANDOFF_RECORDS_PER_S):
-        await services.records.leave_ring()
+        await services.record_server.leave_ring()
         return True
     return False
 
 
 def _check_no_offline_member(services: NodeContext) -> None:
-    if names := list(map(services.members.get_name, services.records.list_offline_members())):
+    if names := list(map(services.members.get_name, services.record_server.list_offline_members())):
         raise QuorumLost(
             "cannot drain this scheduler: the records need it for a quorum while others are"
             f" offline ({', '.join(names)})",

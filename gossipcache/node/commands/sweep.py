@@ -53,7 +53,7 @@ async def sweep_loop(services: NodeContext) -> None:
     """Sweep periodically on the schedulers that have records of members."""
     await trio.sleep(FIRST_SWEEP_DELAY_S)
     while True:
-        if services.records.has_local_members():
+        if services.record_server.has_index_members:
             await _try_sweep(services, SWEEP_INTERVAL_S)
         # With many schedulers, each takes a longer break, so that the total cost stays the same.
         scheduler_count = len(services.membership.ring().members)
@@ -66,7 +66,7 @@ async def sweep_and_collect_garbage(services: NodeContext, dry_run: bool = False
     references = map(catalog.find_current, catalog.indexed_tasks)
     sizes = {reference.task_id: reference.size for reference in references if reference}
     digests: list[str] = []
-    if sizes or services.records.has_local_members():
+    if sizes or services.record_server.has_index_members:
         digests = await _try_sweep(services, GC_SWEEP_TIMEOUT_S, dry_run=dry_run)
     result = await collect_garbage(services, dry_run)
     removed, freed_bytes = dict.fromkeys(result.removed), result.freed_bytes

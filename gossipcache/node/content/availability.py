@@ -93,7 +93,7 @@ async def handle_availability_request(
 ) -> AvailabilityResponse:
     """Report a task's other tags, its expiry, and its copies on offline nodes."""
     task_id, now = TaskId(request.task_id), services.env.wall_time()
-    record = services.records.get_local(task_id)
+    record = services.record_server.get_record(task_id)
     signed = record.manifest if record else None
     expires_at = (signed.manifest.expires_at or 0) if signed else 0
     offline = []
@@ -103,7 +103,7 @@ async def handle_availability_request(
             offline_ms = max(0, int(1000 * (now - since)))
             offline.append(OfflineCopy(node, member.name, str(member.address), offline_ms))
     return AvailabilityResponse(
-        tags=services.records.list_local_tags(request.cid)[:MAX_LISTED_TAGS],
+        tags=services.record_server.list_tags(request.cid)[:MAX_LISTED_TAGS],
         expired_at=expires_at if expires_at <= now else 0,
         offline=tuple(offline),
         is_publisher_forgotten=bool(signed and services.membership.is_forgotten(signed.publisher)),

@@ -131,7 +131,9 @@ def _is_fully_replicated(cluster: SimCluster, cid: str) -> bool:
     for name in cluster.running_names():
         node = cluster.node(name)
         for replica in node.services.members.get_record_replicas(task_id):
-            held = cluster.node(cluster.name_of(replica.hex())).services.records.get_local(task_id)
+            held = cluster.node(cluster.name_of(replica.hex())).services.record_server.get_record(
+                task_id
+            )
             if held is None or held.manifest is None:
                 return False
     return True

@@ -56,9 +56,9 @@ async def check_writes_survive(
 def find_unrecovered(cluster: SimCluster, machines: list[str]) -> str | None:
     """Return how the cluster of `machines` has yet to recover, or None if it has."""
     nodes = [cluster.node(name).services for name in machines]
-    if len({node.records.ring for node in nodes if node.membership.me.is_scheduler}) != 1:
+    if len({node.record_server.ring for node in nodes if node.membership.me.is_scheduler}) != 1:
         return "there is not exactly one ring"
-    if any(node.records.is_degraded or not node.records.is_stable for node in nodes):
+    if any(node.record_server.is_degraded or not node.record_server.is_stable for node in nodes):
         return "records are degraded or being transferred"
     if any(item.is_provisional for node in nodes for item in node.store.catalog.iter_current()):
         return "a write is still provisional"

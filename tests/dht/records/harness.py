@@ -12,7 +12,7 @@ import trio
 
 from gossipcache.auth.trust import LOOPBACK_CLUSTER
 from gossipcache.dht.records.client import ManifestWrite, PublishResult, RecordClient
-from gossipcache.dht.records.server import RecordDependencies
+from gossipcache.dht.records.server import RecordDependencies, RecordServer
 from gossipcache.dht.ring import Ring
 from gossipcache.errors import Conflict, GossipcacheError, TaskNotFound
 from gossipcache.model.config import RecordConfig
@@ -67,9 +67,8 @@ class Node:
         roles = frozenset(("peer", "scheduler") if self.is_scheduler else ("peer",))
         self.links = links = cluster.board.join(self.identity, roles)
         dependencies = RecordDependencies(
-            ring=lambda: Ring(cluster.live),
             is_alive=cluster.is_alive,
-            schedulers=lambda: cluster.live,
+            schedulers=cluster.schedulers,
             is_sole_scheduler=lambda: cluster.live == [self.node_id],
             is_forgotten=lambda node: node in cluster.forgotten,
             may_found_ring=lambda: all(
@@ -79,7 +78,7 @@ class Node:
             ),
             is_first_join=lambda: False,
             on_reset=lambda: None,
-            get_epoch_floor=lambda: 0,
+            get_epoch_floor=lambda: self.service.epoch,
             permissions=cluster,
             on_invalid_signatures=lambda node, count: cluster.invalid_signatures.update(
                 {node: count}
@@ -87,18 +86,25 @@ class Node:
             get_holders=lambda _task_id, _blob_id: (),
             on_changed=lambda task_id: self.changed.append(task_id),
         )
-        self.service = RecordClient(
-            env, RecordConfig(), self.node_id, LOOPBACK_CLUSTER.cluster_id,
-            LoopbackTransport(links, links.me), self.metrics, dependencies, PurePath("/records"),
-            is_scheduler=self.is_scheduler,
+        transport = LoopbackTransport(links, links.me)
+        self.server = RecordServer(
+            env, self.node_id, LOOPBACK_CLUSTER.cluster_id, transport, self.metrics, dependencies,
+            PurePath("/records"),
         )  # fmt: skip
+        self.server.set_active(self.is_scheduler)
+        if self.is_scheduler:
+            self.server.register_handlers()
+        self.service: RecordClient = RecordClient(
+            env, RecordConfig(), self.node_id, transport, cluster, cluster, self.server
+        )
         self.scope = trio.CancelScope()
         cluster.nursery.start_soon(self._run, delay_s)
 
     async def _run(self, delay_s: float) -> None:
         with self.scope:
             await trio.sleep(delay_s)
-            await self.service.run()
+            if self.is_scheduler:
+                await self.server.run()
 
     def crash(self) -> None:
         """Kill the node and immediately remove it from the live schedulers."""
@@ -191,6 +197,12 @@ class Cluster:
             self.set_live([*self.live, node.node_id])
         return node
 
+    def ring(self) -> Ring:
+        return Ring(self.live)
+
+    def schedulers(self) -> list[NodeId]:
+        return self.live
+
     def is_alive(self, node: NodeId) -> bool:
         """Return whether `node` is a live scheduler or a peer."""
         return node in self.live or any(
@@ -211,6 +223,7 @@ class Cluster:
         self.live = sorted(live)
         for node in self.nodes:
             node.service.on_members_changed()
+            node.server.trigger_reconfiguration()
 
     def forget(self, *nodes: Node) -> None:
         self.forgotten.update(node.node_id for node in nodes)
@@ -220,9 +233,9 @@ class Cluster:
         """Wait until all live schedulers agree on the ring and have copied their records."""
         for node in self.nodes:
             if node.node_id in self.live:
-                while not node.service.is_stable:  # noqa: ASYNC110
+                while not node.server.is_stable:  # noqa: ASYNC110
                     await trio.sleep(0.05)
-                await node.service.wait_synced()
+                await node.server.wait_synced()
 
 
 @asynccontextmanager

@@ -14,13 +14,13 @@ from trio.testing import MockClock
 
 from gossipcache.dht.records.acceptor import get_replicas
 from gossipcache.dht.records.client import MAX_WATCHES, PublishResult
+from gossipcache.dht.records.clock import estimate_clock_offset_s
 from gossipcache.dht.records.mutations import MAX_CLOCK_SKEW_MS
 from gossipcache.dht.records.reads import (
     Confirmed,
     Degraded,
     select_reachable,
 )
-from gossipcache.dht.records.server import estimate_clock_offset_s
 from gossipcache.errors import Conflict, NotPermitted, QuorumLost, TimedOut
 from gossipcache.model.ids import derive_task_id
 from gossipcache.protocol.manifest import renew_manifest, sign_tombstone
@@ -62,7 +62,7 @@ async def test_request_is_hedged_when_first_scheduler_is_unresponsive(
 ) -> None:
     async with open_cluster(3) as cluster:
         peer = cluster.add(is_scheduler=False)
-        first, *_ = get_replicas(cluster.nodes[0].service.ring.members, derive_task_id("model", ""))
+        first, *_ = get_replicas(cluster.nodes[0].server.ring.members, derive_task_id("model", ""))
 
         async def time_of(work: Awaitable[object]) -> tuple[float, int]:
             before, started_at = len(cluster.board.sent), trio.current_time()
@@ -106,7 +106,7 @@ async def test_retried_write_succeeds_when_history_is_full(
         peer = cluster.add(is_scheduler=False)
         for number in range(MAX_HISTORY_ENTRIES + 1):
             signed = await peer.publish("model", f"version {number}", condition=Unconditional())
-        first, *_ = get_replicas(cluster.nodes[0].service.ring.members, signed.task_id)
+        first, *_ = get_replicas(cluster.nodes[0].server.ring.members, signed.task_id)
         cluster.board.silence(first)
         if action == "delete":
             tombstone = sign_tombstone(signed, peer.identity, deleted_at=0)
@@ -244,10 +244,10 @@ async def test_replica_catches_up_after_brief_outage(
         cluster.board.silence(silent.node_id)
         missed = [(await one.publish(f"task {number}")).task_id for number in range(5)]
         await trio.sleep(1.0)
-        assert not any(silent.service.get_local(task_id) for task_id in missed)
+        assert not any(silent.server.get_record(task_id) for task_id in missed)
         cluster.board.revive(silent.node_id)
         await trio.sleep(3.0)
-        assert all(silent.service.get_local(task_id) for task_id in missed)
+        assert all(silent.server.get_record(task_id) for task_id in missed)
 
 
 async def test_replica_is_repaired_after_rejecting_write(
@@ -256,15 +256,15 @@ async def test_replica_is_repaired_after_rejecting_write(
     async with open_cluster(3) as cluster:
         one, two, three = cluster.nodes
         await trio.sleep(5.0)
-        task_id, ring = derive_task_id("model", ""), one.service.ring
+        task_id, ring = derive_task_id("model", ""), one.server.ring
         # Simulate a competing write that reached only one replica.
         ballot = Ballot(ring.epoch, ring.number, 1000, bytes(8))
         promise = PaxosPrepareRequest(ring=ring, keys=(task_id,), ballot=ballot)
         await two.links.request(three.node_id, promise, PaxosResponse, 1.0)
         await one.publish("model")
-        assert three.service.get_local(task_id) is None
+        assert three.server.get_record(task_id) is None
         await trio.sleep(2.0)
-        assert three.service.get_local(task_id) == one.service.get_local(task_id)
+        assert three.server.get_record(task_id) == one.server.get_record(task_id)
         sent = len(cluster.board.sent)
         await trio.sleep(10.0)
         assert len(cluster.board.sent) == sent, "and it is repeated once"
@@ -278,7 +278,7 @@ async def test_publish_retries_records_rejected_by_higher_ballot(
         refused, taken, ring = (
             make_signed_manifest("a", publisher=one.identity),
             make_signed_manifest("b", publisher=one.identity),
-            one.service.ring,
+            one.server.ring,
         )
         ballot = Ballot(ring.epoch, ring.number, 1000, bytes(8))
         promise = PaxosPrepareRequest(ring=ring, keys=(refused.task_id,), ballot=ballot)
@@ -293,7 +293,7 @@ async def test_unresponsive_replica_does_not_block_repair_of_others(
     async with open_cluster(5) as cluster:
         writer, stuck, away = cluster.nodes[:3]
         await trio.sleep(5.0)
-        ring = writer.service.ring.members
+        ring = writer.server.ring.members
         tasks = [
             make_signed_manifest(f"task {number}", publisher=writer.identity)
             for number in range(400)
@@ -311,7 +311,7 @@ async def test_unresponsive_replica_does_not_block_repair_of_others(
         await trio.sleep(2.0)
         cluster.board.revive(away.node_id)
         await trio.sleep(10.0)
-        assert all(away.service.get_local(one.task_id) for one in missed)
+        assert all(away.server.get_record(one.task_id) for one in missed)
 
 
 async def test_publish_batches_messages(
@@ -402,11 +402,10 @@ async def test_multicast_returns_immediately_when_connections_are_refused(
         one, *others = cluster.nodes
         for other in others:
             cluster.board.refuse(other.node_id)
-        assert one.service._server is not None
         with trio.fail_after(0.1):
-            greet = RingExchangeRequest(ring=one.service.ring)
+            greet = RingExchangeRequest(ring=one.server.ring)
             questions = {other.node_id: greet for other in others}
-            assert await one.service._server.multicast(questions, lambda _answers: False) == {}
+            assert await one.server.multicast(questions, lambda _answers: False) == {}
 
 
 async def test_records_survive_sequential_scheduler_crashes(
@@ -443,7 +442,7 @@ async def test_new_scheduler_copies_records_in_few_messages(
         new_node = cluster.add()
         before = len(cluster.board.sent)
         await cluster.wait_stable()
-        assert new_node.service.record_count > 150
+        assert new_node.server.record_count > 150
         copied = [
             one
             for _, _, one in cluster.board.sent[before:]
@@ -478,7 +477,7 @@ async def test_scheduler_copies_records_from_replicas_when_journal_is_corrupt(
         node.start()
         await trio.sleep(10.0)
         assert node.disk.stat(PurePath("/records.bad")) is not None
-        assert all(node.service.get_local(one.task_id) is not None for one in tasks)
+        assert all(node.server.get_record(one.task_id) is not None for one in tasks)
 
 
 async def test_expiry_follows_majority_of_scheduler_clocks(
@@ -553,11 +552,11 @@ async def test_cluster_recovers_when_majority_loses_disks(
 async def test_minority_is_degraded_until_others_are_forgotten(autojump_clock: MockClock) -> None:
     async with open_cluster(3) as cluster:
         one, *others = cluster.nodes
-        written, ring = await one.publish("model"), one.service.ring
+        written, ring = await one.publish("model"), one.server.ring
         for other in others:
             other.crash()
         await trio.sleep(600.0)
-        assert one.service.ring == ring
+        assert one.server.ring == ring
         read = await one.service.read(written.task_id, timeout_s=1.0)
         assert isinstance(read, Degraded)
         assert read.record is not None
@@ -575,10 +574,10 @@ async def test_ring_keeps_three_members_when_one_crashes(autojump_clock: MockClo
         one, _, three = cluster.nodes
         three.crash()
         await trio.sleep(60.0)
-        assert three.node_id in one.service.ring.members
+        assert three.node_id in one.server.ring.members
         cluster.forget(three)
         await cluster.wait_stable()
-        assert (one.service.ring.members, one.service.epoch_counter) == (tuple(cluster.live), 1)
+        assert (one.server.ring.members, one.service.epoch_counter) == (tuple(cluster.live), 1)
 
 
 async def test_leaving_schedulers_hand_off_records_when_concurrent(
@@ -589,14 +588,14 @@ async def test_leaving_schedulers_hand_off_records_when_concurrent(
         written = [await one.publish(f"task {number}") for number in range(20)]
 
         async def leave(node: Node) -> None:
-            await node.service.leave_ring()
+            await node.server.leave_ring()
             node.crash()
 
         with trio.fail_after(10.0):
             async with trio.open_nursery() as nursery:
                 for other in others:
                     nursery.start_soon(leave, other)
-        assert (one.service.is_degraded, one.service.epoch_counter) == (False, 1)
+        assert (one.server.is_degraded, one.service.epoch_counter) == (False, 1)
         for signed in written:
             assert await one.service.read_manifest(signed.task_id, timeout_s=1.0) == signed
 
@@ -606,7 +605,7 @@ async def test_holder_restores_record_lost_by_all_replicas(
 ) -> None:
     async with open_cluster(5) as cluster:
         *lost, one, other = sorted(cluster.nodes, key=lambda node: node.node_id)
-        members = one.service.ring.members
+        members = one.server.ring.members
         cid = next(
             cid
             for cid in map(str, range(1000))
@@ -650,11 +649,11 @@ async def test_wiped_scheduler_founds_no_ring_when_cut_off(
         live, cluster.live = cluster.live, [last.node_id]
         await restart_on(SimDisk(), last)
         await trio.sleep(0.5)
-        assert last.service.ring.members == ()
+        assert last.server.ring.members == ()
         cluster.set_live(live)
         cluster.board.revive(last.node_id)
         with trio.fail_after(30.0):
-            while last.service.ring.ring_id != other.service.ring.ring_id:  # noqa: ASYNC110
+            while last.server.ring.ring_id != other.server.ring.ring_id:  # noqa: ASYNC110
                 await trio.sleep(0.1)
             await cluster.wait_stable()
         assert await last.read("model") == written.manifest.digest
@@ -667,20 +666,20 @@ async def test_scheduler_rejoins_after_unnoticed_restart_from_old_snapshot(
         one, two, last = sorted(cluster.nodes, key=lambda node: node.node_id)
         await trio.sleep(30.0)
         image = last.disk.medium.snapshot()
-        epoch = one.service.ring.epoch
+        epoch = one.server.ring.epoch
         for node in (two, last):
             await restart_on(SimDisk(), node)
         await trio.sleep(30.0)
         for live in ([one.node_id, last.node_id], cluster.live):
             cluster.set_live(live)
             await trio.sleep(30.0)
-        assert one.service.ring.epoch != epoch
-        assert one.service.is_stable
+        assert one.server.ring.epoch != epoch
+        assert one.server.is_stable
         await restart_on(SimDisk(medium=image), last)
         written = await one.publish("model")
         await trio.sleep(10.0)
-        assert last.service.ring.ring_id == one.service.ring.ring_id
-        assert last.service.get_local(written.task_id) is not None
+        assert last.server.ring.ring_id == one.server.ring.ring_id
+        assert last.server.get_record(written.task_id) is not None
 
 
 async def test_stale_scheduler_catches_up_when_one_replica_is_briefly_down(
@@ -695,10 +694,10 @@ async def test_stale_scheduler_catches_up_when_one_replica_is_briefly_down(
         cluster.board.silence(two.node_id)
         await restart_on(SimDisk(medium=image), last)
         await trio.sleep(3.0)
-        assert last.service.get_local(written.task_id) is None
+        assert last.server.get_record(written.task_id) is None
         cluster.board.revive(two.node_id)
         await trio.sleep(5.0)
-        assert last.service.get_local(written.task_id) is not None
+        assert last.server.get_record(written.task_id) is not None
 
 
 async def test_new_writes_do_not_hide_records_missed_by_stale_scheduler(
@@ -714,10 +713,10 @@ async def test_new_writes_do_not_hide_records_missed_by_stale_scheduler(
         cluster.board.silence(two.node_id)
         await restart_on(SimDisk(medium=image), last)
         await one.publish("later")
-        assert last.service.get_local(missed.task_id) is None
+        assert last.server.get_record(missed.task_id) is None
         cluster.board.revive(two.node_id)
         await trio.sleep(5.0)
-        assert last.service.get_local(missed.task_id) is not None
+        assert last.server.get_record(missed.task_id) is not None
 
 
 async def test_publish_succeeds_after_transient_journal_failure(autojump_clock: MockClock) -> None:
@@ -744,7 +743,7 @@ async def test_message_rate_stays_low_without_majority(autojump_clock: MockClock
         await trio.sleep(5.0)
         assert len(cluster.board.sent) - before < 5.0 * 5 * 20
         await trio.sleep(5.0)
-        assert len({node.service.ring for node in cluster.nodes}) == 1
+        assert len({node.server.ring for node in cluster.nodes}) == 1
         assert await lost[0].read("model") is not None
 
 
@@ -752,7 +751,7 @@ async def test_acknowledged_promise_survives_power_loss(autojump_clock: MockCloc
     async with open_cluster(2) as cluster:
         proposer, acceptor = cluster.nodes
         await trio.sleep(5)
-        ring, key = acceptor.service.ring, derive_task_id("model", "")
+        ring, key = acceptor.server.ring, derive_task_id("model", "")
         ballot = Ballot(ring.epoch, ring.number, 7, bytes(8))
         prepare = PaxosPrepareRequest(ring=ring, keys=(key,), ballot=ballot)
         await proposer.links.request(acceptor.node_id, prepare, PaxosResponse, 1.0)

@@ -66,8 +66,7 @@ async def test_listing_is_complete_and_sorted_on_every_node(
         assert not any(
             isinstance(message, ReadRecordsRequest) for _, _, message in cluster.board.sent
         ), "two schedulers know each task, so no record is read"
-        assert cluster.nodes[1].service._server is not None
-        listed = cluster.nodes[1].service._server._names.list_page(
+        listed = cluster.nodes[1].server._names.list_page(
             ListTasksRequest(prefix="", after=None),
             START_S,
             lambda *_: [node_id(n) for n in range(20)],
@@ -101,7 +100,7 @@ async def test_listing_omits_deleted_and_expired_tasks(autojump_clock: MockClock
         ]
         await node.publish_many([short, *tagged])
         assert await list_cids(node) == ["deleted", "kept", "kept", "kept", "short"]
-        assert node.service.list_local_tags("kept") == ("", "v10", "v2")
+        assert node.server.list_tags("kept") == ("", "v10", "v2")
         await node.delete("deleted")
         await trio.sleep(60.0)
         assert await list_cids(node) == ["kept", "kept", "kept"]
@@ -117,7 +116,7 @@ async def test_listing_omits_deleted_and_expired_tasks(autojump_clock: MockClock
 
 async def test_names_are_indexed_before_first_listing(autojump_clock: MockClock) -> None:
     async with open_cluster(1) as cluster:
-        server = cluster.nodes[0].service._server
+        server = cluster.nodes[0].server
         assert server is not None
         await publish(cluster, "a", "b")
         await trio.sleep(2 * REPAIR_INTERVAL_S)
@@ -133,8 +132,7 @@ async def test_name_index_drops_deleted_tasks(autojump_clock: MockClock) -> None
         assert await list_cids(node) == ["deleted", "kept"]
         await node.delete("deleted")
         assert await list_cids(node) == ["kept"]
-        assert node.service._server is not None
-        assert [name[0] for name in node.service._server._names._entries] == ["kept"]
+        assert [name[0] for name in node.server._names._entries] == ["kept"]
 
 
 async def test_listing_shows_latest_version(autojump_clock: MockClock) -> None:
@@ -262,8 +260,8 @@ async def test_listing_includes_task_missed_by_one_replica(autojump_clock: MockC
         await trio.sleep(1.1)
         cluster.board.revive(three.node_id)
         cluster.board.silence(two.node_id)
-        assert one.service.get_local(derive_task_id("model", "")) is not None
-        assert three.service.get_local(derive_task_id("model", "")) is None
+        assert one.server.get_record(derive_task_id("model", "")) is not None
+        assert three.server.get_record(derive_task_id("model", "")) is None
         assert await list_cids(one) == ["model"]
 
 
@@ -312,8 +310,7 @@ async def test_listing_is_incomplete_when_several_schedulers_fail(
             elif fault == "refusing":
                 cluster.board.refuse(node.node_id)
             else:
-                assert node.service._server is not None
-                replica = node.service._server.acceptor
+                replica = node.server.acceptor
                 replica.state = replace(replica.state, is_ready=False)
                 monkeypatch.setattr(replica, "install_transferred_records", lambda _pages: [])
         page = await cluster.nodes[0].service.list_tasks("", None)

@@ -278,9 +278,9 @@ async def test_expired_record_is_purged_after_retention_period(
             [*short, make_signed_manifest("kept", generation=version, publisher=one.identity)]
         )
         await trio.sleep(650.0)
-        assert one.service.record_count == len(short) + 1
+        assert one.server.record_count == len(short) + 1
         await trio.sleep(200.0)
-        assert [node.service.record_count for node in cluster.nodes] == [1, 1, 1]
+        assert [node.server.record_count for node in cluster.nodes] == [1, 1, 1]
         assert await one.read("kept") is not None
 
 
@@ -295,9 +295,9 @@ async def test_purged_tombstone_does_not_allow_restore(
         old = await one.publish("model")
         await two.delete("model")
         await trio.sleep(500.0)
-        assert [node.service.record_count for node in cluster.nodes] == [1, 1, 1]
+        assert [node.server.record_count for node in cluster.nodes] == [1, 1, 1]
         await trio.sleep(300.0)
-        assert [node.service.record_count for node in cluster.nodes] == [0, 0, 0]
+        assert [node.server.record_count for node in cluster.nodes] == [0, 0, 0]
         assert not await one.replay(old), "its holder has missed the deletion"
         assert await two.read("model") is None
 
@@ -318,7 +318,7 @@ async def test_fast_clock_does_not_purge_live_records(
         await one.publish_many(tasks)
         wrong.clock_ahead_s = 365 * 24 * 3600.0
         await trio.sleep(300.0)
-        assert [node.service.record_count for node in cluster.nodes] == [20, 20, 20]
+        assert [node.server.record_count for node in cluster.nodes] == [20, 20, 20]
 
 
 async def test_renew_and_delete_raise_conflict_after_replacement(

@@ -45,7 +45,7 @@ async def test_restarted_scheduler_copies_only_missed_records(
         if not is_replaced:
             cluster.set_live(members)
         await trio.sleep(5)
-        assert (restarted.node_id not in writer.service.ring.members) == is_replaced
+        assert (restarted.node_id not in writer.server.ring.members) == is_replaced
         missed = [
             await writer.publish(f"{age} {number}", "other", condition=Unconditional())
             for age in ("old", "new")
@@ -63,9 +63,9 @@ async def test_restarted_scheduler_copies_only_missed_records(
         cluster.set_live(members)
         await trio.sleep(10)
         assert sent <= {signed.task_id for signed in missed}
-        assert sum(node.service.record_count for node in cluster.nodes) == 3 * 805
+        assert sum(node.server.record_count for node in cluster.nodes) == 3 * 805
         for signed in missed:
             records = filter(
-                None, (node.service.get_local(signed.task_id) for node in cluster.nodes)
+                None, (node.server.get_record(signed.task_id) for node in cluster.nodes)
             )
             assert [record.manifest for record in records] == [signed] * 3

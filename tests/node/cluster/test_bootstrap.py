@@ -48,7 +48,7 @@ class Bootstrap:
         names = world.running_names()
         assert self.ring_count == 1
         assert all(world.node(name).status().ready for name in names)
-        assert len(world.node(names[0]).services.records.ring.members) == len(names)
+        assert len(world.node(names[0]).services.record_server.ring.members) == len(names)
         assert not (await world.import_content(names[0], "model", PIECE_BYTES)).warnings
         assert not (await world.export(names[-1], "model")).warnings
 

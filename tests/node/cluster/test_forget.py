@@ -22,9 +22,9 @@ def test_forget_after_applies_only_when_majority_is_left(
         for name in world.running_names()[-dead_count:]:
             await world.kill(name)
         await trio.sleep(55.0)
-        assert world.node("n0").services.records.is_degraded
+        assert world.node("n0").services.record_server.is_degraded
         await trio.sleep(45.0)
-        assert world.node("n0").services.records.is_degraded != is_forgotten
+        assert world.node("n0").services.record_server.is_degraded != is_forgotten
         assert len(world.node("n1").members()) == (3 if is_forgotten else 5)
 
     run_in_cluster(test, nodes=5)

@@ -59,7 +59,7 @@ def test_volunteer_steps_down_when_scheduler_returns() -> None:
         await world.start("n1")
         await trio.sleep(2 * SETTLE_S)
         assert list_schedulers(world) == [f"n{number}" for number in range(5)]
-        assert len(world.node("n0").services.records.ring.members) == 5
+        assert len(world.node("n0").services.record_server.ring.members) == 5
         assert not (await world.export(volunteer, "model")).warnings
 
     run_in_cluster(test, nodes=5)
