@@ -21,7 +21,6 @@ from gossipcache.home.directory import Home, short_socket_path
 from gossipcache.httpd.cross_site import check_host, check_same_origin
 from gossipcache.httpd.exchange import Exchange
 from gossipcache.httpd.server import HttpServer
-from gossipcache.model.config import GatewayConfig
 from gossipcache.model.ids import Address
 from gossipcache.node.node import Node
 
@@ -195,11 +194,7 @@ def _listen_unix(path: Path, mode: int) -> trio.SocketListener:
 
 
 async def serve_gateway(
-    node: Node,
-    api: ControlApi,
-    config: GatewayConfig,
-    *,
-    task_status: trio.TaskStatus[Address],
+    node: Node, api: ControlApi, *, task_status: trio.TaskStatus[Address]
 ) -> None:
     """Serve the gateway and the web console until cancelled.
 
@@ -210,12 +205,13 @@ async def serve_gateway(
     from gossipcache.daemon.console import Console
     from gossipcache.gateway.server import Gateway
 
+    config = node.config.gateway
     assert config.listen is not None
     load_tokens = None if config.tokens is None else TokenFile(config.tokens).load
     tls = load_tls_context(config.cert, config.key)
     listener, address = await _listen_tcp(config.listen, "--gateway")
     console = {"ui": partial(Console, api)}
-    gateway = Gateway(node, address, load_tokens, config.copies, console)
+    gateway = Gateway(node, address, load_tokens, console)
     async with trio.open_nursery() as nursery:
         await nursery.start(gateway.run)
         server = HttpServer(gateway.handle_request, gateway.send_error, tls=tls)

@@ -177,11 +177,9 @@ async def _serve_until_stopped(
             control = ControlServer(home, node, stopping.set, limits)
             shared = settings["shared_socket"]
             await nursery.start(control.serve, shared and Path(shared))
-            gateway = node.services.config.gateway
             gateway_address = None
-            if gateway.listen is not None:
-                serve = partial(serve_gateway, node, control.api, gateway)
-                gateway_address = await nursery.start(serve)
+            if node.config.gateway.listen is not None:
+                gateway_address = await nursery.start(serve_gateway, node, control.api)
             metrics_address = None
             if settings["metrics"] is not None:
                 serve = partial(control.serve_metrics, settings["metrics"])
@@ -218,8 +216,7 @@ async def _serve_until_stopped(
 
 async def _report_ready(node: Node, ready: str, on_ready: ReadyCallback) -> None:
     """Report that the node is ready, after waiting briefly to see whether it joins the cluster."""
-    await node.wait_for_join(JOIN_WARNING_DELAY_S)
-    if not node.services.membership.join_attempted.is_set():
+    if not await node.wait_for_join(JOIN_WARNING_DELAY_S):
         for problem in node.list_problems():
             _log.info(problem.message)
         await node.wait_for_join(READY_JOIN_TIMEOUT_S - JOIN_WARNING_DELAY_S)

@@ -24,6 +24,8 @@ from dataclasses import dataclass
 
 import trio
 
+from gossipcache.auth.trust import TrustStore
+from gossipcache.dht.records.clock import ClusterClock
 from gossipcache.errors import GossipcacheError, Unauthenticated
 from gossipcache.gateway.auth import (
     AccessPolicy,
@@ -35,8 +37,11 @@ from gossipcache.gateway.auth import (
 from gossipcache.gateway.objects import ObjectStore
 from gossipcache.httpd.connection import Headers
 from gossipcache.httpd.exchange import Exchange, HttpRequest, status_for_error
+from gossipcache.model.config import GatewayConfig
+from gossipcache.node.members import Members
 from gossipcache.node.node import Node
 from gossipcache.system.concurrency import BackgroundTasks
+from gossipcache.system.env import Env
 
 READ_METHODS = frozenset(("GET", "HEAD", "OPTIONS", "PROPFIND"))
 AUTH_CHALLENGE_HEADER = ("www-authenticate", 'Basic realm="gossipcache"')
@@ -47,6 +52,11 @@ class FrontendContext:
     """The services that all front ends of a gateway share."""
 
     node: Node
+    env: Env
+    config: GatewayConfig
+    trust: TrustStore
+    members: Members
+    clock: ClusterClock
     access: AccessPolicy
     objects: ObjectStore
     background: BackgroundTasks
@@ -59,7 +69,7 @@ class Frontend(ABC):
     """Whether other sites may link here; see `check_same_origin`."""
 
     def __init__(self, context: FrontendContext) -> None:
-        self.node = context.node
+        self.context = context
         self.access = context.access
         self.objects = context.objects
 

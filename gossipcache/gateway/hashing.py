@@ -6,7 +6,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Protocol
 
-from gossipcache.node.node import Node
+from gossipcache.system.env import Env
 from gossipcache.system.filesystem import Buffer
 
 MAX_INLINE_HASH_BYTES = 64 * 1024
@@ -20,9 +20,9 @@ class Hasher(Protocol):
     def digest(self) -> bytes: ...
 
 
-async def update_hash(node: Node, update: Callable[[Buffer], None], chunk: Buffer) -> None:
+async def update_hash(env: Env, update: Callable[[Buffer], None], chunk: Buffer) -> None:
     """Call `update(chunk)`, in a worker thread if the chunk is large."""
     if len(chunk) <= MAX_INLINE_HASH_BYTES:
         update(chunk)
     else:
-        await node.services.env.workers.run(partial(update, chunk))
+        await env.workers.run(partial(update, chunk))

@@ -18,13 +18,13 @@ from typing import TypeVar
 import trio
 from msgspec.structs import replace
 
-from gossipcache.dht.records.reads import (
-    select_reachable,
-)
+from gossipcache.dht.records.client import RecordClient
+from gossipcache.dht.records.reads import select_reachable
 from gossipcache.errors import (
     Busy,
     Conflict,
     NodeUnreachable,
+    NoSpace,
     NotPermitted,
     PreconditionFailed,
     TaskNotFound,
@@ -41,6 +41,7 @@ from gossipcache.model.ids import (
     derive_task_id,
 )
 from gossipcache.model.results import ClusterTask, ClusterTasks, ImportResult
+from gossipcache.model.timeouts import LOOKUP_TIMEOUT_S
 from gossipcache.node.commands.read import TaskReader
 from gossipcache.node.commands.sweep import delete_member
 from gossipcache.node.content.indexes import renew_member
@@ -55,6 +56,7 @@ from gossipcache.requests import (
 )
 from gossipcache.system.concurrency import result_or_error, run_with_background, unwrap_single_error
 from gossipcache.system.filesystem import Buffer
+from gossipcache.transfer.store.store import Store
 
 DEFAULT_CONTENT_TYPE = "application/octet-stream"
 SANDBOX_HEADER = ("content-security-policy", "sandbox")
@@ -82,11 +84,15 @@ class ObjectStore:
 
     Args:
         node: The node that runs the gateway.
+        records: Its record client.
+        store: Its store.
         copies: The minimum number of copies for a write that does not specify one.
     """
 
-    def __init__(self, node: Node, copies: int) -> None:
+    def __init__(self, node: Node, records: RecordClient, store: Store, copies: int) -> None:
         self._node = node
+        self._records = records
+        self._store = store
         self._copies = copies
 
     async def put(
@@ -175,11 +181,16 @@ class ObjectStore:
             for cid in cids
             if 0 < len(cid.encode()) <= MAX_CID_BYTES and is_permitted(cid)
         ]
-        reads = select_reachable(await self._node.services.records.read_many(task_ids))
+        reads = select_reachable(await self._records.read_many(task_ids))
         if len(reads) < len(task_ids):
             raise Busy("cannot look up the path: too few schedulers responded", "try again")
         records = (reads[task_id].record for task_id in task_ids)
         return [record.manifest for record in records if record and record.manifest]
+
+    async def find_previous(self, current: SignedManifest) -> SignedManifest | None:
+        """Return the manifest that `current` has replaced, if its record still has one."""
+        read = await self._records.read(current.task_id, timeout_s=LOOKUP_TIMEOUT_S)
+        return None if read.record is None else read.record.previous
 
     async def find_verified(self, digest: str) -> SignedManifest | None:
         """Return the manifest of a `sha256:` task if a client need not upload its content.
@@ -187,10 +198,17 @@ class ObjectStore:
         Another member's manifest is only a claim, so this node must have verified the digest.
         """
         signed = await self.find(TaskQuery(digest))
-        blob = (
-            None if signed is None else self._node.services.store.catalog.find_blob(signed.blob_id)
-        )
+        blob = None if signed is None else self._store.catalog.find_blob(signed.blob_id)
         return signed if blob is not None and digest in blob.digests else None
+
+    def is_cached(self, signed: SignedManifest) -> bool:
+        """Return whether this node has all of a task's content."""
+        return self._store.catalog.has_complete_blob(signed.blob_id)
+
+    def check_fits(self, size_bytes: int) -> None:
+        """Raise `NoSpace` for a file that would not fit even if everything else were evicted."""
+        if size_bytes > self._store.quota.limit_bytes:
+            raise NoSpace("the file is larger than the cache")
 
     async def verify(self, reader: TaskReader) -> None:
         """Download all content. Raise `IntegrityError` if it does not match its digest."""
@@ -212,7 +230,7 @@ class ObjectStore:
                 yield reader
         except NodeUnreachable as error:
             # Clients treat a 404 as a cache miss and recreate the content, but fail on a 503.
-            record = self._node.services.records.get_cached(derive_task_id(query.cid, query.tag))
+            record = self._records.get_cached(derive_task_id(query.cid, query.tag))
             signed = None if record is None else record.manifest
             if signed is not None and signed.manifest.retention == "cache":
                 raise TaskNotFound(error.message, "upload it again") from error

@@ -45,14 +45,23 @@ class Gateway:
         node: Node,
         address: Address,
         load_tokens: Callable[[], Awaitable[Sequence[Token]]] | None,
-        copies: int,
         extra_frontends: Mapping[str, FrontendFactory],
     ) -> None:
         self._load_tokens = load_tokens
         self._access = AccessPolicy(None if load_tokens is None else (), address)
         self._background = BackgroundTasks(node.metrics)
-        objects = ObjectStore(node, copies)
-        context = FrontendContext(node, self._access, objects, self._background)
+        services, config = node.services, node.config.gateway
+        context = FrontendContext(
+            node=node,
+            env=services.env,
+            config=config,
+            trust=services.policy.trust,
+            members=services.members,
+            clock=services.records.clock,
+            access=self._access,
+            objects=ObjectStore(node, services.records, services.store, config.copies),
+            background=self._background,
+        )
         factories: dict[str, FrontendFactory] = {**FRONTENDS, **extra_frontends}
         self._frontends = {prefix: factory(context) for prefix, factory in factories.items()}
 

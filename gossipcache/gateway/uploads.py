@@ -95,7 +95,7 @@ class UploadManager:
             if trio.current_time() < oldest.used_at + MIN_EVICTED_IDLE_S:
                 raise Busy(f"cannot start an upload: {MAX_UPLOADS} are already in progress")
             self.abort(oldest)
-        upload = Upload(self._context.node.services.env.entropy(16).hex())
+        upload = Upload(self._context.env.entropy(16).hex())
         self._uploads[upload.id] = upload
         self._context.background.start_soon("an upload", self._run_upload, upload)
         return upload

@@ -110,7 +110,7 @@ class Node:
         services_class: type[NodeServices] = NodeServices,
     ) -> None:
         self._env = env
-        self._config = config
+        self.config = config
         self.metrics = Metrics()
         self._build_services = partial(
             services_class, env, config, identity, credentials, make_security, self.metrics
@@ -133,15 +133,15 @@ class Node:
         store = await run_in_worker(
             lambda: open_store(
                 self._env.disk,
-                self._config.home / "store",
+                self.config.home / "store",
                 self._get_scheduler_time,
-                self._config.store,
+                self.config.store,
             )
         )
         port: BoundPort | None = None
         try:
-            if self._config.listen is not None:
-                port = await self._env.network.bind(self._config.listen)
+            if self.config.listen is not None:
+                port = await self._env.network.bind(self.config.listen)
                 self.port = port.address.port
             self._running = self._build_services(store)
             await self._running.run(port, task_status)
@@ -333,10 +333,12 @@ class Node:
     check_paths = _delegate(lambda running: running.services.health.check_paths)
     check_reachability = _delegate(lambda running: running.services.health.check_reachability)
 
-    async def wait_for_join(self, timeout_s: float) -> None:
-        """Wait up to `timeout_s` for this node's attempt to join the cluster to finish."""
+    async def wait_for_join(self, timeout_s: float) -> bool:
+        """Return whether this node's attempt to join the cluster finishes within `timeout_s`."""
+        join_attempted = self.services.membership.join_attempted
         with trio.move_on_after(timeout_s):
-            await self.services.membership.join_attempted.wait()
+            await join_attempted.wait()
+        return join_attempted.is_set()
 
 
 @contextmanager

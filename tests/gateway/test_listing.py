@@ -9,7 +9,6 @@ from unittest.mock import Mock
 import pytest
 
 from gossipcache.errors import Busy
-from gossipcache.gateway.frontend import FrontendContext
 from gossipcache.gateway.objects import ObjectStore
 from gossipcache.gateway.paths import PathResolver
 from gossipcache.model.ids import TaskId
@@ -32,7 +31,8 @@ def make_resolver(*cids: str, silent: tuple[str, ...] = ()) -> PathResolver:
     node = ListingNode()
     node.tasks = {(cid, ""): b"content" for cid in cids}
     node.pending = silent
-    return PathResolver(FrontendContext(node, Mock(), ObjectStore(node, copies=1), Mock()))
+    objects = ObjectStore(node, node.services.records, node.services.store, copies=1)
+    return PathResolver(Mock(node=node, objects=objects))
 
 
 @pytest.mark.parametrize("prefix", ["bucket/", "absent/"])

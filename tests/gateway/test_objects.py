@@ -25,7 +25,8 @@ def make_slow_store(stat_error: GossipcacheError) -> ObjectStore:
         await trio.sleep(10 * HOLDER_PROBE_DELAY_S)
         yield Mock(is_cached=True)
 
-    return ObjectStore(cast(Node, Mock(stat=stat, open_reader=open_reader)), copies=1)
+    node = cast(Node, Mock(stat=stat, open_reader=open_reader))
+    return ObjectStore(node, records=Mock(), store=Mock(), copies=1)
 
 
 async def test_open_keeps_waiting_when_holder_lookup_times_out(autojump_clock: object) -> None:

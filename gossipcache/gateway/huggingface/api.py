@@ -80,7 +80,7 @@ class HubFrontend(Frontend):
         super().__init__(context)
         self._commits: dict[bytes, Commit] = {}
         """LRU cache of decoded commits, by manifest hash."""
-        address = context.node.services.config.gateway.hub_origin
+        address = context.config.hub_origin
         self._origin = None if address is None else UpstreamHub(address)
         self._mirror = HubMirror(context, self._origin, self._read_commit)
         self._offload_lock = trio.Lock()
@@ -228,14 +228,14 @@ class HubFrontend(Frontend):
     async def _read_commit(self, signed: SignedManifest) -> Commit:
         commit = self._commits.pop(signed.hash, None)
         if commit is None and signed.manifest.kind == "tree":
-            async with self.node.open_reader(select_blob(signed), prefetch=False) as reader:
+            async with self.context.node.open_reader(select_blob(signed), prefetch=False) as reader:
                 files = await reader.list_files()
             commit = await self._offload(
                 partial(build_directory_commit, signed.manifest, files),
                 is_large=len(files) > OFFLOAD_THRESHOLD_FILES,
             )
         elif commit is None:
-            data = await read_document(self.node.services, select_blob(signed))
+            data = await read_document(self.context.node.services, select_blob(signed))
             commit = await self._offload(
                 partial(decode_commit, data), is_large=len(data) > MAX_BATCHED_FILE_BYTES
             )
@@ -255,7 +255,7 @@ class HubFrontend(Frontend):
         if not is_large:
             return work()
         async with self._offload_lock:
-            return await self.node.services.env.workers.run(work)
+            return await self.context.env.workers.run(work)
 
     async def _respond_json_in_thread(
         self, exchange: Exchange, commit: Commit, build_body: Callable[[], object]

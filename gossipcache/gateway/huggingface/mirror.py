@@ -36,7 +36,6 @@ from gossipcache.gateway.mirror.sender import FileSender
 from gossipcache.gateway.objects import MAX_RESPONSE_DELAY_S
 from gossipcache.httpd.connection import Headers
 from gossipcache.httpd.exchange import Exchange
-from gossipcache.model.timeouts import LOOKUP_TIMEOUT_S
 from gossipcache.node.content.single_flight import run_once
 from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.system.concurrency import SharedJobs
@@ -63,7 +62,6 @@ class HubMirror:
         read_commit: Callable[[SignedManifest], Awaitable[Commit]],
     ) -> None:
         self._context = context
-        self._node = context.node
         self._origin = origin
         self._read_commit = read_commit
         self._responses = ResponseCache(context)
@@ -88,9 +86,7 @@ class HubMirror:
 
     async def find_previous(self, current: SignedManifest) -> SignedManifest | None:
         """Return the directory that `current` has replaced, if it is just as trusted."""
-        records = self._node.services.records
-        read = await records.read(current.task_id, timeout_s=LOOKUP_TIMEOUT_S)
-        previous = None if read.record is None else read.record.previous
+        previous = await self._context.objects.find_previous(current)
         if previous is None or previous.manifest.kind != "tree":
             return None
         if self._origin is None or previous.publisher == current.publisher:
@@ -99,7 +95,7 @@ class HubMirror:
 
     def _has_trusted_publisher(self, signed: SignedManifest) -> bool:
         # An untrusted node makes no exception for itself, so that all gateways serve one model.
-        return self._node.services.policy.trust.is_trusted(signed.publisher)
+        return self._context.trust.is_trusted(signed.publisher)
 
     async def _is_missing_upstream(self, origin: UpstreamHub, repository: Repository) -> bool:
         """Return whether a repository is missing upstream, in which case peers may use its name.
@@ -145,7 +141,9 @@ class HubMirror:
                 return None if cached is None else cached[0]
 
             fetch = partial(self._fetch_revision, origin, repository, revision, token)
-            job = partial(run_once, self._node.services, build_mirror_name(key), find, fetch)
+            job = partial(
+                run_once, self._context.node.services, build_mirror_name(key), find, fetch
+            )
             commit = await self._lookups.start((*key, token), job).wait()
         else:
             commit, signed = cached

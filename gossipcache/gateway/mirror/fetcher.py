@@ -74,20 +74,18 @@ class FileFetcher:
                 yield chunk  # noqa: ASYNC119 (no cancel scope)
 
     async def _fetch(self, file: MirroredFile) -> FetchResult:
-        services = self._context.node.services
-        if file.size > services.store.quota.limit_bytes:
-            raise NoSpace("the file is larger than the cache")  # Do not evict everything in vain.
+        self._context.objects.check_fits(file.size)
 
         async def find() -> FetchResult | None:
             signed = await self._find_available_copy(file)
             return None if signed is None else FetchResult(signed, "peer")
 
         async def create() -> FetchResult:
-            services.members.check_write_permission(file.name, None, "create")
+            self._context.members.check_write_permission(file.name, None, "create")
             return FetchResult(await self._import(file), "origin")
 
         limiter = self._limiter if file.is_spooled else None
-        return await run_once(services, file.name, find, create, limiter=limiter)
+        return await run_once(self._context.node.services, file.name, find, create, limiter=limiter)
 
     async def _find_available_copy(self, file: MirroredFile) -> SignedManifest | None:
         """Return the file's manifest if its first byte can be read."""

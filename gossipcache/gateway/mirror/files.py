@@ -55,7 +55,7 @@ class FileVerifier:
     """Hashes a file, and raises `IntegrityError` at its last chunk unless the checksum matches."""
 
     def __init__(self, context: FrontendContext, file: MirroredFile) -> None:
-        self._node = context.node
+        self._env = context.env
         self._file = file
         self._hasher = None if file.checksum is None else file.checksum.create_hasher()
         self._remaining_bytes = file.size
@@ -63,7 +63,7 @@ class FileVerifier:
     async def update(self, chunk: Buffer) -> None:
         if self._hasher is None or self._file.checksum is None:
             return
-        await update_hash(self._node, self._hasher.update, chunk)
+        await update_hash(self._env, self._hasher.update, chunk)
         self._remaining_bytes -= len(chunk)
         expected = self._file.checksum.expected
         if not self._remaining_bytes and (found := self._hasher.digest()) != expected:

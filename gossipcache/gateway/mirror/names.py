@@ -33,6 +33,6 @@ async def find_entry(context: FrontendContext, key: MirrorKey) -> SignedManifest
     except TimedOut:
         return None  # A mirror works without a quorum.
     # A recovery may have demoted the publisher since.
-    if signed is None or not context.node.services.members.is_trusted(signed.publisher):
+    if signed is None or not context.members.is_trusted(signed.publisher):
         return None
     return signed

@@ -126,7 +126,7 @@ class ResponseCache:
 
     def _get_cluster_time(self) -> float:
         # Not the local clock, because other gateways judge staleness by the times that we record.
-        return self._context.node.services.records.clock.now()
+        return self._context.clock.now()
 
 
 def _get_received_at(signed: SignedManifest) -> float:

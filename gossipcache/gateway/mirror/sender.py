@@ -117,7 +117,7 @@ class _RangeCopier:
     ) -> None:
         self._sender = sender
         self._fetcher = sender.fetcher
-        self._services = sender.context.node.services
+        self._context = sender.context
         self._file = file
         self._start, self._offset, self._stop = start, start, stop
         self._write = write
@@ -126,9 +126,9 @@ class _RangeCopier:
         self._is_miss = False
 
     async def run(self) -> None:
-        signed = await find_entry(self._sender.context, self._file.key)
+        signed = await find_entry(self._context, self._file.key)
         if signed is not None:
-            is_local = self._services.store.catalog.has_complete_blob(signed.blob_id)
+            is_local = self._context.objects.is_cached(signed)
             try:
                 await self._copy_from_store(signed, "local" if is_local else "peer")
             except (IntegrityError, NodeUnreachable, NoSpace, TaskNotFound):
@@ -146,7 +146,7 @@ class _RangeCopier:
         file, size = self._file, self._stop - self._start
         timeout_s = math.inf
         if size == file.size:
-            self._verifier = FileVerifier(self._sender.context, file)
+            self._verifier = FileVerifier(self._context, file)
         elif file.is_spooled and size > MAX_SMALL_RANGE_BYTES:
             timeout_s = LARGE_RANGE_TIMEOUT_S
         elif file.is_spooled:
@@ -172,7 +172,7 @@ class _RangeCopier:
 
     async def _read_spool(self, done: trio.Event) -> tuple[bytes, ByteSource]:
         """Wait for the next bytes. They are empty if `done` is set first."""
-        services, file = self._services, self._file
+        services, members, file = self._context.node.services, self._context.members, self._file
 
         async def cancel_when_done() -> None:
             await done.wait()
@@ -181,12 +181,12 @@ class _RangeCopier:
         async def read() -> tuple[bytes, ByteSource]:
             while True:
                 node = find_claimant(services, file.name)
-                if node is None or not services.members.is_trusted(node):
+                if node is None or not members.is_trusted(node):
                     await trio.sleep(CLAIMANT_POLL_INTERVAL_S)
                 elif data := await read_spool(
                     services, node, file.task_id, self._offset, self._stop
                 ):
-                    return data, "origin" if node == services.node_id else "peer"
+                    return data, "origin" if node == members.node_id else "peer"
 
         with trio.CancelScope() as scope:
             if file.is_spooled:

@@ -31,11 +31,7 @@ from gossipcache.errors import (
     Unauthenticated,
 )
 from gossipcache.gateway.auth import current_token
-from gossipcache.gateway.frontend import (
-    Frontend,
-    FrontendContext,
-    build_auth_challenge_headers,
-)
+from gossipcache.gateway.frontend import Frontend, FrontendContext, build_auth_challenge_headers
 from gossipcache.gateway.mirror.origin import run_clients
 from gossipcache.gateway.objects import (
     CACHE_TTL_S,
@@ -106,7 +102,7 @@ class RegistryFrontend(Frontend):
     def __init__(self, context: FrontendContext) -> None:
         super().__init__(context)
         self._uploads = UploadManager(context)
-        origins = context.node.services.config.gateway.oci_origins
+        origins = context.config.oci_origins
         mirrors = (RegistryMirror(context, origin) for origin in origins)
         self._mirrors = {_encode_host(mirror.host): mirror for mirror in mirrors}
 
@@ -193,7 +189,7 @@ class RegistryFrontend(Frontend):
             if is_mirror:
                 # A 404 sends containerd to the mirrored registry, whose tag a peer must not shadow.
                 signed = await self.objects.find(query)
-                if signed is None or not self.node.services.members.is_trusted(signed.publisher):
+                if signed is None or not self.context.members.is_trusted(signed.publisher):
                     return None
                 query = replace(query, blob_id=signed.blob_id.hex())
             if (found := await self.objects.read(query, MAX_MANIFEST_BYTES)) is not None:
@@ -255,7 +251,7 @@ class RegistryFrontend(Frontend):
             subject = _parse_digest(manifest.subject.digest)
             names.append((_build_referrers_cid(repository, subject), digest))
             headers.append(("oci-subject", subject))
-        size = await renew_members(self.node.services, data)
+        size = await renew_members(self.context.node.services, data)
         metadata = (("content-type", manifest.type),)
         request = ImportRequest(None, digest, metadata=metadata, indexed_size=size)
         await self.objects.put(replace(request, retention="indexed"), data)
@@ -363,7 +359,7 @@ class RegistryFrontend(Frontend):
             return
         # A pull works without a quorum, and on a read-only member.
         with suppress(NotPermitted, TimedOut):
-            if await renew_member(self.node.services, digest) is None:
+            if await renew_member(self.context.node.services, digest) is None:
                 raise TaskNotFound("it has just been deleted")
 
     async def _start_upload(self, exchange: Exchange, repository: str) -> None:

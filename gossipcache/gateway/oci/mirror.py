@@ -88,7 +88,7 @@ class RegistryMirror(OriginClient):
         """The name that clients know the registry by, with its port if any."""
         address = DOCKER_HUB_ADDRESS if self.host == DOCKER_HUB else origin
         super().__init__(address, "gateway.oci_origins")
-        self._auth_file = context.node.services.config.gateway.oci_auth_file
+        self._auth_file = context.config.oci_auth_file
         self._files = FileSender(context, "oci")
         self._responses = ResponseCache(context)
         self._auths: dict[str, _RegistryAuth] = {}

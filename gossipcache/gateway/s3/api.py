@@ -53,7 +53,7 @@ class S3Frontend(Frontend):
 
     def __init__(self, context: FrontendContext) -> None:
         super().__init__(context)
-        origins = context.node.services.config.gateway.s3_origins
+        origins = context.config.s3_origins
         mirrors = (BucketMirror(context, origin) for origin in origins)
         self._mirrors = {mirror.bucket: mirror for mirror in mirrors}
         buckets, reads = BucketHandlers(context), ReadHandlers(context)
@@ -124,7 +124,7 @@ class S3Frontend(Frontend):
         await exchange.respond(status, document, [XML_HEADER])
 
     def _assign_request_id(self, exchange: Exchange) -> str:
-        request_id = self.node.services.env.entropy(8).hex().upper()
+        request_id = self.context.env.entropy(8).hex().upper()
         return exchange.response_headers.setdefault(REQUEST_ID_HEADER, request_id)
 
     async def check_cross_site(self, exchange: Exchange) -> bool:
@@ -170,7 +170,7 @@ class S3Frontend(Frontend):
         if signature is None:
             return None
         # Use the system clock rather than cluster time, because local clients sign with it.
-        if not signature.not_before <= self.node.services.env.wall_time() <= signature.not_after:
+        if not signature.not_before <= self.context.env.wall_time() <= signature.not_after:
             hint = "check the client's clock"
             raise S3Error(403, "RequestTimeTooSkewed", "the signature has expired", hint)
         found = [

@@ -30,7 +30,7 @@ class BodyReader:
     """Reads request bodies and other streams, and hashes them in worker threads."""
 
     def __init__(self, context: FrontendContext) -> None:
-        self._node = context.node
+        self._env = context.env
         self._objects = context.objects
 
     async def store_body(
@@ -78,7 +78,7 @@ class BodyReader:
 
         async def hash_chunks() -> AsyncGenerator[Buffer, None]:
             async for chunk in chunks:
-                await update_hash(self._node, md5.update, chunk)
+                await update_hash(self._env, md5.update, chunk)
                 yield chunk
 
         def add_digests(target: ImportRequest) -> ImportRequest:
@@ -95,7 +95,7 @@ class BodyReader:
         """Yield `chunks`, and then raise `IntegrityError` unless they match `checksums`."""
         async for chunk in chunks:
             if not checksums.is_empty:
-                await update_hash(self._node, checksums.update, chunk)
+                await update_hash(self._env, checksums.update, chunk)
             yield chunk
         checksums.verify({})
 
@@ -108,9 +108,9 @@ class BodyReader:
             async for part in parts:
                 data = part
                 if decoder is not None:
-                    data = await self._node.services.env.workers.run(partial(decoder.decode, part))
+                    data = await self._env.workers.run(partial(decoder.decode, part))
                 if not checksums.is_empty:
-                    await update_hash(self._node, checksums.update, data)
+                    await update_hash(self._env, checksums.update, data)
                 size += len(data)
                 yield data  # noqa: ASYNC119 (no cancel scope)
         checksums.verify({} if decoder is None else decoder.finish())
@@ -131,7 +131,7 @@ class BodyReader:
 
     async def parse_xml(self, data: bytes, *names: str) -> list[list[dict[str, str]]]:
         """Parse an XML body, and return the matching elements for each given name."""
-        return await self._node.services.env.workers.run(partial(parse_records, data, *names))
+        return await self._env.workers.run(partial(parse_records, data, *names))
 
 
 def _create_verifier(request: S3Request, algorithm: str | None = None) -> ChecksumVerifier:

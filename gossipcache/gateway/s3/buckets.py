@@ -97,7 +97,7 @@ class BucketHandlers:
         self._paths = PathResolver(context)
         self._buckets = BucketStore(context)
         self._bodies = BodyReader(context)
-        origins = context.node.services.config.gateway.s3_origins
+        origins = context.config.s3_origins
         self._mirrored = [origin.rpartition("/")[2] for origin in origins]
 
     async def create_bucket(self, request: S3Request) -> None:

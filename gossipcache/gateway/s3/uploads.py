@@ -71,7 +71,8 @@ class UploadHandlers:
     """The handlers of the operations on multipart uploads."""
 
     def __init__(self, context: FrontendContext) -> None:
-        self._node = context.node
+        self._env = context.env
+        self._clock = context.clock
         self._objects = context.objects
         self._paths = PathResolver(context)
         self._bodies = BodyReader(context)
@@ -86,7 +87,7 @@ class UploadHandlers:
         if algorithm is not None and checksum_type is None:
             checksum_type = "FULL_OBJECT" if algorithm == "CRC64NVME" else "COMPOSITE"
         options = UploadOptions(metadata, algorithm, checksum_type)
-        upload_id = self._node.services.env.entropy(16).hex()
+        upload_id = self._env.entropy(16).hex()
         await MultipartUpload(self._objects, request.path, upload_id).create(options)
         request.exchange.response_headers.update(options.checksum_headers)
         fields = format_fields(Bucket=request.bucket, Key=request.key, UploadId=upload_id)
@@ -109,7 +110,7 @@ class UploadHandlers:
                 start, stop = _parse_copy_range(headers.get("x-amz-copy-source-range"), source.size)
                 async with self._objects.stream(reader, start, stop) as chunks:
                     etag = await self._bodies.store_stream(part, chunks, checksums)
-            now = format_timestamp(self._node.services.records.clock.now())
+            now = format_timestamp(self._clock.now())
             fields = format_fields(LastModified=now, ETag=etag)
             return fields + _format_part_checksums(checksums.get_checksums())
 

@@ -37,7 +37,7 @@ class WriteHandlers:
     """The handlers of the operations that change an object in one request."""
 
     def __init__(self, context: FrontendContext) -> None:
-        self._node = context.node
+        self._clock = context.clock
         self._objects = context.objects
         self._paths = PathResolver(context)
         self._buckets = BucketStore(context)
@@ -95,7 +95,7 @@ class WriteHandlers:
         return self._format_copy_result(etag, next(iter(checksums.get_checksums()), None))
 
     def _format_copy_result(self, etag: str, checksum: Checksum | None) -> str:
-        now = format_timestamp(self._node.services.records.clock.now())
+        now = format_timestamp(self._clock.now())
         return format_fields(LastModified=now, ETag=etag) + format_checksum(checksum)
 
     async def delete_object(self, request: S3Request) -> None:

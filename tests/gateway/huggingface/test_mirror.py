@@ -184,7 +184,7 @@ class MirrorScenario:
         recorder = Recorder(request, json.dumps(post).encode())
 
         async def serve(node: SimNode) -> None:
-            gateway = Gateway(node, Address("127.0.0.1", 80), None, 2, {})
+            gateway = Gateway(node, Address("127.0.0.1", 80), None, {})
             async with trio.open_nursery() as nursery:
                 await nursery.start(gateway.run)
                 try:

@@ -46,6 +46,10 @@ async def put_member(world: SimCluster, on: str, data: bytes) -> str:
     return await put(world, on, data, retention="indexed")
 
 
+def make_object_store(node: Node) -> objects.ObjectStore:
+    return objects.ObjectStore(node, node.services.records, node.services.store, copies=1)
+
+
 def encode_image(*contents: bytes) -> bytes:
     layers = [{"digest": compute_sha256_cid(data)} for data in contents]
     return json.dumps({"layers": layers}).encode()
@@ -132,7 +136,7 @@ def test_import_sweeps_only_old_members_when_store_is_full(way: str) -> None:
         if way == "renewal":
             await renew_member(node.services, compute_sha256_cid(b"a" * size))
         else:
-            await objects.ObjectStore(node, 1).put_member(b"a" * size)
+            await make_object_store(node).put_member(b"a" * size)
 
     async def test(world: SimCluster) -> None:
         reused, _ = await put_image(world, "n1", "image", b"a" * size, b"b" * size)
@@ -159,9 +163,7 @@ def test_upload_fails_when_sweep_deletes_member_before_its_renewal(
     async def test(world: SimCluster) -> None:
         await put_member(world, "n1", b"layer")
         with pytest.raises(Busy):
-            await world.run_on_node(
-                "n1", lambda node: objects.ObjectStore(node, 1).put_member(b"layer")
-            )
+            await world.run_on_node("n1", lambda node: make_object_store(node).put_member(b"layer"))
 
     monkeypatch.setattr(objects, "renew_member", sweep_then_renew)
     run_in_cluster(test)
