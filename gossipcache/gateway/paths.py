@@ -146,7 +146,8 @@ class PathResolver:
     ) -> None:
         """Respond to GET or HEAD. If `build_headers` returns None, respond with 304."""
         async with self.open_for_request(exchange.request, path) as (info, reader):
-            if (headers := build_headers(info)) is None:
+            headers = build_headers(info)
+            if headers is None:
                 await exchange.respond(304, b"", [("etag", info.etag)])
             elif reader is None:
                 await send_content(exchange, info.size, info.etag, [SANDBOX_HEADER, *headers], None)
@@ -252,7 +253,8 @@ class PathResolver:
         # A directory's path ends with a slash, so it can sort after tasks that its cid precedes.
         # Entries therefore stay pending until the listing has passed them.
         pending = await self._list_unlisted(prefix, after)
-        cursor, last = (after, MAX_CODE_POINT) if after else None, after
+        cursor = (after, MAX_CODE_POINT) if after else None
+        last = after
         while True:
             tasks, cursor = await self._objects.list_page(prefix, cursor)
             listed = [PathInfo.from_task(task) for task in tasks if _is_listed(task)]
@@ -260,13 +262,15 @@ class PathResolver:
             pending = sorted([*listed, *pending], key=_get_path)
             end = len(pending) if cursor is None else bisect(pending, cursor[0], key=_get_path)
             for info in pending[:end]:
-                if info.path > after and (entry := group(info)).path != last:
+                entry = group(info)
+                if info.path > after and entry.path != last:
                     last = entry.path
                     yield entry
             del pending[:end]
             if cursor is None:
                 return
-            if delimiter and group(PathInfo(cursor[0], 0)).path == last != cursor[0]:
+            # Skip the other names under a common prefix that has already been yielded.
+            if delimiter and cursor[0] != last and group(PathInfo(cursor[0], 0)).path == last:
                 cursor = max(cursor, (last + MAX_CODE_POINT, ""))
 
     async def _list_unlisted(self, prefix: str, after: str) -> list[PathInfo]:
@@ -277,7 +281,8 @@ class PathResolver:
             PathInfo(f"{directory.cid}/", directory.created_at)
             for directory in await self._find_directories(cids)
         ]
-        if (cid := await self._find_enclosing_directory(prefix)) is not None:
+        cid = await self._find_enclosing_directory(prefix)
+        if cid is not None:
             with suppress(TaskNotFound):
                 async with self._objects.open(TaskQuery(cid), prefetch=False) as reader:
                     entries += [
@@ -317,7 +322,8 @@ def is_modified_since(header: str | None, info: PathInfo) -> bool | None:
     if header is None:
         return None
     with suppress(ValueError, OverflowError):
-        if (date := parsedate_tz(header)) is not None:
+        date = parsedate_tz(header)
+        if date is not None:
             return info.modified_at > mktime_tz(date)
     raise UsageError(f"invalid date: {header!r}", "use the form Sun, 06 Nov 1994 08:49:37 GMT")
 

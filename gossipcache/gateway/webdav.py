@@ -50,10 +50,8 @@ class WebDavFrontend(Frontend):
         match request.method:
             case "GET" | "HEAD" if names_file:
                 await self._handle_get(exchange, path)
-            case "GET" | "HEAD" if request.has_trailing_slash:
-                await self._send_directory_page(exchange, path and f"{path}/")
             case "GET" | "HEAD":
-                await exchange.respond(301, b"", [("location", URL_PREFIX)])
+                await self._handle_get_directory(exchange, path)
             case "PUT" if names_file:
                 await self._put_file(exchange, path)
             case "DELETE" if names_file and is_mutable:
@@ -80,6 +78,12 @@ class WebDavFrontend(Frontend):
             if is_miss or not await self._paths.has_entries(f"{path}/"):
                 raise
             await exchange.respond(301, b"", [("location", _build_href(f"{path}/"))])
+
+    async def _handle_get_directory(self, exchange: Exchange, path: str) -> None:
+        if exchange.request.has_trailing_slash:
+            await self._send_directory_page(exchange, path and f"{path}/")
+        else:
+            await exchange.respond(301, b"", [("location", URL_PREFIX)])
 
     async def _put_file(self, exchange: Exchange, path: str) -> None:
         headers = exchange.request.headers
@@ -142,7 +146,8 @@ class WebDavFrontend(Frontend):
     async def _handle_propfind(self, exchange: Exchange, path: str, *, names_file: bool) -> None:
         """Handle PROPFIND (RFC 4918, 9.1), always returning all properties."""
         directory = path and f"{path}/"
-        if names_file and (file := await self._paths.find(path)):
+        file = await self._paths.find(path) if names_file else None
+        if file is not None:
             entries = [file]
         elif not names_file or await self._paths.has_entries(directory):
             entries = [PathInfo(directory, 0)]

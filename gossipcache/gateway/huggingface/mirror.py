@@ -130,11 +130,13 @@ class HubMirror:
         `path` is the file that the caller is about to read, if any. Raises `HubNotFound` or
         `HubAccessDenied` if the upstream does.
         """
-        if (origin := self._origin) is None:
+        origin = self._origin
+        if origin is None:
             return None
         token = hub_token.get()
         key = build_revision_key(repository, revision)
-        if (cached := await self._find_revision(key)) is None:
+        cached = await self._find_revision(key)
+        if cached is None:
 
             async def find() -> Commit | None:
                 cached = await self._find_revision(key)
@@ -158,7 +160,8 @@ class HubMirror:
         return commit
 
     async def _find_revision(self, key: MirrorKey) -> tuple[Commit, SignedManifest] | None:
-        if (signed := await self._responses.find(key)) is not None:
+        signed = await self._responses.find(key)
+        if signed is not None:
             with suppress(NodeUnreachable, NotFound):  # It has been evicted.
                 return await self._read_commit(signed), signed
         return None

@@ -121,7 +121,8 @@ class UpstreamHub(OriginClient):
 
     def translate_rejection(self, response: httpx2.Response, message: str) -> GossipcacheError:
         status, code = response.status_code, response.headers.get("x-error-code", "")
-        if reason := response.headers.get("x-error-message"):
+        reason = response.headers.get("x-error-message")
+        if reason:
             message = f"{message}: {reason}"
         if code == "GatedRepo" or status == 403:
             return HubAccessDenied(message, "request access, and set HF_TOKEN to your Hub token")

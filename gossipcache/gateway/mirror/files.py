@@ -65,8 +65,10 @@ class FileVerifier:
             return
         await update_hash(self._env, self._hasher.update, chunk)
         self._remaining_bytes -= len(chunk)
-        expected = self._file.checksum.expected
-        if not self._remaining_bytes and (found := self._hasher.digest()) != expected:
+        if self._remaining_bytes:
+            return
+        expected, found = self._file.checksum.expected, self._hasher.digest()
+        if found != expected:
             raise IntegrityError(
                 f"checksum mismatch in a file from the origin: expected {expected.hex()}, found"
                 f" {found.hex()}",

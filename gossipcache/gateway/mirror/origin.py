@@ -196,7 +196,8 @@ class OriginClient(ABC):
             size_bytes += len(data) + 1024  # This also limits the number of empty pages.
             self._check_document_size(size_bytes)
             pages.append(self.decode_json(data, kind))
-            if not (link := response.links.get("next", {}).get("url")):
+            link = response.links.get("next", {}).get("url")
+            if not link:
                 return pages
             try:
                 # The origin may know itself by another name, but no other host gets credentials.
@@ -229,15 +230,12 @@ class OriginClient(ABC):
 
         offset, attempts, etag = start, 0, headers.get("if-match")
         while True:
-            before, is_partial = offset, (offset, stop) != (0, size)
+            before = offset
+            is_partial = (offset, stop) != (0, size)
             range_header = {"range": f"bytes={offset}-{stop - 1}"} if is_partial else {}
             try:
                 async with self.open("GET", path, auth, {**headers, **range_header}) as response:
-                    content_range = response.headers.get("content-range", "")
-                    if is_partial and not content_range.startswith(f"bytes {offset}-"):
-                        raise self.make_invalid_response_error("it ignored the Range header")
-                    if etag is not None and response.headers.get("etag", etag) != etag:
-                        raise self.make_invalid_response_error("it ignored the If-Match header")
+                    self._check_range_response(response, offset if is_partial else None, etag)
                     async with aclosing(_iter_body(response)) as chunks:
                         async for chunk in chunks:
                             if offset + len(chunk) > stop:
@@ -250,14 +248,22 @@ class OriginClient(ABC):
             except (Busy, NodeUnreachable) as error:
                 attempts = 1 if offset >= before + CHUNK_BYTES else attempts + 1
                 is_down = isinstance(error.__cause__, httpx2.ConnectError | httpx2.ConnectTimeout)
-                if (
-                    attempts == MAX_DOWNLOAD_ATTEMPTS
-                    or offset == stop
-                    or (is_down and offset == start)
-                ):
+                if attempts == MAX_DOWNLOAD_ATTEMPTS or offset == stop:
+                    raise
+                if is_down and offset == start:
                     raise
                 # Back off for longer once giving up would discard received data.
                 await trio.sleep(INITIAL_BACKOFF_S * (2 ** (attempts - 1) if offset > start else 1))
+
+    def _check_range_response(
+        self, response: httpx2.Response, start: int | None, etag: str | None
+    ) -> None:
+        """Raise an error unless the body begins at `start` and has `etag`, where they are given."""
+        content_range = response.headers.get("content-range", "")
+        if start is not None and not content_range.startswith(f"bytes {start}-"):
+            raise self.make_invalid_response_error("it ignored the Range header")
+        if etag is not None and response.headers.get("etag", etag) != etag:
+            raise self.make_invalid_response_error("it ignored the If-Match header")
 
     def make_invalid_response_error(self, cause: str) -> NodeUnreachable:
         return NodeUnreachable(

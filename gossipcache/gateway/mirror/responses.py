@@ -61,34 +61,43 @@ class ResponseCache:
                 `NotPermitted` then discards the response too, and a rate limit is no outage,
                 because a caller can exhaust its own.
         """
-        signed = await self.find(key)
-        known = b"" if signed is None else await self.read(signed)
-        if signed is not None and known and max_age_s and self.get_age_s(signed) < max_age_s:
+        known, is_fresh = await self._read_latest(key, max_age_s)
+        if is_fresh:
             return known
-        if not (known and self.is_origin_slow):
-            try:
-                with trio.fail_after(MAX_RESPONSE_DELAY_S if known else math.inf):
-                    current = await fetch()
-            except trio.TooSlowError:
-                self._retry_at = trio.current_time() + ORIGIN_RETRY_INTERVAL_S
-                _log.warning("an origin has not responded within %g s", MAX_RESPONSE_DELAY_S)
-            except GossipcacheError as error:
-                is_denied = is_access_check and isinstance(error, NotPermitted)
-                if is_denied or isinstance(error, NotFound):
-                    if known:
-                        await self.store(key, b"")
-                    raise
-                # Many clients show only the status.
-                _log.warning("a request to an origin failed: %s", error.message)
-                is_busy = isinstance(error, Busy) and not is_access_check
-                if not (known and (is_busy or isinstance(error, NodeUnreachable))):
-                    raise
-            else:
-                if current != known or max_age_s:
-                    await self.store(key, current)
-                return current
+        if known and self.is_origin_slow:
+            warn(STALE_RESPONSE_WARNING)
+            return known
+        try:
+            with trio.fail_after(MAX_RESPONSE_DELAY_S if known else math.inf):
+                current = await fetch()
+        except trio.TooSlowError:
+            self._retry_at = trio.current_time() + ORIGIN_RETRY_INTERVAL_S
+            _log.warning("an origin has not responded within %g s", MAX_RESPONSE_DELAY_S)
+        except GossipcacheError as error:
+            if _is_refusal(error, is_access_check=is_access_check):
+                if known:
+                    await self.store(key, b"")
+                raise
+            # Many clients show only the status.
+            _log.warning("a request to an origin failed: %s", error.message)
+            if not (known and _is_outage(error, is_access_check=is_access_check)):
+                raise
+        else:
+            if current != known or max_age_s:
+                await self.store(key, current)
+            return current
         warn(STALE_RESPONSE_WARNING)
         return known
+
+    async def _read_latest(self, key: MirrorKey, max_age_s: float) -> tuple[bytes, bool]:
+        """Return the latest response or b"", and whether it needs no revalidation."""
+        signed = await self.find(key)
+        if signed is None:
+            return b"", False
+        response = await self.read(signed)
+        if not (response and max_age_s):
+            return response, False
+        return response, self.get_age_s(signed) < max_age_s
 
     async def find(self, key: MirrorKey) -> SignedManifest | None:
         """Return the manifest of the latest response."""
@@ -97,7 +106,8 @@ class ResponseCache:
     async def read(self, signed: SignedManifest) -> bytes:
         """Return a response, or b"" if it has been evicted or its holders are offline."""
         with suppress(GossipcacheError):
-            if found := await self._context.objects.read(select_blob(signed), MAX_DOCUMENT_BYTES):
+            found = await self._context.objects.read(select_blob(signed), MAX_DOCUMENT_BYTES)
+            if found:
                 return found[1]
         return b""
 
@@ -117,7 +127,8 @@ class ResponseCache:
 
     async def renew(self, key: MirrorKey, signed: SignedManifest) -> None:
         """Reset the age of a cached response."""
-        if response := await self.read(signed):
+        response = await self.read(signed)
+        if response:
             await self.store(key, response)
 
     def get_age_s(self, signed: SignedManifest) -> float:
@@ -127,6 +138,14 @@ class ResponseCache:
     def _get_cluster_time(self) -> float:
         # Not the local clock, because other gateways judge staleness by the times that we record.
         return self._context.clock.now()
+
+
+def _is_refusal(error: GossipcacheError, *, is_access_check: bool) -> bool:
+    return isinstance(error, NotFound) or (is_access_check and isinstance(error, NotPermitted))
+
+
+def _is_outage(error: GossipcacheError, *, is_access_check: bool) -> bool:
+    return isinstance(error, NodeUnreachable) or (not is_access_check and isinstance(error, Busy))
 
 
 def _get_received_at(signed: SignedManifest) -> float:

@@ -183,9 +183,9 @@ class _RangeCopier:
                 node = find_claimant(services, file.name)
                 if node is None or not members.is_trusted(node):
                     await trio.sleep(CLAIMANT_POLL_INTERVAL_S)
-                elif data := await read_spool(
-                    services, node, file.task_id, self._offset, self._stop
-                ):
+                    continue
+                data = await read_spool(services, node, file.task_id, self._offset, self._stop)
+                if data:
                     return data, "origin" if node == members.node_id else "peer"
 
         with trio.CancelScope() as scope:

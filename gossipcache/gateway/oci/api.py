@@ -64,6 +64,7 @@ _TAG_PATTERN = re.compile(r"[a-zA-Z0-9_][a-zA-Z0-9._-]{0,127}")
 _DIGEST_PATTERN = re.compile(r"sha256:[0-9a-f]{64}")
 _IMAGE_MEDIA_TYPE = "application/vnd.oci.image.manifest.v1+json"
 _INDEX_MEDIA_TYPE = "application/vnd.oci.image.index.v1+json"
+_ENDPOINTS = frozenset(("blobs", "manifests", "referrers", "tags"))
 _NOT_FOUND_CODES = {
     "blobs": "BLOB_UNKNOWN",
     "manifests": "MANIFEST_UNKNOWN",
@@ -110,24 +111,17 @@ class RegistryFrontend(Frontend):
         await run_clients(self._mirrors.values(), task_status)
 
     async def handle_request(self, exchange: Exchange) -> None:
-        request = exchange.request
-        match request.path[1:]:
+        match exchange.request.path[1:]:
             case ():
                 await exchange.respond(200, b"{}", [JSON_HEADER, API_VERSION_HEADER])
-                return
-            case ("_catalog",) if request.method == "GET":
+            case ("_catalog",) if exchange.request.method == "GET":
                 await _send_page(exchange, {}, "repositories", await self._list_repositories())
-                return
-            case (*parts, "blobs", "uploads") if parts:
-                endpoint, reference = "uploads", ""
-            case (*parts, "blobs", "uploads", reference) if parts:
-                endpoint = "uploads"
-            case (*parts, "blobs" | "manifests" | "referrers" | "tags" as endpoint, reference) if (
-                parts
-            ):
-                pass
             case _:
-                raise NotFound("no such registry endpoint")
+                await self._handle_repository_request(exchange)
+
+    async def _handle_repository_request(self, exchange: Exchange) -> None:
+        request = exchange.request
+        parts, endpoint, reference = _split_path(request.path[1:])
         repository = _parse_repository(request, parts)
         host, _, name = repository.partition("/")
         if name and host in self._mirrors:
@@ -192,7 +186,8 @@ class RegistryFrontend(Frontend):
                 if signed is None or not self.context.members.is_trusted(signed.publisher):
                     return None
                 query = replace(query, blob_id=signed.blob_id.hex())
-            if (found := await self.objects.read(query, MAX_MANIFEST_BYTES)) is not None:
+            found = await self.objects.read(query, MAX_MANIFEST_BYTES)
+            if found is not None:
                 return found[1]
         return None
 
@@ -204,7 +199,8 @@ class RegistryFrontend(Frontend):
         data = await self._read_manifest(TaskQuery(digest))
         if data is None or await self.objects.find(_build_link_name(repository, digest)):
             return data
-        if (subject := _parse_manifest(data).subject) is not None:
+        subject = _parse_manifest(data).subject
+        if subject is not None:
             cid = _build_referrers_cid(repository, _parse_digest(subject.digest))
             if await self.objects.find(TaskQuery(cid, digest)):
                 return data
@@ -277,7 +273,8 @@ class RegistryFrontend(Frontend):
         for task in await self.objects.list_tags(CID_PREFIX + repository):
             if task.digest in (digest, reference):
                 had_tags |= await self._delete_name(TaskQuery(task.cid, task.tag, task.digest))
-        if (subject := _parse_manifest(data).subject) is not None:
+        subject = _parse_manifest(data).subject
+        if subject is not None:
             cid = _build_referrers_cid(repository, _parse_digest(subject.digest))
             had_tags |= await self._delete_name(TaskQuery(cid, reference))
         await self._delete_blob_if_unused(reference, had_tags=had_tags)
@@ -299,8 +296,10 @@ class RegistryFrontend(Frontend):
         if await self.objects.find(TaskQuery(digest)) is None and not had_tags:
             raise RegistryError(404, "BLOB_UNKNOWN", f"no such blob: {digest}")
         # A confined token deletes only its tags, because others may be pushing the same blob.
-        is_left_to_sweep = had_tags and not is_permitted(digest)
-        if not (is_left_to_sweep or await self.objects.delete_member(digest) or had_tags):
+        if had_tags and not is_permitted(digest):
+            return
+        is_deleted = await self.objects.delete_member(digest)
+        if not (is_deleted or had_tags):
             message = "the blob is still in use by other images"
             raise RegistryError(405, "UNSUPPORTED", message, "delete those images first")
 
@@ -312,7 +311,8 @@ class RegistryFrontend(Frontend):
         for task in await self.objects.list_tags(cid):
             # One unreadable referrer must not hide the others.
             with suppress(IntegrityError, NodeUnreachable, RegistryError):
-                if (data := await self._read_manifest(TaskQuery(cid, task.tag))) is not None:
+                data = await self._read_manifest(TaskQuery(cid, task.tag))
+                if data is not None:
                     found.append(_describe_referrer(data))
         return found
 
@@ -381,7 +381,8 @@ class RegistryFrontend(Frontend):
         self, exchange: Exchange, repository: str, upload_id: str
     ) -> None:
         method, query = exchange.request.method, exchange.request.query
-        if (upload := self._uploads.find(upload_id)) is None:
+        upload = self._uploads.find(upload_id)
+        if upload is None:
             message = "no such upload; it may have expired"
             raise RegistryError(404, "BLOB_UPLOAD_UNKNOWN", message, "start a new upload")
         match method:
@@ -405,8 +406,9 @@ class RegistryFrontend(Frontend):
                     return
                 digest = _parse_digest(query["digest"])
                 # Mismatched content is left to the sweep, as another client may have sent it too.
-                if (found := (await upload.finish()).digest) != digest:
-                    raise _make_digest_mismatch_error(digest, found)
+                result = await upload.finish()
+                if result.digest != digest:
+                    raise _make_digest_mismatch_error(digest, result.digest)
                 await _respond_blob_created(exchange, repository, digest)
             case _:
                 raise _make_method_not_allowed_error(exchange.request)
@@ -458,7 +460,8 @@ async def _send_page(
 
 async def _send_referrers(exchange: Exchange, found: list[dict[str, Any]]) -> None:
     headers = [("content-type", _INDEX_MEDIA_TYPE)]
-    if (artifact_type := exchange.request.query.get("artifactType")) is not None:
+    artifact_type = exchange.request.query.get("artifactType")
+    if artifact_type is not None:
         found = [item for item in found if item.get("artifactType", "") == artifact_type]
         headers.append(("oci-filters-applied", "artifactType"))
     index = {"schemaVersion": 2, "mediaType": _INDEX_MEDIA_TYPE, "manifests": found}
@@ -502,6 +505,18 @@ async def _respond_upload_status(
         ("docker-upload-uuid", upload.id),
     ]
     await exchange.respond(status, b"", headers)
+
+
+def _split_path(path: Sequence[str]) -> tuple[Sequence[str], str, str]:
+    """Split what follows `/v2/` into the repository's segments, the endpoint and the reference."""
+    match path:
+        case (*parts, "blobs", "uploads") if parts:
+            return parts, "uploads", ""
+        case (*parts, "blobs", "uploads", reference) if parts:
+            return parts, "uploads", reference
+        case (*parts, endpoint, reference) if parts and endpoint in _ENDPOINTS:
+            return parts, endpoint, reference
+    raise NotFound("no such registry endpoint")
 
 
 def _parse_repository(request: HttpRequest, parts: Sequence[str]) -> str:

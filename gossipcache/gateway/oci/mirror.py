@@ -147,8 +147,10 @@ class RegistryMirror(OriginClient):
         for key, login in logins.items():
             host = key.rpartition("://")[2].partition("/")[0]
             if self.host == (DOCKER_HUB if host == f"index.{DOCKER_HUB}" else host):
-                pair = f"{login.username}:{login.password}".encode()
-                if encoded := login.auth or (login.username and b64encode(pair).decode()):
+                encoded = login.auth
+                if not encoded and login.username:
+                    encoded = b64encode(f"{login.username}:{login.password}".encode()).decode()
+                if encoded:
                     return f"Basic {encoded}"
         return ""
 
@@ -201,10 +203,12 @@ class _RegistryAuth(StaticAuth):
     async def accept_challenge(self, response: httpx2.Response) -> bool:
         registry = self._registry
         scheme, _, text = response.headers.get("www-authenticate", "").partition(" ")
-        params, login = dict(_CHALLENGE_PARAM_PATTERN.findall(text)), await registry.read_login()
+        params = dict(_CHALLENGE_PARAM_PATTERN.findall(text))
+        login = await registry.read_login()
+        realm = params.get("realm")
         if scheme.lower() == "basic":
             self.authorization = login
-        elif scheme.lower() == "bearer" and (realm := params.get("realm")):
+        elif scheme.lower() == "bearer" and realm:
             query = {"service": params.get("service", ""), "scope": self._scope}
             url = f"{realm}{'&' if '?' in realm else '?'}{urlencode(query)}"
             data, _ = await registry.read(url, StaticAuth(login))

@@ -93,7 +93,8 @@ class S3Frontend(Frontend):
 
     async def _dispatch(self, request: S3Request) -> None:
         """Run the handler of the request's operation. Every valid request passes through here."""
-        if (mirror := self._mirrors.get(request.bucket)) is not None:
+        mirror = self._mirrors.get(request.bucket)
+        if mirror is not None:
             await mirror.handle_request(request)
             return
         if parse_object_url(request.headers.get("x-amz-copy-source", ""))[0] in self._mirrors:
@@ -161,7 +162,8 @@ class S3Frontend(Frontend):
         Return None if the request is unsigned or no token is required. Raise `S3Error` if the
         signature is invalid.
         """
-        if (tokens := self.access.tokens) is None:
+        tokens = self.access.tokens
+        if tokens is None:
             return None
         try:
             signature = parse_sigv4(request) or parse_sigv2(request)

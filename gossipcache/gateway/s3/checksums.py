@@ -107,7 +107,8 @@ class ChecksumVerifier:
     def __init__(self, headers: Mapping[str, str], algorithm: str | None = None) -> None:
         base64_headers = ("content-md5", *CHECKSUM_HEADERS)
         self._expected = [(name, headers[name]) for name in base64_headers if name in headers]
-        if is_hex_digest(payload_hash := headers.get("x-amz-content-sha256", "")):
+        payload_hash = headers.get("x-amz-content-sha256", "")
+        if is_hex_digest(payload_hash):
             encoded = b64encode(bytes.fromhex(payload_hash)).decode()
             self._expected.append(("x-amz-content-sha256", encoded))
         self._trailers = {headers["x-amz-trailer"]} if "x-amz-trailer" in headers else set()

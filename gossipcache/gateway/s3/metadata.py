@@ -47,7 +47,8 @@ def extract_metadata(headers: Mapping[str, str]) -> Metadata:
     """Return the headers to store with a new object."""
     stored = select_stored_headers(headers)
     codings = stored.pop("content-encoding", "").split(",")
-    if coding := ",".join(item for item in codings if item.strip() not in ("", "aws-chunked")):
+    coding = ",".join(item for item in codings if item.strip() not in ("", "aws-chunked"))
+    if coding:
         stored["content-encoding"] = coding.strip()
     return build_metadata(stored)
 
@@ -67,7 +68,8 @@ def extend_metadata(metadata: Metadata, entries: Iterable[tuple[str, str]]) -> M
     """Append those `entries` for which the manifest has space, preferring the first ones."""
     free_bytes = MAX_METADATA_BYTES - sum(len("".join(entry).encode()) for entry in metadata)
     for entry in entries:
-        if (size := len("".join(entry).encode())) <= free_bytes:
+        size = len("".join(entry).encode())
+        if size <= free_bytes:
             metadata, free_bytes = (*metadata, entry), free_bytes - size
     return metadata
 
@@ -99,7 +101,8 @@ def find_object_parts(info: PathInfo) -> list[ObjectPart] | None:
         return None
     checksums: Sequence[Checksum | None] = [None] * len(sizes)
     values = info.metadata.get(PART_CHECKSUMS_KEY, "").split(",")
-    if (checksum := find_object_checksum(info)) and len(values) == len(sizes) and all(values):
+    checksum = find_object_checksum(info)
+    if checksum and len(values) == len(sizes) and all(values):
         checksums = [Checksum(checksum.algorithm, value) for value in values]
     return [
         ObjectPart(stop - size, stop, checksum)

@@ -193,7 +193,8 @@ def _select_checksum(headers: Mapping[str, str]) -> tuple[str, bytes] | None:
                 found[name] = b64decode(headers[name], validate=True)
     # With KMS or a customer's key, an ETag looks like an MD5 but is not.
     is_encrypted = headers.get("x-amz-server-side-encryption", "AES256") != "AES256"
-    if not is_encrypted and (md5 := re.fullmatch('"([0-9a-f]{32})"', headers["etag"])):
+    md5 = None if is_encrypted else re.fullmatch('"([0-9a-f]{32})"', headers["etag"])
+    if md5:
         found["x-amz-checksum-md5"] = bytes.fromhex(md5[1])
     return next(((name, found[name]) for name in _CHECKSUM_PREFERENCE if name in found), None)
 

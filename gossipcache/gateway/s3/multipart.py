@@ -112,7 +112,8 @@ class MultipartUpload:
         cursor = (self._part_cid, _format_part_tag(after))
         async with aclosing(self._objects.iter_tasks(self._part_cid, cursor)) as tasks:
             async for task in tasks:
-                if number := parse_uint(task.tag):
+                number = parse_uint(task.tag)
+                if number:
                     yield number, PathInfo.from_task(task)  # noqa: ASYNC119 (no cancel scope)
 
     async def stat_parts(self, numbers: Sequence[int]) -> list[tuple[int, PathInfo]]:

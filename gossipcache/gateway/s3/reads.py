@@ -80,13 +80,14 @@ def evaluate_read_conditions(headers: Mapping[str, str], info: PathInfo, prefix:
     Returns False if the client's copy is up to date, and raises `PreconditionFailed` if
     a precondition fails. `prefix` is prepended to each header name.
     """
-    if (wanted := headers.get(f"{prefix}if-match")) is not None:
+    wanted, known = headers.get(f"{prefix}if-match"), headers.get(f"{prefix}if-none-match")
+    if wanted is not None:
         has_changed = not matches_etag(wanted, info.etag)
     else:
         has_changed = bool(is_modified_since(headers.get(f"{prefix}if-unmodified-since"), info))
     if has_changed:
         raise PreconditionFailed("the object has changed")
-    if (known := headers.get(f"{prefix}if-none-match")) is not None:
+    if known is not None:
         return not matches_etag(known, info.etag)
     return is_modified_since(headers.get(f"{prefix}if-modified-since"), info) is not False
 
@@ -97,7 +98,8 @@ def build_object_headers(query: Mapping[str, str], info: PathInfo) -> Headers:
     headers["last-modified"] = info.last_modified
     # A presigned URL can override these response headers.
     for name in STORED_HEADERS:
-        if text := query.get(f"response-{name}"):
+        text = query.get(f"response-{name}")
+        if text:
             headers[name] = text
     return list(headers.items())
 
@@ -121,8 +123,10 @@ def select_content(request: S3Request, info: PathInfo) -> tuple[tuple[int, int] 
         if "range" in request.headers:
             raise UsageError("cannot read both a range and a part", "omit Range or partNumber")
         part = _find_part(info, parse_part_number(request.query["partNumber"]))
-        byte_range, checksum = (part.start, part.stop) if info.size else None, part.checksum
-        if count := count_parts(info):
+        byte_range = (part.start, part.stop) if info.size else None
+        checksum = part.checksum
+        count = count_parts(info)
+        if count:
             headers.append(("x-amz-mp-parts-count", str(count)))
     else:
         byte_range = requested_range(request.exchange.request, info.size, info.etag)
@@ -139,11 +143,12 @@ def select_content(request: S3Request, info: PathInfo) -> tuple[tuple[int, int] 
 
 def _find_part(info: PathInfo, number: int) -> ObjectPart:
     """Return a part by its position. An object that was stored in one request has one part."""
+    parts: list[ObjectPart] | None
     if count_parts(info) is None:
         parts = [ObjectPart(0, info.size, find_object_checksum(info))]
-    elif (recorded := find_object_parts(info)) is not None:
-        parts = recorded
     else:
+        parts = find_object_parts(info)
+    if parts is None:
         raise make_not_implemented_error("'partNumber' on an object with so many part sizes")
     if number > len(parts):
         hint = f"use a number from 1 to {len(parts)}"
@@ -152,9 +157,11 @@ def _find_part(info: PathInfo, number: int) -> ObjectPart:
 
 
 def _format_object_parts(headers: Mapping[str, str], info: PathInfo) -> str:
-    if (count := count_parts(info)) is None:
+    count = count_parts(info)
+    if count is None:
         return ""
-    if (parts := find_object_parts(info)) is None:
+    parts = find_object_parts(info)
+    if parts is None:
         return format_element("ObjectParts", format_fields(PartsCount=count))
     after = int(headers.get("x-amz-part-number-marker", 0))
     limit = parse_page_size(headers, "x-amz-max-parts")

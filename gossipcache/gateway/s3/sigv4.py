@@ -176,7 +176,8 @@ def parse_sigv4(request: HttpRequest) -> SigV4Signature | None:
     # Reject unsigned x-amz-* headers: x-amz-copy-source would turn a presigned PUT into a copy of
     # any object.
     amz_names = {name for name in headers if name.startswith("x-amz-")}
-    if unsigned := sorted(amz_names.difference(names, _IMPLICITLY_SIGNED_HEADERS)):
+    unsigned = sorted(amz_names.difference(names, _IMPLICITLY_SIGNED_HEADERS))
+    if unsigned:
         raise ValueError(f"the header {unsigned[0]} is not signed")
     at = _parse_amz_date(time)
     if parts[0] != time[:8]:

@@ -87,7 +87,8 @@ class WriteHandlers:
             check_copy_conditions(headers, source)
             if not is_replacing:
                 target = replace(target, metadata=extract_metadata(source.metadata))
-            if algorithm is None and (checksum := find_object_checksum(source)):
+            checksum = find_object_checksum(source)
+            if algorithm is None and checksum:
                 algorithm = checksum.algorithm
             checksums = ChecksumVerifier({}, algorithm)
             async with self._objects.stream(reader, 0, source.size) as chunks:

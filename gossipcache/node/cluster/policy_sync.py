@@ -96,7 +96,8 @@ class PolicyService:
         """The certificate authority. Raises `NotPermitted` unless this node is trusted."""
         if self.credentials is None:
             raise NotPermitted("this node is not in a cluster", "run 'gossipcache cluster init'")
-        if (authority := self._find_authority()) is None:
+        authority = self._find_authority()
+        if authority is None:
             raise NotPermitted(
                 "cannot administer the cluster: this node is not a trusted member",
                 "run the command on a scheduler; 'gossipcache members' lists them",
@@ -105,8 +106,9 @@ class PolicyService:
 
     def _find_authority(self) -> CertificateAuthority | None:
         authority = None if self.credentials is None else load_authority(self.credentials)
-        is_current = authority and authority.signing_key.public_key == self.trust.signing_keys[0]
-        return authority if is_current else None
+        if authority is None or authority.signing_key.public_key != self.trust.signing_keys[0]:
+            return None
+        return authority
 
     async def amend_policy(self, **changes: Any) -> Policy:
         """Sign and persist a new policy with `changes`, and start broadcasting it.
