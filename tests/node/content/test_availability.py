@@ -212,7 +212,7 @@ def test_unresponsive_holders_are_probed_concurrently_and_list_is_truncated(
         services = world.node("n0").services
         stored = get_current(world, "n0", "report")
         holders = [HolderInfo(NodeId(bytes([n] * 16)), 4, complete=True) for n in range(1, 100)]
-        monkeypatch.setattr(availability, "measure_clock_skew", be_silent)
+        monkeypatch.setattr(services.health, "measure_clock_skew", be_silent)
         monkeypatch.setattr(services.membership, "is_alive", lambda _node: True)
         started = trio.current_time()
         lost = await availability.list_unavailable_copies(services, stored.signed, holders)
