@@ -102,7 +102,8 @@ class PartialDownload:
                 self._staging_dir.remove(_CONTENT_FILE_NAME)
             self.file = self._open_and_lock_content(target)
         missing = min(transfer.size or 0, transfer.disk_bytes) - self.file.size()
-        if missing > (free := self._disk.free_bytes(directory)):
+        free = self._disk.free_bytes(directory)
+        if missing > free:
             if not self.file.size():
                 self.remove()
             raise NoSpace(

@@ -311,7 +311,8 @@ def _load_or_create_client_key(path: str) -> bytes:
     ):
         if os.fstat(file.fileno()).st_uid == os.geteuid():
             fcntl.flock(file, fcntl.LOCK_EX)
-            if len(saved := file.read(SEED_BYTES)) == SEED_BYTES:
+            saved = file.read(SEED_BYTES)
+            if len(saved) == SEED_BYTES:
                 return saved
             file.seek(0)
             file.write(seed)

@@ -65,7 +65,10 @@ class ReplayBuffer:
         poll = select.poll()
         poll.register(self._descriptor, select.POLLIN)
         deadline = time.monotonic() + FLUSH_INTERVAL_S
-        while free and (left_s := deadline - time.monotonic()) > 0 and poll.poll(1000 * left_s):
+        while free:
+            left_s = deadline - time.monotonic()
+            if left_s <= 0 or not poll.poll(1000 * left_s):
+                break
             try:
                 count = os.readv(self._descriptor, [free])
             except OSError as error:

@@ -129,7 +129,8 @@ def _scan_side_by_side(
     """Build a tree whose top level holds each of `paths` under its base name."""
     by_name: dict[bytes, str] = {}
     for path in paths:
-        if (name := _get_base_name(path)) in by_name:
+        name = _get_base_name(path)
+        if name in by_name:
             raise UsageError(
                 f"cannot send both {by_name[name]} and {path}: the receiver would save both as"
                 f" {decode_path(name)}",
@@ -299,7 +300,8 @@ async def run_stream_sender(
         position = await _negotiate_stream_offset(peer, source)
         while position < source.size or not source.is_at_eof:
             await peer.run_while_connected(wait_for_data)
-            if part := source.get_part(position):
+            part = source.get_part(position)
+            if part:
                 await _send_content(peer, position, part)
                 position += len(part)
                 progress(make_progress_event("send", position, None))

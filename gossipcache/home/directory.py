@@ -129,7 +129,8 @@ class Home:
         another user owns it.
         """
         with suppress(FileNotFoundError, NotPermitted):
-            if (fallback := self._get_fallback_control_path()).exists():
+            fallback = self._get_fallback_control_path()
+            if fallback.exists():
                 return fallback
         return self.path / CONTROL_SOCKET
 
@@ -167,7 +168,8 @@ class Home:
         except (FileExistsError, NotADirectoryError) as error:
             raise UsageError(f"{self.path} is not a directory", _OTHER_HOME_HINT) from error
         except OSError as error:
-            if isinstance(typed := from_os_error(error), NoSpace):
+            typed = from_os_error(error)
+            if isinstance(typed, NoSpace):
                 raise typed from error
             raise NotPermitted(
                 f"cannot create the home directory {self.path}: {error.strerror}", _OTHER_HOME_HINT
@@ -436,7 +438,8 @@ class Home:
 
     def check_not_used_by_other_host(self) -> None:
         """Raise `HomeInUse` if a node on another host is using this directory."""
-        if (host := self.find_host_holding_lock()) is not None:
+        host = self.find_host_holding_lock()
+        if host is not None:
             raise HomeInUse(
                 f"the home directory {self.path} is in use by a node on host {host}",
                 f"run the command on {host}, or use --home to choose a different directory",
@@ -493,7 +496,8 @@ def resolve_home(path: str | None) -> Home:
 
     We expand `~` ourselves because shells do not expand it in `--home=~/x`.
     """
-    if chosen := path or os.environ.get("GOSSIPCACHE_HOME"):
+    chosen = path or os.environ.get("GOSSIPCACHE_HOME")
+    if chosen:
         return Home(Path(os.path.expanduser(chosen)))
     return _choose_default_home()
 

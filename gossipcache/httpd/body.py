@@ -52,7 +52,8 @@ class RawBodyReader:
         with suppress(BlockingIOError):
             while filled < len(buffer) and self._advance_to_data():
                 free = buffer[filled : filled + self._remaining_bytes]
-                if count := min(len(free), len(self.unparsed)):
+                count = min(len(free), len(self.unparsed))
+                if count:
                     free[:count] = self.unparsed[:count]
                     del self.unparsed[:count]
                 else:
@@ -66,7 +67,9 @@ class RawBodyReader:
         while not self._remaining_bytes and not self.at_eof:
             if not self._is_chunked:
                 self.at_eof = True
-            elif end := self.unparsed.find(b"\n", 2) + 1:
+                break
+            end = self.unparsed.find(b"\n", 2) + 1
+            if end:
                 self._remaining_bytes = _parse_chunk_size(bytes(self.unparsed[:end]))
                 self.at_eof = not self._remaining_bytes
                 del self.unparsed[:end]

@@ -255,7 +255,8 @@ class ServerConnection:
         buffer_bytes = BODY_BUFFER_BYTES if size is None else min(max(size, 1), BODY_BUFFER_BYTES)
         buffer = memoryview(bytearray(buffer_bytes))
         while not body.at_eof:
-            if count := await trio.to_thread.run_sync(body.read_into, buffer):
+            count = await trio.to_thread.run_sync(body.read_into, buffer)
+            if count:
                 yield buffer[:count]
             elif not body.at_eof:
                 with self.fail_if_client_stalls():
@@ -336,7 +337,8 @@ class ServerConnection:
             if fds or sum(map(len, parts)) < THREADED_SEND_MIN_BYTES:
                 return await self._socket.sendmsg(parts, pack_fds(*fds) if fds else [])
             await trio.lowlevel.checkpoint_if_cancelled()
-            if not (count := await run_in_thread(partial(self._send_blocking, parts))):
+            count = await run_in_thread(partial(self._send_blocking, parts))
+            if not count:
                 await trio.lowlevel.wait_writable(self._socket)
             return count
         except OSError as error:

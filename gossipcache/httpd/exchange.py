@@ -237,7 +237,8 @@ class Exchange:
 
         If this is cancelled, the rest of `parts` precedes the next write, so do not modify them.
         """
-        if events := [h11.Data(data=cast("bytes", part)) for part in parts if part]:
+        events = [h11.Data(data=cast("bytes", part)) for part in parts if part]
+        if events:
             await self._connection.send(*events, fds=fds)
 
     async def finish(self, data: bytes = b"") -> None:

@@ -137,10 +137,13 @@ class AeadStream(ByteStream):
             if len(self._ciphertext) >= _LENGTH_PREFIX_BYTES:
                 size = _parse_length(self._ciphertext[:_LENGTH_PREFIX_BYTES])
                 record_size = _compute_record_size(size)
-            if (missing := record_size - len(self._ciphertext)) <= 0:
+            missing = record_size - len(self._ciphertext)
+            if missing <= 0:
                 self._decrypt_to_buffer(memoryview(self._ciphertext[:record_size]), size)
                 del self._ciphertext[:record_size]
-            elif data := await self._raw.receive_some(missing + _READ_AHEAD_BYTES):
+                continue
+            data = await self._raw.receive_some(missing + _READ_AHEAD_BYTES)
+            if data:
                 self._ciphertext += data
             elif self._ciphertext:
                 raise trio.BrokenResourceError("connection closed in the middle of a record")
@@ -172,7 +175,8 @@ class AeadStream(ByteStream):
         return len(part)
 
     def _receive_ciphertext(self, buffer: memoryview) -> None:
-        if filled := min(len(buffer), len(self._ciphertext)):
+        filled = min(len(buffer), len(self._ciphertext))
+        if filled:
             buffer[:filled] = self._ciphertext[:filled]
             del self._ciphertext[:filled]
         while filled < len(buffer):

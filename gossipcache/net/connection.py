@@ -307,7 +307,8 @@ async def run_connection(
     try:
         async with trio.open_nursery() as nursery:
             try:
-                if (connection := await handshake.run(nursery)) is not None:
+                connection = await handshake.run(nursery)
+                if connection is not None:
                     await handler(connection)
             except GossipcacheError as error:
                 failure = error

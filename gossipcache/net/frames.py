@@ -134,7 +134,8 @@ class FrameScanner:
                     self._buffer.clear()
                 self._update_message_timer(now)
                 return PassthroughData(frame)
-            if (message := self._reassemble_message(header, frame)) is not None:
+            message = self._reassemble_message(header, frame)
+            if message is not None:
                 self._update_message_timer(now)
                 return MessageReceived(message)
         self._update_message_timer(now)

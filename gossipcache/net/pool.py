@@ -308,7 +308,8 @@ class ConnectionManager:
         return self._nursery
 
     def _require_addresses(self, node: NodeId) -> tuple[Address, ...]:
-        if not (addresses := self.members.list_addresses(node)):
+        addresses = self.members.list_addresses(node)
+        if not addresses:
             raise NodeUnreachable(f"cannot connect to node {node.hex()}: address unknown")
         return addresses
 
@@ -407,7 +408,8 @@ class ConnectionManager:
                     nursery.cancel_scope.cancel()
         if results:
             return results[0]
-        if _is_refusal(failure := failures[addresses[0]]):
+        failure = failures[addresses[0]]
+        if _is_refusal(failure):
             self.members.on_connection_refused(node)
         raise failure
 

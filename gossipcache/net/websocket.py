@@ -163,7 +163,8 @@ class WebSocketStream(trio.abc.Stream):
         """
         async with self._send_lock:
             data = self._take_send_buffer(*_encode_frames(messages, masks))
-            if unsent := data[self._stream.send_nowait(data) :]:
+            unsent = data[self._stream.send_nowait(data) :]
+            if unsent:
                 await self._stream.send_all(unsent)
 
     def send_nowait(self, messages: Sequence[bytes], masks: Sequence[bytes]) -> bool:
@@ -224,7 +225,8 @@ class WebSocketStream(trio.abc.Stream):
 
     def cancel_piece(self, request_id: int) -> None:
         """Discard an expected piece; see `PieceChannel.cancel_piece`."""
-        if (sink := self._expected.pop(request_id, None)) is not None:
+        sink = self._expected.pop(request_id, None)
+        if sink is not None:
             self._cancelled[request_id] = sink.size
             if len(self._cancelled) > MAX_CANCELLED_PIECES:
                 self._cancelled.popitem(last=False)

@@ -113,7 +113,8 @@ def decode(data: bytes, kind: type[T], limit_bytes: int = MAX_MESSAGE_BYTES) -> 
     plain = _load_cbor(data, limit_bytes)
     message: T = convert(plain, _select_union_member(kind, plain))
     message_type: Any = type(message)
-    if (keys := _get_canonical_key_order(message_type)) is not None:
+    keys = _get_canonical_key_order(message_type)
+    if keys is not None:
         # The sender may omit fields that have a default.
         present_keys = (
             keys if len(keys) == len(plain) else tuple(key for key in keys if key in plain)

@@ -178,7 +178,8 @@ class Announcer:
         if isinstance(response, HeartbeatResponse):
             self._on_heartbeat_response(sent.replica, queue, response, now)
         effects: list[AnnouncerEffect] = [ReportUnknown(unknown)] if unknown else []
-        if changed := self._filter_same_version(queue, response.changed):
+        changed = self._filter_same_version(queue, response.changed)
+        if changed:
             self._changed_at |= dict.fromkeys(changed, now)
             effects.append(ReportChanged(changed))
         return effects
@@ -214,13 +215,12 @@ class Announcer:
         self, queue: AnnounceQueue, task_ids: Iterable[bytes]
     ) -> tuple[TaskId, ...]:
         """Return the local tasks that still have the version that the replica responded to."""
-        return tuple(
-            task_id
-            for task_id in map(TaskId, task_ids)
-            if (held := self._local_tasks.get(task_id)) is not None
-            and (announced := queue.announced.get(task_id)) is not None
-            and announced.version == held.version
-        )
+        unchanged = []
+        for task_id in map(TaskId, task_ids):
+            held, announced = self._local_tasks.get(task_id), queue.announced.get(task_id)
+            if held is not None and announced is not None and announced.version == held.version:
+                unchanged.append(task_id)
+        return tuple(unchanged)
 
     def on_failure(self, sent: SendToReplica, now: float) -> None:
         """Handle a failed request by scheduling a retry with exponential backoff.
@@ -281,8 +281,8 @@ class Announcer:
 
     def next_timeout(self) -> float | None:
         """Return the monotonic time at which to call `handle_timeout`, which may be in the past."""
-        due = [at for queue in self._queues.values() if (at := queue.next_send_at) is not None]
-        earliest = min([self._rebalance_at, *due])
+        due = [self._rebalance_at, *(queue.next_send_at for queue in self._queues.values())]
+        earliest = min(at for at in due if at is not None)
         return earliest if earliest < float("inf") else None
 
     def handle_timeout(self, now: float) -> list[AnnouncerEffect]:

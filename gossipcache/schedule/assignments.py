@@ -122,7 +122,8 @@ class ParentAssigner:
         """Release the parent slots and stripes held by `child`."""
         self.set_parents(child, ())
         key = child.swarm_key, child.zone
-        if (zone_stripes := self._zone_stripes.get(key)) is not None:
+        zone_stripes = self._zone_stripes.get(key)
+        if zone_stripes is not None:
             zone_stripes.remove(child)
             if zone_stripes.is_empty:
                 del self._zone_stripes[key]
@@ -244,7 +245,8 @@ class ParentAssigner:
             and not child.is_starved_by(parent, now)
             for parent, coverage in same_zone.items()
         ):
-            if (zone_stripes := self._zone_stripes.get(key)) is not None:
+            zone_stripes = self._zone_stripes.get(key)
+            if zone_stripes is not None:
                 zone_stripes.remove(child)
             return ()
         if not other_zones:

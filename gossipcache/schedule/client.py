@@ -14,6 +14,7 @@ from collections.abc import (
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
+from itertools import filterfalse
 from math import inf
 
 import trio
@@ -192,11 +193,12 @@ class SchedulerClient:
     async def flush_all(self, task_ids: Collection[TaskId], timeout_s: float) -> frozenset[TaskId]:
         """Flush several tasks and return those that no replica accepted in time."""
         announcer = self._announcer
-        pending = dict.fromkeys(task_ids)
+        pending = list(dict.fromkeys(task_ids))
         with trio.move_on_after(timeout_s) as scope:
-            while pending := {
-                task_id: None for task_id in pending if not announcer.is_update_delivered(task_id)
-            }:
+            while True:
+                pending = list(filterfalse(announcer.is_update_delivered, pending))
+                if not pending:
+                    break
                 if all(announcer.is_announced(task_id) for task_id in pending):
                     _shorten_deadline(scope, SLOW_REPLICA_FLUSH_WAIT_S)
                 await self._request_finished.wait()
@@ -229,11 +231,7 @@ class SchedulerClient:
                 return
             response_count += 1
             covered |= response.covered
-            for entry in response.holders:
-                info = HolderInfo(NodeId(entry.node_id), entry.pieces, entry.complete)
-                known = found.get(info.node_id)
-                if known is None or (known.complete, known.pieces) < (info.complete, info.pieces):
-                    found[info.node_id] = info
+            _merge_holders(found, response)
             has_quorum = covered and response_count > len(replicas) // 2
             wait_s = SLOW_REPLICA_QUORUM_WAIT_S if has_quorum else SLOW_REPLICA_WAIT_S
             _shorten_deadline(nursery.cancel_scope, wait_s)
@@ -249,12 +247,10 @@ class SchedulerClient:
             query_all(replicas)
         if replicas and not response_count:
             raise NodeUnreachable("cannot locate the file: no scheduler responded")
+        offline = tuple(filterfalse(self._is_alive, found))
         alive = [info for info in found.values() if self._is_alive(info.node_id)]
-        return HolderLookup(
-            tuple(sorted(alive, key=lambda info: (not info.complete, -info.pieces))),
-            covered,
-            tuple(node for node in found if not self._is_alive(node)),
-        )
+        alive.sort(key=lambda info: (not info.complete, -info.pieces))
+        return HolderLookup(tuple(alive), covered, offline)
 
     async def find_copies(
         self, task_ids: Iterable[TaskId], timeout_s: float, *, only_counted: bool = False
@@ -314,9 +310,10 @@ class SchedulerClient:
 
         async def query_replica(replica: NodeId, task_ids: list[TaskId]) -> None:
             with suppress(GossipcacheError):
-                while task_ids and (
-                    count := await query_batch(replica, task_ids[:QUERY_BATCH_SIZE])
-                ):
+                while task_ids:
+                    count = await query_batch(replica, task_ids[:QUERY_BATCH_SIZE])
+                    if not count:
+                        break
                     del task_ids[:count]
                     _shorten_deadline(nursery.cancel_scope, get_wait_s())
 
@@ -419,6 +416,15 @@ class SchedulerClient:
             message, self._identity, cluster_id=self._cluster_id, replica=replica
         )
         return await self._transport.request(replica, request, AnnounceResponse, REQUEST_TIMEOUT_S)
+
+
+def _merge_holders(found: dict[NodeId, HolderInfo], response: HoldersResponse) -> None:
+    """Add a replica's holders to `found`. If replicas disagree, the most progress counts."""
+    for entry in response.holders:
+        info = HolderInfo(NodeId(entry.node_id), entry.pieces, entry.complete)
+        known = found.get(info.node_id)
+        if known is None or (known.complete, known.pieces) < (info.complete, info.pieces):
+            found[info.node_id] = info
 
 
 def _shorten_deadline(scope: trio.CancelScope, wait_s: float) -> None:

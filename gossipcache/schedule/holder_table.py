@@ -130,7 +130,8 @@ class HolderTable:
 
         The default is the task's current blob. Without a record, we take each holder's word for it.
         """
-        if blob_id is None and (record := self._cluster.record_of(task_id)) is not None:
+        record = self._cluster.record_of(task_id) if blob_id is None else None
+        if record is not None:
             if record.manifest is None:
                 return
             blob_id = record.manifest.blob_id
@@ -291,8 +292,9 @@ class HolderTable:
     def _put_entry(self, holder: _Holder, held: AnnouncedTask) -> None:
         task_id = TaskId(held.task_id)
         holders = self._holders.get(task_id, ())
-        if holders and (first := holders[0].announced[task_id]) == held:
-            held = first  # Most holders announce equal entries, so sharing them saves memory.
+        if holders and holders[0].announced[task_id] == held:
+            # Most holders announce equal entries, so sharing them saves memory.
+            held = holders[0].announced[task_id]
         previous = holder.announced.get(task_id)
         holder.announced.put(held)
         if previous is None:
@@ -312,7 +314,8 @@ class HolderTable:
         self._remove_holder(task_id, holder)
         self._recount(task_id)
         for other in self._holders.get(task_id, ()):
-            if shortage := other.under_replicated.get(task_id):
+            shortage = other.under_replicated.get(task_id)
+            if shortage:
                 shortage.due_at = float("-inf")  # A drained or corrupt copy will not return.
 
     def _remove_node(self, node_id: NodeId) -> _Holder:
@@ -326,14 +329,16 @@ class HolderTable:
 
     def _remove_holder(self, task_id: TaskId, holder: _Holder) -> None:
         self._entry_count -= 1
-        if others := tuple(other for other in self._holders[task_id] if other is not holder):
+        others = tuple(other for other in self._holders[task_id] if other is not holder)
+        if others:
             self._holders[task_id] = others
         else:
             del self._holders[task_id]
 
     def _forget_offline_holder(self, task_id: TaskId, node_id: NodeId) -> None:
         offline = self._offline_holders.get(task_id, ())
-        if others := tuple(holder for holder in offline if holder[0] != node_id):
+        others = tuple(holder for holder in offline if holder[0] != node_id)
+        if others:
             self._offline_holders[task_id] = others
         else:
             self._offline_holders.pop(task_id, None)

@@ -250,9 +250,10 @@ class Scheduler:
         if refusal is not None:
             return refusal
         signed = self._cluster.find_manifest(task_id, blob_id)
-        if signed is not None and (pieces := signed.manifest.piece_count) != message.piece_count:
+        if signed is not None and signed.manifest.piece_count != message.piece_count:
             raise ProtocolError(
-                f"invalid piece count: expected {pieces}, got {message.piece_count}"
+                f"invalid piece count: expected {signed.manifest.piece_count},"
+                f" got {message.piece_count}"
             )
         previous = self._sessions.get_child(sender, key)
         if previous is not None:

@@ -120,7 +120,8 @@ class SchedulerServer:
 
     def on_record_changed(self, task_id: TaskId) -> None:
         """Notify the holders and children of a task whose record was written."""
-        if effects := self._scheduler.on_record_changed(task_id):
+        effects = self._scheduler.on_record_changed(task_id)
+        if effects:
             self._outbox += effects
             self._wakeup.notify()
 

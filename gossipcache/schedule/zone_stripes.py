@@ -67,9 +67,11 @@ class ZoneStripes:
         while (stripe := self._find_available_stripe(child)) is not None:
             preempted |= self._assign_stripe(stripe, child, now)
         self._update_progress(child, now)
-        if (stripe := self._find_lagging_stripe(child, now)) is not None:
+        stripe = self._find_lagging_stripe(child, now)
+        if stripe is not None:
             preempted |= self._assign_stripe(stripe, child, now)
-        if (stripe := self._find_starved_stripe(child, now)) is not None:
+        stripe = self._find_starved_stripe(child, now)
+        if stripe is not None:
             preempted |= self._assign_stripe(stripe, child, now)
             self._trial_until[stripe] = now + FETCHER_STALL_TIMEOUT_S
         return tuple(preempted)

@@ -75,7 +75,8 @@ def find_low_hard_limits() -> dict[str, int]:
         _, hard = resource.getrlimit(getattr(resource, name))
         if hard != _NO_LIMIT and (minimum == _NO_LIMIT or hard < minimum):
             low_limits[name] = hard
-    if (niceness := os.getpriority(os.PRIO_PROCESS, 0)) > 0:
+    niceness = os.getpriority(os.PRIO_PROCESS, 0)
+    if niceness > 0:
         low_limits["PRIORITY"] = -niceness
     return low_limits
 

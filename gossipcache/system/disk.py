@@ -124,10 +124,12 @@ class OsFile:
         return done
 
     def find_data(self, start: int, end: int) -> tuple[int, int]:
-        if start not in (data := self._known_data):
+        data = self._known_data
+        if start not in data:
             descriptor = self._require_fd()
             try:
-                if (data_start := os.lseek(descriptor, start, os.SEEK_DATA)) >= end:
+                data_start = os.lseek(descriptor, start, os.SEEK_DATA)
+                if data_start >= end:
                     return end, end
                 data = range(data_start, os.lseek(descriptor, data_start, os.SEEK_HOLE))
             except OSError as error:
@@ -159,7 +161,8 @@ class OsFile:
         """Copy a range of `source` with sendfile(2) where possible, skipping holes."""
         descriptor, end, shift = source.fileno(), start + count, at - start
         if descriptor is None or count < _MIN_SENDFILE_BYTES:
-            if len(data := source.read_at(start, count)) < count:
+            data = source.read_at(start, count)
+            if len(data) < count:
                 raise IntegrityError("source file was truncated during the copy")
             self.write_at(at, data)
             return

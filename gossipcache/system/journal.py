@@ -289,7 +289,8 @@ class Journal:
 
     def _apply_change(self, key: bytes, value: bytes | None) -> None:
         overhead_bytes = _ENTRY_PREFIX_BYTES + _BODY_HEADER_BYTES + len(key)
-        if (old := self._values.get(key)) is not None:
+        old = self._values.get(key)
+        if old is not None:
             self._live_bytes -= overhead_bytes + len(old)
         if value is None:
             self._values.pop(key, None)
@@ -301,7 +302,8 @@ class Journal:
         header = self._file.read_at(0, len(_FILE_HEADER))
         if not header.startswith(_MAGIC) or len(header) < len(_FILE_HEADER):
             raise self._quarantine_corrupt_file(0)
-        if (version := int.from_bytes(header[len(_MAGIC) :], "big")) > FORMAT_VERSION:
+        version = int.from_bytes(header[len(_MAGIC) :], "big")
+        if version > FORMAT_VERSION:
             raise UnsupportedVersion(
                 f"cannot open {self._path}: format version {version} is not supported "
                 f"(the maximum is {FORMAT_VERSION})"
@@ -439,7 +441,8 @@ def _salvage_entries(file: DiskFile, start: int) -> Iterator[_Entry]:
         while at >= 0:
             prefix = file.read_at(start + at, _ENTRY_PREFIX.size)
             raw = file.read_at(start + at, _peek_entry_size(prefix, 0))
-            if (entry := _parse_entry(raw, 0, start + at)) is not None:
+            entry = _parse_entry(raw, 0, start + at)
+            if entry is not None:
                 yield entry
             at = window.find(_ENTRY_MARKER, at + 1)
         start += max(1, len(window) - len(_ENTRY_MARKER) + 1)

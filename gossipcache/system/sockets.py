@@ -206,7 +206,8 @@ async def resolve_host(address: Address) -> list[tuple[int, str]]:
             await trio.lowlevel.checkpoint()
             results = lookup(flags=socket.AI_NUMERICHOST)
         else:
-            _dns_limiter.set(limiter := _dns_limiter.get(trio.CapacityLimiter(MAX_DNS_THREADS)))
+            limiter = _dns_limiter.get(trio.CapacityLimiter(MAX_DNS_THREADS))
+            _dns_limiter.set(limiter)
             results = await trio.to_thread.run_sync(lookup, abandon_on_cancel=True, limiter=limiter)
     except ValueError as error:
         raise OSError(errno.EINVAL, f"invalid hostname: {address.host!r}") from error
@@ -237,7 +238,8 @@ def find_external_ip(family: int) -> str | None:
     Prefers the source address of the default route, then the first interface with an address.
     """
     remote_host = "2001:db8::1" if family == socket.AF_INET6 else "192.0.2.1"  # RFC 5737, RFC 3849
-    if (source := _find_source_ip(family, remote_host)) is not None:
+    source = _find_source_ip(family, remote_host)
+    if source is not None:
         return source
     if family == socket.AF_INET6:
         return next((host for _, host in _iter_global_ipv6_addresses()), None)

@@ -153,7 +153,8 @@ class BroadcastQueue:
 
     def _enqueue_update(self, subject: NodeId, slot: bytes, item: Signed | Accusation) -> None:
         slots = self._by_subject.setdefault(subject, {})
-        if (old := slots.get(slot)) is not None:
+        old = slots.get(slot)
+        if old is not None:
             self._invalidate_entry(old)
         self._order += 1
         entry = _QueuedUpdate(subject, slot, item, max_encoded_size(item), self._order)

@@ -139,7 +139,8 @@ class DatagramTransport:
             message = self._decode_datagram(data, source)
             if message is None:
                 continue
-            if (handler := self._handlers.get(type(message))) is None:
+            handler = self._handlers.get(type(message))
+            if handler is None:
                 return message, source
             handler(message)
 
@@ -615,7 +616,8 @@ class MembershipService:
         await self.join_attempted.wait()
         while not self.joined.is_set():
             me = self._identity.node_id
-            if others := [m.node_id for m in self.members() if m.is_live and m.node_id != me]:
+            others = [m.node_id for m in self.members() if m.is_live and m.node_id != me]
+            if others:
                 await self._push_pull.sync_with_member(self._env.rng.choice(others))
             await trio.sleep(self._config.swim.probe_interval_s)
 
@@ -634,10 +636,13 @@ class MembershipService:
 
     def send_datagram(self, node: NodeId, message: Message) -> None:
         """Send `message` to a member over UDP, or drop it if the address is unknown."""
-        if (member := self.get_member(node)) is not None:
+        member = self.get_member(node)
+        if member is not None:
             key = member.public_key
             self._transport.send(self._route_datagram(member.address, key), message, key)
-        elif (address := self.resolve(node)) is not None:
+            return
+        address = self.resolve(node)
+        if address is not None:
             self._transport.send(address, message)
 
     def register_datagram_handler(

@@ -405,7 +405,8 @@ class MembershipState:
         self.queue.add_record(self.me.node_id, self.me.record)
 
     def _store_member(self, member: Member) -> None:
-        if (current := self.table.get(member.node_id)) is not None:
+        current = self.table.get(member.node_id)
+        if current is not None:
             self._members_per_invite[current.invite] -= 1
         self._members_per_invite[member.invite] += 1
         self.table.put(member)

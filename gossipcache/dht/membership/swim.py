@@ -178,7 +178,8 @@ class SwimCore:
                 else:
                     self._prober.forward_ping(message, sender, source, now)
             case Ack():
-                if (reached := self._prober.handle_ack(message.sequence, sender)) is not None:
+                reached = self._prober.handle_ack(message.sequence, sender)
+                if reached is not None:
                     self.state.extend_suspicion(reached, now)
                     if not message.differs:
                         self._anti_entropy.on_digest_match()
@@ -269,7 +270,8 @@ class SwimCore:
     def handle_tcp_ack(self, sequence: int, now: float) -> list[SwimEffect]:
         """Handle the response to a `SendTcpPing`."""
         self._last_received_at = now
-        if (reached := self._prober.handle_tcp_ack(sequence)) is not None:
+        reached = self._prober.handle_tcp_ack(sequence)
+        if reached is not None:
             self.state.extend_suspicion(reached, now)
         return self._drain_effects(now)
 
@@ -525,7 +527,8 @@ class SwimCore:
             case "direct", int(sequence):
                 self._prober.start_indirect_probe(sequence, now)
             case "probe", int(sequence):
-                if (failed := self._prober.on_probe_timeout(sequence)) is not None:
+                failed = self._prober.on_probe_timeout(sequence)
+                if failed is not None:
                     self.state.mark_suspect(failed, now)
             case "forward", int(sequence):
                 self._prober.on_forward_timeout(sequence)
@@ -547,7 +550,8 @@ class SwimCore:
     def _on_probe_tick(self, now: float) -> None:
         if not self.me.is_scheduler:
             self._timers.set("probe-tick", now + self._config.probe_interval_s)
-            if schedulers := self.table.get_lease_schedulers(self.me.node_id):
+            schedulers = self.table.get_lease_schedulers(self.me.node_id)
+            if schedulers:
                 self._renewal_count += 1
                 self._emit(RenewLease(schedulers[self._renewal_count % len(schedulers)]))
             return

@@ -870,7 +870,8 @@ class DownloadCore:
         opened = [parent.node for parent in self._parents.values() if parent.slots]
         if all(map(self._picker.is_super_seeding, opened)):
             for node in opened:
-                if pieces := self._picker.pop_unreported_pieces(node):
+                pieces = self._picker.pop_unreported_pieces(node)
+                if pieces:
                     yield SendHave(node, pieces)
 
     # Endgame

@@ -82,7 +82,8 @@ class LocalDedup:
             with suppress(GossipcacheError), self._store.protect(version.blob_id):
                 known = self._store.load_tree(version.blob_id)
                 for leaf in range(known.leaf_count):
-                    if (digest := known.get_leaf_digest(leaf)) in wanted:
+                    digest = known.get_leaf_digest(leaf)
+                    if digest in wanted:
                         offset = leaf * version.info.leaf_size
                         locations.setdefault(digest, (version.blob_id, offset))
         blob = self._blob
@@ -159,7 +160,8 @@ class LocalDedup:
                 continue
             extent = _Extent(start, size, *locations[digest])
             # Merge runs of unchanged files, because each extent costs an open of its source.
-            if self._extents and (last := self._extents[-1]).is_continued_by(extent):
+            if self._extents and self._extents[-1].is_continued_by(extent):
+                last = self._extents[-1]
                 self._extents[-1] = _Extent(last.start, last.size + size, last.source, last.offset)
             else:
                 self._extents.append(extent)

@@ -66,7 +66,8 @@ class PiecePicker:
     def add_parent_pieces(self, parent: NodeId, pieces: int) -> None:
         pieces &= self.all_pieces
         self._parent_pieces[parent] = self._parent_pieces.get(parent, 0) | pieces
-        if new_pieces := pieces & ~self._seen:
+        new_pieces = pieces & ~self._seen
+        if new_pieces:
             self._seen |= new_pieces
             self._recent_batches.appendleft(new_pieces)
         self._rarity = None
@@ -230,7 +231,8 @@ class PiecePicker:
         if not levels:
             return find_first_piece(candidates)
         for common in levels:
-            if rare := candidates & ~common:
+            rare = candidates & ~common
+            if rare:
                 candidates = rare
                 break
         candidates = next(

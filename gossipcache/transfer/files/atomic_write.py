@@ -276,7 +276,8 @@ class StagedOutput:
 
     def _get_mode(self, parts: PathParts, directory: DirHandle, *, executable: bool) -> int:
         """Return the mode for the new entry `parts`, whose parent is open as `directory`."""
-        if (mask := self._mode_masks.get(parts[:-1])) is None:
+        mask = self._mode_masks.get(parts[:-1])
+        if mask is None:
             mask = directory.creation_mode(0o777, self._options.umask)
             self._mode_masks[parts[:-1]] = mask
         return mask if executable else mask & 0o666
@@ -701,7 +702,8 @@ class DirHandleCache:
 
         The handle stays valid until `_MAX_OPEN_DIRS` other directories have been opened.
         """
-        if (cached := self._open.pop(parts, None)) is not None:
+        cached = self._open.pop(parts, None)
+        if cached is not None:
             self._open[parts] = cached
             return cached
         length = len(parts)

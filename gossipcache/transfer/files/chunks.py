@@ -71,7 +71,8 @@ def has_same_bytes(
         data = file.read_at(at, count)
         if len(data) < count or data != source.read_at(start + at, count):
             return False
-        if (at := at + count) < size:  # Skip the holes that both files have.
+        at += count
+        if at < size:  # Skip the holes that both files have.
             progress(start + at)
             source_data, _ = source.find_data(start + at, start + size)
             at = min(file.find_data(at, size)[0], source_data - start)

@@ -324,7 +324,8 @@ class TreeStreamIngester:
         self._read_frames(view, progress)
 
     def _reserve(self, total_bytes: int) -> None:
-        if (missing := min(total_bytes, self._blob_size) - self._reserved_bytes) > 0:
+        missing = min(total_bytes, self._blob_size) - self._reserved_bytes
+        if missing > 0:
             self._staging.reserve(missing)
             self._reserved_bytes += missing
 
@@ -337,7 +338,8 @@ class TreeStreamIngester:
         hole_bytes, listing_size = _HEADER.unpack_from(self._head)
         if listing_size > MAX_LISTING_BYTES:
             raise ProtocolError("directory listing is too long")
-        if len(self._head) < (end := _HEADER.size + listing_size):
+        end = _HEADER.size + listing_size
+        if len(self._head) < end:
             return data[:0]
         draft = decode_listing(bytes(self._head[_HEADER.size : end]))
         self._blob_size = draft.measure_blob(listing_size, self._leaf_size)

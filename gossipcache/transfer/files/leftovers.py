@@ -54,7 +54,8 @@ class Leftovers:
         pending: list[PathParts] = [()]
         while pending:
             parent = pending.pop()
-            if (names := self._list_names(parent)) is None:
+            names = self._list_names(parent)
+            if names is None:
                 continue
             for name in self._select_unexpected(parent, names, expected[parent]):
                 if self._options.delete:
@@ -132,7 +133,8 @@ class Leftovers:
         unexpected = [name for name in names if name not in expected]
         # A case-insensitive file system may list an exported entry under another spelling.
         missing = expected.difference(names) if unexpected else ()
-        if aliases := {self._get_file_id((*parent, name)) for name in missing} - {None}:
+        aliases = {self._get_file_id((*parent, name)) for name in missing} - {None}
+        if aliases:
             return [
                 name for name in unexpected if self._get_file_id((*parent, name)) not in aliases
             ]

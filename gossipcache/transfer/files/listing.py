@@ -181,7 +181,8 @@ def _parse_entry(data: bytes, offset: int) -> tuple[list[int | bytes], int]:
         head = data[offset]
         if head >> 5 == _CBOR_BYTES:
             size, start = _read_cbor_argument(data, offset)
-            fields.append(data[start : (offset := start + size)])
+            offset = start + size
+            fields.append(data[start:offset])
         elif head >> 5 == _CBOR_UINT:
             number, offset = _read_cbor_argument(data, offset)
             fields.append(number)
@@ -249,7 +250,8 @@ def _validate_listing(listing: Listing) -> None:
         path, key = entry.path, _sort_key(entry)
         name_start = path.rfind(b"/") + 1
         _validate_name(path[name_start:], path)
-        if (parent := path[:name_start]) != previous_parent:
+        parent = path[:name_start]
+        if parent != previous_parent:
             parts = path.split(b"/")
             known = _count_common_parents(previous_parent.split(b"/"), parts)
             for part in parts[known:-1]:

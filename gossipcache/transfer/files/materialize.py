@@ -149,11 +149,11 @@ def _stage_file(
 ) -> CopyMethod:
     if content.is_temporary and _try_hard_link(output, parts, content.file, attributes):
         return "link" if link else "copy"
-    if (path := content.movable_paths.get(0)) and output.move_in(
-        path, content.file, parts, attributes
-    ):
+    path = content.movable_paths.get(0)
+    if path and output.move_in(path, content.file, parts, attributes):
         return "copy"
-    if method := _share_file(output, parts, content.file, attributes, link=link):
+    method = _share_file(output, parts, content.file, attributes, link=link)
+    if method:
         return method
     with closing(output.create_file(parts, attributes)) as file:
         file.truncate(content.size)

@@ -54,7 +54,8 @@ class WindowReader:
                 raise ValueError("the content is truncated")
 
     def read(self, offset: int, count: int) -> ByteArray:
-        self.read_into(offset, out := np.empty(count, np.uint8))
+        out = np.empty(count, np.uint8)
+        self.read_into(offset, out)
         return out
 
     def read_dictionary(self, offset: int, count: int) -> zstandard.ZstdCompressionDict:
@@ -77,7 +78,8 @@ def decode_sparse(body: bytes, window: ByteArray) -> None:
     count = int.from_bytes(body[: _CHANGE_COUNT.size], "little")
     if not 0 < count <= len(window) // MIN_BYTES_PER_SPARSE_CHANGE:
         raise ValueError(f"invalid number of changes: {count}")
-    _decompress_into(body[_CHANGE_COUNT.size :], planes := np.empty(4 * count, np.uint8))
+    planes = np.empty(4 * count, np.uint8)
+    _decompress_into(body[_CHANGE_COUNT.size :], planes)
     low, middle, high, differences = planes.reshape(4, count)
     gaps = high.astype(np.intp) << 16 | middle.astype(np.intp) << 8 | low
     positions = np.cumsum(gaps + 1) - 1
@@ -93,7 +95,8 @@ def encode_planes(new: ByteArray, old: ByteArray) -> bytes:
 
 def decode_planes(body: bytes, window: ByteArray) -> None:
     """Apply a PLANES body to `window` in place."""
-    _decompress_into(body, differences := np.empty_like(window))
+    differences = np.empty_like(window)
+    _decompress_into(body, differences)
     for first, plane in enumerate(np.array_split(differences, PLANE_COUNT)):
         window[first::PLANE_COUNT] += plane
 

@@ -98,8 +98,10 @@ class _PatchDecoder:
         return len(buffer)
 
     def _get_leaf(self, leaf: int, length: int) -> ByteArray:
-        if (data := self._cache.pop(leaf, None)) is None:
-            self._decode_leaf(leaf, data := np.empty(length, np.uint8))
+        data = self._cache.pop(leaf, None)
+        if data is None:
+            data = np.empty(length, np.uint8)
+            self._decode_leaf(leaf, data)
         self._cache[leaf] = data
         if len(self._cache) > CACHED_LEAVES:
             del self._cache[next(iter(self._cache))]
@@ -123,7 +125,8 @@ class _PatchDecoder:
                 break
             body = record[position - body_size : position]
             self._decode_unit(UnitKind(kind), window_offset, body, out[:length])
-            if not len(out := out[length:]):
+            out = out[length:]
+            if not len(out):
                 return
         raise ValueError(f"bad units for leaf {leaf}")
 

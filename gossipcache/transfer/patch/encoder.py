@@ -88,7 +88,8 @@ class PatchPlan:
         self.changed_leaves: list[int] = []
         self.unchanged_records: dict[int, bytes] = {}
         for leaf in range(target.info.leaf_count):
-            if (offset := offsets.get(target.tree.get_leaf_digest(leaf))) is None:
+            offset = offsets.get(target.tree.get_leaf_digest(leaf))
+            if offset is None:
                 self.changed_leaves.append(leaf)
             else:
                 length = target.info.leaf_length(leaf)
@@ -114,7 +115,8 @@ class PatchPlan:
 
     def guess_shifts(self, offset: int) -> tuple[int, ...]:
         """Return the shifts that align the starts and the ends of the files at `offset`."""
-        if position := bisect_right(self._file_offsets, offset):
+        position = bisect_right(self._file_offsets, offset)
+        if position:
             return self._file_shifts[position - 1]
         return 0, self.base.size - self.target.size
 
@@ -178,7 +180,8 @@ class LeafEncoder:
     def _encode_range(self, start: int, end: int) -> Iterator[tuple[UnitKind, int, bytes]]:
         """Yield the kind, the length and the encoding of each unit."""
         for offset, stop in self._plan.split_into_units(start, end):
-            self._target.read_into(offset, new := self._new[: stop - offset])
+            new = self._new[: stop - offset]
+            self._target.read_into(offset, new)
             kind, body = self._encode_unit(offset, new)
             if len(body) >= len(new):
                 kind, body = UnitKind.RAW, new.tobytes()
@@ -194,7 +197,8 @@ class LeafEncoder:
 
         max_sparse_count = len(new) // codecs.MIN_BYTES_PER_SPARSE_CHANGE
         count = count_changes()
-        if count > max_sparse_count and (shift := self._find_shift(offset, new)) != self._shift:
+        shift = self._find_shift(offset, new) if count > max_sparse_count else self._shift
+        if shift != self._shift:
             self._shift = shift
             count = count_changes()
         if not count:

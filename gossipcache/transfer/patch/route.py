@@ -29,7 +29,8 @@ class PatchRoute:
 def find_route(catalog: Catalog, signed: SignedManifest) -> PatchRoute | None:
     """Return the shortest route to the content of `signed`. The patches need not be stored."""
     for position, patch in enumerate(signed.manifest.patches):
-        if catalog.has_complete_blob(base := BlobId(patch.base)):
+        base = BlobId(patch.base)
+        if catalog.has_complete_blob(base):
             return PatchRoute(base, signed.patch_views[position::-1])
     return None
 
@@ -45,7 +46,8 @@ def open_chain(store: Store, signed: SignedManifest, files: ExitStack) -> PatchC
         files.enter_context(store.protect(blob_id))
         return files.enter_context(closing(store.open_complete(blob_id)))
 
-    if (route := find_route(store.catalog, signed)) is None:
+    route = find_route(store.catalog, signed)
+    if route is None:
         return None
     try:
         base, patches = open_blob(route.base), [open_blob(item.blob_id) for item in route.patches]

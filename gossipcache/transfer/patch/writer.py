@@ -46,7 +46,8 @@ class PatchWriter:
         self.add_records(plan.unchanged_records)
         header = HEADER.pack(MAGIC, plan.target.size)
         self._write(0, b"".join((header, plan.target_digests, *self._seek_table)))
-        hasher = LeafHasher(leaf_size := plan.target.patch_leaf_size)
+        leaf_size = plan.target.patch_leaf_size
+        hasher = LeafHasher(leaf_size)
         for chunk in read_chunks(self._file, 0, self._size, memoryview(bytearray(CHUNK_BYTES))):
             hasher.update(chunk)
         tree = DigestTree(hasher.finish())

@@ -112,7 +112,8 @@ class Catalog:
 
     def get_blob(self, blob_id: BlobId) -> Blob:
         """Return a blob, or raise `TaskNotFound`."""
-        if (blob := self.find_blob(blob_id)) is None:
+        blob = self.find_blob(blob_id)
+        if blob is None:
             raise TaskNotFound("the content is not cached on this node")
         return blob
 
@@ -172,7 +173,8 @@ class Catalog:
     def list_referrers(self, blob_id: BlobId) -> list[Reference]:
         """Return all references to a blob."""
         task_ids = self._list_referring_tasks(blob_id, None)
-        return [item for task_id in task_ids if (item := self.find_reference(task_id, blob_id))]
+        found = (self.find_reference(task_id, blob_id) for task_id in task_ids)
+        return list(filter(None, found))
 
     def is_imported(self, blob_id: BlobId) -> bool:
         """Return whether a blob was imported on this node, under a name that it still has."""
@@ -348,9 +350,8 @@ class Catalog:
         """Save recent uses, and retry the writes that the disk refused."""
         uses = dict(self._unsaved_uses)
         blobs = [
-            replace(blob, last_use=max(used_at, blob.last_use))
-            for blob_id, used_at in uses.items()
-            if (blob := self.find_blob(blob_id)) is not None
+            replace(blob, last_use=max(uses[blob.blob_id], blob.last_use))
+            for blob in filter(None, map(self.find_blob, uses))
         ]
         self.write("lazy", blobs=blobs)
         for blob_id, used_at in uses.items():

@@ -100,13 +100,15 @@ class ContentFiles:
         for name in self._disk.list_dir(self.directory):
             if name in names:
                 continue
-            if name == str(number := _parse_number(name)):
+            number = _parse_number(name)
+            if name == str(number):
                 self.discard(number)
             else:
                 with suppress(OSError):
                     self._disk.remove(self.directory / name)
         for number in live:
-            if pack := extents[number]:
+            pack = extents[number]
+            if pack:
                 self._blobs_per_pack[number] = len(pack) // 2
                 self._punch_gaps(number, zip(pack[::2], pack[1::2], strict=True))
         return extents.keys() - live.keys()
@@ -191,7 +193,8 @@ class ContentFiles:
             was_open = self._open_packs.pop(number, None) is not None
             if staging.is_committed and extents:
                 self._blobs_per_pack[number] += len(extents)
-                if error_type is None and (size := sum(extents[-1])) < FULL_PACK_BYTES:
+                size = sum(extents[-1])
+                if error_type is None and size < FULL_PACK_BYTES:
                     self._open_packs[number] = size
                 return
             is_empty = not self._blobs_per_pack[number]
@@ -210,7 +213,8 @@ class ContentFiles:
     def recover_detached(self, number: int, *, is_needed: bool) -> None:
         """Reopen a detached file if a symlink has taken its place, or else remove that symlink."""
         path = self.get_path(number)
-        if (stat := self._disk.stat(path)) is None or stat.kind != "link":
+        stat = self._disk.stat(path)
+        if stat is None or stat.kind != "link":
             return
         with suppress(OSError):
             if is_needed:
@@ -277,7 +281,8 @@ class ContentFiles:
     def open(self, blob: Blob, mode: OpenMode) -> DiskFile:
         """Open a blob's content. A packed blob is always read-only."""
         file = self.open_number(blob.location.file_number, mode)
-        if (offset := blob.location.pack_offset) is not None:
+        offset = blob.location.pack_offset
+        if offset is not None:
             return PackedContent(file, offset, blob.size)
         return self.attach_segments(file, blob.size, blob.segments, mode)
 
@@ -393,8 +398,10 @@ class Staging:
         """Create the file and those of `segments` that have none, and open them as one."""
         files, created = self._files, []
         for segment in segments:
-            if not (number := segment.file_number):
-                self._uncommitted.append(number := files.allocate_number())
+            number = segment.file_number
+            if not number:
+                number = files.allocate_number()
+                self._uncommitted.append(number)
                 files.create(number, segment.size).close()
             created.append(replace(segment, file_number=number))
         self.segments = tuple(created)

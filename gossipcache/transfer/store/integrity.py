@@ -57,7 +57,8 @@ def copy_intact_pieces(
         if is_hole(source, offset, len(data)):
             return hash_zeros(len(data)) == tree.get_leaf_digest(leaf)
         is_read = source.read_into(offset, data) == len(data)
-        if is_valid := is_read and hash_leaf(data) == tree.get_leaf_digest(leaf):
+        is_valid = is_read and hash_leaf(data) == tree.get_leaf_digest(leaf)
+        if is_valid:
             write_sparse(target.write_at, offset, data)
         return is_valid
 

@@ -72,7 +72,8 @@ class SpaceQuota:
             self._reserved_bytes -= size_bytes
 
     def _check_space(self, size_bytes: int) -> None:
-        if (excess_bytes := self.get_excess_bytes(size_bytes)) > 0:
+        excess_bytes = self.get_excess_bytes(size_bytes)
+        if excess_bytes > 0:
             can_fit = size_bytes <= self.limit_bytes
             suggested_gib = -(-(self.limit_bytes + excess_bytes) // 2**30)
             raise_quota = f"run 'gossipcache node restart --quota {suggested_gib}GiB'"
@@ -81,13 +82,14 @@ class SpaceQuota:
                 f" {format_size(self.limit_bytes)} by {format_size(excess_bytes)}",
                 f"{_DELETE_HINT}, or {raise_quota}" if can_fit else raise_quota,
             )
-        elif size_bytes > (free_bytes := self.measure_free_bytes()):
+        else:
+            free_bytes = self.measure_free_bytes()
+            if size_bytes <= free_bytes:
+                return
             error = NoSpace(
                 f"cannot store {format_size(size_bytes)}: only {format_size(free_bytes)} is free"
                 f" on the disk of {self._root}",
                 f"{_DELETE_HINT}, or free up disk space",
             )
-        else:
-            return
         error.required_bytes = size_bytes
         raise error

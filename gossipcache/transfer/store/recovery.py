@@ -69,9 +69,10 @@ def open_store(
     store.set_quota(default_bytes if config.quota_bytes is None else config.quota_bytes)
     for blob_id in list(store.catalog.incomplete_blobs):
         _detect_link(store, store.catalog.get_blob(blob_id))
+        blob = store.catalog.get_blob(blob_id)
         if store.is_detached(blob_id):
             store.unsynced[blob_id] = None  # Copying it now could delay the start by minutes.
-        elif (blob := store.catalog.get_blob(blob_id)).state == "written":
+        elif blob.state == "written":
             _recover_download(store, blob)
     return store
 
@@ -117,11 +118,13 @@ def _rebuild_catalog(store: Store, now_s: float) -> None:
         for entry in _read_sidecar(store, number):
             segments = entry.segments or segments
             # The manifest of a patch describes other content, and patches are expendable.
-            if entry.state == "patch" or (signed := _verify_entry(entry)) is None:
+            signed = None if entry.state == "patch" else _verify_entry(entry)
+            if signed is None:
                 continue
             if signed.blob_id not in blobs:
                 location = Location(number, entry.pack_offset)
-                if (blob := _rebuild_blob(store, signed, location, segments, now_s)) is None:
+                blob = _rebuild_blob(store, signed, location, segments, now_s)
+                if blob is None:
                     continue
                 blobs[blob.blob_id] = blob
             elif blobs[signed.blob_id].location.file_number != number:
@@ -177,7 +180,9 @@ def _rebuild_blob(
             data = file.read_at(0, info.size)
             if not any(data) and match_content(info, data) is None:
                 return None
-    elif (stat := store.files.stat(blob)) is not None:
+        return blob
+    stat = store.files.stat(blob)
+    if stat is not None:
         is_borrowed = stat.links > 1 and bool(stat.mode & 0o200)  # Our own links are read-only.
         disk_bytes = 0 if is_borrowed else stat.allocated_bytes
         return replace(blob, disk_bytes=disk_bytes, is_borrowed=is_borrowed)

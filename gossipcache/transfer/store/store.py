@@ -244,7 +244,7 @@ class Store:
         for reference in references:
             if self._check_not_deleted(reference) is None:
                 by_blob[reference.blob_id].append(reference)
-        supplied = {key: new for new in blobs if (key := new.info.blob_id) in by_blob}
+        supplied = {new.info.blob_id: new for new in blobs if new.info.blob_id in by_blob}
         with ExitStack() as stack:
             stack.callback(self.collect_garbage)
             for blob_id in by_blob:
@@ -252,7 +252,8 @@ class Store:
             needed = {k: new for k, new in supplied.items() if not self._can_reuse(new, by_blob[k])}
             rows, stagings, errors = self._write_content(needed, by_blob, stack)
             for blob_id, added in by_blob.items():
-                if blob_id not in needed and (error := self._prepare_sharing(blob_id, added)):
+                error = None if blob_id in needed else self._prepare_sharing(blob_id, added)
+                if error:
                     errors[blob_id] = error
             with ExitStack() as locked:
                 locked.enter_context(self._lock)
@@ -265,12 +266,7 @@ class Store:
                     locked.close()
                     self.files.sync(rows.values())
                     locked.enter_context(self._lock)
-                failures = {
-                    position: error
-                    for position, item in enumerate(references)
-                    if (error := self._check_not_deleted(item) or errors.get(item.blob_id))
-                }
-                accepted = [item for at, item in enumerate(references) if at not in failures]
+                accepted, failures = self._partition_references(references, errors)
                 self._insert_rows(rows, accepted, supplied, "lazy" if is_new else "required")
                 for blob_id, staging in stagings.items():
                     staging.mark_committed(rows[blob_id])
@@ -304,6 +300,19 @@ class Store:
                     if (now.location, now.state) == (blob.location, blob.state)
                 ],
             )
+
+    def _partition_references(
+        self, references: Sequence[Reference], blob_errors: Mapping[BlobId, GossipcacheError]
+    ) -> tuple[list[Reference], dict[int, GossipcacheError]]:
+        """Return the references that can be added, and the errors of the others by position."""
+        accepted, failures = [], {}
+        for position, item in enumerate(references):
+            error = self._check_not_deleted(item) or blob_errors.get(item.blob_id)
+            if error:
+                failures[position] = error
+            else:
+                accepted.append(item)
+        return accepted, failures
 
     def _check_not_deleted(self, reference: Reference) -> TaskNotFound | None:
         if reference.generation > self.catalog.get_deleted_generation(reference.task_id):
@@ -366,10 +375,11 @@ class Store:
         for blob_id, new in blobs.items():
             if isinstance(new.content, Staging):
                 staging, location = new.content, Location(new.content.number)
-            elif isinstance(result := packed[blob_id], NoSpace):
-                errors[blob_id] = result
-                continue
             else:
+                result = packed[blob_id]
+                if isinstance(result, NoSpace):
+                    errors[blob_id] = result
+                    continue
                 staging, location = result
             stagings[blob_id] = staging
             rows[blob_id] = replace(
@@ -425,7 +435,8 @@ class Store:
         """Write new blob rows and merge references into the catalog. The caller holds the lock."""
         blobs, replaced = dict(rows), []
         for blob_id, new in supplied.items():
-            if (old := self.catalog.find_blob(blob_id)) is not None:
+            old = self.catalog.find_blob(blob_id)
+            if old is not None:
                 digests = tuple(dict.fromkeys((*old.digests, *new.digests)))
                 blobs[blob_id] = replace(
                     rows.get(blob_id, old), digests=digests, last_use=self._wall_time()
@@ -482,7 +493,8 @@ class Store:
         self, reference: Reference, rows: Mapping[BlobId, Blob], durability: Durability
     ) -> None:
         with self._lock:
-            if error := self._check_not_deleted(reference):
+            error = self._check_not_deleted(reference)
+            if error:
                 raise error
             self._insert_rows(rows, [reference], {}, durability)
 
@@ -523,7 +535,8 @@ class Store:
         )
         if not can_stay or (blob.is_borrowed and self._has_many_names(blob, [reference])):
             self._rewrite(blob, tree)
-        if (blob := self.catalog.get_blob(blob.blob_id)).state != "partial":
+        blob = self.catalog.get_blob(blob.blob_id)
+        if blob.state != "partial":
             return
         segments = tuple(
             replace(item, stamp=None) if self.segments.is_private(item) else item

@@ -102,11 +102,13 @@ class ServedBlob:
 
     async def reopen_if_moved(self, workers: WorkerPool) -> Blob | None:
         """Return the row that describes `file`, after opening the blob again if it has moved."""
-        while (stored := self.find_row()) is not None and stored.location != self.opened.location:
+        while True:
+            stored = self.find_row()
+            if stored is None or stored.location == self.opened.location:
+                return stored
             file = await workers.run(partial(self.store.open, self.blob_id))
             self.close()
             self.file, self.opened = file, stored
-        return stored
 
     def close(self) -> None:
         self.file.close()
@@ -184,7 +186,8 @@ class UploadSession:
             case PieceRequest(request_id=request_id, index=index, count=count):
                 self._queue_piece_request(request_id, range(index, index + count))
             case PieceCancel(request_id=request_id):
-                if cancelled := self._requests.pop(request_id, None):
+                cancelled = self._requests.pop(request_id, None)
+                if cancelled:
                     self._finish_request(cancelled, is_lost=False)
             case Have() as have:
                 pieces = decode_have(have, self._blob.info.piece_count)
@@ -307,7 +310,10 @@ class UploadSession:
     async def _announce_pieces(self) -> None:
         """Advertise the pieces that we have, and then each new one until the blob is complete."""
         blob_id, total = self._blob.blob_id, self._blob.info.piece_count
-        while (stored := self._blob.find_row()) is not None and self._announced.bit_count() < total:
+        while self._announced.bit_count() < total:
+            stored = self._blob.find_row()
+            if stored is None:
+                return
             new_pieces = self._blob.get_available_pieces(stored) & ~self._announced
             if not new_pieces:
                 with trio.move_on_after(NEW_PIECES_POLL_INTERVAL_S):
