@@ -487,42 +487,45 @@ def _check_top_level(listing: Listing, directory: PurePath) -> list[str]:
 def _resolve_output_path(
     transfer: TransferInfo, output: str | None, *, overwrite: bool, merge: bool
 ) -> str:
-    """Choose and validate the output path.
-
-    As with cp(1), if the destination is an existing directory, the output is placed inside it.
-    """
-    name = decode_path(transfer.name)
-    if "/" in name or "\0" in name or name in (".", "..") or not (name or transfer.listing_size):
+    """Choose and validate the output path."""
+    name, is_tree = decode_path(transfer.name), transfer.listing_size > 0
+    is_plain_name = "/" not in name and "\0" not in name and name not in (".", "..")
+    if not is_plain_name or not (name or is_tree):
         raise ProtocolError(f"invalid file name from the sender: {name!r}")
-    if output is not None and merge and transfer.listing_size:
+    if output is not None and merge and is_tree:
         path = absolute_path(output)
-    elif not name and (output is None or os.path.isdir(output)):
-        path = absolute_path(output or ".")
-    elif output is None or os.path.isdir(output):
-        directory = output or ""
-        path = absolute_path(os.path.join(directory, name))
-        explicit_path = shlex.quote(os.path.join(directory or ".", name))
-        _check_sender_name(name, accept_flags=f"-O {explicit_path}")
-        if transfer.listing_size:
-            _check_not_directory(path, merge_into=path)
-        if output is None and os.path.lexists(path) and not overwrite:
-            raise Conflict(
-                f"{path} already exists",
-                "add --overwrite to replace it, or choose another path with -O",
-            )
+    elif output is None or os.path.isdir(output):  # As with cp(1), the output goes inside it.
+        path = _choose_path_in_directory(output, name, is_tree=is_tree, overwrite=overwrite)
     elif output.endswith("/"):
         raise UsageError(
             f"directory {output} does not exist", "create it first, or omit the trailing slash"
         )
     else:
         path = absolute_path(output)
-    if os.path.lexists(path) and os.path.isdir(path) != (transfer.listing_size > 0):
-        existing_kind, incoming_kind = (
-            ("directory", "file") if os.path.isdir(path) else ("file", "directory")
-        )
+    if os.path.lexists(path) and os.path.isdir(path) != is_tree:
+        incoming_kind, existing_kind = ("directory", "file") if is_tree else ("file", "directory")
         raise Conflict(
             f"cannot write a {incoming_kind} to {path}: it is a {existing_kind}",
             "choose another path with -O",
         )
     check_destination(path, overwrite=overwrite)
+    return path
+
+
+def _choose_path_in_directory(
+    directory: str | None, name: str, *, is_tree: bool, overwrite: bool
+) -> str:
+    """Return the path for the sender's `name`, by default in the working directory."""
+    if not name:  # Several files, which go into the directory itself.
+        return absolute_path(directory or ".")
+    relative_path = os.path.join(directory or ".", name)
+    path = absolute_path(relative_path)
+    _check_sender_name(name, accept_flags=f"-O {shlex.quote(relative_path)}")
+    if is_tree:
+        _check_not_directory(path, merge_into=path)
+    if directory is None and os.path.lexists(path) and not overwrite:
+        raise Conflict(
+            f"{path} already exists",
+            "add --overwrite to replace it, or choose another path with -O",
+        )
     return path

@@ -210,6 +210,11 @@ def check_network_settings(settings: Settings, *, in_cluster: bool) -> None:
             f"cannot join {remote[0]}: this node's address {own.host} is a loopback address",
             f"add --listen with this machine's address, such as --listen 0.0.0.0:{remote[0].port}",
         )
+    _check_gateway_settings(settings)
+
+
+def _check_gateway_settings(settings: Settings) -> None:
+    """Require tokens and TLS of a gateway that other machines can reach."""
     gateway: Address | None = settings["gateway.listen"]
     if gateway is None or gateway.is_loopback:
         return

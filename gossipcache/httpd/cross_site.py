@@ -43,7 +43,8 @@ def check_same_origin(request: HttpRequest, *, allow_links: bool = False) -> Non
     )
     # A page can trigger a prefetch with "Sec-Fetch-Site: none", which looks like a typed URL.
     is_prefetch = "sec-purpose" in headers
-    if is_foreign or is_prefetch or (is_cross_site and not (allow_links and is_link)):
+    is_allowed_link = allow_links and is_link
+    if is_foreign or is_prefetch or (is_cross_site and not is_allowed_link):
         raise NotPermitted(
             "cross-site requests are not allowed",
             "paste the address into the browser's address bar, or use another client",

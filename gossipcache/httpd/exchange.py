@@ -253,12 +253,10 @@ class Exchange:
 
     async def discard_body(self) -> None:
         """Discard the rest of the request body, for at most `DISCARD_BODY_TIMEOUT_S`."""
+        connection = self._connection
+        receive = connection.receive_unparsed if connection.is_reading_raw_body else self.read_some
         with trio.move_on_after(DISCARD_BODY_TIMEOUT_S):
-            while await (
-                self._connection.receive_unparsed()
-                if self._connection.is_reading_raw_body
-                else self.read_some()
-            ):
+            while await receive():
                 pass
 
 

@@ -178,15 +178,9 @@ def is_unicast(host: str) -> bool:
 
 def parse_address(text: str) -> Address:
     """Parse `HOST:PORT` or `[IPV6]:PORT`, raising `UsageError` if it is malformed."""
-    host, separator, port = text.rpartition(":")
+    host, _, port = text.rpartition(":")
     host = host.removeprefix("[").removesuffix("]")
-    if (
-        not separator
-        or not host
-        or "/" in host
-        or not port.isascii()
-        or not port.isdigit()
-        or int(port) > 65535
-    ):
+    is_port_valid = port.isascii() and port.isdigit() and int(port) <= 65535
+    if not host or "/" in host or not is_port_valid:
         raise UsageError(f"invalid address: {text!r}", "use HOST:PORT, such as 127.0.0.1:7101")
     return Address(host, int(port))

@@ -46,7 +46,8 @@ def parse_size_or_percentage(text: str) -> tuple[int, float]:
     """
     number, percent_sign, rest = text.strip().partition("%")
     value = _parse_quantity(number, {"": 1} if percent_sign else _BYTES_PER_UNIT)
-    if value is None or rest or value > (100 if percent_sign else 2**63):
+    limit = 100 if percent_sign else 2**63
+    if value is None or rest or value > limit:
         raise UsageError(
             f"invalid size or percentage: {text!r}", "use a size such as 10GiB, or 0% to 100%"
         )

@@ -261,14 +261,7 @@ class ParentAssigner:
         missing_count = missing.bit_count()
         if not missing_count:
             return {}
-        holders = self._list_holders(child)
-        presumed = child.previous_parents
-        if not (self._is_current(child) or any(held.complete for _, held in holders)):
-            presumed = (*presumed, child.publisher)
-        coverage = dict.fromkeys(filter(self._cluster.is_alive, presumed), 0.5)
-        current_parents = (holder for holder in holders if holder[0] in child.parents)
-        for parent, held in self._sample(holders, current_parents):
-            coverage[parent] = held.pieces / max(1, held.piece_count)
+        coverage = self._estimate_holder_coverage(child)
         for other in self._sample_uploaders(child, swarm):
             fraction = (other.have & missing).bit_count() / missing_count
             announced = coverage.get(other.node_id, 0.0)
@@ -283,6 +276,18 @@ class ParentAssigner:
             candidates, (parent for parent in candidates if parent in child.parents)
         )
         return {parent: coverage[parent] for parent in kept}
+
+    def _estimate_holder_coverage(self, child: ChildSession) -> dict[NodeId, float]:
+        """Sample the announced and presumed holders, and return the fraction that each has."""
+        holders = self._list_holders(child)
+        presumed = child.previous_parents
+        if not (self._is_current(child) or any(held.complete for _, held in holders)):
+            presumed = (*presumed, child.publisher)
+        coverage = dict.fromkeys(filter(self._cluster.is_alive, presumed), 0.5)
+        current_parents = (holder for holder in holders if holder[0] in child.parents)
+        for parent, held in self._sample(holders, current_parents):
+            coverage[parent] = held.pieces / max(1, held.piece_count)
+        return coverage
 
     def _is_current(self, child: ChildSession) -> bool:
         current = self._cluster.get_manifest(child.task_id)

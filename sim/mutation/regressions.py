@@ -33,8 +33,8 @@ REGRESSION_MUTANTS = (
         name="first-seed-only",
         breaks="a new node never joins if its first seed is down",
         module="gossipcache.dht.membership.anti_entropy",
-        old="        for seed in missing:",
-        new="        for seed in missing[:1]:",
+        old="        return missing\n",
+        new="        return missing[:1]\n",
         scenarios=("temporal-9987-zombie-seeds",),
     ),
     Mutant(

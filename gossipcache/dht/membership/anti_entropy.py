@@ -162,6 +162,11 @@ class AntiEntropy:
         if self._has_tried_seeds:
             self._rejoin_saved_members(now, is_alone=is_alone)
         self._has_tried_seeds = True
+        for seed in self._choose_seeds(is_alone=is_alone, is_isolated=is_isolated):
+            self._emit(StartJoin(seed))
+
+    def _choose_seeds(self, *, is_alone: bool, is_isolated: bool) -> list[Address]:
+        """Return the addresses to join through at this tick."""
         missing = [
             seed
             for seed in self._seeds
@@ -175,8 +180,7 @@ class AntiEntropy:
         # Peers are many, so they query DNS only while they have no scheduler.
         if self._table.me.is_scheduler or is_isolated or self._table.live_count == 1:
             missing += [seed for seed in self._seeds if seed.is_dns]
-        for seed in missing:
-            self._emit(StartJoin(seed))
+        return missing
 
     def _rejoin_saved_members(self, now: float, *, is_alone: bool) -> None:
         """Try to contact the members from the previous run that we have not heard from yet.

@@ -159,10 +159,8 @@ class SwimCore:
         # for a node that used this port before us.
         is_trusted = self._is_authenticated or self.table.get(sender) is not None
         if is_trusted and (message.records or message.accusations):
-            records, accusations = (
-                self._drop_duplicate_updates(message.records),
-                self._drop_duplicate_updates(message.accusations),
-            )
+            records = self._drop_duplicate_updates(message.records)
+            accusations = self._drop_duplicate_updates(message.accusations)
             self._apply_updates(records, accusations, now, source)
             newer = self.state.find_refuting_records(accusations)
         sender_member = self.table.get(sender)
@@ -178,24 +176,15 @@ class SwimCore:
                 else:
                     self._prober.forward_ping(message, sender, source, now)
             case Ack():
-                reached = self._prober.handle_ack(message.sequence, sender)
-                if reached is not None:
-                    self.state.extend_suspicion(reached, now)
-                    if not message.differs:
-                        self._anti_entropy.on_digest_match()
+                self._handle_ack(message, sender, now)
                 if message.outdated:
                     newer = (self.me.record, *newer)
-                if message.differs:
-                    self._anti_entropy.on_digest_mismatch(sender, now)
             case Nack():
                 self._prober.handle_nack(message.sequence, sender)
         if newer and not isinstance(message, Ping):
             self._writer.send(Gossip, source, sender_member, records=newer)
-        if (
-            sender_member is not None
-            and sender_member.state == "dead"
-            and not isinstance(message, Ack)
-        ):
+        is_sender_dead = sender_member is not None and sender_member.state == "dead"
+        if is_sender_dead and not isinstance(message, Ack):
             self._start_probe(sender, now)
         return self._drain_effects(now)
 
@@ -487,6 +476,15 @@ class SwimCore:
         if isinstance(sender, Address) and self.table.get_by_address(sender) is None:
             return NON_MEMBER_SOURCE
         return sender
+
+    def _handle_ack(self, message: Ack, sender: NodeId, now: float) -> None:
+        reached = self._prober.handle_ack(message.sequence, sender)
+        if reached is not None:
+            self.state.extend_suspicion(reached, now)
+        if message.differs:
+            self._anti_entropy.on_digest_mismatch(sender, now)
+        elif reached is not None:
+            self._anti_entropy.on_digest_match()
 
     def _handle_ping(
         self,

@@ -240,12 +240,8 @@ class StagedOutput:
             elif self._is_deletable(path):
                 new[path] = None
                 self._displacing.add(path)
-            elif needs_directory:
-                conflicts[path] = "is a symlink" if found.kind == "link" else "is not a directory"
-            elif found.kind == "directory":
-                conflicts[path] = "is a directory"
             else:
-                conflicts[path] = "is not a regular file"
+                conflicts[path] = _describe_conflict(found, needs_directory=needs_directory)
             return
 
     def _ensure_staging_dir(self, parent: PathParts) -> DirHandle:
@@ -661,6 +657,12 @@ def _sync_entry(dirs: DirHandleCache, staged: PathParts, kind: str) -> None:
     elif kind == "file":
         with closing(dirs.open(staged[:-1]).open(staged[-1], "read")) as file:
             file.sync()
+
+
+def _describe_conflict(found: FileStat, *, needs_directory: bool) -> str:
+    if needs_directory:
+        return "is a symlink" if found.kind == "link" else "is not a directory"
+    return "is a directory" if found.kind == "directory" else "is not a regular file"
 
 
 def check_not_directory(disk: Disk, target: PurePath) -> None:

@@ -89,7 +89,8 @@ def _write_batch(
     def commit(index: int, target: SmallFile) -> None:
         outputs[tokens[index]].commit([(target.path.name,)])
 
-    def sync(paths: Mapping[int, PurePath]) -> None:
+    def sync(get_path: Callable[[int], PurePath]) -> None:
+        paths = {index: get_path(index) for index in durable if index not in failed}
         try:
             disk.sync_all(dict.fromkeys(paths.values()))
         except (GossipcacheError, OSError) as error:
@@ -98,16 +99,15 @@ def _write_batch(
     def staged_path(index: int) -> PurePath:
         return outputs[tokens[index]].staged_path((targets[index].path.name,))
 
-    durable = {index for index, target in targets.items() if target.options.sync}
+    durable = [index for index, target in targets.items() if target.options.sync]
     try:
         for index in targets:
             attempt(index, write)
-        written = [index for index in targets if index not in failed]
-        sync({index: staged_path(index) for index in written if index in durable})
-        for index in [index for index in written if index not in failed]:
-            attempt(index, commit)
-        committed = [index for index in written if index not in failed]
-        sync({index: targets[index].path.parent for index in committed if index in durable})
+        sync(staged_path)
+        for index in targets:
+            if index not in failed:
+                attempt(index, commit)
+        sync(lambda index: targets[index].path.parent)
     finally:
         for output in outputs.values():
             output.close()

@@ -199,12 +199,11 @@ class _FileHasher:
     def finish(self) -> Listing:
         """Return the listing with the digests filled in."""
         digests, empty = iter(self._digests), blake3().digest()
-        entries = (
-            msgspec.structs.replace(entry, digest=next(digests) if entry.size else empty)
-            if isinstance(entry, FileEntry)
-            else entry
-            for entry in self._draft.entries
-        )
+        entries = list(self._draft.entries)
+        for position, entry in enumerate(entries):
+            if isinstance(entry, FileEntry):
+                digest = next(digests) if entry.size else empty
+                entries[position] = msgspec.structs.replace(entry, digest=digest)
         return Listing(1, tuple(entries))
 
 
@@ -403,7 +402,7 @@ def _walk(
 
     The source is a path and a name to append to it, because joining them costs as much as stat(2).
     """
-    root, has_patterns = resolve_symlink(disk, path), path_filter.has_patterns
+    root = resolve_symlink(disk, path)
     pending = [(root, "", frozenset((_get_file_id(disk.stat(root)),)))]
     while pending:
         directory, prefix, ancestors = pending.pop()
@@ -417,31 +416,14 @@ def _walk(
                 )
             skipped.append(str(directory))
             continue
-        if has_patterns:
-            names = [name for name in names if not path_filter.is_excluded(prefix + name)]
-        with closing(disk.open_dir(directory)) as handle:
-            stats = [handle.stat(name) for name in names]
-        for name, file_stat in zip(names, stats, strict=True):
-            base, suffix, relative = directory, name, prefix + name
-            is_selected = not has_patterns or path_filter.is_selected(relative)
-            if file_stat is not None and file_stat.kind == "link" and follow_links:
-                (base, file_stat), suffix = resolve_and_stat(disk, directory / name), ""
-                if file_stat is None and is_selected:
-                    raise UsageError(
-                        f"cannot follow symlink {directory / name}: its target does not exist",
-                        "remove the symlink",
-                    )
-            if not is_selected and (file_stat is None or file_stat.kind != "directory"):
-                continue
-            if file_stat is None:
-                raise make_source_changed_error(base / suffix)
-            if file_stat.kind == "other" or (
-                file_stat.kind == "directory" and is_staging_dir_name(name)
-            ):
+        entries = _stat_selected(disk, directory, prefix, names, follow_links, path_filter)
+        for name, base, suffix, file_stat in entries:
+            is_directory = file_stat.kind == "directory"
+            if file_stat.kind == "other" or (is_directory and is_staging_dir_name(name)):
                 skipped.append(str(directory / name))
                 continue
-            is_empty = False
-            if file_stat.kind != "directory":
+            is_empty, relative = False, prefix + name
+            if not is_directory:
                 yield encode_path(relative), base, suffix, file_stat
             elif file_stat.file_id in ancestors:
                 raise UsageError(
@@ -451,10 +433,47 @@ def _walk(
             else:
                 pending.append((base / suffix, f"{relative}/", ancestors | {file_stat.file_id}))
         if is_empty and prefix and path_filter.is_selected(prefix[:-1]):
-            file_stat = disk.stat(directory)
-            if file_stat is None or file_stat.kind != "directory":
-                raise make_source_changed_error(directory)
-            yield encode_path(prefix[:-1]), directory, "", file_stat
+            yield encode_path(prefix[:-1]), directory, "", _stat_directory(disk, directory)
+
+
+def _stat_selected(
+    disk: Disk,
+    directory: PurePath,
+    prefix: str,
+    names: list[str],
+    follow_links: bool,
+    path_filter: PathFilter,
+) -> Iterator[tuple[str, PurePath, str, FileStat]]:
+    """Yield the name, source and stat result of each selected file, and of each subdirectory."""
+    has_patterns = path_filter.has_patterns
+    if has_patterns:
+        names = [name for name in names if not path_filter.is_excluded(prefix + name)]
+    with closing(disk.open_dir(directory)) as handle:
+        stats = list(map(handle.stat, names))
+    for name, file_stat in zip(names, stats, strict=True):
+        base, suffix = directory, name
+        is_followed = follow_links and file_stat is not None and file_stat.kind == "link"
+        if is_followed:
+            base, file_stat = resolve_and_stat(disk, directory / name)
+            suffix = ""
+        is_selected = not has_patterns or path_filter.is_selected(prefix + name)
+        if file_stat is not None:
+            if is_selected or file_stat.kind == "directory":
+                yield name, base, suffix, file_stat
+        elif is_selected and is_followed:
+            raise UsageError(
+                f"cannot follow symlink {directory / name}: its target does not exist",
+                "remove the symlink",
+            )
+        elif is_selected:
+            raise make_source_changed_error(directory / name)
+
+
+def _stat_directory(disk: Disk, directory: PurePath) -> FileStat:
+    file_stat = disk.stat(directory)
+    if file_stat is None or file_stat.kind != "directory":
+        raise make_source_changed_error(directory)
+    return file_stat
 
 
 def _get_file_id(file_stat: FileStat | None) -> tuple[int, int]:

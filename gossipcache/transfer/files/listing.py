@@ -208,7 +208,9 @@ def _read_cbor_argument(data: bytes, offset: int) -> tuple[int, int]:
         raise IndexError
     end = offset + 1 + _CBOR_ARGUMENT_BYTES[info]
     number = int.from_bytes(data[offset + 1 : end], "big")
-    if number < (24 if info == 24 else 1 << 4 * _CBOR_ARGUMENT_BYTES[info]):
+    # A smaller number would have fit into the head, or into half as many bytes.
+    minimum = 24 if info == 24 else 1 << 4 * _CBOR_ARGUMENT_BYTES[info]
+    if number < minimum:
         raise ProtocolError("non-canonical integer in listing")
     return number, end
 

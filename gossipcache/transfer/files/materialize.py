@@ -32,7 +32,7 @@ from gossipcache.transfer.files.leftovers import Leftovers
 from gossipcache.transfer.files.mtimes import unpack_mtimes
 
 if TYPE_CHECKING:
-    from gossipcache.transfer.files.listing import Listing
+    from gossipcache.transfer.files.listing import FileEntry, Listing
 
 COPY_STEP_BYTES = 64 * 2**20
 """How much to copy between progress callbacks."""
@@ -236,31 +236,33 @@ def _materialize_tree(
         return (*root, *decode_path(path).split("/"))
 
     segments = map_segments(content.file)
-    best: CopyMethod = "copy"
+
+    def stage_file(entry: FileEntry, start: int) -> CopyMethod:
+        attributes = FileAttributes(entry.executable, next(mtimes_ns))
+        parts = split_output_path(entry.path)
+        segment = segments.get((start, entry.size))
+        may_link = link and start in content.linkable_offsets
+        if segment and may_link and _try_hard_link(output, parts, segment, None):
+            return "link"
+        if _keep_file(output, parts, content.file, start, entry.size, attributes, progress):
+            return "copy"
+        movable_path = content.movable_paths.get(start)
+        if segment and movable_path and output.move_in(movable_path, segment, parts, attributes):
+            return "copy"
+        if segment and output.reflink(segment, parts, attributes):
+            return "reflink"
+        with closing(output.create_file(parts, attributes)) as file:
+            # Consuming a temporary source avoids needing twice the disk space.
+            copy_range(file, content.file, start, entry.size, progress, move=content.is_temporary)
+        return "copy"
+
+    methods: set[CopyMethod] = {"copy"}
     with _write_directory(disk, listing, target, options, token, warn) as (output, root):
         for entry in entries:
             if isinstance(entry, DirectoryEntry):
                 output.mkdir(split_output_path(entry.path))
         for entry, start in listing.locate_files(content.listing_size, content.leaf_size):
-            attributes = FileAttributes(entry.executable, next(mtimes_ns))
-            parts = split_output_path(entry.path)
-            segment = segments.get((start, entry.size))
-            may_link = link and start in content.linkable_offsets
-            path = content.movable_paths.get(start)
-            if segment and may_link and _try_hard_link(output, parts, segment, None):
-                best = "link"
-            elif _keep_file(
-                output, parts, content.file, start, entry.size, attributes, progress
-            ) or (segment and path and output.move_in(path, segment, parts, attributes)):
-                pass
-            elif segment and output.reflink(segment, parts, attributes):
-                best = best if best == "link" else "reflink"
-            else:
-                with closing(output.create_file(parts, attributes)) as file:
-                    # Consuming a temporary source avoids needing twice the disk space.
-                    copy_range(
-                        file, content.file, start, entry.size, progress, move=content.is_temporary
-                    )
+            methods.add(stage_file(entry, start))
             progress(start + entry.size)
         # Create symlinks last, so that we never write through one.
         for entry in entries:
@@ -269,7 +271,7 @@ def _materialize_tree(
                 if not output.keep_symlink(link_target, parts):
                     output.symlink(link_target, parts)
         check_unmodified(content.file, content.verified_mtime_ns)
-    return best
+    return min(methods, key=("link", "reflink", "copy").index)
 
 
 @contextmanager

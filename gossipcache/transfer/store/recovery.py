@@ -199,7 +199,8 @@ def _remove_inconsistent_rows(store: Store) -> None:
             is_deleted = item.generation <= catalog.get_deleted_generation(task_id)
             blob = catalog.find_blob(item.blob_id)
             has_blob = blob is not None and blob.location.file_number not in missing
-            if not has_blob or (is_deleted and not (item.is_pending or item.is_provisional)):
+            is_unconfirmed = item.is_pending or item.is_provisional
+            if not has_blob or (is_deleted and not is_unconfirmed):
                 removed.append(item)
     catalog.write("best_effort", removed=removed)
     store.collect_garbage()

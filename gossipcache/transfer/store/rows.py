@@ -291,15 +291,7 @@ def merge_reference(existing: Sequence[Reference], new: Reference) -> list[Refer
     others = [item for item in existing if item.blob_id != new.blob_id]
     old = next((item for item in existing if item.blob_id == new.blob_id), None)
     if old is not None and old.state != "patch":
-        is_update = new.is_current and (new.version > 0 or not old.is_current)
-        new = replace(
-            old.with_manifest(new.signed, "current") if is_update else old,
-            version=new.version if is_update else old.version,
-            epoch=new.epoch if is_update else old.epoch,
-            is_pending=old.is_pending or new.is_pending,
-            is_pinned=old.is_pinned or new.is_pinned,
-            is_imported=old.is_imported or new.is_imported,
-        )
+        new = _combine_references(old, new)
     return [new, *supersede_references(others, new)]
 
 
@@ -311,6 +303,19 @@ def supersede_references(references: Iterable[Reference], newer: Reference) -> l
         else item
         for item in references
     ]
+
+
+def _combine_references(old: Reference, new: Reference) -> Reference:
+    """Merge two references of a task to the same blob. A flag that either has stays set."""
+    if new.is_current and (new.version > 0 or not old.is_current):
+        updated = old.with_manifest(new.signed, "current")
+        old = replace(updated, version=new.version, epoch=new.epoch)
+    return replace(
+        old,
+        is_pending=old.is_pending or new.is_pending,
+        is_pinned=old.is_pinned or new.is_pinned,
+        is_imported=old.is_imported or new.is_imported,
+    )
 
 
 def _supersedes(newer: Reference, older: Reference) -> bool:

@@ -327,9 +327,10 @@ class Store:
         blob = self.catalog.find_blob(new.info.blob_id)
         if blob is None or blob.state != "complete":
             return False
-        # A new link takes over unless other names share the blob, and a copy replaces any link.
-        if blob.is_borrowed if new.link is None else not self._has_many_names(blob, references):
-            return False
+        if new.link is None and blob.is_borrowed:
+            return False  # A copy replaces a link, whose file the user can modify.
+        if new.link is not None and not self._has_many_names(blob, references):
+            return False  # A new link takes over, because no other name depends on the blob.
         try:
             self.load_tree(blob.blob_id)
             with closing(self.open(blob.blob_id)) as file:
@@ -563,19 +564,10 @@ class Store:
             stack.callback(staging.discard)
             if self.catalog.get_blob(old.blob_id).location != old.location:
                 return
-            segments, extra_bytes = [], old.base_size - old.disk_bytes
-            for item in old.segments:
-                is_shared = self.catalog.is_shared(item)
-                is_durable = is_shared or old.blob_id not in self.unsynced
-                is_durable = is_durable and not self.files.is_detached(item.file_number)
-                if is_durable and self.segments.can_keep(item, old, tree):
-                    segments.append(self.segments.stamp(item))
-                else:
-                    segments.append(replace(item, file_number=0, stamp=None))
-                    extra_bytes += item.disk_bytes if is_shared else 0
+            segments, extra_bytes = self._plan_rewrite(old, tree)
             if extra_bytes > 0:
                 staging.reserve(extra_bytes)
-            pieces = PieceSet.full(info.piece_count) if old.state == "suspect" else old.have
+            pieces = _get_claimed_pieces(old)
             have = PieceSet.empty(info.piece_count)
             with (
                 closing(staging.create(info.size, segments)) as copy,
@@ -606,6 +598,23 @@ class Store:
                 staging.mark_committed(blob)
                 self._retired.append(current)
                 self.unsynced.pop(blob.blob_id, None)
+
+    def _plan_rewrite(self, old: Blob, tree: DigestTree) -> tuple[list[Segment], int]:
+        """Return the segments of a rewritten blob, and the extra space that it needs.
+
+        A segment that has to move has no file number yet.
+        """
+        segments, extra_bytes = [], old.base_size - old.disk_bytes
+        for item in old.segments:
+            is_shared = self.catalog.is_shared(item)
+            is_synced = is_shared or old.blob_id not in self.unsynced
+            is_durable = is_synced and not self.files.is_detached(item.file_number)
+            if is_durable and self.segments.can_keep(item, old, tree):
+                segments.append(self.segments.stamp(item))
+            else:
+                segments.append(replace(item, file_number=0, stamp=None))
+                extra_bytes += item.disk_bytes if is_shared else 0
+        return segments, extra_bytes
 
     def _update_blob(self, seen: Blob, durability: Durability, **changes: object) -> None:
         """Change a row, unless its blob has moved or changed state since `seen` was read."""
@@ -666,13 +675,12 @@ class Store:
         # Our copy includes the small files of a directory, so they must not be most of it.
         small_bytes = blob.base_size if blob.segments else 0
         min_bytes = max(MIN_DETACHED_LEAVES * blob.info.leaf_size, small_bytes)
-        if (
-            stat is None
-            or stat.device != device
-            or sum(item.allocated_bytes for item in stats) < min_bytes
-            or 2 * blob.size > self.quota.measure_free_bytes() - self.quota.measure_min_free_bytes()
-            or self.files.supports_reflinks(blob)
-        ):
+        if stat is None or stat.device != device:
+            return
+        if sum(item.allocated_bytes for item in stats) < min_bytes:
+            return
+        spare_bytes = self.quota.measure_free_bytes() - self.quota.measure_min_free_bytes()
+        if spare_bytes < 2 * blob.size or self.files.supports_reflinks(blob):
             return
         for item in files:
             self.files.detach(item.file_number)
@@ -739,43 +747,52 @@ class Store:
         """
         with self.protect(blob_id):
             blob = self.catalog.get_blob(blob_id)
-            is_suspect = blob.state == "suspect"
-            pieces = PieceSet.full(blob.info.piece_count) if is_suspect else blob.have
+            pieces = _get_claimed_pieces(blob)
             before = self.files.stat(blob)
             segments = self._restamp_segments(blob)
             corrupt = self._find_corrupt_pieces(blob, pieces, before)
             stat = self.files.stat(blob)
-            link = None if blob.link is None or stat is None else LinkStamp.from_stat(stat)
-            has_changed = link is not None and link != (before and LinkStamp.from_stat(before))
+            link, has_changed = None, False
+            if blob.link is not None and stat is not None:
+                link = LinkStamp.from_stat(stat)
+                has_changed = before is None or link != LinkStamp.from_stat(before)
             if has_changed or segments != self._restamp_segments(blob):
                 raise IntegrityError("a file that is linked into the cache is being modified")
             changes: dict[str, object] = {"verified_at": self._wall_time(), "segments": segments}
             if blob.link is not None:  # Otherwise, `prepare_link` may have set it by now.
                 changes["link"] = link
-            has_right_size = (
-                stat is not None
-                and stat.size == blob.base_size
-                and all(map(self.segments.has_right_size, segments))
-            )
+            has_right_size = stat is not None and stat.size == blob.base_size
+            has_right_size = has_right_size and all(map(self.segments.has_right_size, segments))
             is_intact = not corrupt and pieces.complete and blob.state != "partial"
-            # A suspect blob may have been a download, whose pieces are only in the page cache.
-            is_synced = not is_suspect or self._try_sync(blob)
-            if is_intact and has_right_size:
-                if is_suspect:
-                    changes |= {"state": "complete" if is_synced else "written"}
-                    changes |= {"checkpoint": b"", "has_lost_pieces": False}
-                    if not is_synced:
-                        self.unsynced[blob_id] = None
-            elif corrupt or blob.state != "partial":
-                durable = pieces if is_suspect and is_synced else blob.durable
-                changes |= {"state": "partial"}
-                changes["checkpoint"] = durable.without_pieces(corrupt).to_bytes()
-                changes["has_lost_pieces"] = blob.has_lost_pieces or bool(corrupt)
+            changes |= self._settle_state(blob, corrupt, is_sound=is_intact and has_right_size)
             self._update_blob(blob, "best_effort" if "state" in changes else "lazy", **changes)
             if is_intact and not has_right_size:  # Something was appended to the file.
                 with suppress(IntegrityError, NoSpace, OSError):
                     self._rewrite(self.catalog.get_blob(blob_id), self.load_tree(blob_id))
         return corrupt
+
+    def _settle_state(
+        self, blob: Blob, corrupt: tuple[int, ...], *, is_sound: bool
+    ) -> dict[str, object]:
+        """Sync a verified blob if it was suspect, and return the changes to its row."""
+        is_suspect = blob.state == "suspect"
+        # A suspect blob may have been a download, whose pieces are only in the page cache.
+        is_synced = is_suspect and self._try_sync(blob)
+        if is_sound:
+            if not is_suspect:
+                return {}
+            if not is_synced:
+                self.unsynced[blob.blob_id] = None
+            state = "complete" if is_synced else "written"
+            return {"state": state, "checkpoint": b"", "has_lost_pieces": False}
+        if blob.state == "partial" and not corrupt:
+            return {}
+        durable = _get_claimed_pieces(blob) if is_synced else blob.durable
+        return {
+            "state": "partial",
+            "checkpoint": durable.without_pieces(corrupt).to_bytes(),
+            "has_lost_pieces": blob.has_lost_pieces or bool(corrupt),
+        }
 
     def _restamp_segments(self, blob: Blob) -> tuple[Segment, ...]:
         """Return a blob's segments with new stamps, except those that a download is writing to."""
@@ -970,3 +987,8 @@ def _log_removal(reference: Reference, reason: RemovalReason) -> None:
         "digest": manifest.digest,
     }
     _audit_log.info("remove", extra={"fields": fields})
+
+
+def _get_claimed_pieces(blob: Blob) -> PieceSet:
+    """Return the pieces that are worth hashing. A suspect blob may have any of them."""
+    return PieceSet.full(blob.info.piece_count) if blob.state == "suspect" else blob.have
