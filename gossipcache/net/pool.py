@@ -53,7 +53,7 @@ from gossipcache.protocol.messages.rpc import (
     ReverseUploadNotification,
 )
 from gossipcache.protocol.signing import Identity
-from gossipcache.system.concurrency import log_failure, run_and_log_errors
+from gossipcache.system.concurrency import BackgroundTasks, log_failure, run_and_log_errors
 from gossipcache.system.env import BoundPort, ByteStream, Env
 from gossipcache.system.metrics import Metrics
 from gossipcache.system.rate_limit import PerSourceRateLimiter
@@ -137,7 +137,7 @@ class ConnectionManager:
         )
         self._handlers = HandlerRegistry()
         self._channel_handler: ChannelHandler | None = None
-        self._nursery: trio.Nursery | None = None
+        self._background = BackgroundTasks(metrics)
         self._rpc_by_node: dict[NodeId, list[RpcConnection]] = {}
         self._rpc_by_address: dict[Address, RpcConnection] = {}
         self._pending_dials: dict[tuple[NodeId | None, tuple[Address, ...]], _PendingDial] = {}
@@ -170,15 +170,12 @@ class ConnectionManager:
         Raises `GossipcacheError` if the listening socket fails. This is fatal because other members
         would declare the node dead.
         """
-        async with trio.open_nursery() as self._nursery:
-            try:
-                task_status.started()
-                if port is None:
-                    await trio.sleep_forever()
-                else:
-                    await self._accept_loop(port, self._nursery)
-            finally:
-                self._nursery = None
+        async with self._background.open() as nursery:
+            task_status.started()
+            if port is None:
+                await trio.sleep_forever()
+            else:
+                await self._accept_loop(port, nursery)
 
     async def request(
         self, node: NodeId, message: Message, response_type: type[R], timeout_s: float
@@ -303,9 +300,9 @@ class ConnectionManager:
     # Outbound connections
 
     def _require_nursery(self) -> trio.Nursery:
-        if self._nursery is None:
+        if self._background.nursery is None:
             raise NodeUnreachable("networking is not running on this node")
-        return self._nursery
+        return self._background.nursery
 
     def _require_addresses(self, node: NodeId) -> tuple[Address, ...]:
         addresses = self.members.list_addresses(node)

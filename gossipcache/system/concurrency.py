@@ -12,8 +12,8 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
+from contextlib import asynccontextmanager, contextmanager
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
@@ -185,25 +185,32 @@ class BackgroundTasks:
 
     def __init__(self, metrics: Metrics) -> None:
         self._metrics = metrics
-        self._nursery: trio.Nursery | None = None
+        self.nursery: trio.Nursery | None = None
+        """The nursery, for as long as it accepts work."""
+
+    @asynccontextmanager
+    async def open(self) -> AsyncIterator[trio.Nursery]:
+        """Accept work during the block."""
+        async with trio.open_nursery() as self.nursery:
+            try:
+                yield self.nursery
+            finally:
+                # Trio closes the nursery before the block exits, and other tasks run in between.
+                self.nursery = None
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Accept work until cancelled."""
-        async with trio.open_nursery() as self._nursery:
-            try:
-                task_status.started()
-                await trio.sleep_forever()
-            finally:
-                # Trio closes the nursery before the block exits, and other tasks run in between.
-                self._nursery = None
+        async with self.open():
+            task_status.started()
+            await trio.sleep_forever()
 
     def start_soon(
         self, description: str, work: Callable[..., Awaitable[object]], *args: object
     ) -> None:
-        """Start `work(*args)`, or raise `Interrupted` if `run` is not running."""
-        if self._nursery is None:
+        """Start `work(*args)`, or raise `Interrupted` if no work is accepted."""
+        if self.nursery is None:
             raise Interrupted("the node is not running")
-        self._nursery.start_soon(run_and_log_errors, self._metrics, description, work, *args)
+        self.nursery.start_soon(run_and_log_errors, self._metrics, description, work, *args)
 
 
 class Future(Generic[T]):

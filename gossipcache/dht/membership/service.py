@@ -60,7 +60,11 @@ from gossipcache.protocol.messages.membership import (
 )
 from gossipcache.protocol.messages.rpc import REFUSAL_MESSAGE_PREFIX
 from gossipcache.protocol.signing import Identity, PublicKey, Signed
-from gossipcache.system.concurrency import log_errors, run_and_log_errors, supervise
+from gossipcache.system.concurrency import (
+    BackgroundTasks,
+    log_errors,
+    supervise,
+)
 from gossipcache.system.env import DatagramRefused, DatagramSocket, Env
 from gossipcache.system.metrics import Metrics
 from gossipcache.system.rate_limit import PerSourceRateLimiter
@@ -199,7 +203,7 @@ class MembershipService:
         self._rpc = rpc
         self._metrics = metrics
         self._core: SwimCore | None = None
-        self._nursery: trio.Nursery | None = None
+        self._background = BackgroundTasks(metrics)
         self._transport = DatagramTransport(security, metrics)
         self._timer_scope = trio.CancelScope()
         """The scope in which the timer loop sleeps. Changing its deadline reschedules the loop."""
@@ -282,9 +286,8 @@ class MembershipService:
         self._timer_deadline = _get_next_deadline(core)
         self._on_member_changed(core.me)
         self._push_pull.start(core, seeds, saved_members)
-        async with trio.open_nursery() as nursery:
+        async with self._background.open() as nursery:
             try:
-                self._nursery = nursery
                 timer_loop = partial(self._timer_loop, core)
                 nursery.start_soon(supervise, self._metrics, "membership timer loop", timer_loop)
                 if datagrams is not None:
@@ -294,7 +297,7 @@ class MembershipService:
                 task_status.started()
                 await trio.sleep_forever()
             finally:
-                self._nursery = self._transport.datagrams = None
+                self._transport.datagrams = None
 
     def mark_active(self) -> None:
         """Announce that this node is ready, which puts a scheduler on the ring."""
@@ -359,7 +362,7 @@ class MembershipService:
         """Announce a graceful leave, and wait up to `LEAVE_TIMEOUT_S` for it to propagate."""
         self._set_phase("left")
         core = self._core
-        if self._nursery is None or core is None or core.is_own_record_disseminated:
+        if self._background.nursery is None or core is None or core.is_own_record_disseminated:
             return
         with trio.move_on_after(LEAVE_TIMEOUT_S):
             while not core.is_own_record_disseminated:  # noqa: ASYNC110
@@ -573,10 +576,8 @@ class MembershipService:
     def _start_background_task(
         self, async_fn: Callable[..., Awaitable[None]], *args: object
     ) -> None:
-        if self._nursery is not None:
-            self._nursery.start_soon(
-                run_and_log_errors, self._metrics, "membership request", async_fn, *args
-            )
+        if self._background.nursery is not None:
+            self._background.start_soon("membership request", async_fn, *args)
 
     def _on_member_changed(self, member: Member) -> None:
         if member.is_on_ring != (member.node_id in self._ring_members):
