@@ -15,7 +15,9 @@ from gossipcache.errors import GossipcacheError
 from gossipcache.gateway.auth import Token
 from gossipcache.gateway.frontend import Frontend, FrontendContext
 from gossipcache.gateway.mirror.origin import run_clients
-from gossipcache.gateway.s3.buckets import BucketHandlers
+from gossipcache.gateway.paths import PathResolver
+from gossipcache.gateway.s3.bodies import BodyReader
+from gossipcache.gateway.s3.buckets import BucketHandlers, BucketStore
 from gossipcache.gateway.s3.mirror import BucketMirror
 from gossipcache.gateway.s3.operations import (
     Resource,
@@ -56,8 +58,12 @@ class S3Frontend(Frontend):
         origins = context.config.s3_origins
         mirrors = (BucketMirror(context, origin) for origin in origins)
         self._mirrors = {mirror.bucket: mirror for mirror in mirrors}
-        buckets, reads = BucketHandlers(context), ReadHandlers(context)
-        uploads, writes = UploadHandlers(context), WriteHandlers(context)
+        objects, paths = context.objects, PathResolver(context)
+        store, bodies = BucketStore(objects, paths), BodyReader(context.env, objects)
+        buckets = BucketHandlers(objects, paths, store, bodies, mirrored=self._mirrors.keys())
+        reads = ReadHandlers(objects, paths)
+        uploads = UploadHandlers(context.env, context.clock, objects, paths, bodies)
+        writes = WriteHandlers(context.clock, objects, paths, store, bodies)
         self._handlers: dict[str, Callable[[S3Request], Awaitable[None]]] = {
             "AbortMultipartUpload": uploads.abort_upload,
             "CompleteMultipartUpload": uploads.complete_upload,

@@ -6,12 +6,13 @@ import hashlib
 import re
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import aclosing
+from dataclasses import dataclass
 from functools import partial
 
 from msgspec.structs import replace
 
-from gossipcache.gateway.frontend import FrontendContext
 from gossipcache.gateway.hashing import update_hash
+from gossipcache.gateway.objects import ObjectStore
 from gossipcache.gateway.s3.checksums import ChecksumVerifier
 from gossipcache.gateway.s3.chunked import AwsChunkedDecoder
 from gossipcache.gateway.s3.documents import parse_records
@@ -20,18 +21,19 @@ from gossipcache.gateway.s3.operations import S3Error
 from gossipcache.gateway.s3.request import S3Request
 from gossipcache.model.ids import is_hex_digest
 from gossipcache.requests import MAX_BATCHED_FILE_BYTES, ImportRequest, TaskQuery
+from gossipcache.system.env import Env
 from gossipcache.system.filesystem import Buffer
 
 MAX_XML_BYTES = 4 * 2**20
 _CONTENT_MD5_PATTERN = re.compile(r"[A-Za-z0-9+/]{22}==")
 
 
+@dataclass
 class BodyReader:
     """Reads request bodies and other streams, and hashes them in worker threads."""
 
-    def __init__(self, context: FrontendContext) -> None:
-        self._env = context.env
-        self._objects = context.objects
+    env: Env
+    objects: ObjectStore
 
     async def store_body(
         self, request: S3Request, target: ImportRequest, algorithm: str | None
@@ -49,11 +51,11 @@ class BodyReader:
             "expect" in headers
             and int(headers.get("content-length", 0)) > MAX_BATCHED_FILE_BYTES
             and is_hex_digest(payload_hash)
-            and await self._objects.find_verified(digest)
+            and await self.objects.find_verified(digest)
         ):
             async with (
-                self._objects.open(TaskQuery(digest)) as reader,
-                self._objects.stream(reader, 0, reader.size) as chunks,
+                self.objects.open(TaskQuery(digest)) as reader,
+                self.objects.stream(reader, 0, reader.size) as chunks,
             ):
                 etag = await self.store_stream(target, chunks, checksums)
         else:
@@ -78,7 +80,7 @@ class BodyReader:
 
         async def hash_chunks() -> AsyncGenerator[Buffer, None]:
             async for chunk in chunks:
-                await update_hash(self._env, md5.update, chunk)
+                await update_hash(self.env, md5.update, chunk)
                 yield chunk
 
         def add_digests(target: ImportRequest) -> ImportRequest:
@@ -86,7 +88,7 @@ class BodyReader:
             return replace(target, metadata=(*target.metadata, ("etag", md5.hexdigest()), *stored))
 
         async with aclosing(hash_chunks()) as hashed:
-            await self._objects.put(target, hashed, add_digests)
+            await self.objects.put(target, hashed, add_digests)
         return f'"{md5.hexdigest()}"'
 
     async def verify_chunks(
@@ -95,7 +97,7 @@ class BodyReader:
         """Yield `chunks`, and then raise `IntegrityError` unless they match `checksums`."""
         async for chunk in chunks:
             if not checksums.is_empty:
-                await update_hash(self._env, checksums.update, chunk)
+                await update_hash(self.env, checksums.update, chunk)
             yield chunk
         checksums.verify({})
 
@@ -108,9 +110,9 @@ class BodyReader:
             async for part in parts:
                 data = part
                 if decoder is not None:
-                    data = await self._env.workers.run(partial(decoder.decode, part))
+                    data = await self.env.workers.run(partial(decoder.decode, part))
                 if not checksums.is_empty:
-                    await update_hash(self._env, checksums.update, data)
+                    await update_hash(self.env, checksums.update, data)
                 size += len(data)
                 yield data  # noqa: ASYNC119 (no cancel scope)
         checksums.verify({} if decoder is None else decoder.finish())
@@ -131,7 +133,7 @@ class BodyReader:
 
     async def parse_xml(self, data: bytes, *names: str) -> list[list[dict[str, str]]]:
         """Parse an XML body, and return the matching elements for each given name."""
-        return await self._env.workers.run(partial(parse_records, data, *names))
+        return await self.env.workers.run(partial(parse_records, data, *names))
 
 
 def _create_verifier(request: S3Request, algorithm: str | None = None) -> ChecksumVerifier:

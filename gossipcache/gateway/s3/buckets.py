@@ -7,12 +7,13 @@ creating buckets. For the same reason, a client may write to a bucket that was n
 from __future__ import annotations
 
 import re
+from collections.abc import Collection
 from contextlib import suppress
+from dataclasses import dataclass
 
 from gossipcache.errors import NoSpace, NotPermitted, PreconditionFailed
 from gossipcache.gateway.auth import current_token
-from gossipcache.gateway.frontend import FrontendContext
-from gossipcache.gateway.objects import BUCKET_MARKER_PREFIX
+from gossipcache.gateway.objects import BUCKET_MARKER_PREFIX, ObjectStore
 from gossipcache.gateway.paths import PathInfo, PathResolver
 from gossipcache.gateway.s3.bodies import BodyReader
 from gossipcache.gateway.s3.documents import (
@@ -40,12 +41,12 @@ _NOT_A_HOST_NAME_PATTERN = re.compile(r"\.[.-]|-\.|^([0-9]+\.){3}[0-9]+$")
 """Only CreateBucket refuses these names, so that what other interfaces store stays visible."""
 
 
+@dataclass
 class BucketStore:
     """The markers of buckets."""
 
-    def __init__(self, context: FrontendContext) -> None:
-        self._objects = context.objects
-        self._paths = PathResolver(context)
+    objects: ObjectStore
+    paths: PathResolver
 
     async def create(self, bucket: str) -> None:
         """Create a bucket unless it has a marker."""
@@ -54,16 +55,16 @@ class BucketStore:
 
     async def delete(self, bucket: str) -> None:
         """Delete an empty bucket and its multipart uploads."""
-        if await self._paths.has_entries(f"{bucket}/"):
+        if await self.paths.has_entries(f"{bucket}/"):
             raise S3Error(409, "BucketNotEmpty", f"bucket {bucket} is not empty")
         marker = TaskQuery(_build_marker_cid(bucket))
-        if not await self._objects.delete(DeleteRequest(marker)) and not _is_confined_to(bucket):
+        if not await self.objects.delete(DeleteRequest(marker)) and not _is_confined_to(bucket):
             raise _make_no_such_bucket_error(bucket)
-        await delete_uploads(self._objects, f"{bucket}/")
+        await delete_uploads(self.objects, f"{bucket}/")
 
     async def check_exists(self, bucket: str) -> None:
         """Raise `S3Error` unless the bucket has a marker or an object."""
-        if not await self._has_marker(bucket) and not await self._paths.has_entries(f"{bucket}/"):
+        if not await self._has_marker(bucket) and not await self.paths.has_entries(f"{bucket}/"):
             raise _make_no_such_bucket_error(bucket)
 
     async def retain(self, bucket: str) -> None:
@@ -73,7 +74,7 @@ class BucketStore:
         """
         if await self._has_marker(bucket):
             return
-        if await self._paths.has_entries(f"{bucket}/"):
+        if await self.paths.has_entries(f"{bucket}/"):
             # A node whose store is full must still be able to delete objects. So must one
             # that may write only a part of the bucket.
             with suppress(NoSpace, NotPermitted):
@@ -81,24 +82,24 @@ class BucketStore:
 
     async def _has_marker(self, bucket: str) -> bool:
         marker = TaskQuery(_build_marker_cid(bucket))
-        return _is_confined_to(bucket) or await self._objects.find(marker) is not None
+        return _is_confined_to(bucket) or await self.objects.find(marker) is not None
 
     async def _put_marker(self, bucket: str) -> None:
         marker = ImportRequest(None, _build_marker_cid(bucket), if_digest="none")
         with suppress(PreconditionFailed):  # A concurrent request has created it.
-            await self._objects.put(marker, b"")
+            await self.objects.put(marker, b"")
 
 
+@dataclass
 class BucketHandlers:
     """The handlers of the operations on buckets."""
 
-    def __init__(self, context: FrontendContext) -> None:
-        self._objects = context.objects
-        self._paths = PathResolver(context)
-        self._buckets = BucketStore(context)
-        self._bodies = BodyReader(context)
-        origins = context.config.s3_origins
-        self._mirrored = [origin.rpartition("/")[2] for origin in origins]
+    objects: ObjectStore
+    paths: PathResolver
+    buckets: BucketStore
+    bodies: BodyReader
+    mirrored: Collection[str]
+    """The names of the mirrored buckets."""
 
     async def create_bucket(self, request: S3Request) -> None:
         if _NOT_A_HOST_NAME_PATTERN.search(request.bucket):
@@ -106,20 +107,20 @@ class BucketHandlers:
             raise S3Error(
                 400, "InvalidBucketName", f"invalid bucket name: {request.bucket!r}", hint
             )
-        await self._bodies.read_body(request)
-        await self._buckets.create(request.bucket)
+        await self.bodies.read_body(request)
+        await self.buckets.create(request.bucket)
         await request.exchange.respond(200, b"", [("location", f"/{request.bucket}")])
 
     async def delete_bucket(self, request: S3Request) -> None:
-        await self._buckets.delete(request.bucket)
+        await self.buckets.delete(request.bucket)
         await request.exchange.respond(204, b"", [])
 
     async def head_bucket(self, request: S3Request) -> None:
-        await self._buckets.check_exists(request.bucket)
+        await self.buckets.check_exists(request.bucket)
         await request.exchange.respond(200, b"", [])
 
     async def get_location(self, request: S3Request) -> None:
-        await self._buckets.check_exists(request.bucket)
+        await self.buckets.check_exists(request.bucket)
         await send_document(request.exchange, "LocationConstraint")
 
     async def get_versioning(self, request: S3Request) -> None:
@@ -134,14 +135,14 @@ class BucketHandlers:
         limit = parse_page_size(request.query, "max-buckets", MAX_BUCKETS_PER_PAGE)
         buckets = {
             entry.path.removesuffix("/"): entry
-            async for entry in self._paths.iter_entries("", delimiter="/")
+            async for entry in self.paths.iter_entries("", delimiter="/")
             if entry.is_directory
         }
-        async for task in self._objects.iter_tasks(BUCKET_MARKER_PREFIX):
+        async for task in self.objects.iter_tasks(BUCKET_MARKER_PREFIX):
             name = task.cid.removeprefix(BUCKET_MARKER_PREFIX).removesuffix("/")
             buckets[name] = PathInfo.from_task(task)
         granted = current_token.get().prefix
-        for name in self._mirrored:
+        for name in self.mirrored:
             if _is_confined_to(name) or f"{name}/".startswith(granted):
                 buckets[name] = PathInfo(f"{name}/", created_at=0)
         names = sorted(
@@ -175,13 +176,13 @@ class BucketHandlers:
         start = decode_continuation_token(token) if token else after
         limit, encode = parse_page_size(query, "max-keys"), get_key_encoder(query)
         entries, is_truncated = await read_page(
-            self._paths.iter_entries(
+            self.paths.iter_entries(
                 base + prefix, after=base + start if start else "", delimiter=delimiter
             ),
             limit,
         )
         if not entries:
-            await self._buckets.check_exists(request.bucket)
+            await self.buckets.check_exists(request.bucket)
         last = entries[-1].path.removeprefix(base) if is_truncated else None
         fields = format_fields(
             Name=request.bucket,

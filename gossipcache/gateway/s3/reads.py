@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import dataclass
 from functools import partial
 
 from gossipcache.errors import PreconditionFailed, UsageError
-from gossipcache.gateway.frontend import FrontendContext
-from gossipcache.gateway.objects import SANDBOX_HEADER
+from gossipcache.gateway.objects import SANDBOX_HEADER, ObjectStore
 from gossipcache.gateway.paths import PathInfo, PathResolver, is_modified_since, matches_etag
 from gossipcache.gateway.s3.checksums import Checksum
 from gossipcache.gateway.s3.documents import format_element, format_fields
@@ -30,34 +30,34 @@ _NOT_MODIFIED_HEADERS = ("cache-control", "expires", "last-modified")
 """The headers that a 304 response repeats, besides the ETag (RFC 9110, section 15.4.5)."""
 
 
+@dataclass
 class ReadHandlers:
     """The handlers of the operations that read an object."""
 
-    def __init__(self, context: FrontendContext) -> None:
-        self._objects = context.objects
-        self._paths = PathResolver(context)
+    objects: ObjectStore
+    paths: PathResolver
 
     async def get_object(self, request: S3Request) -> None:
         """Handle GetObject and HeadObject."""
         exchange = request.exchange
-        async with self._paths.open_for_request(exchange.request, request.path) as (info, reader):
+        async with self.paths.open_for_request(exchange.request, request.path) as (info, reader):
             if not evaluate_read_conditions(request.headers, info):
                 await send_not_modified(request, info)
                 return
             byte_range, content_headers = select_content(request, info)
             headers = [SANDBOX_HEADER, *build_object_headers(request.query, info), *content_headers]
-            open_range = None if reader is None else partial(self._objects.stream, reader)
+            open_range = None if reader is None else partial(self.objects.stream, reader)
             await send_range(exchange, info.size, info.etag, headers, open_range, byte_range)
 
     async def get_tagging(self, request: S3Request) -> None:
-        await self._paths.stat(request.path)
+        await self.paths.stat(request.path)
         await send_document(request.exchange, "Tagging", format_element("TagSet"))
 
     async def get_attributes(self, request: S3Request) -> None:
         wanted = request.headers.get("x-amz-object-attributes", "").replace(" ", "").split(",")
         if wanted == [""]:
             raise UsageError("the request names no attributes", "set x-amz-object-attributes")
-        info = await self._paths.stat(request.path)
+        info = await self.paths.stat(request.path)
         if not evaluate_read_conditions(request.headers, info):
             await send_not_modified(request, info)
             return

@@ -5,12 +5,13 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping, Sequence
 from contextlib import aclosing, suppress
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
 from msgspec import structs
 
+from gossipcache.dht.records.clock import ClusterClock
 from gossipcache.errors import GossipcacheError, IntegrityError, UsageError
-from gossipcache.gateway.frontend import FrontendContext
+from gossipcache.gateway.objects import ObjectStore
 from gossipcache.gateway.paths import PathResolver
 from gossipcache.gateway.s3.bodies import BodyReader
 from gossipcache.gateway.s3.checksums import (
@@ -63,22 +64,23 @@ from gossipcache.gateway.s3.writes import (
 from gossipcache.httpd.ranges import parse_range
 from gossipcache.protocol.manifest import Manifest
 from gossipcache.requests import ImportRequest
+from gossipcache.system.env import Env
 
 _COPY_RANGE_PATTERN = re.compile(r"bytes=[0-9]+-[0-9]+")
 
 
+@dataclass
 class UploadHandlers:
     """The handlers of the operations on multipart uploads."""
 
-    def __init__(self, context: FrontendContext) -> None:
-        self._env = context.env
-        self._clock = context.clock
-        self._objects = context.objects
-        self._paths = PathResolver(context)
-        self._bodies = BodyReader(context)
+    env: Env
+    clock: ClusterClock
+    objects: ObjectStore
+    paths: PathResolver
+    bodies: BodyReader
 
     def _get_upload(self, request: S3Request) -> MultipartUpload:
-        return MultipartUpload(self._objects, request.path, request.query["uploadId"])
+        return MultipartUpload(self.objects, request.path, request.query["uploadId"])
 
     async def create_upload(self, request: S3Request) -> None:
         metadata, algorithm = extract_metadata(request.headers), request.checksum_algorithm
@@ -87,8 +89,8 @@ class UploadHandlers:
         if algorithm is not None and checksum_type is None:
             checksum_type = "FULL_OBJECT" if algorithm == "CRC64NVME" else "COMPOSITE"
         options = UploadOptions(metadata, algorithm, checksum_type)
-        upload_id = self._env.entropy(16).hex()
-        await MultipartUpload(self._objects, request.path, upload_id).create(options)
+        upload_id = self.env.entropy(16).hex()
+        await MultipartUpload(self.objects, request.path, upload_id).create(options)
         request.exchange.response_headers.update(options.checksum_headers)
         fields = format_fields(Bucket=request.bucket, Key=request.key, UploadId=upload_id)
         await send_document(request.exchange, "InitiateMultipartUploadResult", fields)
@@ -97,7 +99,7 @@ class UploadHandlers:
         upload = self._get_upload(request)
         options = await upload.read_options()
         part = upload.build_part_request(request.query["partNumber"])
-        await self._bodies.store_body(request, part, options.checksum_algorithm)
+        await self.bodies.store_body(request, part, options.checksum_algorithm)
 
     async def copy_part(self, request: S3Request) -> None:
         upload, headers = self._get_upload(request), request.headers
@@ -105,12 +107,12 @@ class UploadHandlers:
         part = upload.build_part_request(request.query["partNumber"])
 
         async def copy() -> str:
-            async with self._paths.open(parse_copy_source(headers)) as (source, reader):
+            async with self.paths.open(parse_copy_source(headers)) as (source, reader):
                 check_copy_conditions(headers, source)
                 start, stop = _parse_copy_range(headers.get("x-amz-copy-source-range"), source.size)
-                async with self._objects.stream(reader, start, stop) as chunks:
-                    etag = await self._bodies.store_stream(part, chunks, checksums)
-            now = format_timestamp(self._clock.now())
+                async with self.objects.stream(reader, start, stop) as chunks:
+                    etag = await self.bodies.store_stream(part, chunks, checksums)
+            now = format_timestamp(self.clock.now())
             fields = format_fields(LastModified=now, ETag=etag)
             return fields + _format_part_checksums(checksums.get_checksums())
 
@@ -128,8 +130,8 @@ class UploadHandlers:
         headers = {
             name: text for name, text in request.headers.items() if name not in CHECKSUM_HEADERS
         }
-        body = await self._bodies.read_body(replace(request, headers=headers))
-        (records,) = await self._bodies.parse_xml(body, "Part")
+        body = await self.bodies.read_body(replace(request, headers=headers))
+        (records,) = await self.bodies.parse_xml(body, "Part")
 
         async def complete() -> str:
             try:
@@ -162,7 +164,7 @@ class UploadHandlers:
             known, verifier = [], ChecksumVerifier(expected, algorithm)
         check_space_for_checksums(options.metadata, known or verifier.get_checksums())
         etag = compute_multipart_etag(records)
-        target = await build_put_request(self._paths, request, (*options.metadata, ("etag", etag)))
+        target = await build_put_request(self.paths, request, (*options.metadata, ("etag", etag)))
 
         def describe_content(target: ImportRequest) -> ImportRequest:
             entries = [checksum.header for checksum in known or verifier.get_checksums()]
@@ -174,9 +176,9 @@ class UploadHandlers:
 
         async with (
             upload.iter_content(parts) as chunks,
-            aclosing(self._bodies.verify_chunks(chunks, verifier)) as verified,
+            aclosing(self.bodies.verify_chunks(chunks, verifier)) as verified,
         ):
-            await self._objects.put(target, verified, describe_content)
+            await self.objects.put(target, verified, describe_content)
         # The object exists, so the request has succeeded. The upload expires in any case.
         with suppress(GossipcacheError):
             await upload.delete()
@@ -186,7 +188,7 @@ class UploadHandlers:
         self, request: S3Request, upload: MultipartUpload, records: Sequence[Mapping[str, str]]
     ) -> tuple[str, Checksum | None]:
         """Return the result of an earlier, identical request, whose response may have been lost."""
-        info = await self._paths.find(upload.path)
+        info = await self.paths.find(upload.path)
         if info is None or info.metadata.get(UPLOAD_ID_KEY) != upload.upload_id:
             raise NoSuchUpload
         etag = compute_multipart_etag(records)
@@ -234,7 +236,7 @@ class UploadHandlers:
         limit, encode = parse_page_size(query, "max-uploads"), get_key_encoder(query)
         after = (base + key_marker, id_marker) if key_marker else None
         uploads, is_truncated = await read_page(
-            iter_uploads(self._objects, base + prefix, after, delimiter), limit
+            iter_uploads(self.objects, base + prefix, after, delimiter), limit
         )
         rows, key, upload_id = [], "", ""
         for upload_id, info in uploads:

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import partial
 
 from msgspec.structs import replace
 
+from gossipcache.dht.records.clock import ClusterClock
 from gossipcache.errors import GossipcacheError, PreconditionFailed, TaskNotFound, UsageError
-from gossipcache.gateway.frontend import FrontendContext
+from gossipcache.gateway.objects import ObjectStore
 from gossipcache.gateway.paths import PathInfo, PathResolver
 from gossipcache.gateway.s3.bodies import BodyReader
 from gossipcache.gateway.s3.buckets import BucketStore
@@ -33,20 +35,20 @@ from gossipcache.system.concurrency import for_each_concurrent
 MAX_CONCURRENT_DELETES = 32
 
 
+@dataclass
 class WriteHandlers:
     """The handlers of the operations that change an object in one request."""
 
-    def __init__(self, context: FrontendContext) -> None:
-        self._clock = context.clock
-        self._objects = context.objects
-        self._paths = PathResolver(context)
-        self._buckets = BucketStore(context)
-        self._bodies = BodyReader(context)
+    clock: ClusterClock
+    objects: ObjectStore
+    paths: PathResolver
+    buckets: BucketStore
+    bodies: BodyReader
 
     async def put_object(self, request: S3Request) -> None:
         metadata = extract_metadata(request.headers)
-        target = await build_put_request(self._paths, request, metadata)
-        await self._bodies.store_body(request, target, request.checksum_algorithm)
+        target = await build_put_request(self.paths, request, metadata)
+        await self.bodies.store_body(request, target, request.checksum_algorithm)
 
     async def copy_object(self, request: S3Request) -> None:
         await send_slow_document(request.exchange, "CopyObjectResult", partial(self._copy, request))
@@ -54,7 +56,7 @@ class WriteHandlers:
     async def _copy(self, request: S3Request) -> str:
         headers, algorithm = request.headers, request.checksum_algorithm
         source_path = parse_copy_source(headers)
-        source = await self._paths.stat(source_path)
+        source = await self.paths.stat(source_path)
         check_copy_conditions(headers, source)
         is_replacing = headers.get("x-amz-metadata-directive") == "REPLACE"
         is_changing = is_replacing or algorithm or "x-amz-storage-class" in headers
@@ -64,7 +66,7 @@ class WriteHandlers:
                 "set x-amz-metadata-directive to REPLACE",
             )
         metadata = extract_metadata(headers if is_replacing else source.metadata)
-        target = await build_put_request(self._paths, request, metadata)
+        target = await build_put_request(self.paths, request, metadata)
         checksum = find_object_checksum(source)
         if source.signed is not None and algorithm in (None, checksum and checksum.algorithm):
             check_space_for_checksums(metadata, [checksum] if checksum else [])
@@ -79,11 +81,11 @@ class WriteHandlers:
                 if_version=target.if_version,
             )
             with suppress(TaskNotFound):
-                await self._objects.copy(copy)
+                await self.objects.copy(copy)
                 return self._format_copy_result(source.etag, checksum)
         # The copy needs another checksum, or the source is a file inside a directory, or it was
         # replaced twice since we looked it up.
-        async with self._paths.open(source_path) as (source, reader):
+        async with self.paths.open(source_path) as (source, reader):
             check_copy_conditions(headers, source)
             if not is_replacing:
                 target = replace(target, metadata=extract_metadata(source.metadata))
@@ -91,22 +93,22 @@ class WriteHandlers:
             if algorithm is None and checksum:
                 algorithm = checksum.algorithm
             checksums = ChecksumVerifier({}, algorithm)
-            async with self._objects.stream(reader, 0, source.size) as chunks:
-                etag = await self._bodies.store_stream(target, chunks, checksums)
+            async with self.objects.stream(reader, 0, source.size) as chunks:
+                etag = await self.bodies.store_stream(target, chunks, checksums)
         return self._format_copy_result(etag, next(iter(checksums.get_checksums()), None))
 
     def _format_copy_result(self, etag: str, checksum: Checksum | None) -> str:
-        now = format_timestamp(self._clock.now())
+        now = format_timestamp(self.clock.now())
         return format_fields(LastModified=now, ETag=etag) + format_checksum(checksum)
 
     async def delete_object(self, request: S3Request) -> None:
-        await self._buckets.retain(request.bucket)
-        await self._paths.delete(request.path, request.headers)
+        await self.buckets.retain(request.bucket)
+        await self.paths.delete(request.path, request.headers)
         await request.exchange.respond(204, b"", [])
 
     async def delete_objects(self, request: S3Request) -> None:
-        body = await self._bodies.read_body(request)
-        objects, options = await self._bodies.parse_xml(body, "Object", "Delete")
+        body = await self.bodies.read_body(request)
+        objects, options = await self.bodies.parse_xml(body, "Object", "Delete")
         keys = [item.get("Key", "") for item in objects]
         if not 0 < len(keys) <= MAX_KEYS_PER_REQUEST or "" in keys:
             raise S3Error(
@@ -114,7 +116,7 @@ class WriteHandlers:
                 "MalformedXML",
                 f"the request must list between 1 and {MAX_KEYS_PER_REQUEST} keys",
             )
-        await self._buckets.retain(request.bucket)
+        await self.buckets.retain(request.bucket)
         is_quiet = any(item.get("Quiet") == "true" for item in options)
         rows: list[str] = []
 
@@ -123,7 +125,7 @@ class WriteHandlers:
             try:
                 validate_delete_objects_entry(entry)
                 conditions = {"if-match": entry["ETag"]} if "ETag" in entry else {}
-                await self._paths.delete(f"{request.bucket}/{entry['Key']}", conditions)
+                await self.paths.delete(f"{request.bucket}/{entry['Key']}", conditions)
             except GossipcacheError as error:
                 rows.append(format_element("Error", key, format_error(error)[1]))
             else:
