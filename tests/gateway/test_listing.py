@@ -8,6 +8,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from gossipcache.dht.records.reads import Confirmed
 from gossipcache.errors import Busy
 from gossipcache.gateway.objects import ObjectStore
 from gossipcache.gateway.paths import PathResolver
@@ -21,8 +22,8 @@ class ListingNode(FakeNode):
 
     @property
     def services(self) -> NodeContext:
-        async def read_many(task_ids: list[TaskId]) -> dict[TaskId, None]:
-            return dict.fromkeys(task_ids)
+        async def read_many(task_ids: list[TaskId]) -> dict[TaskId, Confirmed]:
+            return dict.fromkeys(task_ids, Confirmed(None))
 
         return cast(NodeContext, Mock(records=Mock(read_many=read_many)))
 
