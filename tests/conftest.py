@@ -7,9 +7,13 @@ import logging
 import os
 import signal
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 from hypothesis import HealthCheck, settings
+
+from gossipcache.home.directory import Home
+from tests.embedded import EmbeddedDaemon
 
 GC_THRESHOLDS = (50_000, 20, 20)
 """Higher than Python's defaults, because simulations and syntax trees hold many live objects."""
@@ -51,6 +55,13 @@ def bugs() -> Iterator[list[str]]:
     yield handler.errors
     logger.removeHandler(handler)
     assert not handler.errors, handler.errors[0]
+
+
+@pytest.fixture
+def daemon(tmp_path: Path) -> Iterator[EmbeddedDaemon]:
+    """Yield a real node, which runs in a thread."""
+    with EmbeddedDaemon(Home(tmp_path / "home")) as running:
+        yield running
 
 
 def pytest_collection_finish() -> None:

@@ -16,7 +16,7 @@ from gossipcache.errors import NodeUnreachable
 from gossipcache.home.directory import Home
 from gossipcache.testing import LocalNode, cluster
 from tests.e2e.cluster import wait_until
-from tests.fakes.served import run_fake_daemon
+from tests.embedded import EmbeddedDaemon
 
 PROGRAM = """
 import signal
@@ -76,7 +76,7 @@ def test_cluster_reports_cause_when_node_exits_late_in_startup(
     tmp_path: Path,
 ) -> None:
     home = Home(tmp_path / "home")
-    with run_fake_daemon(home):  # Like a real node, it responds before its gateway has started.
+    with EmbeddedDaemon(home):  # A node responds before its gateway has started.
         home.log_path.write_text("cannot read the tokens")
         node = LocalNode(home.path, {})
         node._process = subprocess.Popen(["sleep", "0.1"])

@@ -1,4 +1,4 @@
-"""Fixtures that run commands in-process against a fake node."""
+"""Fixtures that run commands in-process against an embedded node."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ import pytest
 
 from gossipcache.cli.app import main
 from gossipcache.home.directory import Home
-from tests.fakes.served import FakeDaemon, run_fake_daemon
+from tests.embedded import EmbeddedDaemon, found_cluster
 
 
 @dataclass(frozen=True)
@@ -57,8 +57,10 @@ def run(home: Home, capfd: pytest.CaptureFixture[str], monkeypatch: pytest.Monke
 
 
 @pytest.fixture
-def daemon(home: Home) -> Iterator[FakeDaemon]:
-    with run_fake_daemon(home) as running:
+def founder(home: Home) -> Iterator[EmbeddedDaemon]:
+    """Yield the first member of a cluster that has keys, unlike that of `daemon`."""
+    found_cluster(home)
+    with EmbeddedDaemon(home) as running:
         yield running
 
 

@@ -14,7 +14,7 @@ from gossipcache import __version__
 from gossipcache.cli.reference import render_reference
 from gossipcache.home.directory import Home
 from tests.cli.conftest import RunCli
-from tests.fakes.served import FakeDaemon
+from tests.embedded import EmbeddedDaemon
 
 
 @pytest.mark.parametrize("command", ["pin x", "gc", "verify", "members", "ring"])
@@ -43,7 +43,7 @@ def test_version_and_help_commands_match_flags(run: RunCli) -> None:
     assert run("help", "node", "run").out == run("node", "run", "-h").out
 
 
-def test_output_is_text_unless_json_is_requested(run: RunCli, daemon: FakeDaemon) -> None:
+def test_output_is_text_unless_json_is_requested(run: RunCli, daemon: EmbeddedDaemon) -> None:
     assert run("ls").out.startswith("NAME  TAG")
     for asked in (("--json", "ls"), ("ls", "--json")):
         assert run(*asked).json == {"tasks": []}
@@ -74,13 +74,13 @@ def test_unknown_option_gets_no_suggestion_when_none_is_similar(run: RunCli) -> 
     assert "did you mean" not in result.err
 
 
-def test_stat_does_not_import_slow_modules(daemon: FakeDaemon) -> None:
+def test_stat_does_not_import_slow_modules(daemon: EmbeddedDaemon) -> None:
     code = (
         "import sys; from gossipcache.cli.app import main;"
         f"code = main(['--home', {str(daemon.home.path)!r}, '--json', 'stat', 'x']);"
         "print(code, *sys.modules)"
     )
-    daemon.node.tasks["x", ""] = b"data"
+    daemon.put("x", b"data")
     result = subprocess.run(
         [sys.executable, "-c", code], capture_output=True, text=True, check=True
     )
@@ -121,17 +121,17 @@ def test_reference_is_up_to_date() -> None:
     ],
 )
 def test_usage_error_prints_error_and_hint_and_exits_2(
-    run: RunCli, daemon: FakeDaemon, arguments: list[str]
+    run: RunCli, daemon: EmbeddedDaemon, arguments: list[str]
 ) -> None:
     result = run(*arguments)
     assert (result.code, result.out) == (2, "")
     assert re.fullmatch(r"error: .+\nhint: .+\n", result.err)
-    assert not daemon.node.requests
+    assert not daemon.read_all()
 
 
 @pytest.mark.parametrize("at", [0, 3])
 def test_json_error_is_last_line_regardless_of_flag_position(
-    run: RunCli, daemon: FakeDaemon, at: int
+    run: RunCli, daemon: EmbeddedDaemon, at: int
 ) -> None:
     arguments = ["stat", "-i", "x"]
     arguments[at:at] = ["--json"]

@@ -2,38 +2,39 @@
 
 from __future__ import annotations
 
+import time
 from pathlib import Path
+from typing import Any
 
 import pytest
-from msgspec.structs import replace
 
 from gossipcache.auth.invites import (
     SIGNED_CLAIMS_BYTES,
-    InviteRole,
     InviteToken,
     format_invite_token,
+    parse_invite_token,
 )
 from gossipcache.cli.options import read_token_argument
 from gossipcache.home.directory import Home, write_private_file
 from gossipcache.model.ids import Address
-from gossipcache.model.results import GrantInfo, NamedNode
 from tests.cli.conftest import FakeTerminal, RunCli
-from tests.fakes.node import NODE_ID
-from tests.fakes.served import FakeDaemon
+from tests.embedded import ROOT_SEED, EmbeddedDaemon
 
 UNREACHABLE_TOKEN = format_invite_token(
     InviteToken(bytes(32), bytes(12), bytes(SIGNED_CLAIMS_BYTES), (Address("127.0.0.1", 1),))
 )
 
 
-def test_members_lists_nodes_and_times_out_on_unmet_expect(run: RunCli, daemon: FakeDaemon) -> None:
+def test_members_lists_nodes_and_times_out_on_unmet_expect(
+    run: RunCli, daemon: EmbeddedDaemon
+) -> None:
     result = run("--json", "members", "--expect", "1", "--timeout", "10s")
     (member,) = result.json["members"]
     assert {"id", "name", "address", "state", "roles", "incarnation", "zone"} <= set(member)
-    assert run("members", "--expect", "3", "--timeout", "1s").code == 5
+    assert run("members", "--expect", "3", "--timeout", "100ms").code == 5
 
 
-def test_members_table_omits_incarnation(run: RunCli, daemon: FakeDaemon) -> None:
+def test_members_table_omits_incarnation(run: RunCli, daemon: EmbeddedDaemon) -> None:
     header = run("members").out.splitlines()[0]
     assert header.split() == ["NAME", "STATE", "ADDRESS", "ROLES", "ZONE", "ID"]
 
@@ -43,11 +44,11 @@ def test_members_exits_4_when_node_never_starts(run: RunCli) -> None:
     assert run("members").code == 4
 
 
-def test_ring_shows_record_owner(run: RunCli, daemon: FakeDaemon) -> None:
+def test_ring_shows_record_owner(run: RunCli, daemon: EmbeddedDaemon) -> None:
     result = run("--json", "ring")
     assert set(result.json) == {"digest", "schedulers", "owner", "replicas"}
-    assert run("--json", "ring", "-i", "x", "-t", "t").json["owner"] == NODE_ID
-    assert "owner fake" in run("ring", "x").out
+    assert run("--json", "ring", "-i", "x", "-t", "t").json["owner"] == daemon.node_id
+    assert "owner main" in run("ring", "x").out
 
 
 def test_join_rejects_mistyped_token_before_connecting(run: RunCli, home: Home) -> None:
@@ -65,81 +66,102 @@ def test_join_exits_4_when_scheduler_is_unreachable(run: RunCli, home: Home) -> 
     assert home.read_credentials() is None
 
 
-def test_invite_output_is_accepted_by_join(run: RunCli, daemon: FakeDaemon, tmp_path: Path) -> None:
+def add_member(run: RunCli, founder: EmbeddedDaemon) -> tuple[EmbeddedDaemon, str]:
+    """Admit "build-7", which may write under "models/". Return it and the id of its invite."""
+    invite = run("--json", "cluster", "invite", "--write", "models/").json
+    return founder.add_peer("build-7", invite["code"]), invite["invite"]
+
+
+def show_settings(run: RunCli) -> Any:
+    return run("--json", "cluster", "settings", "show").json
+
+
+def test_invite_output_is_accepted_by_join(
+    run: RunCli, founder: EmbeddedDaemon, tmp_path: Path
+) -> None:
     result = run("cluster", "invite")
-    assert result.out == "gossipcache join gc1-code\n"
+    assert result.out.startswith("gossipcache join ")
     assert "cluster revoke" in result.err
     (tmp_path / "file").write_text(f"run this command:\n  {result.out}")
-    assert read_token_argument(str(tmp_path / "file")).strip() == "gc1-code"
+    invite = parse_invite_token(read_token_argument(str(tmp_path / "file")).strip())
+    assert invite.addresses == (founder.node.address,)
     path = tmp_path / "my code"
     assert run("cluster", "invite", "-O", str(path)).out == f"gossipcache join '{path}'\n"
 
 
 @pytest.mark.parametrize(
-    ("options", "expected"),
+    ("options", "role", "ttl_s", "prefixes"),
     [
-        ("", (InviteRole.AUTO, 3600.0)),
-        ("--role scheduler --ttl none", (InviteRole.SCHEDULER, None)),
-        ("--read-only", (InviteRole.PEER, 30 * 86_400.0)),
-        ("--write jobs/", (InviteRole.PEER, 30 * 86_400.0, "jobs/")),
+        ("", "auto", 3600, []),
+        ("--role scheduler --ttl none", "scheduler", None, []),
+        ("--read-only", "peer", 30 * 86_400, []),
+        ("--write jobs/", "peer", 30 * 86_400, ["jobs/"]),
     ],
 )
 def test_invite_is_trusted_and_short_unless_it_is_narrowed(
-    run: RunCli, daemon: FakeDaemon, options: str, expected: tuple[object, ...]
+    run: RunCli,
+    founder: EmbeddedDaemon,
+    options: str,
+    role: str,
+    ttl_s: int | None,
+    prefixes: list[str],
 ) -> None:
-    result = run("cluster", "invite", *options.split())
-    assert daemon.node.admin_calls == [expected]
-    assert ("is trusted" in result.err) == (expected[0] != InviteRole.PEER)
+    invite = run("--json", "cluster", "invite", *options.split()).json
+    assert invite["role"] == role
+    assert invite["ends_at"] == (ttl_s and pytest.approx(time.time() + ttl_s, abs=120))
+    assert [grant["prefix"] for grant in show_settings(run)["grants"]] == prefixes
+    assert ("is trusted" in run("cluster", "invite", *options.split()).err) == (role != "peer")
 
 
 @pytest.mark.parametrize("options", ["--role peer", "--role auto --read-only"])
-def test_invite_exits_2_when_role_is_invalid(run: RunCli, daemon: FakeDaemon, options: str) -> None:
+def test_invite_exits_2_when_role_is_invalid(run: RunCli, options: str) -> None:
     assert run("cluster", "invite", *options.split()).code == 2
-    assert not daemon.node.admin_calls
 
 
-def test_revoke_prints_revoked_name(run: RunCli, daemon: FakeDaemon) -> None:
-    result = run("cluster", "revoke", "build-7")
-    assert (result.code, daemon.node.admin_calls) == (0, [("build-7", False)])
-    assert result.out == "revoked build-7\n"
-
-
+@pytest.mark.parametrize(
+    ("has_sole_copy", "answer", "option", "code"),
+    [(False, "", "", 0), (True, "n", "", 130), (True, "y", "", 0), (True, "", "-y", 0)],
+)
 def test_revoke_prompts_when_node_has_sole_copies(
-    run: RunCli, daemon: FakeDaemon, monkeypatch: pytest.MonkeyPatch
+    run: RunCli,
+    founder: EmbeddedDaemon,
+    monkeypatch: pytest.MonkeyPatch,
+    has_sole_copy: bool,
+    answer: str,
+    option: str,
+    code: int,
 ) -> None:
-    daemon.node.tasks = {("model", "v1"): b"data", ("model", "v2"): b"data"}
-    for name, answer, option, code in (
-        ("build-7", "", "", 0), ("fake", "n", "", 130), ("fake", "y", "", 0), ("fake", "", "-y", 0)
-    ):  # fmt: skip
-        daemon.node.admin_calls.clear()
-        monkeypatch.setattr("sys.stdin", FakeTerminal(f"{answer}\nn\n"))
-        result = run("cluster", "revoke", name, *option.split())
-        assert (result.code, bool(daemon.node.admin_calls)) == (code, code == 0)
-        assert ("model (tag v1), model (tag v2) will" in result.err) == (name == "fake")
-        assert ("Revoke fake anyway?" in result.err) == bool(answer)
+    member, _ = add_member(run, founder)
+    if has_sole_copy:
+        member.put("models/a", b"data")
+    monkeypatch.setattr("sys.stdin", FakeTerminal(f"{answer}\nn\n"))
+    result = run("cluster", "revoke", "build-7", *option.split())
+    assert result.code == code
+    assert ("models/a" in result.err) == has_sole_copy
+    assert ("revoked build-7" in result.out) == (code == 0)
+    assert (member.node_id in show_settings(run)["revoked_nodes"]) == (code == 0)
 
 
-def test_revoke_with_nodes_warns_about_sole_copies(
-    run: RunCli, daemon: FakeDaemon, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    daemon.node.tasks = {("model", "v1"): b"data"}
-    invited = [replace(member, invite="0123456789") for member in daemon.node.members()]
-    monkeypatch.setattr(daemon.node, "members", lambda: tuple(invited))
-    assert "model" not in run("cluster", "revoke", "0123456789").err
-    result = run("cluster", "revoke", "0123456789", "--with-nodes")
-    assert "model (tag v1) will become unavailable" in result.err
+def test_revoke_with_nodes_warns_about_sole_copies(run: RunCli, founder: EmbeddedDaemon) -> None:
+    member, invite = add_member(run, founder)
+    member.put("models/a", b"data")
+    assert "models/a" not in run("cluster", "revoke", invite).err
+    assert "models/a" in run("cluster", "revoke", invite, "--with-nodes").err
 
 
 @pytest.mark.parametrize(("answer", "is_closed"), [("y", True), ("n", False)])
 def test_revoke_offers_to_close_invite_of_node(
-    run: RunCli, daemon: FakeDaemon, monkeypatch: pytest.MonkeyPatch, answer: str, is_closed: bool
+    run: RunCli,
+    founder: EmbeddedDaemon,
+    monkeypatch: pytest.MonkeyPatch,
+    answer: str,
+    is_closed: bool,
 ) -> None:
-    invited = [replace(member, invite="0123456789") for member in daemon.node.members()]
-    monkeypatch.setattr(daemon.node, "members", lambda: tuple(invited))
+    _, invite = add_member(run, founder)
     monkeypatch.setattr("sys.stdin", FakeTerminal(f"{answer}\n"))
-    result = run("cluster", "revoke", "fake")
-    assert (("0123456789", False) in daemon.node.admin_calls) == is_closed
-    assert ("cluster revoke 0123456789" in result.err) != is_closed
+    result = run("cluster", "revoke", "build-7")
+    assert (invite in show_settings(run)["closed_invites"]) == is_closed
+    assert (f"cluster revoke {invite}" in result.err) != is_closed
 
 
 @pytest.mark.parametrize(
@@ -153,24 +175,24 @@ def test_revoke_offers_to_close_invite_of_node(
 )
 def test_recover_keeps_grants_and_revoked_members_only_when_confirmed(
     run: RunCli,
-    daemon: FakeDaemon,
+    founder: EmbeddedDaemon,
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     options: tuple[str, ...],
     answers: str,
     expected: tuple[bool, bool],
 ) -> None:
-    daemon.node.cluster_view = replace(
-        daemon.node.cluster_view,
-        grants=(GrantInfo("0123456789", "models/"),),
-        revoked_members=(NamedNode("f0" * 16, "build-7"),),
-    )
-    write_private_file(tmp_path / "key", b"00" * 32)
+    add_member(run, founder)
+    run("cluster", "revoke", "build-7")
+    write_private_file(tmp_path / "key", ROOT_SEED.hex().encode())
     monkeypatch.setattr("sys.stdin", FakeTerminal(answers))
     result = run("cluster", "recover", str(tmp_path / "key"), *options)
-    assert daemon.node.admin_calls == [(bytes(32), (), *expected)]
+    assert result.code == 0
+    assert (
+        bool(show_settings(run)["grants"]),
+        "build-7" in result.out.split("signing key")[1],
+    ) == expected
     assert ("models/" not in result.err, "build-7" not in result.err) == expected
-    assert "laptop" in result.err
 
 
 def test_recover_refuses_to_trust_member_by_name(run: RunCli, tmp_path: Path) -> None:

@@ -11,9 +11,8 @@ import pytest
 from gossipcache.client.autostart import read_settings
 from gossipcache.home.config_file import update_config
 from gossipcache.home.directory import Home
-from gossipcache.requests import LimitsChange
 from tests.cli.conftest import RunCli
-from tests.fakes.served import FakeDaemon
+from tests.embedded import EmbeddedDaemon
 
 COMMENTED_CONFIG = """\
 # Managed by hand.
@@ -119,12 +118,12 @@ def test_set_warns_when_environment_overrides(run: RunCli, monkeypatch: pytest.M
     assert run("config", "get", "zone").out == "cellar\n"
 
 
-def test_limit_applies_to_running_node(run: RunCli, daemon: FakeDaemon) -> None:
+def test_limit_applies_to_running_node(run: RunCli, daemon: EmbeddedDaemon) -> None:
     changed = run("--json", "config", "set", "transfer.upload_rate", "1MiB/s")
     assert not changed.json["restart_needed"]
-    assert daemon.node.requests[-1] == LimitsChange(upload_rate=2**20)
+    assert daemon.node.limits().upload_rate == 2**20
     assert "no restart" in run("config", "unset", "transfer.upload_rate").err
-    assert daemon.node.requests[-1] == LimitsChange(upload_rate=0)
+    assert daemon.node.limits().upload_rate is None
     assert run("--json", "config", "set", "zone", "attic").json["restart_needed"]
 
 

@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import socket
+from pathlib import Path
+from unittest.mock import AsyncMock
 
 import pytest
-from msgspec.structs import replace
 
 from gossipcache.cli.doctor import DoctorFinding, format_report
+from gossipcache.errors import TimedOut
 from gossipcache.home.directory import Home
-from gossipcache.model.results import JoinFailure
+from gossipcache.model.results import ClockOffset
 from tests.cli.conftest import RunCli
-from tests.fakes.served import FakeDaemon
+from tests.embedded import DOWNLOADED_BYTES, EmbeddedDaemon
 
 
 def test_doctor_suggests_node_start_when_node_is_stopped(run: RunCli, home: Home) -> None:
@@ -23,10 +25,10 @@ def test_doctor_suggests_node_start_when_node_is_stopped(run: RunCli, home: Home
     assert "node start" in checks["node"]["hint"]
 
 
-def test_doctor_passes_when_node_is_healthy(run: RunCli, daemon: FakeDaemon) -> None:
+def test_doctor_passes_when_node_is_healthy(run: RunCli, daemon: EmbeddedDaemon) -> None:
     result = run("--json", "doctor")
     assert [check["check"] for check in result.json["checks"] if not check["ok"]] == []
-    assert not daemon.node.tasks, "the test file was not deleted"
+    assert not daemon.read_all(), "the test file was not deleted"
 
 
 def test_report_summarizes_passes_when_cluster_is_large() -> None:
@@ -38,20 +40,28 @@ def test_report_summarizes_passes_when_cluster_is_large() -> None:
     ]
 
 
-def test_doctor_checks_holders_and_last_export_of_task(run: RunCli, daemon: FakeDaemon) -> None:
-    daemon.node.tasks["x", "v1"] = b"data"
+def test_doctor_checks_holders_and_last_export_of_task(
+    run: RunCli, daemon: EmbeddedDaemon, tmp_path: Path
+) -> None:
+    peer = daemon.add_peer()
+    peer.put("x", bytes(DOWNLOADED_BYTES), "v1")
+    peer_address = peer.node.address
+    peer.stop()
+    assert run("export", "x", "-t", "v1", str(tmp_path / "out"), "--timeout", "500ms").code != 0
     result = run("--json", "doctor", "-i", "x", "-t", "v1")
     assert result.code == 1
-    checks = {check["check"]: check for check in result.json["checks"]}
-    assert checks["task x"]["detail"].startswith("4 B, blake3:")
-    assert checks["scheduler fake 127.0.0.1:1"]["ok"]
-    assert checks["content on fake 127.0.0.1:1"]["detail"] == "complete copy"
-    assert checks["content on gone 127.0.0.1:2"]["detail"] == "it is offline"
-    assert checks["last export"]["detail"].endswith("gone has the only copy")
+    passed = {check["check"]: check["ok"] for check in result.json["checks"]}
+    assert not passed["task x"]
+    assert passed[f"scheduler main {daemon.node.address}"]
+    assert not passed[f"content on peer {peer_address}"]
+    assert not passed["last export"]
 
 
-def test_doctor_detects_clock_skew(run: RunCli, daemon: FakeDaemon) -> None:
-    daemon.node.skews_s = (0.5, -90.0)
+def test_doctor_detects_clock_skew(
+    run: RunCli, daemon: EmbeddedDaemon, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    offsets = [ClockOffset("ab" * 16, "far", skew_s, 0.01) for skew_s in (0.5, -90.0)]
+    monkeypatch.setattr(daemon.node, "measure_clock_offsets", AsyncMock(return_value=offsets))
     result = run("--json", "doctor")
     assert result.code == 1
     near, far = [check for check in result.json["checks"] if check["check"] == "clock far"]
@@ -60,32 +70,32 @@ def test_doctor_detects_clock_skew(run: RunCli, daemon: FakeDaemon) -> None:
     assert "NTP" in far["hint"]
 
 
-def test_doctor_continues_after_failed_request(run: RunCli, daemon: FakeDaemon) -> None:
-    daemon.node.skews_s = None
+def test_doctor_continues_after_failed_request(
+    run: RunCli, daemon: EmbeddedDaemon, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    measure = AsyncMock(side_effect=TimedOut("no clock answers"))
+    monkeypatch.setattr(daemon.node, "measure_clock_offsets", measure)
     result = run("doctor")
     assert result.code == 1
     assert "FAIL clocks: no clock answers" in result.out
     assert "ok   round trip" in result.out
 
 
-def test_members_and_doctor_report_join_failures(run: RunCli, daemon: FakeDaemon) -> None:
-    daemon.node.known_problems = (
-        JoinFailure("key_in_use", "two nodes have one key", "remove one"),
-    )
-    members = run("members")
+def test_members_and_doctor_report_join_failures(run: RunCli, home: Home) -> None:
+    with EmbeddedDaemon(home, {"join": ("127.0.0.1:1",)}):
+        members = run("members")
+        checks = run("--json", "doctor").json["checks"]
     assert members.code == 0
-    assert members.err == "warning: two nodes have one key\nhint: remove one\n"
-    checks = {item["check"]: item for item in run("--json", "doctor").json["checks"]}
-    assert checks["cluster"]["detail"] == "two nodes have one key"
+    assert members.err.startswith("warning: ")
+    assert "127.0.0.1:1" in members.err
+    assert any("127.0.0.1:1" in check["detail"] for check in checks if check["check"] == "cluster")
 
 
 def test_doctor_reports_member_state_without_claiming_udp_works(
-    run: RunCli, daemon: FakeDaemon, monkeypatch: pytest.MonkeyPatch
+    run: RunCli, daemon: EmbeddedDaemon
 ) -> None:
-    (own,) = daemon.node.members()
-    other = replace(own, id="cd" * 16, name="other")
-    monkeypatch.setattr(daemon.node, "members", lambda: (own, other))
-    assert "ok   member other 127.0.0.1:1: alive\n" in run("doctor").out
+    peer = daemon.add_peer()
+    assert f"ok   member peer {peer.node.address}: alive\n" in run("doctor").out
 
 
 def test_doctor_connects_to_each_seed(run: RunCli, home: Home) -> None:

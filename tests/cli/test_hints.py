@@ -15,7 +15,7 @@ from gossipcache.cli.app import COMMANDS, cli
 from gossipcache.cli.output import insert_home_flag
 from gossipcache.home.directory import Home
 from tests.cli.conftest import RunCli
-from tests.fakes.served import FakeDaemon
+from tests.embedded import EmbeddedDaemon
 
 PACKAGE_DIR = Path(gossipcache.__file__).parent
 # Either a quoted command, or an unquoted one that starts with a real command name. Anything else
@@ -114,7 +114,7 @@ def test_error_hint_repeats_home_option(run: RunCli, home: Home) -> None:
     assert command in result.error["hint"]
 
 
-def test_warning_hint_repeats_home_option(run: RunCli, home: Home, daemon: FakeDaemon) -> None:
+def test_warning_hint_repeats_home_option(run: RunCli, home: Home, founder: EmbeddedDaemon) -> None:
     assert f"gossipcache --home {home.path} cluster revoke" in run("cluster", "invite").err
 
 

@@ -16,11 +16,11 @@ import pytest
 from gossipcache import __main__ as entry_point
 from gossipcache.errors import NoSpace, NotPermitted, UsageError, from_os_error
 from tests.cli.conftest import RunCli
-from tests.fakes.served import FakeDaemon
+from tests.embedded import EmbeddedDaemon
 
 
-def run_shell(daemon: FakeDaemon, line: str) -> subprocess.CompletedProcess[str]:
-    """Run `line` in bash, replacing `GC` with a command that uses the fake node."""
+def run_shell(daemon: EmbeddedDaemon, line: str) -> subprocess.CompletedProcess[str]:
+    """Run `line` in bash, replacing `GC` with a command that uses the embedded node."""
     command = f"{shlex.quote(sys.executable)} -P -m gossipcache --home {daemon.home.path}"
     return subprocess.run(
         ["bash", "-o", "pipefail", "-c", line.replace("GC", command)],
@@ -30,22 +30,22 @@ def run_shell(daemon: FakeDaemon, line: str) -> subprocess.CompletedProcess[str]
 
 
 @pytest.mark.parametrize("closed", [">&-", "2>&-", "<&-", ">&- 2>&- <&-"])
-def test_closed_stdio_does_not_change_exit_code(daemon: FakeDaemon, closed: str) -> None:
-    daemon.node.tasks["x", ""] = b"data"
+def test_closed_stdio_does_not_change_exit_code(daemon: EmbeddedDaemon, closed: str) -> None:
+    daemon.put("x", b"data")
     found = run_shell(daemon, f"GC stat x {closed}")
     assert (found.returncode, "error" in found.stderr) == (0, False)
     assert run_shell(daemon, f"GC stat y {closed}").returncode == 3
 
 
-def test_import_fails_when_stdin_is_closed(daemon: FakeDaemon) -> None:
+def test_import_fails_when_stdin_is_closed(daemon: EmbeddedDaemon) -> None:
     result = run_shell(daemon, "GC import -i x - <&-")
     assert result.returncode == UsageError.exit_code
     assert "cannot read stdin" in result.stderr
-    assert daemon.node.tasks == {}
+    assert daemon.read_all() == {}
 
 
-def test_full_disk_is_error_for_stdout_but_not_stderr(daemon: FakeDaemon) -> None:
-    daemon.node.tasks["x", ""] = b"data"
+def test_full_disk_is_error_for_stdout_but_not_stderr(daemon: EmbeddedDaemon) -> None:
+    daemon.put("x", b"data")
     full = run_shell(daemon, "GC stat x > /dev/full")
     assert full.returncode == NoSpace.exit_code
     assert "No space left on device" in full.stderr
@@ -53,22 +53,21 @@ def test_full_disk_is_error_for_stdout_but_not_stderr(daemon: FakeDaemon) -> Non
     assert run_shell(daemon, "GC stat y 2> /dev/full").returncode == 3
 
 
-def test_broken_pipe_exits_silently(daemon: FakeDaemon) -> None:
-    daemon.node.tasks["x", ""] = bytes(1_000_000)
+def test_broken_pipe_exits_silently(daemon: EmbeddedDaemon) -> None:
+    daemon.put("x", bytes(1_000_000))
     left = run_shell(daemon, "GC export x - | head -c 1 > /dev/null")
     assert (left.returncode, left.stderr) == (1, "")
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP])
 def test_export_removes_partial_output_when_terminated(
-    daemon: FakeDaemon, tmp_path: Path, number: signal.Signals
+    daemon: EmbeddedDaemon, tmp_path: Path, number: signal.Signals
 ) -> None:
-    daemon.node.tasks["x", ""] = bytes(1_000_000)
-    daemon.node.hang = True
+    exports = daemon.put_stalled("x")
     command = [sys.executable, "-P", "-m", "gossipcache", "--home", str(daemon.home.path)]
     command += ["export", "x", str(tmp_path / "out")]
     with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as running:
-        daemon.wait_for(daemon.node.hanging)
+        exports.wait_started()
         running.send_signal(number)
         _, stderr = running.communicate(timeout=60)
     assert running.returncode == 130
@@ -76,7 +75,9 @@ def test_export_removes_partial_output_when_terminated(
     assert [path.name for path in tmp_path.iterdir()] == ["home"]
 
 
-def test_invalid_unicode_is_usage_error(run: RunCli, daemon: FakeDaemon, tmp_path: Path) -> None:
+def test_invalid_unicode_is_usage_error(
+    run: RunCli, daemon: EmbeddedDaemon, tmp_path: Path
+) -> None:
     (tmp_path / "file").touch()
     for arguments in (
         ["stat", "\udcff"],
@@ -120,7 +121,7 @@ def test_os_error_maps_to_error_class() -> None:
 
 @pytest.mark.parametrize("command", [("import", "-i", "x"), ("send", "--listen", "127.0.0.1:0")])
 def test_command_refuses_stdin_when_positioned_at_end(
-    daemon: FakeDaemon, tmp_path: Path, command: tuple[str, ...]
+    daemon: EmbeddedDaemon, tmp_path: Path, command: tuple[str, ...]
 ) -> None:
     with (tmp_path / "checkpoint").open("w+b", buffering=0) as file:
         file.write(b"weights")

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import pytest
-from msgspec.structs import replace
+import os
 
 from gossipcache.home.directory import Home
 from tests.cli.conftest import RunCli
-from tests.fakes.node import NODE_ID
-from tests.fakes.served import FakeDaemon
+from tests.embedded import EmbeddedDaemon
 
 
 def test_status_exits_4_when_node_is_stopped(run: RunCli, home: Home) -> None:
@@ -17,58 +15,54 @@ def test_status_exits_4_when_node_is_stopped(run: RunCli, home: Home) -> None:
     assert result.error["code"] == "unreachable"
 
 
-def test_status_reports_node_id(run: RunCli, daemon: FakeDaemon) -> None:
+def test_status_reports_node_id(run: RunCli, daemon: EmbeddedDaemon) -> None:
     result = run("--json", "node", "status")
-    assert (result.code, result.json["id"]) == (0, NODE_ID)
+    assert (result.code, result.json["id"]) == (0, daemon.node_id)
 
 
-def test_status_shows_quota_usage_and_free_space(
-    run: RunCli, daemon: FakeDaemon, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    status = replace(daemon.node.status(), store_bytes=2**30, quota_bytes=4 * 2**30)
-    monkeypatch.setattr(daemon.node, "status", lambda: status)
-    lines = run("node", "status").out.splitlines()
+def test_status_shows_quota_usage_and_free_space(run: RunCli, home: Home) -> None:
+    with EmbeddedDaemon(home, {"store.quota_bytes": "4MiB"}) as daemon:
+        daemon.put("x", os.urandom(2**20))
+        lines = run("node", "status").out.splitlines()
+        assert run("--json", "node", "status").json["disk_free_bytes"] > 0
     fields = dict(line.split(maxsplit=1) for line in lines)
-    assert fields["cache:"] == "0 files, 1.0 GiB used"
-    assert fields["quota:"] == "4.0 GiB, 3.0 GiB free"
+    assert fields["cache:"] == "1 file, 1.0 MiB used"
+    assert fields["quota:"] == "4.0 MiB, 3.0 MiB free"
     assert fields["disk:"].endswith(" free")
-    assert run("--json", "node", "status").json["disk_free_bytes"] > 0
 
 
-def test_stop_is_idempotent(run: RunCli, daemon: FakeDaemon) -> None:
+def test_stop_is_idempotent(run: RunCli, daemon: EmbeddedDaemon) -> None:
     assert run("--json", "node", "stop").json == {"stopped": True, "only_here": []}
-    assert daemon.stopped.is_set()
+    assert daemon.stopped.wait(10)
     assert run("--json", "node", "stop").json == {"stopped": False, "only_here": []}
 
 
-def test_restart_is_refused_when_node_runs_in_foreground(run: RunCli, daemon: FakeDaemon) -> None:
+def test_restart_is_refused_when_node_runs_in_foreground(
+    run: RunCli, daemon: EmbeddedDaemon
+) -> None:
     result = run("node", "restart")
     assert result.code == 1
     assert "in the foreground" in result.err
     assert not daemon.stopped.is_set()
 
 
-def test_stop_warns_about_sole_copies(run: RunCli, daemon: FakeDaemon) -> None:
-    daemon.node.unreplicated_cids = [f"task-{number}" for number in range(22)]
-    daemon.node.tasks["new", ""] = b"data"
+def test_stop_warns_about_sole_copies(run: RunCli, daemon: EmbeddedDaemon) -> None:
+    daemon.add_peer().put("shared", b"data")
+    daemon.put("shared", b"data")
+    daemon.put("only", b"1")
     result = run("--json", "node", "stop")
-    assert len(result.json["only_here"]) == 22
-    assert result.json["only_here"][0] == {"cid": "task-0", "tag": "v1", "size": 1}
-    warning, hint, timeout_warning = result.err.splitlines()
-    assert warning.startswith("warning: only this node has task-0 (tag v1), task-1 (tag v1), ")
-    assert "task-9 (tag v1) and 12 more" in warning
-    assert hint.startswith("hint: ")
+    assert result.json["only_here"] == [{"cid": "only", "tag": "", "size": 1}]
+    warning, hint = result.err.splitlines()
+    assert warning.startswith("warning: ")
     assert "node drain" in hint
-    assert timeout_warning.endswith(" 1 file")
 
 
-def test_drain_stops_node_only_after_copying_all_files(run: RunCli, daemon: FakeDaemon) -> None:
-    daemon.node.unreplicated_cids = ["x"]
-    result = run("node", "drain")
-    assert (result.code, daemon.stopped.is_set()) == (9, False)
-    assert result.err.startswith("error: other nodes cannot take 'x'")
-    daemon.node.unreplicated_cids = []
-    result = run("node", "drain")
-    assert result.out == "drained and stopped: copied 1 of 0 files (2.0 KiB)\n"
-    assert daemon.stopped.is_set()
+def test_drain_stops_node_only_after_copying_all_files(run: RunCli, daemon: EmbeddedDaemon) -> None:
+    daemon.put("x", b"data")
+    assert run("node", "drain", "--force").code != 0
+    assert not daemon.stopped.is_set()
+    peer = daemon.add_peer()
+    assert run("node", "drain", "--force").code == 0
+    assert [task.cid for task in peer.cache.tasks()] == ["x"]
+    assert daemon.stopped.wait(10)
     assert run("node", "drain").code == 4

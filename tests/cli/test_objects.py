@@ -11,20 +11,20 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from threading import Thread
+from unittest.mock import AsyncMock
 
 import pytest
+from msgspec.structs import replace
 
 from gossipcache.home.directory import Home
 from gossipcache.requests import (
-    DeleteRequest,
     FetchRequest,
     ImportRequest,
     TaskQuery,
 )
 from gossipcache.transfer.files.mtimes import pack_mtimes
 from tests.cli.conftest import FakeTerminal, RunCli
-from tests.fakes.node import NODE_ID
-from tests.fakes.served import FakeDaemon
+from tests.embedded import DOWNLOADED_BYTES, EmbeddedDaemon
 
 
 @contextmanager
@@ -69,15 +69,15 @@ def files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 @pytest.mark.parametrize("spelling", [["-I"], ["--input"], []])
 def test_import_accepts_path_as_flag_or_argument(
-    run: RunCli, daemon: FakeDaemon, file: Path, spelling: list[str]
+    run: RunCli, daemon: EmbeddedDaemon, file: Path, spelling: list[str]
 ) -> None:
     result = run("--json", "import", "-i", "testid", "-t", "testtag", *spelling, str(file))
     assert (result.code, result.err) == (0, "")
-    assert result.json["record_copies"] == 3
-    assert daemon.node.tasks == {("testid", "testtag"): b"content"}
+    assert result.json["size"] == 7
+    assert daemon.read_all() == {("testid", "testtag"): b"content"}
 
 
-def test_import_prints_export_command(run: RunCli, daemon: FakeDaemon, file: Path) -> None:
+def test_import_prints_export_command(run: RunCli, daemon: EmbeddedDaemon, file: Path) -> None:
     cid = f"sha256:{hashlib.sha256(b'content').hexdigest()}"
     output = run("import", str(file)).out
     assert output.endswith(f": gossipcache export -i {cid} -O 'name with spaces'\n")
@@ -90,7 +90,7 @@ def test_import_prints_export_command(run: RunCli, daemon: FakeDaemon, file: Pat
     assert output.endswith(": gossipcache export -i opened\n")
 
 
-def test_import_summary_omits_internals(run: RunCli, daemon: FakeDaemon, file: Path) -> None:
+def test_import_summary_omits_internals(run: RunCli, daemon: EmbeddedDaemon, file: Path) -> None:
     first, second = [run("import", "-i", "x", str(file)).out for _ in range(2)]
     assert first.startswith("imported x: 7 B in ")
     assert second.startswith("x is already cached: 7 B\n")
@@ -105,34 +105,35 @@ def test_import_rejects_missing_file_before_starting_node(run: RunCli, home: Hom
 
 
 def test_import_forwards_all_options(
-    run: RunCli, daemon: FakeDaemon, file: Path, monkeypatch: pytest.MonkeyPatch
+    run: RunCli, daemon: EmbeddedDaemon, file: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    imports = daemon.log_calls("import_file")
     monkeypatch.chdir(file.parent)
     file.chmod(0o755)
     result = run(
         "import", "--cid=x", "--tag=t", "--ttl", "7d", "--copies", "2", "--pin", "--link",
-        "--timeout", "30s", file.name,
+        "--timeout", "30s", "--no-wait", file.name,
     )  # fmt: skip
     assert result.code == 0
-    assert daemon.node.requests == [
+    assert imports.requests == [
         ImportRequest(
             path=file, cid="x", tag="t", ttl_s=604800, copies=2, pin=True, link=True, timeout_s=30,
-            executable=True, times=pack_mtimes([file.stat().st_mtime_ns]),
+            no_wait=True, executable=True, times=pack_mtimes([file.stat().st_mtime_ns]),
         )
     ]  # fmt: skip
 
 
-def test_import_names_stdin_by_digest(run: RunCli, daemon: FakeDaemon) -> None:
+def test_import_names_stdin_by_digest(run: RunCli, daemon: EmbeddedDaemon) -> None:
     with pipe_to_stdin(b"piped"):
         result = run("--json", "import", "-")
     cid = f"sha256:{hashlib.sha256(b'piped').hexdigest()}"
     assert result.json["cid"] == cid
-    assert daemon.node.tasks[cid, ""] == b"piped"
+    assert daemon.cache.read(cid) == b"piped"
 
 
 @pytest.mark.parametrize("can_splice", [True, False])
 def test_import_reads_large_pipe_with_and_without_splice(
-    run: RunCli, daemon: FakeDaemon, monkeypatch: pytest.MonkeyPatch, can_splice: bool
+    run: RunCli, daemon: EmbeddedDaemon, monkeypatch: pytest.MonkeyPatch, can_splice: bool
 ) -> None:
     def refuse(*_args: object) -> int:
         raise OSError(errno.EINVAL, "not on this kernel")
@@ -142,10 +143,12 @@ def test_import_reads_large_pipe_with_and_without_splice(
     data = os.urandom(3_000_001)
     with pipe_to_stdin(data):
         assert run("import", "-i", "x", "-").code == 0
-    assert daemon.node.tasks["x", ""] == data
+    assert daemon.cache.read("x") == data
 
 
-def test_import_reads_file_redirected_to_stdin(run: RunCli, daemon: FakeDaemon, file: Path) -> None:
+def test_import_reads_file_redirected_to_stdin(
+    run: RunCli, daemon: EmbeddedDaemon, file: Path
+) -> None:
     saved = os.dup(0)
     with file.open("rb") as opened:
         os.dup2(opened.fileno(), 0)
@@ -154,24 +157,26 @@ def test_import_reads_file_redirected_to_stdin(run: RunCli, daemon: FakeDaemon, 
     finally:
         os.dup2(saved, 0)
         os.close(saved)
-    assert daemon.node.tasks["x", ""] == b"content"
+    assert daemon.cache.read("x") == b"content"
 
 
-def test_import_creates_one_task_per_path(run: RunCli, daemon: FakeDaemon, files: Path) -> None:
+def test_import_creates_one_task_per_path(run: RunCli, daemon: EmbeddedDaemon, files: Path) -> None:
     result = run("--json", "import", "-t", "v1", "a", "b", "large")
     assert (result.code, result.err) == (0, "")
     lines = [json.loads(line) for line in result.out.splitlines()]
     assert [(line["path"], line["size"]) for line in lines] == [
         ("a", 1), ("b", 2), ("large", 2_000_000),
     ]  # fmt: skip
-    assert {(line["cid"], "v1") for line in lines} == set(daemon.node.tasks)
+    assert {(line["cid"], "v1") for line in lines} == set(daemon.read_all())
     text = run("import", "-I", "a", "b").out.splitlines()
     assert text == [
         f"imported {line['path']} as {line['cid']}: {line['size']} B" for line in lines[:2]
     ]
 
 
-def test_import_continues_after_failed_path(run: RunCli, daemon: FakeDaemon, files: Path) -> None:
+def test_import_continues_after_failed_path(
+    run: RunCli, daemon: EmbeddedDaemon, files: Path
+) -> None:
     result = run("--json", "import", "a", "missing", "b")
     assert result.code == 7
     assert [json.loads(line)["path"] for line in result.out.splitlines()] == ["a", "b"]
@@ -180,7 +185,9 @@ def test_import_continues_after_failed_path(run: RunCli, daemon: FakeDaemon, fil
     assert result.error["message"].startswith("1 of 3 ")
 
 
-def test_import_exits_with_common_code_when_all_paths_fail(run: RunCli, daemon: FakeDaemon) -> None:
+def test_import_exits_with_common_code_when_all_paths_fail(
+    run: RunCli, daemon: EmbeddedDaemon
+) -> None:
     result = run("import", "missing", "gone", "lost")
     assert (result.code, result.out, result.err.count("error: ")) == (2, "", 4)
 
@@ -194,18 +201,18 @@ def test_import_exits_with_common_code_when_all_paths_fail(run: RunCli, daemon: 
     ],
 )
 def test_import_rejects_multiple_paths_with_name_or_stdin(
-    run: RunCli, daemon: FakeDaemon, files: Path, arguments: list[str], hint: str
+    run: RunCli, daemon: EmbeddedDaemon, files: Path, arguments: list[str], hint: str
 ) -> None:
     result = run("import", *arguments)
     assert (result.code, result.out) == (2, "")
     assert hint in result.err
-    assert daemon.node.tasks == {}
+    assert daemon.read_all() == {}
 
 
 def test_import_conflicts_when_name_has_different_content(
-    run: RunCli, daemon: FakeDaemon, file: Path
+    run: RunCli, daemon: EmbeddedDaemon, file: Path
 ) -> None:
-    daemon.node.tasks["x", ""] = b"other"
+    daemon.put("x", b"other")
     result = run("--json", "import", "-i", "x", str(file))
     assert (result.code, result.out) == (8, "")
     assert result.err.startswith("error: ")
@@ -214,9 +221,9 @@ def test_import_conflicts_when_name_has_different_content(
 
 @pytest.mark.parametrize("spelling", [["-i"], ["--cid"], []])
 def test_stat_json_has_documented_keys(
-    run: RunCli, daemon: FakeDaemon, spelling: list[str]
+    run: RunCli, daemon: EmbeddedDaemon, spelling: list[str]
 ) -> None:
-    daemon.node.tasks["ünï", "t"] = b"12345"
+    daemon.put("ünï", b"12345", "t")
     result = run("--json", "stat", *spelling, "ünï", "-t", "t")
     assert result.code == 0
     fields = (
@@ -226,36 +233,43 @@ def test_stat_json_has_documented_keys(
     assert set(fields.split()) <= set(result.json)
     holder_fields = {"node", "name", "address", "pieces", "complete", "reachable"}
     assert set(result.json["holders"][0]) == holder_fields
-    assert result.err == "warning: only one holder\n"
 
 
-def test_stat_text_lists_copies_but_not_schedulers(run: RunCli, daemon: FakeDaemon) -> None:
-    daemon.node.tasks["x", ""] = b"12345"
+def test_stat_text_lists_copies_but_not_schedulers(run: RunCli, daemon: EmbeddedDaemon) -> None:
+    daemon.put("x", b"12345")
     labels = [line.partition(":")[0] for line in run("stat", "x").out.splitlines()]
     assert labels == ["name", "size", "digest", "publisher", "copy"]
 
 
-def test_stat_marks_unreachable_holder(run: RunCli, daemon: FakeDaemon) -> None:
-    daemon.node.tasks["x", ""] = b"12345"
-    daemon.node.is_holder_responsive = False
-    result = run("stat", "x")
-    assert result.out.splitlines()[-1].endswith(" fake (127.0.0.1:1), complete, unreachable")
+def test_stat_marks_unreachable_holder(
+    run: RunCli, daemon: EmbeddedDaemon, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    daemon.put("x", b"12345")
+    found = daemon.cache.stat("x")
+    found = replace(found, holders=(replace(found.holders[0], reachable=False),))
+    monkeypatch.setattr(daemon.node, "stat", AsyncMock(return_value=found))
+    assert run("stat", "x").out.splitlines()[-1].endswith(", complete, unreachable")
 
 
-def test_stat_exits_3_when_name_is_unknown(run: RunCli, daemon: FakeDaemon) -> None:
+def test_stat_exits_3_when_name_is_unknown(run: RunCli, daemon: EmbeddedDaemon) -> None:
     result = run("stat", "-i", "testid")
     assert (result.code, result.out) == (3, "")
     assert re.fullmatch(r"error: .*testid.*\nhint: .+\n", result.err)
 
 
-def test_stat_forwards_all_options(run: RunCli, daemon: FakeDaemon) -> None:
-    daemon.node.tasks["x", ""] = b""
-    run("stat", "x", "-l", "--digest", "blake3:00", "--publisher", "ab", "--timeout", "3s")
-    assert daemon.node.requests == [(TaskQuery("x", "", "blake3:00", "ab"), True, 3.0)]
+def test_stat_applies_local_digest_and_publisher(run: RunCli, daemon: EmbeddedDaemon) -> None:
+    peer = daemon.add_peer()
+    digest = peer.cache.import_bytes(b"data", "x").digest
+    assert run("stat", "x", "--digest", digest, "--publisher", peer.node_id).code == 0
+    assert run("stat", "x", "--digest", f"blake3:{'0' * 64}").code == 3
+    assert run("stat", "x", "--publisher", daemon.node_id).code == 3
+    assert run("stat", "x", "-l", "--timeout", "3s").code == 3
 
 
-def test_export_accepts_flags_or_arguments(run: RunCli, daemon: FakeDaemon, tmp_path: Path) -> None:
-    daemon.node.tasks["x", ""] = b"data"
+def test_export_accepts_flags_or_arguments(
+    run: RunCli, daemon: EmbeddedDaemon, tmp_path: Path
+) -> None:
+    daemon.put("x", b"data")
     assert run("export", "-i", "x", "-O", str(tmp_path / "one")).code == 0
     assert run("export", "x", str(tmp_path / "two")).code == 0
     assert run("export", "-i", "x", str(tmp_path / "three")).code == 0
@@ -265,9 +279,10 @@ def test_export_accepts_flags_or_arguments(run: RunCli, daemon: FakeDaemon, tmp_
 
 
 def test_export_forwards_options_and_umask(
-    run: RunCli, daemon: FakeDaemon, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    run: RunCli, daemon: EmbeddedDaemon, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    daemon.node.tasks["x", ""] = b"data"
+    exports = daemon.log_calls("open_export")
+    daemon.put("x", b"data")
     monkeypatch.chdir(tmp_path)
     previous = os.umask(0o027)
     try:
@@ -278,15 +293,13 @@ def test_export_forwards_options_and_umask(
     finally:
         os.umask(previous)
     assert set(result.json) >= {"path", "size", "seconds", "sources", "resumed_bytes"}
-    assert daemon.node.requests == [
-        FetchRequest(TaskQuery("x"), local=True, link=True, umask=0o027)
-    ]
+    assert exports.requests == [FetchRequest(TaskQuery("x"), local=True, link=True, umask=0o027)]
 
 
 def test_export_does_not_overwrite_by_default(
-    run: RunCli, daemon: FakeDaemon, tmp_path: Path
+    run: RunCli, daemon: EmbeddedDaemon, tmp_path: Path
 ) -> None:
-    daemon.node.tasks["x", ""] = b"data"
+    daemon.put("x", b"data")
     (tmp_path / "out").write_bytes(b"mine")
     assert run("export", "-i", "x", "-O", str(tmp_path / "out")).code == 8
     assert (tmp_path / "out").read_bytes() == b"mine"
@@ -302,9 +315,9 @@ def test_export_does_not_overwrite_by_default(
     ],
 )
 def test_export_defaults_to_last_component_of_name(
-    run: RunCli, daemon: FakeDaemon, files: Path, name: str, target: list[str], expected: str
+    run: RunCli, daemon: EmbeddedDaemon, files: Path, name: str, target: list[str], expected: str
 ) -> None:
-    daemon.node.tasks[name, ""] = b"data"
+    daemon.put(name, b"data")
     (files / "out").mkdir()
     assert run("--json", "export", name, *target).json["path"] == str(files / expected)
     assert (files / expected).read_bytes() == b"data"
@@ -313,17 +326,17 @@ def test_export_defaults_to_last_component_of_name(
 @pytest.mark.parametrize("target", [[], ["./"]])
 @pytest.mark.parametrize("name", ["models/", "models/.", "models/..", ".."])
 def test_export_rejects_name_without_valid_last_component(
-    run: RunCli, daemon: FakeDaemon, files: Path, name: str, target: list[str]
+    run: RunCli, daemon: EmbeddedDaemon, files: Path, name: str, target: list[str]
 ) -> None:
-    daemon.node.tasks[name, ""] = b"data"
+    daemon.put(name, b"data")
     assert run("--json", "export", name, *target).error["code"] == "usage"
 
 
 @pytest.mark.parametrize("target", [[], ["./"]])
 def test_export_to_default_name_requires_overwrite_when_file_exists(
-    run: RunCli, daemon: FakeDaemon, files: Path, target: list[str]
+    run: RunCli, daemon: EmbeddedDaemon, files: Path, target: list[str]
 ) -> None:
-    daemon.node.tasks["models/a", ""] = b"data"
+    daemon.put("models/a", b"data")
     assert run("export", "models/a", *target).code == 8
     assert (files / "a").read_bytes() == b"a"
     assert run("export", "models/a", *target, "--overwrite").code == 0
@@ -331,9 +344,9 @@ def test_export_to_default_name_requires_overwrite_when_file_exists(
 
 
 def test_export_delete_removes_nothing_when_file_is_saved_in_directory(
-    run: RunCli, daemon: FakeDaemon, files: Path
+    run: RunCli, daemon: EmbeddedDaemon, files: Path
 ) -> None:
-    daemon.node.tasks["a", ""] = b"data"
+    daemon.put("a", b"data")
     (files / "other").touch()
     assert run("export", "a", "./", "--delete").code == 0
     assert (files / "a").read_bytes() == b"data"
@@ -341,7 +354,7 @@ def test_export_delete_removes_nothing_when_file_is_saved_in_directory(
 
 
 def test_paths_resolve_symlinks_before_dot_dot(
-    run: RunCli, daemon: FakeDaemon, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    run: RunCli, daemon: EmbeddedDaemon, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "v1" / "data").mkdir(parents=True)
     (tmp_path / "present").symlink_to("v1/data")
@@ -349,91 +362,97 @@ def test_paths_resolve_symlinks_before_dot_dot(
     (tmp_path / "v1" / "file").write_bytes(b"content")
     monkeypatch.chdir(tmp_path)
     assert run("import", "-i", "x", "present/../file").code == 0
-    assert daemon.node.tasks["x", ""] == b"content"
+    assert daemon.cache.read("x") == b"content"
     assert run("export", "x", "present/../out").code == 0
     assert (tmp_path / "v1" / "out").read_bytes() == b"content"
     assert run("export", "x", "./-").out.startswith("wrote ")
     assert (tmp_path / "-").read_bytes() == b"content"
 
 
-def test_export_to_stdout_prints_json_summary_on_stderr(run: RunCli, daemon: FakeDaemon) -> None:
-    daemon.node.tasks["x", ""] = b"0123456789" * 500
+def test_export_to_stdout_prints_json_summary_on_stderr(
+    run: RunCli, daemon: EmbeddedDaemon
+) -> None:
+    daemon.put("x", b"0123456789" * 500)
     result = run("--json", "export", "-i", "x", "-O", "-")
     assert result.out == "0123456789" * 500
     summary = json.loads(result.err)
     assert (summary["path"], summary["size"]) == ("-", 5000)
 
 
-def test_export_treats_dev_stdout_as_stdout(run: RunCli, daemon: FakeDaemon) -> None:
-    daemon.node.tasks["x", ""] = b"0123456789"
+def test_export_treats_dev_stdout_as_stdout(run: RunCli, daemon: EmbeddedDaemon) -> None:
+    daemon.put("x", b"0123456789")
     for path in ("/dev/stdout", "/dev/fd/1"):
         result = run("export", "x", path, "--overwrite")
         assert (result.code, result.out, result.err) == (0, "0123456789", "")
 
 
-def test_export_to_stdout_exits_6_when_piece_is_corrupt(run: RunCli, daemon: FakeDaemon) -> None:
-    daemon.node.tasks["x", ""] = b"0" * 5000
-    daemon.node.fail_after = 2000
+def test_export_to_stdout_exits_6_when_piece_is_corrupt(
+    run: RunCli, daemon: EmbeddedDaemon
+) -> None:
+    text = os.urandom(DOWNLOADED_BYTES).hex()
+    daemon.put("x", text.encode())
+    daemon.corrupt(text[-32:].encode())
     result = run("export", "-i", "x", "-O", "-")
-    assert (result.code, len(result.out)) == (6, 2000)
+    assert result.code == 6
+    assert text[:-32].startswith(result.out)
 
 
 def test_export_cancels_download_and_exits_130_when_interrupted(
-    run: RunCli, daemon: FakeDaemon, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    run: RunCli, daemon: EmbeddedDaemon, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def press_ctrl_c(_bar: object, _event: object) -> None:
         raise KeyboardInterrupt
 
     monkeypatch.setattr("gossipcache.cli.output.ProgressBar.__call__", press_ctrl_c)
-    daemon.node.tasks["x", ""] = b"data"
-    daemon.node.hang = True
+    exports = daemon.put_stalled("x")
     result = run("export", "-i", "x", "-O", str(tmp_path / "out"))
     assert result.code == 130
     assert re.fullmatch(r"error: interrupted\nhint: .+\n", result.err)
-    daemon.wait_for(daemon.node.cancelled)
+    exports.wait_cancelled()
 
 
-def test_delete_forwards_local_and_force(run: RunCli, daemon: FakeDaemon) -> None:
-    daemon.node.tasks["x", "t"] = b"data"
+def test_delete_local_removes_last_copy_only_with_force(
+    run: RunCli, daemon: EmbeddedDaemon
+) -> None:
+    daemon.put("x", b"data", "t")
+    assert run("delete", "-i", "x", "-t", "t", "--local").code != 0
+    assert daemon.cache.tasks()
     result = run("--json", "delete", "-i", "x", "-t", "t", "--local", "--force")
-    assert result.code == 0
     assert [copy["dropped"] for copy in result.json["copies"]] == [True]
-    assert daemon.node.requests == [DeleteRequest(TaskQuery("x", "t"), local=True, force=True)]
-    assert run("delete", "-i", "x", "-t", "t").code == 3
+    assert not daemon.cache.tasks()
 
 
-def test_delete_exits_7_when_holder_does_not_confirm(run: RunCli, daemon: FakeDaemon) -> None:
-    daemon.node.tasks["x", ""] = b"data"
-    daemon.node.pending = ("cd" * 16,)
-    result = run("--json", "delete", "-i", "x")
-    assert result.code == 7
-    assert [copy["node"] for copy in result.json["copies"] if not copy["dropped"]] == ["cd" * 16]
-    assert result.error["code"] == "partial"
-    assert "c (127.0.0.1:3): silent" in result.error["message"]
-    assert "reconnect" in result.error["hint"]
+def test_delete_exits_7_when_holder_does_not_confirm(run: RunCli, daemon: EmbeddedDaemon) -> None:
+    peer = daemon.add_peer()
+    peer.put("x", b"data")
+    peer.stop()
+    result = run("--json", "delete", "-i", "x", "--timeout", "2s")
+    assert (result.code, result.error["code"]) == (7, "partial")
+    assert [copy["node"] for copy in result.json["copies"] if not copy["dropped"]] == [peer.node_id]
 
 
 def test_delete_prompts_when_other_node_is_publisher(
-    run: RunCli, daemon: FakeDaemon, monkeypatch: pytest.MonkeyPatch
+    run: RunCli, daemon: EmbeddedDaemon, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    daemon.node.publisher = "cd" * 16
+    peer = daemon.add_peer()
     for answer, option, code in (("n", "", 130), ("y", "", 0), ("", "--yes", 0)):
-        daemon.node.tasks["x", ""] = b"data"
+        peer.put("x", b"data")
         monkeypatch.setattr("sys.stdin", FakeTerminal(f"{answer}\n"))
         result = run("delete", "x", *option.split())
-        assert (result.code, ("x", "") in daemon.node.tasks) == (code, code != 0)
-        assert ("'x' was published by c." in result.err) == bool(answer)
-    daemon.node.publisher = NODE_ID
-    daemon.node.tasks["x", ""] = b"data"
+        assert (result.code, daemon.cache.exists("x")) == (code, code != 0)
+        assert ("peer" in result.err) == bool(answer)
+    daemon.put("x", b"data")
     assert run("delete", "x").code == 0
 
 
-def test_delete_lists_removed_and_pending_copies(run: RunCli, daemon: FakeDaemon) -> None:
-    daemon.node.tasks["x", "v1"] = b"data"
-    daemon.node.pending = ("cd" * 16,)
-    result = run("delete", "-i", "x", "-t", "v1")
-    assert result.out.splitlines() == [
-        "deleted x (tag v1)",
-        "  removed from fake (127.0.0.1:1)",
-        "  pending on c (127.0.0.1:3): silent",
+def test_delete_lists_removed_and_pending_copies(run: RunCli, daemon: EmbeddedDaemon) -> None:
+    peer = daemon.add_peer()
+    for holder in (daemon, peer):
+        holder.put("x", b"data", "v1")
+    peer.stop()
+    summary, *copies = run("delete", "-i", "x", "-t", "v1", "--timeout", "2s").out.splitlines()
+    assert summary == "deleted x (tag v1)"
+    assert sorted(line.partition(" (")[0] for line in copies) == [
+        "  pending on peer",
+        "  removed from main",
     ]

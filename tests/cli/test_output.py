@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from gossipcache.cli.output import ProgressBar
 from tests.cli.conftest import RunCli
-from tests.fakes.served import FakeDaemon
+from tests.embedded import EmbeddedDaemon
 
 
-def test_control_characters_in_names_are_escaped(run: RunCli, daemon: FakeDaemon) -> None:
-    daemon.node.tasks["\x1b[2Jevil", ""] = b"data"
+def test_control_characters_in_names_are_escaped(run: RunCli, daemon: EmbeddedDaemon) -> None:
+    daemon.put("\x1b[2Jevil", b"data")
     result = run("ls")
     assert "\x1b" not in result.out
     assert "\\x1b[2Jevil" in result.out

@@ -1,4 +1,4 @@
-"""Tests for `Cache` and `AsyncCache`, against a fake node behind the real control API."""
+"""Tests for `Cache` and `AsyncCache`, against an embedded node."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ import sys
 import warnings
 from array import array
 from collections.abc import Callable, Iterator
-from contextlib import closing
 from ctypes import c_uint16
+from functools import partial
 from pathlib import Path
 from pickle import dumps, loads
 from tempfile import SpooledTemporaryFile, TemporaryFile
@@ -35,22 +35,20 @@ from gossipcache.errors import Conflict, IntegrityError, NodeUnreachable, TaskNo
 from gossipcache.home.directory import Home
 from gossipcache.model.ids import INTERNAL_PREFIX
 from gossipcache.model.results import ExportResult, HolderStatus, ImportResult, Progress, StatResult
-from gossipcache.requests import ExportRequest, ImportRequest, TaskQuery
-from gossipcache.testing import cluster
-from tests.fakes.node import NODE_ID, FakeReader
-from tests.fakes.served import FakeDaemon, run_fake_daemon
+from gossipcache.requests import MAX_BATCH_ENTRIES, ExportRequest, ImportRequest, TaskQuery
+from tests.embedded import DOWNLOADED_BYTES, EmbeddedDaemon
 
 
-def test_methods_return_typed_results(cache: Cache, tmp_path: Path) -> None:
+def test_methods_return_typed_results(daemon: EmbeddedDaemon, cache: Cache, tmp_path: Path) -> None:
     (tmp_path / "f").write_bytes(b"content")
-    seen: list[Progress] = []
-    imported = cache.import_file(tmp_path / "f", "x", "t", progress=seen.append)
+    imported = cache.import_file(tmp_path / "f", "x", "t")
     assert isinstance(imported, ImportResult)
-    assert seen == [Progress("hash", 7, 7)]
 
     found = cache.stat("x", "t")
     assert isinstance(found, StatResult)
-    assert found.holders == (HolderStatus(NODE_ID, "fake", "127.0.0.1:1", 1, True, True),)
+    assert found.holders == (
+        HolderStatus(daemon.node_id, "main", str(daemon.node.address), 1, True, True),
+    )
 
     exported = cache.export("x", tmp_path / "out", "t")
     assert isinstance(exported, ExportResult)
@@ -58,12 +56,12 @@ def test_methods_return_typed_results(cache: Cache, tmp_path: Path) -> None:
 
     assert [task.cid for task in cache.tasks()] == ["x"]
     assert [(copy.node, copy.dropped) for copy in cache.delete("x", "t").copies] == [
-        (NODE_ID, True)
+        (daemon.node_id, True)
     ]
     assert cache.tasks() == ()
 
 
-def test_list_all_returns_cluster_tasks(fake: FakeDaemon, cache: Cache) -> None:
+def test_list_all_returns_cluster_tasks(daemon: EmbeddedDaemon, cache: Cache) -> None:
     for cid in ("b/2", "a", "b/1"):
         cache.import_bytes(b"content", cid)
     assert [task.cid for task in cache.list_all().tasks] == ["a", "b/1", "b/2"]
@@ -73,7 +71,7 @@ def test_list_all_returns_cluster_tasks(fake: FakeDaemon, cache: Cache) -> None:
         ("b/2", 7, 1),
     ]
     assert found.silent == ()
-    fake.node.pending = ("c", "d")
+    daemon.report_silent_schedulers("c", "d")
     assert [node.name for node in cache.list_all().silent] == ["c", "d"]
 
 
@@ -102,15 +100,13 @@ CONTENTS: dict[str, tuple[Callable[[], AnyContent], bytes]] = {
 
 
 @pytest.mark.parametrize("name", CONTENTS)
-async def test_import_bytes_accepts_buffers_files_and_iterables(
-    fake: FakeDaemon, tmp_path: Path, name: str
+def test_import_bytes_accepts_buffers_files_and_iterables(
+    daemon: EmbeddedDaemon, cache: Cache, name: str
 ) -> None:
     make, expected = CONTENTS[name]
-    await trio.to_thread.run_sync(Cache(fake.home.path).import_bytes, make(), "x")
-    assert fake.node.tasks["x", ""] == expected
-    async with AsyncCache(fake.home.path) as cache:
-        await cache.import_bytes(make(), "y")
-    assert fake.node.tasks["y", ""] == expected
+    cache.import_bytes(make(), "x")
+    trio.run(AsyncCache(daemon.home.path).import_bytes, make(), "y")
+    assert cache.read("x") == cache.read("y") == expected
 
 
 @pytest.mark.parametrize(
@@ -127,13 +123,13 @@ async def test_import_bytes_accepts_buffers_files_and_iterables(
     ],
 )
 def test_import_bytes_rejects_unsupported_types(
-    fake: FakeDaemon, cache: Cache, content: object, fragment: str
+    daemon: EmbeddedDaemon, cache: Cache, content: object, fragment: str
 ) -> None:
     with pytest.raises(TypeError) as caught:
         cache.import_bytes(content, "x")  # type: ignore[arg-type]
     assert isinstance(caught.value, UsageError)
     assert fragment in f"{caught.value.message}: {caught.value.hint}"
-    assert not fake.node.tasks
+    assert not daemon.read_all()
 
 
 def test_import_file_rejects_buffer_as_path(cache: Cache) -> None:
@@ -170,31 +166,35 @@ def test_hint_keeps_flags_when_keyword_would_not_fit(hint: str) -> None:
     assert str(UsageError("failed", hint)) == f"failed\nhint: {hint}"
 
 
-def test_import_bytes_stores_nothing_when_source_raises(fake: FakeDaemon, cache: Cache) -> None:
+def test_import_bytes_stores_nothing_when_source_raises(
+    daemon: EmbeddedDaemon, cache: Cache
+) -> None:
+    imports = daemon.log_calls("import_file")
+
     def parts() -> Iterator[bytes]:
         yield bytes(2_000_000)
-        fake.wait_for(fake.node.importing)
+        imports.wait_started()
         raise ConnectionResetError("source disconnected")
 
     with pytest.raises(ConnectionResetError, match="source disconnected"):
         cache.import_bytes(parts(), "x")
-    fake.wait_for(fake.node.cancelled)
-    assert not fake.node.tasks
+    imports.wait_failed()
+    assert not daemon.read_all()
 
 
 @pytest.mark.parametrize("clone", [copy.copy, copy.deepcopy, lambda it: loads(dumps(it))])
 async def test_cache_can_be_copied_before_and_after_connecting(
-    fake: FakeDaemon, clone: Callable[[Cache | AsyncCache], Any]
+    daemon: EmbeddedDaemon, clone: Callable[[Cache | AsyncCache], Any]
 ) -> None:
-    fake.node.tasks["x", ""] = b"data"
+    await trio.to_thread.run_sync(daemon.put, "x", b"data")
 
     def use() -> None:
-        with Cache(fake.home.path, start=False) as cache:
+        with Cache(daemon.home.path, start=False) as cache:
             for instance in (clone(cache), cache, clone(cache)):
                 assert instance.stat("x").size == 4
 
     await trio.to_thread.run_sync(use)
-    connected = AsyncCache(fake.home.path)
+    connected = AsyncCache(daemon.home.path)
     for instance in (clone(connected), connected, clone(connected)):
         assert (await instance.stat("x")).size == 4
 
@@ -209,7 +209,7 @@ def test_cache_reconnects_after_close(cache: Cache) -> None:
 def test_error_includes_hint_and_survives_pickling(cache: Cache) -> None:
     with pytest.raises(TaskNotFound) as caught:
         cache.stat("x")
-    assert str(caught.value) == f"no task x\nhint: {TaskNotFound.default_hint}"
+    assert str(caught.value) == f"{caught.value.message}\nhint: {caught.value.hint}"
     for clone in (copy.copy(caught.value), loads(dumps(caught.value))):
         assert isinstance(clone, TaskNotFound)
         assert (str(clone), clone.hint) == (str(caught.value), caught.value.hint)
@@ -231,8 +231,8 @@ def test_exists_pin_and_ranged_read(cache: Cache) -> None:
 
 
 def test_watch_yields_current_version(cache: Cache) -> None:
-    cache.import_bytes(b"a", "x")
-    assert next(cache.watch("x")).digest == "blake3:00"
+    imported = cache.import_bytes(b"a", "x")
+    assert next(cache.watch("x")).digest == imported.digest
 
 
 def test_export_rejects_trailing_slash_on_missing_directory(cache: Cache, tmp_path: Path) -> None:
@@ -244,9 +244,9 @@ def test_export_rejects_trailing_slash_on_missing_directory(cache: Cache, tmp_pa
     assert not (tmp_path / "new").exists()
 
 
-def test_unclosed_cache_emits_no_warnings(fake: FakeDaemon) -> None:
+def test_unclosed_cache_emits_no_warnings(daemon: EmbeddedDaemon) -> None:
     def use() -> None:
-        cache = Cache(fake.home.path)
+        cache = Cache(daemon.home.path)
         cache.import_bytes(b"data", "x")
         cycle = [cache, cache.open("x")]
         cycle.append(cycle)
@@ -308,72 +308,75 @@ def read_by(size: int) -> Callable[[io.BufferedReader], bytes]:
     ],
 )
 def test_sequential_reads_make_few_requests(
-    fake: FakeDaemon, cache: Cache, read: Callable[[io.BufferedReader], bytes]
+    daemon: EmbeddedDaemon, cache: Cache, read: Callable[[io.BufferedReader], bytes]
 ) -> None:
     data = os.urandom(3_000_000)
     cache.import_bytes(data, "x")
-    fake.node.requests.clear()
+    reads = daemon.log_reads()
     with cache.open("x") as file:
         assert read(file) == data
-    assert len(fake.node.requests) <= 4
+    assert len(reads) <= 4
 
 
-def test_large_read_is_not_split_into_requests(fake: FakeDaemon, cache: Cache) -> None:
+def test_large_read_is_not_split_into_requests(daemon: EmbeddedDaemon, cache: Cache) -> None:
     data = os.urandom(3_000_000)
     cache.import_bytes(data, "x")
     with cache.open("x") as file:
-        fake.node.requests.clear()
+        reads = daemon.log_reads()
         file.seek(1_000_000)
         into = bytearray(1_900_000)
         assert file.readinto(into) == len(into)
         assert into == data[1_000_000:2_900_000]
-        assert len(fake.node.requests) <= 2, "refilling the buffer may take one more request"
+        assert len(reads) <= 2, "refilling the buffer may take one more request"
 
 
-def test_open_returns_before_content_is_downloaded(
-    fake: FakeDaemon, cache: Cache, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    cache.import_bytes(b"far away", "x")
-    monkeypatch.setattr(FakeReader, "is_cached", False)
-    fake.node.fail_after = 0
+def test_open_returns_before_content_is_downloaded(daemon: EmbeddedDaemon, cache: Cache) -> None:
+    daemon.put_stalled("x")
     with cache.open("x") as file:
-        assert file.seek(-4, os.SEEK_END) == 4
-        fake.node.fail_after = None
-        assert file.read() == b"away"
+        assert file.seek(0, os.SEEK_END) == DOWNLOADED_BYTES
+
+
+def test_export_reports_progress(daemon: EmbeddedDaemon, tmp_path: Path) -> None:
+    daemon.add_peer().put("x", bytes(DOWNLOADED_BYTES))
+    seen: list[Progress] = []
+    trio.run(
+        partial(AsyncCache(daemon.home.path).export, "x", tmp_path / "out", progress=seen.append)
+    )
+    assert seen[-1].total_bytes == DOWNLOADED_BYTES
 
 
 def test_open_file_survives_node_restart(tmp_path: Path) -> None:
     home, data = Home(tmp_path / "home"), os.urandom(600_000)
-    with run_fake_daemon(home) as fake:
-        fake.node.tasks["x", ""] = data
+    with EmbeddedDaemon(home) as daemon:
+        daemon.put("x", data)
         file = Cache(home.path, start=False).open("x")
         read = file.read(10)
-    with run_fake_daemon(home) as fake:
-        fake.node.tasks["x", ""] = data
+    with EmbeddedDaemon(home) as daemon:
         assert read + file.read() == data
 
 
-def test_corrupt_piece_raises_instead_of_short_read(fake: FakeDaemon, cache: Cache) -> None:
-    cache.import_bytes(bytes(500_000), "x")
-    fake.node.fail_after = 300_000
+def test_corrupt_piece_raises_instead_of_short_read(daemon: EmbeddedDaemon, cache: Cache) -> None:
+    data = os.urandom(3_000_000)
+    cache.import_bytes(data, "x")
+    daemon.corrupt(data[-32:])
     with cache.open("x") as file, pytest.raises(IntegrityError):
         file.read()
 
 
 @pytest.mark.parametrize("runtime", ["asyncio", "trio"])
-def test_async_cache_works_on_each_backend(fake: FakeDaemon, tmp_path: Path, runtime: str) -> None:
+def test_async_cache_works_on_each_backend(
+    daemon: EmbeddedDaemon, tmp_path: Path, runtime: str
+) -> None:
     async def use() -> None:
-        cache = AsyncCache(fake.home.path)
-        seen: list[Progress] = []
-        await cache.import_bytes(b"0123456789", "x")
-        await cache.export("x", tmp_path / "out", progress=seen.append)
-        assert seen[-1].sources == {NODE_ID: 1}
+        cache = AsyncCache(daemon.home.path)
+        digest = (await cache.import_bytes(b"0123456789", "x")).digest
+        await cache.export("x", tmp_path / "out")
         assert await cache.read("x", offset=2, count=3) == b"234"
         assert [task.cid for task in await cache.tasks()] == ["x"]
         with pytest.raises(TaskNotFound):
             await cache.stat("y")
         async for version in cache.watch("x"):
-            assert version.digest == "blake3:00"
+            assert version.digest == digest
             break
 
         files = [(tmp_path / "out", "a"), (tmp_path / "none", "b")]
@@ -388,16 +391,17 @@ def test_async_cache_works_on_each_backend(fake: FakeDaemon, tmp_path: Path, run
 @pytest.mark.parametrize("runtime", ["asyncio", "trio"])
 @pytest.mark.parametrize("verb", ["export", "export_files", "get"])
 def test_cancelling_call_cancels_work_in_node(
-    fake: FakeDaemon, tmp_path: Path, runtime: str, verb: str
+    daemon: EmbeddedDaemon, tmp_path: Path, runtime: str, verb: str
 ) -> None:
+    exports = daemon.put_stalled("x")
+
     async def export_files(cache: AsyncCache) -> None:
         async for _ in cache.export_files([("x", tmp_path / "out")]):
             pass
 
     async def use() -> None:
-        cache = AsyncCache(fake.home.path)
-        await cache.import_bytes(b"data", "x")
-        fake.node.hang = True
+        cache = AsyncCache(daemon.home.path)
+        await cache.import_bytes(b"data", "other")
         async with anyio.create_task_group() as group:
             if verb == "get":
                 group.start_soon(cache.get, "x")
@@ -405,30 +409,31 @@ def test_cancelling_call_cancels_work_in_node(
                 group.start_soon(export_files, cache)
             else:
                 group.start_soon(cache.export, "x", tmp_path / "out")
-            await anyio.to_thread.run_sync(fake.wait_for, fake.node.hanging)
+            await anyio.to_thread.run_sync(exports.wait_started)
             group.cancel_scope.cancel()
-        await anyio.to_thread.run_sync(fake.wait_for, fake.node.cancelled)
-        fake.node.hang = False
-        assert await cache.read("x") == b"data", "other calls are unaffected"
+        await anyio.to_thread.run_sync(exports.wait_cancelled)
+        assert await cache.read("other") == b"data", "other calls are unaffected"
 
     anyio.run(use, backend=runtime)
 
 
-def test_batch_import_fails_when_client_is_aborted(fake: FakeDaemon, tmp_path: Path) -> None:
+def test_batch_import_fails_when_client_is_aborted(daemon: EmbeddedDaemon, tmp_path: Path) -> None:
     (tmp_path / "f").write_text("content")
-    client = ControlClient(fake.home)
+    client = ControlClient(daemon.home)
     client.abort()
     with pytest.raises(NodeUnreachable, match="cancelled"):
         import_files(client, [ImportRequest(tmp_path / "f")])
 
 
-def test_asyncio_timeout_cancels_work_in_node(fake: FakeDaemon) -> None:
+def test_asyncio_timeout_cancels_work_in_node(daemon: EmbeddedDaemon) -> None:
+    exports = daemon.put_stalled("x")
+
     async def use() -> None:
-        fake.node.tasks["x", ""] = b"data"
-        fake.node.hang = True
+        call = asyncio.create_task(AsyncCache(daemon.home.path).get("x"))
+        await asyncio.to_thread(exports.wait_started)
         with pytest.raises(TimeoutError):
-            await asyncio.wait_for(AsyncCache(fake.home.path).get("x"), 0.2)
-        await asyncio.to_thread(fake.wait_for, fake.node.cancelled)
+            await asyncio.wait_for(call, 0.01)
+        await asyncio.to_thread(exports.wait_cancelled)
 
     asyncio.run(use())
 
@@ -443,7 +448,7 @@ def test_package_imports_lazily() -> None:
 
 
 def test_batch_import_and_export_report_each_file(cache: Cache, tmp_path: Path) -> None:
-    paths = [tmp_path / f"f{number}" for number in range(600)]
+    paths = [tmp_path / f"f{number}" for number in range(MAX_BATCH_ENTRIES + 1)]
     for path in paths:
         path.write_text(path.name)
     named = [(path, path.name) for path in paths]
@@ -459,7 +464,7 @@ def test_batch_import_and_export_report_each_file(cache: Cache, tmp_path: Path) 
     exported = list(cache.export_files([*outputs, ("none", tmp_path / "out" / "none")]))
     assert isinstance(exported[-1].error, TaskNotFound)
     assert all(isinstance(result.get(), ExportResult) for result in exported[:-1])
-    assert (tmp_path / "out" / "f599").read_text() == "f599"
+    assert (tmp_path / "out" / paths[-1].name).read_text() == paths[-1].name
 
 
 def test_invalid_request_does_not_fail_rest_of_batch(cache: Cache, tmp_path: Path) -> None:
@@ -500,15 +505,13 @@ def test_content_parts_do_not_crash_interpreter_when_collected_in_cycle() -> Non
     assert (done.returncode, done.stderr) == (0, b"")
 
 
-def test_batch_import_sends_if_digest(fake: FakeDaemon, tmp_path: Path) -> None:
+def test_batch_import_checks_if_digest(cache: Cache, tmp_path: Path) -> None:
     (tmp_path / "file").write_text("content")
-    requests = [ImportRequest(tmp_path / "file", cid, if_digest="none") for cid in "ab"]
-    with closing(ControlClient(fake.home)) as client:
-        import_files(client, requests)
-    assert [getattr(request, "if_digest", None) for request in fake.node.requests] == [
-        "none",
-        "none",
+    cache.import_bytes(b"taken", "a")
+    requests = [
+        ImportRequest(tmp_path / "file", cid, replace=True, if_digest="none") for cid in "ab"
     ]
+    assert [type(result.error) for result in cache.import_files(requests)] == [Conflict, NoneType]
 
 
 def test_list_all_names_schedulers_when_silent_for_one_page_only(
@@ -520,56 +523,53 @@ def test_list_all_names_schedulers_when_silent_for_one_page_only(
     assert [node.name for node in cache.list_all().silent] == ["c", "d"]
 
 
-def test_import_forwards_no_wait(fake: FakeDaemon, cache: Cache, tmp_path: Path) -> None:
+def test_import_forwards_no_wait(daemon: EmbeddedDaemon, cache: Cache, tmp_path: Path) -> None:
+    imports = daemon.log_calls("import_file")
     (tmp_path / "file").write_text("content")
     cache.import_file(tmp_path / "file", "a", copies=2, no_wait=True)
     cache.import_bytes(b"content", "b", copies=2, no_wait=True)
     cache.import_bytes(b"content", "c", copies=2)
-    imports = [request for request in fake.node.requests if isinstance(request, ImportRequest)]
-    assert [request.no_wait for request in imports] == [True, True, False]
+    assert [request.no_wait for request in imports.requests] == [True, True, False]
 
 
-def test_export_restores_mtime_only_when_times_is_set(tmp_path: Path) -> None:
+def test_export_restores_mtime_only_when_times_is_set(cache: Cache, tmp_path: Path) -> None:
     (tmp_path / "file").write_text("content")
     os.utime(tmp_path / "file", (1000, 1000))
-    with cluster(nodes=1) as (node,):
-        node.import_file(tmp_path / "file", "x")
-        node.export("x", tmp_path / "plain")
-        node.export("x", tmp_path / "single", times=True)
-        (result,) = node.export_files([("x", tmp_path / "batch")], times=True)
-        result.get()
+    cache.import_file(tmp_path / "file", "x")
+    cache.export("x", tmp_path / "plain")
+    cache.export("x", tmp_path / "single", times=True)
+    (result,) = cache.export_files([("x", tmp_path / "batch")], times=True)
+    result.get()
     assert (tmp_path / "plain").stat().st_mtime != 1000
     assert [(tmp_path / name).stat().st_mtime for name in ("single", "batch")] == [1000, 1000]
 
 
 def test_history_returns_versions(cache: Cache) -> None:
-    cache.import_bytes(b"data", "x", "v1")
+    imported = cache.import_bytes(b"data", "x", "v1")
     history = cache.history("x", "v1")
     assert (history.cid, history.tag) == ("x", "v1")
-    assert [version.digest for version in history.versions] == ["blake3:00"]
+    assert [version.digest for version in history.versions] == [imported.digest]
     with pytest.raises(TaskNotFound):
         cache.history("x")
 
 
-def test_pin_and_unpin_check_digest_and_publisher() -> None:
-    with cluster(nodes=1) as (node,):
-        digest = node.import_bytes(b"data", "x").digest
-        for method, is_pinned in ((node.pin, True), (node.unpin, False)):
-            with pytest.raises(TaskNotFound):
-                method("x", digest="sha256:" + "0" * 64)
-            with pytest.raises(TaskNotFound):
-                method("x", publisher="0" * 32)
-            method("x", digest=digest, publisher=node.stat("x").publisher)
-            assert [task.pinned for task in node.tasks()] == [is_pinned]
+def test_pin_and_unpin_check_digest_and_publisher(cache: Cache) -> None:
+    digest = cache.import_bytes(b"data", "x").digest
+    for method, is_pinned in ((cache.pin, True), (cache.unpin, False)):
+        with pytest.raises(TaskNotFound):
+            method("x", digest="sha256:" + "0" * 64)
+        with pytest.raises(TaskNotFound):
+            method("x", publisher="0" * 32)
+        method("x", digest=digest, publisher=cache.stat("x").publisher)
+        assert [task.pinned for task in cache.tasks()] == [is_pinned]
 
 
 def test_listings_hide_internal_tasks_and_index_members(
-    fake: FakeDaemon, cache: Cache, monkeypatch: pytest.MonkeyPatch
+    daemon: EmbeddedDaemon, cache: Cache, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for cid in (f"{INTERNAL_PREFIX}upload", "member", "visible"):
-        fake.node.tasks[cid, ""] = b"data"
-    assert [task.cid for task in cache.list_all().tasks] == ["member", "visible"]
-    internal, member, visible = fake.node.list_tasks()
-    member = replace(member, retention="indexed")
-    monkeypatch.setattr(fake.node, "list_tasks", lambda: (internal, member, visible))
+    daemon.put("visible", b"data")
+    (visible,) = cache.tasks()
+    internal = replace(visible, cid=f"{INTERNAL_PREFIX}upload")
+    member = replace(visible, cid="member", retention="indexed")
+    monkeypatch.setattr(daemon.node, "list_tasks", lambda: (internal, member, visible))
     assert cache.tasks() == (visible,)

@@ -9,35 +9,30 @@ import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from random import Random
 from typing import Any
 
 import pytest
-from blake3 import blake3
 
 from gossipcache.client.api import ControlClient
 from gossipcache.client.cache import Cache
 from gossipcache.client.exports import export
 from gossipcache.errors import Conflict, IntegrityError, NoSpace, NotPermitted, UsageError
-from gossipcache.requests import ExportRequest, FetchRequest, TaskQuery
-from gossipcache.transfer.files.listing import (
-    FileEntry,
-    SymlinkEntry,
-    TreeEntry,
-    build_listing,
-    encode_listing,
-)
-from tests.fakes.served import FakeDaemon
+from gossipcache.home.directory import Home
+from gossipcache.requests import ExportRequest, TaskQuery
+from tests.embedded import DOWNLOADED_BYTES, EmbeddedDaemon
 
 CONTENT = b"0123456789" * 500
+LARGE_CONTENT = Random(0).randbytes(DOWNLOADED_BYTES)
 OTHER_UID = 65534
 
 requires_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a symlink away")
 
 
 @pytest.fixture
-def fake(fake: FakeDaemon) -> FakeDaemon:
-    fake.node.tasks["x", ""] = CONTENT
-    return fake
+def daemon(daemon: EmbeddedDaemon) -> EmbeddedDaemon:
+    daemon.put("x", CONTENT)
+    return daemon
 
 
 @pytest.fixture
@@ -47,8 +42,8 @@ def output_dir(tmp_path: Path) -> Path:
     return path
 
 
-def export_to(fake: FakeDaemon, target: str | Path, **options: Any) -> dict[str, Any]:
-    client = ControlClient(fake.home)
+def export_to(daemon: EmbeddedDaemon, target: str | Path, **options: Any) -> dict[str, Any]:
+    client = ControlClient(daemon.home)
     try:
         is_directory = str(target).endswith("/")
         request = ExportRequest(
@@ -59,111 +54,131 @@ def export_to(fake: FakeDaemon, target: str | Path, **options: Any) -> dict[str,
         client.close()
 
 
-def store_tree(fake: FakeDaemon, **files: bytes) -> None:
-    """Store a directory with `files` and a symlink in the node. `__` in a name stands for `/`."""
-    entries: list[TreeEntry] = [SymlinkEntry(b"link", b"a")]
-    entries += [
-        FileEntry(path.encode(), len(content), path.endswith("run"), blake3(content).digest())
-        for name, content in files.items()
-        if (path := name.replace("__", "/"))
-    ]
-    listing = encode_listing(build_listing(entries))
-    fake.node.kind, fake.node.listing_size = "tree", len(listing)
-    fake.node.tasks["x", ""] = listing + b"".join(files[name] for name in sorted(files))
+def store_tree(daemon: EmbeddedDaemon, **files: bytes) -> None:
+    """Import a directory with `files` and a symlink. `__` in a name stands for `/`."""
+    directory = daemon.home.path / "tree"
+    for name, content in files.items():
+        path = directory / name.replace("__", "/")
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_bytes(content)
+        if name.endswith("run"):
+            path.chmod(0o755)
+    (directory / "link").symlink_to("a")
+    daemon.cache.import_file(directory, "x", replace=True)
 
 
-def test_export_rejects_missing_target_directory(fake: FakeDaemon, output_dir: Path) -> None:
+@pytest.fixture
+def full(tmp_path: Path) -> Iterator[EmbeddedDaemon]:
+    """Yield a node whose store has no space for `LARGE_CONTENT`."""
+    with EmbeddedDaemon(Home(tmp_path / "full"), {"store.quota_bytes": "64KiB"}) as running:
+        yield running
+
+
+def store_on_peer(daemon: EmbeddedDaemon, *, is_tree: bool = False) -> None:
+    peer = daemon.add_peer()
+    if is_tree:
+        store_tree(peer, a=LARGE_CONTENT)
+    else:
+        peer.put("x", LARGE_CONTENT)
+
+
+def store_corrupt(daemon: EmbeddedDaemon) -> None:
+    daemon.put("x", LARGE_CONTENT)
+    daemon.corrupt(LARGE_CONTENT[-32:])
+
+
+def test_export_rejects_missing_target_directory(daemon: EmbeddedDaemon, output_dir: Path) -> None:
     with pytest.raises(Conflict, match="no such directory"):
-        export_to(fake, f"{output_dir}/new/")
+        export_to(daemon, f"{output_dir}/new/")
     assert not list(output_dir.iterdir())
 
 
-def test_export_applies_caller_umask(fake: FakeDaemon, output_dir: Path) -> None:
-    result = export_to(fake, output_dir / "out")
+def test_export_applies_caller_umask(daemon: EmbeddedDaemon, output_dir: Path) -> None:
+    result = export_to(daemon, output_dir / "out")
     assert (output_dir / "out").read_bytes() == CONTENT
     assert (output_dir / "out").stat().st_mode & 0o777 == 0o640
     assert (result["path"], result["size"]) == (str(output_dir / "out"), len(CONTENT))
     with pytest.raises(Conflict, match="out already exists"):
-        export_to(fake, output_dir / "out")
-    fake.node.tasks["x", ""] = b"new"
-    export_to(fake, output_dir / "out", overwrite=True, sync=True)
+        export_to(daemon, output_dir / "out")
+    daemon.put("x", b"new")
+    export_to(daemon, output_dir / "out", overwrite=True, sync=True)
     assert (output_dir / "out").read_bytes() == b"new"
     assert os.listdir(output_dir) == ["out"]
 
 
-def test_export_validates_target_before_fetching(fake: FakeDaemon, output_dir: Path) -> None:
+def test_export_validates_target_before_fetching(daemon: EmbeddedDaemon, output_dir: Path) -> None:
+    exports = daemon.log_calls("open_export")
     (output_dir / "file").touch()
     for name in ("none", "file"):
         with pytest.raises(
             UsageError, match=f"{name}: (the directory does not exist|not a directory)"
         ):
-            export_to(fake, output_dir / name / "out")
+            export_to(daemon, output_dir / name / "out")
     with pytest.raises(Conflict):
-        export_to(fake, output_dir / "file")
-    assert fake.node.requests == []
+        export_to(daemon, output_dir / "file")
     with pytest.raises(Conflict, match="is a directory"):
-        export_to(fake, output_dir)
-    assert not [sent for sent in fake.node.requests if isinstance(sent, FetchRequest)]
+        export_to(daemon, output_dir)
+    assert not exports.requests
 
 
 @pytest.mark.parametrize("exists", [False, True])
 def test_export_creates_or_merges_directory(
-    fake: FakeDaemon, output_dir: Path, exists: bool
+    daemon: EmbeddedDaemon, output_dir: Path, exists: bool
 ) -> None:
-    store_tree(fake, a=b"1", sub__run=b"2" * 5000)
+    store_tree(daemon, a=b"1", sub__run=b"2" * 5000)
     target = output_dir / "out"
     if exists:
         (target / "sub").mkdir(parents=True)
         (target / "sub" / "mine").write_bytes(b"mine")
-    export_to(fake, target)
+    export_to(daemon, target)
     assert (target / "link").read_bytes() == b"1"
     assert (target / "sub" / "run").read_bytes() == b"2" * 5000
     assert (target / "sub" / "run").stat().st_mode & 0o777 == 0o750
     assert (target / "sub" / "mine").exists() is exists
     with pytest.raises(Conflict, match="3 files already exist"):
-        export_to(fake, target)
+        export_to(daemon, target)
     assert os.listdir(output_dir) == ["out"]
     assert sorted(os.listdir(target)) == ["a", "link", "sub"]
 
 
 def test_export_works_on_file_system_without_modes_or_links(
-    fake: FakeDaemon, output_dir: Path, monkeypatch: pytest.MonkeyPatch
+    daemon: EmbeddedDaemon, full: EmbeddedDaemon, output_dir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Emulate FAT, which rejects these system calls."""
 
     def refuse(*_args: object, **_named: object) -> None:
         raise PermissionError(errno.EPERM, "Operation not permitted")
 
+    store_on_peer(full)
+    symlink = os.symlink
     for name in ("fchmod", "chmod", "link", "symlink"):
         monkeypatch.setattr(os, name, refuse)
-    export_to(fake, output_dir / "out", link=True)
+    export_to(daemon, output_dir / "out", link=True)
     assert (output_dir / "out").read_bytes() == CONTENT
-    fake.node.is_full = True
-    export_to(fake, output_dir / "out", overwrite=True)
-    fake.node.is_full = False
-    store_tree(fake, a=b"1")
+    export_to(full, output_dir / "out", overwrite=True)
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "symlink", symlink)
+        store_tree(daemon, a=b"1")
     with pytest.raises(NotPermitted, match="symlinks"):
-        export_to(fake, output_dir / "tree")
+        export_to(daemon, output_dir / "tree")
     assert os.listdir(output_dir) == ["out"]
 
 
 @pytest.mark.parametrize("is_tree", [False, True])
 def test_export_bypasses_store_when_store_is_full(
-    fake: FakeDaemon, output_dir: Path, is_tree: bool
+    full: EmbeddedDaemon, output_dir: Path, is_tree: bool
 ) -> None:
-    fake.node.is_full = True
-    if is_tree:
-        store_tree(fake, a=CONTENT)
-    export_to(fake, output_dir / "out")
+    store_on_peer(full, is_tree=is_tree)
+    export_to(full, output_dir / "out")
     written = output_dir / "out" / "a" if is_tree else output_dir / "out"
-    assert written.read_bytes() == CONTENT
+    assert written.read_bytes() == LARGE_CONTENT
     assert written.stat().st_mode & 0o777 == 0o640
     assert os.listdir(output_dir) == ["out"]
 
 
 @pytest.mark.parametrize("target", ["file", "stream", "only file"])
 def test_export_succeeds_when_store_frees_space_before_retry(
-    fake: FakeDaemon, output_dir: Path, monkeypatch: pytest.MonkeyPatch, target: str
+    daemon: EmbeddedDaemon, output_dir: Path, monkeypatch: pytest.MonkeyPatch, target: str
 ) -> None:
     """The node then serves the content from its store, and leaves the scratch file empty."""
     real, errors = ControlClient.fetch, [NoSpace("the store is full")]
@@ -182,9 +197,9 @@ def test_export_succeeds_when_store_frees_space_before_retry(
     if target == "stream":
         monkeypatch.setattr(ControlClient, "stream_content", raise_no_space)
         with out.open("wb") as file:
-            export_to(fake, f"/dev/fd/{file.fileno()}")
+            export_to(daemon, f"/dev/fd/{file.fileno()}")
     else:
-        export_to(fake, out, overwrite=True)
+        export_to(daemon, out, overwrite=True)
     assert out.read_bytes() == CONTENT
     assert os.listdir(output_dir) == ["out"]
 
@@ -194,34 +209,34 @@ def raise_no_space(*_args: object, **_options: object) -> None:
 
 
 def test_export_leaves_no_output_when_content_is_corrupt(
-    fake: FakeDaemon, output_dir: Path
+    daemon: EmbeddedDaemon, output_dir: Path
 ) -> None:
-    fake.node.fail_after = 0
+    store_corrupt(daemon)
     with pytest.raises(IntegrityError):
-        export_to(fake, output_dir / "out")
+        export_to(daemon, output_dir / "out")
     assert os.listdir(output_dir) == []
 
 
 def test_export_writes_in_place_when_directory_is_read_only(
-    fake: FakeDaemon, output_dir: Path, monkeypatch: pytest.MonkeyPatch
+    daemon: EmbeddedDaemon, output_dir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """This is the case for a file that is bind-mounted into a read-only container."""
     out = output_dir / "out"
     out.write_bytes(b"mine" * 5000)
     before = out.stat()
     monkeypatch.setattr("os.access", lambda *_path, **_how: False)
-    fake.node.fail_after = 2000
+    store_corrupt(daemon)
     with pytest.raises(IntegrityError):
-        export_to(fake, out, overwrite=True)
+        export_to(daemon, out, overwrite=True)
     assert out.read_bytes() == b"mine" * 5000, "nothing is written until verification succeeds"
-    fake.node.fail_after = None
-    export_to(fake, out, overwrite=True)
+    daemon.put("x", CONTENT)
+    export_to(daemon, out, overwrite=True)
     assert out.read_bytes() == CONTENT
     assert out.stat().st_ino == before.st_ino
 
 
 def test_in_place_export_ignores_symlink_swapped_in_during_fetch(
-    fake: FakeDaemon, output_dir: Path, monkeypatch: pytest.MonkeyPatch
+    daemon: EmbeddedDaemon, output_dir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     out, secret = output_dir / "out", output_dir / "secret"
     out.write_bytes(b"mine")
@@ -235,32 +250,34 @@ def test_in_place_export_ignores_symlink_swapped_in_during_fetch(
         return fetch(*args, **options)
 
     monkeypatch.setattr(ControlClient, "fetch", swap_and_fetch)
-    export_to(fake, out, overwrite=True)
+    export_to(daemon, out, overwrite=True)
     assert secret.read_bytes() == b"my secret"
 
 
-def test_export_writes_to_open_descriptors_and_pipes(fake: FakeDaemon, output_dir: Path) -> None:
+def test_export_writes_to_open_descriptors_and_pipes(
+    daemon: EmbeddedDaemon, output_dir: Path
+) -> None:
     with (output_dir / "log").open("wb", buffering=0) as log:
         log.write(b"before ")
         for name in (f"/dev/fd/{log.fileno()}", f"/proc/self/fd/{log.fileno()}"):
-            export_to(fake, name, overwrite=True)
+            export_to(daemon, name, overwrite=True)
     assert (output_dir / "log").read_bytes() == b"before " + 2 * CONTENT
     reading, writing = os.pipe()
-    export_to(fake, f"/dev/fd/{writing}")
+    export_to(daemon, f"/dev/fd/{writing}")
     os.close(writing)
     with open(reading, "rb") as pipe:
         assert pipe.read() == CONTENT
 
 
-def test_export_never_replaces_device_or_fifo(fake: FakeDaemon, output_dir: Path) -> None:
+def test_export_never_replaces_device_or_fifo(daemon: EmbeddedDaemon, output_dir: Path) -> None:
     pipe = output_dir / "pipe"
     os.mkfifo(pipe)
     with open(os.open(pipe, os.O_RDONLY | os.O_NONBLOCK), "rb") as reader:
-        export_to(fake, pipe, overwrite=True)
+        export_to(daemon, pipe, overwrite=True)
         assert reader.read() == CONTENT
     (output_dir / "null").symlink_to("/dev/null")
     for name in ("/dev/null", output_dir / "null"):
-        assert export_to(fake, name, overwrite=True)["size"] == len(CONTENT)
+        assert export_to(daemon, name, overwrite=True)["size"] == len(CONTENT)
     assert pipe.is_fifo()
     assert Path("/dev/null").is_char_device()
     assert (output_dir / "null").is_symlink()
@@ -268,34 +285,31 @@ def test_export_never_replaces_device_or_fifo(fake: FakeDaemon, output_dir: Path
 
 @pytest.mark.parametrize("is_tree", [False, True])
 def test_stream_export_uses_temporary_file_when_store_is_full(
-    fake: FakeDaemon, output_dir: Path, monkeypatch: pytest.MonkeyPatch, is_tree: bool
+    full: EmbeddedDaemon, output_dir: Path, monkeypatch: pytest.MonkeyPatch, is_tree: bool
 ) -> None:
-    if is_tree:
-        store_tree(fake, a=CONTENT)
+    store_on_peer(full, is_tree=is_tree)
     monkeypatch.setenv("TMPDIR", str(output_dir))
-    monkeypatch.setattr(ControlClient, "stream_content", raise_no_space)
-    fake.node.is_full = True
     with tempfile.TemporaryFile() as log:
-        size = export_to(fake, f"/dev/fd/{log.fileno()}")["size"]
+        size = export_to(full, f"/dev/fd/{log.fileno()}")["size"]
         assert os.fstat(log.fileno()).st_size == size
         log.seek(0)
         if is_tree:
             with tarfile.open(fileobj=log) as archive:
                 file = archive.extractfile("a")
                 assert file is not None
-                assert file.read() == CONTENT
+                assert file.read() == LARGE_CONTENT
         else:
-            assert log.read() == CONTENT
+            assert log.read() == LARGE_CONTENT
     assert os.listdir(output_dir) == []
 
 
-def test_export_rejects_closed_descriptor(fake: FakeDaemon) -> None:
+def test_export_rejects_closed_descriptor(daemon: EmbeddedDaemon) -> None:
     with pytest.raises(UsageError, match="not open"):
-        export_to(fake, "/dev/fd/999")
+        export_to(daemon, "/dev/fd/999")
 
 
-def test_batch_export_entries_fail_independently(fake: FakeDaemon, output_dir: Path) -> None:
-    cache = Cache(fake.home.path, start=False)
+def test_batch_export_entries_fail_independently(daemon: EmbeddedDaemon, output_dir: Path) -> None:
+    cache = Cache(daemon.home.path, start=False)
     reading, writing = os.pipe()
     tasks: list[tuple[str, str | Path]] = [
         ("x", output_dir / "one"),
@@ -315,35 +329,36 @@ def test_batch_export_entries_fail_independently(fake: FakeDaemon, output_dir: P
 
 
 def test_export_raises_not_permitted_when_target_is_unwritable(
-    fake: FakeDaemon, output_dir: Path, monkeypatch: pytest.MonkeyPatch
+    daemon: EmbeddedDaemon, output_dir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    exports = daemon.log_calls("open_export")
     monkeypatch.setattr("os.access", lambda *_path, **_how: False)
     with pytest.raises(NotPermitted, match="permission denied"):
-        export_to(fake, output_dir / "out")
-    assert fake.node.requests == []
+        export_to(daemon, output_dir / "out")
+    assert exports.requests == []
 
 
 def test_export_warns_about_leftovers_unless_it_deletes_them(
-    fake: FakeDaemon, output_dir: Path
+    daemon: EmbeddedDaemon, output_dir: Path
 ) -> None:
-    store_tree(fake, a=CONTENT)
+    store_tree(daemon, a=CONTENT)
     (output_dir / "old.bin").touch()
-    (warning,) = export_to(fake, output_dir)["warnings"]
+    (warning,) = export_to(daemon, output_dir)["warnings"]
     assert "old.bin" in warning
-    with Cache(fake.home.path) as cache:
+    with Cache(daemon.home.path) as cache:
         assert not cache.export("x", output_dir, delete=True).warnings
     assert sorted(os.listdir(output_dir)) == ["a", "link"]
 
 
-def test_delete_only_overwrites_when_task_is_file(fake: FakeDaemon, output_dir: Path) -> None:
+def test_delete_only_overwrites_when_task_is_file(daemon: EmbeddedDaemon, output_dir: Path) -> None:
     for name in ("first", "second", "other"):
         (output_dir / name).touch()
-    export_to(fake, output_dir / "first", delete=True)
-    with Cache(fake.home.path) as cache:
+    export_to(daemon, output_dir / "first", delete=True)
+    with Cache(daemon.home.path) as cache:
         (result,) = cache.export_files([("x", output_dir / "second")], delete=True)
     assert result.error is None
     with pytest.raises(Conflict):
-        export_to(fake, output_dir, delete=True)
+        export_to(daemon, output_dir, delete=True)
     found = {path.name: path.read_bytes() for path in output_dir.iterdir()}
     assert found == {"first": CONTENT, "second": CONTENT, "other": b""}
 
@@ -367,23 +382,23 @@ def private_dir(tmp_path: Path) -> Path:
     "target", ["planted", "planted/", "planted/.", "own", "parent/model", "planted/../model"]
 )
 def test_delete_refuses_symlink_of_another_user(
-    fake: FakeDaemon, output_dir: Path, private_dir: Path, target: str
+    daemon: EmbeddedDaemon, output_dir: Path, private_dir: Path, target: str
 ) -> None:
-    store_tree(fake, a=CONTENT)
+    store_tree(daemon, a=CONTENT)
     plant_symlink(output_dir / "planted", private_dir)
     plant_symlink(output_dir / "parent", private_dir.parent)
     (output_dir / "own").symlink_to("planted")
-    with Cache(fake.home.path) as cache, pytest.raises(NotPermitted):
+    with Cache(daemon.home.path) as cache, pytest.raises(NotPermitted):
         cache.export("x", f"{output_dir}/{target}", delete=True)
     assert os.listdir(private_dir) == ["thesis"]
 
 
 @requires_root
 def test_delete_refuses_symlink_of_another_user_when_files_are_batched(
-    fake: FakeDaemon, output_dir: Path, private_dir: Path
+    daemon: EmbeddedDaemon, output_dir: Path, private_dir: Path
 ) -> None:
     plant_symlink(output_dir / "planted", private_dir)
-    with Cache(fake.home.path) as cache:
+    with Cache(daemon.home.path) as cache:
         (result,) = cache.export_files([("x", output_dir / "planted/new")], delete=True)
     assert isinstance(result.error, NotPermitted)
     assert os.listdir(private_dir) == ["thesis"]
@@ -391,7 +406,7 @@ def test_delete_refuses_symlink_of_another_user_when_files_are_batched(
 
 @requires_root
 def test_delete_refuses_symlink_that_is_planted_during_download(
-    fake: FakeDaemon, output_dir: Path, private_dir: Path, monkeypatch: pytest.MonkeyPatch
+    daemon: EmbeddedDaemon, output_dir: Path, private_dir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     open_fetch = ControlClient.open_fetch
 
@@ -402,24 +417,26 @@ def test_delete_refuses_symlink_that_is_planted_during_download(
             plant_symlink(output_dir, private_dir)
             yield fetched
 
-    store_tree(fake, a=CONTENT)
+    store_tree(daemon, a=CONTENT)
     monkeypatch.setattr(ControlClient, "open_fetch", fetch_then_plant)
     with pytest.raises(NotPermitted):
-        export_to(fake, output_dir, delete=True)
+        export_to(daemon, output_dir, delete=True)
     assert os.listdir(private_dir) == ["thesis"]
 
 
-def test_delete_follows_own_symlinks(fake: FakeDaemon, output_dir: Path, tmp_path: Path) -> None:
-    store_tree(fake, a=CONTENT)
+def test_delete_follows_own_symlinks(
+    daemon: EmbeddedDaemon, output_dir: Path, tmp_path: Path
+) -> None:
+    store_tree(daemon, a=CONTENT)
     (output_dir / "old.bin").touch()
     (tmp_path / "absolute").symlink_to(output_dir)
     (tmp_path / "relative").symlink_to(f"../{tmp_path.name}/absolute/")
-    export_to(fake, tmp_path / "relative", delete=True)
+    export_to(daemon, tmp_path / "relative", delete=True)
     assert sorted(os.listdir(output_dir)) == ["a", "link"]
 
 
-def test_delete_fails_when_symlinks_form_loop(fake: FakeDaemon, output_dir: Path) -> None:
-    store_tree(fake, a=CONTENT)
+def test_delete_fails_when_symlinks_form_loop(daemon: EmbeddedDaemon, output_dir: Path) -> None:
+    store_tree(daemon, a=CONTENT)
     (output_dir / "loop").symlink_to("loop")
     with pytest.raises(Conflict):
-        export_to(fake, output_dir / "loop", delete=True)
+        export_to(daemon, output_dir / "loop", delete=True)

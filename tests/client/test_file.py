@@ -1,15 +1,17 @@
-"""Tests for the files of `Cache.open`, against a fake node behind the real control API."""
+"""Tests for the files of `Cache.open`, against an embedded node."""
 
 from __future__ import annotations
 
 import gc
 import io
 import os
+import time
 import zipfile
 from array import array
 from collections.abc import Iterator
 from contextlib import closing
 from itertools import repeat
+from pathlib import Path
 
 import pytest
 import trio
@@ -17,23 +19,27 @@ import trio
 from gossipcache import AsyncCache, Cache
 from gossipcache.client.file import MAX_READAHEAD_BYTES, WRITE_BUFFER_BYTES
 from gossipcache.errors import IntegrityError, Interrupted, NoSpace, UsageError
+from gossipcache.home.directory import Home
 from gossipcache.requests import ImportRequest
-from tests.fakes.served import FakeDaemon
+from tests.embedded import EmbeddedDaemon
 
 LARGE = bytes(WRITE_BUFFER_BYTES)
 STREAM_START = 2 * MAX_READAHEAD_BYTES
 """A sequential reader has switched to a stream once it passes this offset."""
 
 
-def test_writer_streams_content_and_publishes_on_close(fake: FakeDaemon, cache: Cache) -> None:
+def test_writer_streams_content_and_publishes_on_close(
+    daemon: EmbeddedDaemon, cache: Cache
+) -> None:
+    imports = daemon.log_calls("import_file")
     numbers = array("H", [1, 2])
-    with cache.open("x", "wb", tag="v1", copies=2) as file:
+    with cache.open("x", "wb", tag="v1", pin=True) as file:
         assert [file.write(part) for part in (b"a", LARGE, numbers)] == [1, len(LARGE), 4]
-        fake.wait_for(fake.node.importing)
-        assert (file.tell(), fake.node.tasks) == (len(LARGE) + 5, {})
+        imports.wait_started()
+        assert (file.tell(), daemon.read_all()) == (len(LARGE) + 5, {})
     file.close()
-    assert fake.node.tasks == {("x", "v1"): b"a" + LARGE + numbers.tobytes()}
-    assert fake.node.requests == [ImportRequest(None, "x", "v1", copies=2, replace=True)]
+    assert daemon.read_all() == {("x", "v1"): b"a" + LARGE + numbers.tobytes()}
+    assert imports.requests == [ImportRequest(None, "x", "v1", pin=True, replace=True)]
     assert file.result is not None
     assert file.result.size == len(LARGE) + 5
     with pytest.raises(ValueError, match="closed"):
@@ -49,95 +55,96 @@ def test_writer_supports_zipfile(cache: Cache) -> None:
 
 @pytest.mark.parametrize("is_wrapped", [False, True])
 def test_writer_publishes_nothing_when_block_raises(
-    fake: FakeDaemon, cache: Cache, is_wrapped: bool
+    daemon: EmbeddedDaemon, cache: Cache, is_wrapped: bool
 ) -> None:
+    imports = daemon.log_calls("import_file")
     file = cache.open("x", "wb")
     file.write(LARGE)
-    fake.wait_for(fake.node.importing)
+    imports.wait_started()
     with pytest.raises(KeyboardInterrupt), closing(file) if is_wrapped else file:
         raise KeyboardInterrupt
     file.close()
-    fake.wait_for(fake.node.cancelled)
-    assert (fake.node.tasks, file.result) == ({}, None)
+    imports.wait_failed()
+    assert (daemon.read_all(), file.result) == ({}, None)
 
 
-def test_writer_publishes_when_opened_in_exception_handler(fake: FakeDaemon, cache: Cache) -> None:
+def test_writer_publishes_when_opened_in_exception_handler(
+    daemon: EmbeddedDaemon, cache: Cache
+) -> None:
     try:
         raise KeyboardInterrupt
     except KeyboardInterrupt:
         with io.TextIOWrapper(cache.open("x", "wb"), "ascii") as file:
             file.write("saved")
-    assert fake.node.tasks == {("x", ""): b"saved"}
+    assert daemon.read_all() == {("x", ""): b"saved"}
 
 
 @pytest.mark.parametrize("in_cycle", [False, True])
 @pytest.mark.parametrize("is_wrapped", [False, True])
 def test_writer_publishes_nothing_when_collected_unclosed(
-    fake: FakeDaemon, cache: Cache, is_wrapped: bool, in_cycle: bool
+    daemon: EmbeddedDaemon, cache: Cache, is_wrapped: bool, in_cycle: bool
 ) -> None:
+    imports = daemon.log_calls("import_file")
     file = cache.open("x", "wb")
     file.write(LARGE)
-    fake.wait_for(fake.node.importing)
+    imports.wait_started()
     owner: list[object] = [io.TextIOWrapper(file, "ascii") if is_wrapped else file]
     if in_cycle:
         owner.append(owner)
     del file, owner
     gc.collect()
-    fake.wait_for(fake.node.cancelled)
-    assert not fake.node.tasks
+    imports.wait_failed()
+    assert not daemon.read_all()
 
 
-def test_writer_raises_node_error_and_stays_failed(
-    fake: FakeDaemon, cache: Cache, monkeypatch: pytest.MonkeyPatch
+def test_writer_raises_node_error_and_stays_failed(tmp_path: Path) -> None:
+    with EmbeddedDaemon(Home(tmp_path / "home"), {"store.quota_bytes": "1MiB"}) as daemon:
+        file = daemon.cache.open("x", "wb")
+        with pytest.raises(NoSpace):
+            file.writelines(repeat(LARGE))
+        with pytest.raises(Interrupted):
+            file.close()
+
+
+def test_open_reads_tag_when_second_argument_is_not_mode(
+    daemon: EmbeddedDaemon, cache: Cache
 ) -> None:
-    async def refuse(*_args: object, **_options: object) -> None:
-        raise NoSpace("the cache is full")
-
-    monkeypatch.setattr(fake.node, "import_file", refuse)
-    file = cache.open("x", "wb")
-    with pytest.raises(NoSpace):
-        file.writelines(repeat(LARGE))
-    with pytest.raises(Interrupted):
-        file.close()
-
-
-def test_open_reads_tag_when_second_argument_is_not_mode(fake: FakeDaemon, cache: Cache) -> None:
-    fake.node.tasks["x", "v1"] = b"data"
+    daemon.put("x", b"data", "v1")
     assert cache.open("x", "v1").read() == cache.open("x", "rb", tag="v1").read() == b"data"
     with pytest.raises(UsageError):
         cache.open("x", "ab", tag="v1")
 
 
-async def test_async_open_publishes_unless_cancelled(fake: FakeDaemon) -> None:
-    cache = AsyncCache(fake.home.path)
+async def test_async_open_publishes_unless_cancelled(daemon: EmbeddedDaemon) -> None:
+    imports = daemon.log_calls("import_file")
+    cache = AsyncCache(daemon.home.path)
     with trio.CancelScope() as scope:
         async with cache.open("y", "wb") as file:
             await file.write(LARGE)
-            await trio.to_thread.run_sync(fake.wait_for, fake.node.importing)
+            await trio.to_thread.run_sync(imports.wait_started)
             scope.cancel()
-    await trio.to_thread.run_sync(fake.wait_for, fake.node.cancelled)
+    await trio.to_thread.run_sync(imports.wait_failed)
     async with cache.open("x", "wb") as file:
         await file.write(b"data")
     assert file.result is not None
     async with cache.open("x") as file:
         assert (await file.seek(1), await file.read(2), await file.tell()) == (1, b"at", 3)
-    assert fake.node.tasks == {("x", ""): b"data"}
+    assert await trio.to_thread.run_sync(daemon.read_all) == {("x", ""): b"data"}
 
 
 @pytest.fixture
-def content(fake: FakeDaemon, monkeypatch: pytest.MonkeyPatch) -> bytes:
-    monkeypatch.setattr("tests.fakes.node.CHUNK_BYTES", 2**20)
-    data = fake.node.tasks["x", ""] = os.urandom(2 * STREAM_START + 1)
+def content(daemon: EmbeddedDaemon) -> bytes:
+    data = os.urandom(2 * STREAM_START + 1)
+    daemon.put("x", data)
     return data
 
 
 @pytest.fixture
-def streaming(fake: FakeDaemon, cache: Cache, content: bytes) -> Iterator[io.BufferedReader]:
+def streaming(daemon: EmbeddedDaemon, cache: Cache, content: bytes) -> Iterator[io.BufferedReader]:
     """Yield a file that is in the middle of a stream, at `STREAM_START` + 1 MiB."""
     with cache.open("x") as file:
         for offset in range(0, STREAM_START + 2**20, 2**16):
             assert file.read(2**16) == content[offset : offset + 2**16]
-        fake.node.requests.clear()
         yield file
 
 
@@ -146,10 +153,11 @@ def read_rest(file: io.BufferedReader) -> bytes:
 
 
 def test_reader_sends_no_more_requests_when_access_is_sequential(
-    fake: FakeDaemon, streaming: io.BufferedReader, content: bytes
+    daemon: EmbeddedDaemon, streaming: io.BufferedReader, content: bytes
 ) -> None:
+    reads = daemon.log_reads()
     assert content[streaming.tell() :] == read_rest(streaming)
-    assert not fake.node.requests
+    assert not reads
 
 
 @pytest.mark.parametrize("offset", [5, STREAM_START + 5 * 2**20])
@@ -161,19 +169,22 @@ def test_reader_drops_stream_when_seeking(
 
 
 def test_reader_resumes_when_node_closes_paused_stream(
-    fake: FakeDaemon, streaming: io.BufferedReader, content: bytes, monkeypatch: pytest.MonkeyPatch
+    daemon: EmbeddedDaemon, cache: Cache, content: bytes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    with monkeypatch.context() as patch:
-        patch.setattr("gossipcache.httpd.connection.RESUMABLE_TIMEOUT_S", 0.0)
-        offset, data = streaming.tell(), streaming.read(6 * 2**20)
-    assert data + read_rest(streaming) == content[offset:]
-    assert fake.node.requests
+    with cache.open("x") as file:
+        with monkeypatch.context() as patch:
+            patch.setattr("gossipcache.httpd.connection.RESUMABLE_TIMEOUT_S", 0.2)
+            parts = [file.read(2**16) for _ in range(0, STREAM_START + 2**20, 2**16)]
+            time.sleep(0.6)
+        reads = daemon.log_reads()
+        assert b"".join(parts) + read_rest(file) == content
+    assert reads
 
 
 def test_reader_raises_node_error_when_stream_fails(
-    fake: FakeDaemon, cache: Cache, content: bytes
+    daemon: EmbeddedDaemon, cache: Cache, content: bytes
 ) -> None:
-    fake.node.fail_after = STREAM_START + 2 * 2**20
+    daemon.corrupt(content[-32:])
     with cache.open("x") as file, pytest.raises(IntegrityError):
         read_rest(file)
 

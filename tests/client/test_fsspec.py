@@ -17,7 +17,7 @@ from gossipcache.client.fsspec import CacheFileSystem
 from gossipcache.errors import NodeUnreachable, NoSpace, NotPermitted, TimedOut
 from gossipcache.home.directory import Home
 from gossipcache.testing import LocalNode, cluster
-from tests.fakes.served import run_fake_daemon
+from tests.embedded import EmbeddedDaemon
 
 
 @pytest.fixture(scope="module")
@@ -212,10 +212,10 @@ def test_cat_file_returns_tail_of_one_version_when_file_is_replaced(
 
 
 def test_listing_fails_when_schedulers_do_not_respond(tmp_path: Path) -> None:
-    with run_fake_daemon(Home(tmp_path / "home")) as fake:
-        fake.node.tasks["data/a", ""] = b"content"
-        fake.node.pending = ("c", "d")
-        files = CacheFileSystem(str(fake.home.path), start=False)
+    with EmbeddedDaemon(Home(tmp_path / "home")) as daemon:
+        daemon.put("data/a", b"content")
+        daemon.report_silent_schedulers("c", "d")
+        files = CacheFileSystem(str(daemon.home.path), start=False)
         with pytest.raises(TimedOut):
             files.ls("")
         with pytest.raises(TimedOut):

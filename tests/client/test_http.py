@@ -17,8 +17,8 @@ from gossipcache.client.http import HttpConnection, MalformedResponse
 from gossipcache.errors import Busy, GossipcacheError, NodeUnreachable, TaskNotFound
 from gossipcache.home.directory import Home
 from gossipcache.requests import FetchRequest, ImportRequest, TaskQuery
+from tests.embedded import EmbeddedDaemon
 from tests.fakes.forked import forked_child
-from tests.fakes.served import run_fake_daemon
 
 JSON_RESPONSE = b'HTTP/1.1 200 \r\nContent-Length: 14\r\n\r\n{"status":"o"}'
 
@@ -121,8 +121,8 @@ def test_idle_connections_are_evicted_at_limit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("gossipcache.daemon.listeners.MAX_LOCAL_CONNECTIONS", 2)
-    with run_fake_daemon(Home(tmp_path / "home")) as fake:
-        clients = [ControlClient(fake.home) for _ in range(5)]
+    with EmbeddedDaemon(Home(tmp_path / "home")) as daemon:
+        clients = [ControlClient(daemon.home) for _ in range(5)]
         for _ in range(3):
             for client in clients:
                 client.call("GET", "/health")
@@ -134,15 +134,15 @@ def test_idle_connections_are_evicted_at_limit(
 def test_queued_call_gets_first_free_slot(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("gossipcache.daemon.listeners.MAX_LOCAL_CONNECTIONS", 1)
     monkeypatch.setattr("gossipcache.httpd.connection.CONNECTION_SLOT_TIMEOUT_S", 60.0)
-    with run_fake_daemon(Home(tmp_path / "home")) as fake, ThreadPoolExecutor(1) as pool:
+    with EmbeddedDaemon(Home(tmp_path / "home")) as daemon, ThreadPoolExecutor(1) as pool:
         waiting: list[Future[dict[str, object]]] = []
 
         def parts() -> Iterator[bytes]:
-            waiting.append(pool.submit(ControlClient(fake.home).call, "GET", "/health"))
-            fake.wait_until_idle()
+            waiting.append(pool.submit(ControlClient(daemon.home).call, "GET", "/health"))
+            daemon.wait_until_idle()
             yield b"content"
 
-        client = ControlClient(fake.home)
+        client = ControlClient(daemon.home)
         client.upload("/v1/tasks", query={"cid": "x"}, parts=parts())
         assert waiting[0].result(10) == {"status": "ok"}
 
@@ -152,14 +152,14 @@ def test_call_raises_busy_when_all_slots_are_in_use(
 ) -> None:
     monkeypatch.setattr("gossipcache.daemon.listeners.MAX_LOCAL_CONNECTIONS", 1)
     monkeypatch.setattr("gossipcache.httpd.connection.CONNECTION_SLOT_TIMEOUT_S", 0.01)
-    with run_fake_daemon(Home(tmp_path / "home")) as fake:
+    with EmbeddedDaemon(Home(tmp_path / "home")) as daemon:
 
         def parts() -> Iterator[bytes]:
             with pytest.raises(Busy, match="1 are already running"):
-                ControlClient(fake.home).call("GET", "/health")
+                ControlClient(daemon.home).call("GET", "/health")
             yield b"content"
 
-        ControlClient(fake.home).upload("/v1/tasks", query={"cid": "x"}, parts=parts())
+        ControlClient(daemon.home).upload("/v1/tasks", query={"cid": "x"}, parts=parts())
 
 
 @pytest.mark.parametrize(
@@ -207,7 +207,7 @@ def test_connection_is_discarded_when_request_body_raises(tmp_path: Path) -> Non
         yield b"one"
         raise ValueError("no more")
 
-    with run_fake_daemon(home):
+    with EmbeddedDaemon(home):
         client = ControlClient(home)
         with pytest.raises(ValueError, match="no more"):
             client.upload("/v1/tasks", query={"cid": "x"}, parts=parts())
@@ -215,9 +215,9 @@ def test_connection_is_discarded_when_request_body_raises(tmp_path: Path) -> Non
 
 
 def test_connection_is_reusable_after_errors_and_large_responses(tmp_path: Path) -> None:
-    with run_fake_daemon(Home(tmp_path / "home")) as fake:
-        fake.node.tasks["x", ""] = bytes(3_000_000)
-        client = ControlClient(fake.home)
+    with EmbeddedDaemon(Home(tmp_path / "home")) as daemon:
+        daemon.put("x", bytes(3_000_000))
+        client = ControlClient(daemon.home)
         with pytest.raises(TaskNotFound):
             client.call("GET", task_url_path("y"))
         assert client.has_idle_connection()
@@ -233,26 +233,26 @@ def test_client_reconnects_after_node_restart(tmp_path: Path) -> None:
     home = Home(tmp_path / "home")
     client = ControlClient(home)
     for _ in range(2):
-        with run_fake_daemon(home):
+        with EmbeddedDaemon(home):
             client.call("GET", "/health")
     with pytest.raises(NodeUnreachable, match="no node is running"):
         client.call("GET", "/health")
 
 
 def test_client_is_thread_safe(tmp_path: Path) -> None:
-    with run_fake_daemon(Home(tmp_path / "home")) as fake:
-        cids = [f"task {number}" for number in range(200)]
-        for cid in cids:
-            fake.node.tasks[cid, ""] = b"data"
-        client = ControlClient(fake.home)
+    with EmbeddedDaemon(Home(tmp_path / "home")) as daemon:
+        cids = [f"task {number % 10}" for number in range(200)]
+        for cid in set(cids):
+            daemon.put(cid, b"data")
+        client = ControlClient(daemon.home)
         with ThreadPoolExecutor(8) as pool:
             found = pool.map(lambda cid: client.call("GET", task_url_path(cid))["cid"], cids)
             assert list(found) == cids
 
 
 def test_aborted_client_rejects_further_calls(tmp_path: Path) -> None:
-    with run_fake_daemon(Home(tmp_path / "home")) as fake:
-        client = ControlClient(fake.home)
+    with EmbeddedDaemon(Home(tmp_path / "home")) as daemon:
+        client = ControlClient(daemon.home)
         client.call("GET", "/health")
         client.abort()
         with pytest.raises(GossipcacheError):
@@ -270,23 +270,22 @@ def test_truncated_status_line_is_malformed(tmp_path: Path) -> None:
 
 
 def test_interrupt_cancels_call_when_forked_child_holds_socket(tmp_path: Path) -> None:
-    with run_fake_daemon(Home(tmp_path / "home")) as fake, ExitStack() as children:
-        fake.node.tasks["x", ""] = b"data"
-        fake.node.hang = True
+    with EmbeddedDaemon(Home(tmp_path / "home")) as daemon, ExitStack() as children:
+        exports = daemon.put_stalled("x")
 
         def interrupt(_event: dict[str, object]) -> None:
             children.enter_context(forked_child())
             raise KeyboardInterrupt
 
-        client = ControlClient(fake.home)
+        client = ControlClient(daemon.home)
         with pytest.raises(KeyboardInterrupt):
             client.fetch(FetchRequest(TaskQuery("x")), interrupt)
-        fake.wait_for(fake.node.cancelled)
+        exports.wait_cancelled()
 
 
 def test_forked_child_opens_own_connections(tmp_path: Path) -> None:
-    with run_fake_daemon(Home(tmp_path / "home")) as fake:
-        client = ControlClient(fake.home)
+    with EmbeddedDaemon(Home(tmp_path / "home")) as daemon:
+        client = ControlClient(daemon.home)
         client.call("GET", "/health")
         pid = os.fork()
         if not pid:
@@ -311,11 +310,11 @@ def test_client_falls_back_to_system_node_when_user_runs_none(
         return "machine" if client.uses_system_node else "user"
 
     own = Home(tmp_path / "own", is_default=True)
-    with run_fake_daemon(Home(tmp_path / "machine")) as fake:
-        monkeypatch.setattr("gossipcache.client.http.SYSTEM_SOCKET", fake.home.control_path)
+    with EmbeddedDaemon(Home(tmp_path / "machine")) as daemon:
+        monkeypatch.setattr("gossipcache.client.http.SYSTEM_SOCKET", daemon.home.control_path)
         assert find_responder(own) == "machine"
         assert find_responder(Home(own.path)) == "none", "an explicit home has no fallback"
-        with run_fake_daemon(own):
+        with EmbeddedDaemon(own):
             assert find_responder(own) == "user"
         assert find_responder(own) == "machine"
         with own.lock_node():

@@ -15,10 +15,9 @@ from gossipcache import Cache
 from gossipcache.client.arguments import Importable
 from gossipcache.client.sources import ImportSource
 from gossipcache.errors import NotPermitted, UsageError
-from gossipcache.requests import MAX_BATCHED_FILE_BYTES, ImportRequest
+from gossipcache.requests import MAX_BATCHED_FILE_BYTES
 from gossipcache.system.disk import OsDisk
-from gossipcache.transfer.files.mtimes import pack_mtimes
-from tests.fakes.served import FakeDaemon
+from tests.embedded import EmbeddedDaemon
 
 
 def read_source(path: str | Path) -> bytes:
@@ -67,10 +66,10 @@ def test_missing_file_and_broken_symlink_are_distinguished(tmp_path: Path) -> No
         ImportSource.from_path(str(tmp_path / "dangling"))
 
 
-def test_batch_import_handles_mixed_file_types(fake: FakeDaemon, tmp_path: Path) -> None:
+def test_batch_import_handles_mixed_file_types(daemon: EmbeddedDaemon, tmp_path: Path) -> None:
     (tmp_path / "file").write_bytes(b"mine")
     (tmp_path / "large").write_bytes(bytes(MAX_BATCHED_FILE_BYTES + 1))
-    cache = Cache(fake.home.path)
+    cache = Cache(daemon.home.path)
     cache.import_file(tmp_path / "file", "one", link=True)
     batch: list[Importable] = [
         (tmp_path / "file", "two"),
@@ -81,7 +80,7 @@ def test_batch_import_handles_mixed_file_types(fake: FakeDaemon, tmp_path: Path)
     results = list(cache.import_files(batch))
     assert [result.error is None for result in results] == [True, True, False, True]
     assert isinstance(results[2].error, UsageError)
-    assert fake.node.tasks == {
+    assert daemon.read_all() == {
         ("one", ""): b"mine",
         ("two", ""): b"mine",
         ("three", ""): Path("/proc/version").read_bytes(),
@@ -89,31 +88,32 @@ def test_batch_import_handles_mixed_file_types(fake: FakeDaemon, tmp_path: Path)
     }
 
 
-def test_batch_import_opens_fifo_once(fake: FakeDaemon, tmp_path: Path) -> None:
+def test_batch_import_opens_fifo_once(daemon: EmbeddedDaemon, tmp_path: Path) -> None:
     os.mkfifo(tmp_path / "pipe")
     writing = subprocess.Popen(["sh", "-c", f"echo content > {tmp_path}/pipe"])
-    (imported,) = Cache(fake.home.path).import_files([(tmp_path / "pipe", "x")])
+    (imported,) = Cache(daemon.home.path).import_files([(tmp_path / "pipe", "x")])
     assert imported.get().size == len("content\n")
     assert writing.wait() == 0
 
 
-def test_directory_import_skips_special_files(fake: FakeDaemon, tmp_path: Path) -> None:
+def test_directory_import_skips_special_files(daemon: EmbeddedDaemon, tmp_path: Path) -> None:
     directory = tmp_path / "directory"
     directory.mkdir()
     (directory / "file").write_bytes(b"mine")
     os.mkfifo(directory / "pipe")
-    imported = Cache(fake.home.path).import_file(directory, "tree")
+    imported = Cache(daemon.home.path).import_file(directory, "tree")
     assert imported.skipped == (str(directory / "pipe"),)
-    times = pack_mtimes([(directory / "file").stat().st_mtime_ns])
-    assert fake.node.requests[-1] == ImportRequest(directory, "tree", is_tree=True, times=times)
-    assert fake.node.tasks["tree", ""].endswith(b"mine")
+    daemon.cache.export("tree", tmp_path / "out", times=True)
+    (exported,) = (tmp_path / "out").iterdir()
+    assert exported.read_bytes() == b"mine"
+    assert exported.stat().st_mtime == pytest.approx((directory / "file").stat().st_mtime, abs=1)
 
 
-def test_directory_name_may_be_invalid_utf8(fake: FakeDaemon, tmp_path: Path) -> None:
+def test_directory_name_may_be_invalid_utf8(daemon: EmbeddedDaemon, tmp_path: Path) -> None:
     directory = tmp_path / os.fsdecode(b"M\xfcller")  # Latin-1
     directory.mkdir()
-    Cache(fake.home.path).import_file(directory, "tree")
-    assert ("tree", "") in fake.node.tasks
+    Cache(daemon.home.path).import_file(directory, "tree")
+    assert ("tree", "") in daemon.read_all()
 
 
 @pytest.mark.skipif(os.getuid() == 0, reason="root bypasses file permissions")
@@ -125,7 +125,7 @@ def test_unreadable_file_is_rejected(tmp_path: Path) -> None:
 
 
 def test_unlistable_directory_does_not_fail_rest_of_batch(
-    fake: FakeDaemon, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    daemon: EmbeddedDaemon, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name in ("closed", "open"):
         (tmp_path / name).mkdir()
@@ -136,7 +136,7 @@ def test_unlistable_directory_does_not_fail_rest_of_batch(
         return os.listdir(path)
 
     monkeypatch.setattr(OsDisk, "list_dir", list_dir)
-    with Cache(fake.home.path) as cache:
+    with Cache(daemon.home.path) as cache:
         closed, opened = cache.import_files([tmp_path / "closed", tmp_path / "open"])
     assert isinstance(closed.error, NotPermitted)
     assert opened.error is None

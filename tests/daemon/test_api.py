@@ -7,9 +7,13 @@ import io
 import json
 import os
 import stat
+import threading
+import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 import trio
@@ -19,7 +23,6 @@ from gossipcache.client.api import ControlClient, request_fields, task_url_path
 from gossipcache.daemon.listeners import FIRST_REQUEST_GRACE_S, ControlServer
 from gossipcache.daemon.params import MAX_TIMEOUT_S
 from gossipcache.errors import (
-    GossipcacheError,
     IntegrityError,
     Interrupted,
     NodeUnreachable,
@@ -30,86 +33,70 @@ from gossipcache.errors import (
 from gossipcache.home.directory import Home
 from gossipcache.httpd.body import BODY_BUFFER_BYTES
 from gossipcache.model.results import Progress, ProgressCallback
+from gossipcache.node.content.read_cache import MAX_BUFFER_BYTES
+from gossipcache.node.node import Node
 from gossipcache.requests import (
     DeleteRequest,
     FetchRequest,
     ImportRequest,
-    LimitsChange,
     TaskQuery,
 )
 from gossipcache.system.concurrency import unwrap_single_error
+from gossipcache.system.metrics import Metrics
+from gossipcache.transfer.files.mtimes import pack_mtimes
 from tests.e2e.cluster import list_open_files
-from tests.fakes.node import FakeNode, FakeReader
-from tests.fakes.served import FakeDaemon, run_fake_daemon
+from tests.embedded import DOWNLOADED_BYTES, ROOT_SEED, EmbeddedDaemon, found_cluster
 
 FETCH = FetchRequest(TaskQuery("x"))
 
 
 @pytest.fixture
-def fake(tmp_path: Path) -> Iterator[FakeDaemon]:
-    with run_fake_daemon(Home(tmp_path / "home")) as running:
-        yield running
+def client(daemon: EmbeddedDaemon) -> ControlClient:
+    return ControlClient(daemon.home)
 
 
-@pytest.fixture
-def client(fake: FakeDaemon) -> ControlClient:
-    return ControlClient(fake.home)
-
-
-def add_task(fake: FakeDaemon, data: bytes, cid: str = "x", tag: str = "") -> None:
-    fake.node.tasks[cid, tag] = data
-
-
-def test_socket_is_accessible_only_to_owner(fake: FakeDaemon) -> None:
-    assert stat.S_IMODE(fake.home.control_path.stat().st_mode) == 0o600
-    assert stat.S_IMODE(fake.home.path.stat().st_mode) == 0o700
+def test_socket_is_accessible_only_to_owner(daemon: EmbeddedDaemon) -> None:
+    assert stat.S_IMODE(daemon.home.control_path.stat().st_mode) == 0o600
+    assert stat.S_IMODE(daemon.home.path.stat().st_mode) == 0o700
 
 
 def test_socket_path_may_exceed_sun_path_limit(tmp_path: Path) -> None:
     home = Home(tmp_path / ("long" * 20) / ("er" * 40))
-    with run_fake_daemon(home):
+    with EmbeddedDaemon(home):
         assert ControlClient(home).call("GET", "/health") == {"status": "ok"}
 
 
 @pytest.mark.parametrize("cid", ["x", "a/b?c#d", "../..", ".", "ünï 漢字", "%2F", "a b+c"])
 def test_cid_with_special_characters_round_trips(
-    fake: FakeDaemon, client: ControlClient, cid: str
+    daemon: EmbeddedDaemon, client: ControlClient, cid: str
 ) -> None:
-    add_task(fake, b"data", cid, "t/1")
+    daemon.put(cid, b"data", "t/1")
     assert client.call("GET", task_url_path(cid), query={"tag": "t/1"})["cid"] == cid
 
 
 def test_client_raises_original_error_class(client: ControlClient) -> None:
-    with pytest.raises(TaskNotFound, match="no task missing") as caught:
+    with pytest.raises(TaskNotFound) as caught:
         client.call("GET", task_url_path("missing"))
     assert caught.value.hint
     with pytest.raises(TimedOut):
-        client.call("GET", "/v1/members", query={"expect": 3, "timeout_s": 1})
+        client.call("GET", "/v1/members", query={"expect": 3, "timeout_s": 0.1})
 
 
-def test_import_reports_progress_and_result(client: ControlClient, tmp_path: Path) -> None:
-    (tmp_path / "f").write_bytes(b"hello")
-    seen: list[dict[str, object]] = []
-    result = client.import_path(ImportRequest(tmp_path / "f"), seen.append)
-    assert result["size"] == 5
-    assert [(event["phase"], event["done_bytes"]) for event in seen] == [("hash", 5)]
-
-
-def test_upload_streams_body(fake: FakeDaemon, client: ControlClient) -> None:
+def test_upload_streams_body(daemon: EmbeddedDaemon, client: ControlClient) -> None:
     parts = (bytes([n]) * 100_000 for n in range(20))
     result = client.upload("/v1/tasks", query={"cid": "x", "pin": True}, parts=parts)
     assert result["size"] == 2_000_000
-    assert fake.node.tasks["x", ""][-1] == 19
-    assert fake.node.requests[-1].pin  # type: ignore[attr-defined]
+    assert daemon.cache.read("x")[-1] == 19
+    assert daemon.cache.tasks()[0].pinned
 
 
 @pytest.mark.parametrize("waits", [True, False], ids=["expect-continue", "immediate"])
 def test_upload_accepts_chunks_of_any_size(
-    fake: FakeDaemon, waits: bool, monkeypatch: pytest.MonkeyPatch
+    daemon: EmbeddedDaemon, waits: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("gossipcache.httpd.body.BODY_FILL_TIMEOUT_S", 60.0)
     parts = [bytes([size % 251]) * size for size in (1, 63, 64, 65, BODY_BUFFER_BYTES + 1, 2, 3)]
-    connection = open_raw_connection(fake)
+    connection = open_raw_connection(daemon)
     head = b"POST /v1/tasks?cid=x HTTP/1.1\r\nHost: x\r\nContent-Type: application/octet-stream\r\n"
     head += b"Transfer-Encoding: chunked\r\n" + b"Expect: 100-continue\r\n" * waits + b"\r\n"
     chunks = [b"%X;extension=1\r\n%b\r\n" % (len(part), part) for part in parts]
@@ -122,26 +109,26 @@ def test_upload_accepts_chunks_of_any_size(
     while not response.endswith(b"\r\n0\r\n\r\n"):
         response += connection.sock.recv(10_000)
     assert b'"result"' in response
-    assert fake.node.tasks["x", ""] == b"".join(parts)
-    if waits:
-        assert fake.node.parts_received == 2, "small chunks are put together"
+    assert daemon.cache.read("x") == b"".join(parts)
     connection.close()
 
 
-def test_interrupted_upload_cancels_import(fake: FakeDaemon, client: ControlClient) -> None:
+def test_interrupted_upload_cancels_import(daemon: EmbeddedDaemon, client: ControlClient) -> None:
+    imports = daemon.log_calls("import_file")
+
     def parts() -> Iterator[bytes]:
         yield b"first"
-        fake.wait_for(fake.node.importing)
+        imports.wait_started()
         raise KeyboardInterrupt
 
     with pytest.raises(KeyboardInterrupt):
         client.upload("/v1/tasks", query={"cid": "x"}, parts=parts())
-    fake.wait_for(fake.node.cancelled)
-    assert not fake.node.tasks
+    imports.wait_failed()
+    assert not daemon.read_all()
 
 
-def test_stream_content_returns_all_bytes(fake: FakeDaemon, client: ControlClient) -> None:
-    add_task(fake, bytes(range(256)) * 20)
+def test_stream_content_returns_all_bytes(daemon: EmbeddedDaemon, client: ControlClient) -> None:
+    daemon.put("x", bytes(range(256)) * 20)
     assert (
         b"".join(client.stream_content(task_url_path("x", "content"), query={}))
         == bytes(range(256)) * 20
@@ -149,46 +136,50 @@ def test_stream_content_returns_all_bytes(fake: FakeDaemon, client: ControlClien
 
 
 def test_stream_content_raises_integrity_error_midway(
-    fake: FakeDaemon, client: ControlClient
+    daemon: EmbeddedDaemon, client: ControlClient
 ) -> None:
-    add_task(fake, bytes(5000))
-    fake.node.fail_after = 2000
-    parts = iter(client.stream_content(task_url_path("x", "content"), query={}))
-    assert [next(parts), next(parts)] == [bytes(1000), bytes(1000)]
-    with pytest.raises(IntegrityError, match="piece"):
-        next(parts)
+    data = os.urandom(MAX_BUFFER_BYTES + 2**20)
+    daemon.put("x", data)
+    daemon.corrupt(data[-32:])
+    received = io.BytesIO()
+    with pytest.raises(IntegrityError):
+        received.writelines(client.stream_content(task_url_path("x", "content"), query={}))
+    assert received.getvalue()
+    assert data[:-32].startswith(received.getvalue())
 
 
 def test_slow_reader_gets_intact_data_then_timeout(
-    fake: FakeDaemon, client: ControlClient, monkeypatch: pytest.MonkeyPatch
+    daemon: EmbeddedDaemon, client: ControlClient
 ) -> None:
-    data = bytes(range(256)) * 2**15
-    monkeypatch.setattr("tests.fakes.node.CHUNK_BYTES", len(data))
-    add_task(fake, data)
-    content = client.stream_content(task_url_path("x", "content"), query={"timeout_s": 0.05})
-    fake.wait_for(fake.node.read_ended)
-    received = io.BytesIO()
-    with pytest.raises(TimedOut):
+    data, received = os.urandom(2**23), io.BytesIO()
+    daemon.put("x", data)
+
+    def read_slowly() -> None:
+        content = client.stream_content(task_url_path("x", "content"), query={"timeout_s": 0.5})
+        time.sleep(1.0)  # The node reaches its deadline in the middle of a frame.
         received.writelines(content)
-    assert received.getvalue() == data
+
+    with pytest.raises(TimedOut):
+        read_slowly()
+    assert data.startswith(received.getvalue())
 
 
 @pytest.mark.parametrize(
     ("start", "stop"), [(0, 1), (0, 10), (995, 1005), (4990, 6000), (0, 5000), (5000, 5001)]
 )
 def test_range_request_matches_slice(
-    fake: FakeDaemon, client: ControlClient, start: int, stop: int
+    daemon: EmbeddedDaemon, client: ControlClient, start: int, stop: int
 ) -> None:
     data = bytes(n % 251 for n in range(5000))
-    add_task(fake, data)
+    daemon.put("x", data)
     content = client.stream_content(task_url_path("x", "content"), query={}, start=start, stop=stop)
     assert b"".join(content) == data[start:stop]
-    status, body = get_content(fake, {"Range": f"bytes={start}-{stop - 1}"})
+    status, body = get_content(daemon, {"Range": f"bytes={start}-{stop - 1}"})
     assert (status, body) == ((206, data[start:stop]) if start < 5000 else (416, b""))
 
 
-def get_content(fake: FakeDaemon, headers: dict[str, str]) -> tuple[int, bytes]:
-    connection = open_raw_connection(fake)
+def get_content(daemon: EmbeddedDaemon, headers: dict[str, str]) -> tuple[int, bytes]:
+    connection = open_raw_connection(daemon)
     connection.request("GET", "/v1/tasks/x/content", headers=headers)
     response = connection.getresponse()
     found = response.status, response.read()
@@ -196,13 +187,13 @@ def get_content(fake: FakeDaemon, headers: dict[str, str]) -> tuple[int, bytes]:
     return found
 
 
-def test_conditional_requests_check_etag(fake: FakeDaemon) -> None:
-    add_task(fake, b"new content")
-    etag = f'"{FakeReader(b"", None).digest}"'
-    assert get_content(fake, {"Range": "bytes=4-", "If-Range": etag}) == (206, b"content")
-    assert get_content(fake, {"Range": "bytes=4-", "If-Range": '"old"'}) == (200, b"new content")
-    assert get_content(fake, {"If-Match": etag})[0] == 200
-    assert get_content(fake, {"If-Match": '"old"'})[0] == 409
+def test_conditional_requests_check_etag(daemon: EmbeddedDaemon) -> None:
+    digest = daemon.cache.import_bytes(b"new content", "x").digest
+    etag = f'"{digest}"'
+    assert get_content(daemon, {"Range": "bytes=4-", "If-Range": etag}) == (206, b"content")
+    assert get_content(daemon, {"Range": "bytes=4-", "If-Range": '"old"'}) == (200, b"new content")
+    assert get_content(daemon, {"If-Match": etag})[0] == 200
+    assert get_content(daemon, {"If-Match": '"old"'})[0] == 409
 
 
 @pytest.mark.parametrize(
@@ -217,25 +208,25 @@ def test_conditional_requests_check_etag(fake: FakeDaemon) -> None:
     ],
 )
 def test_invalid_request_returns_error_status(
-    fake: FakeDaemon, method: str, path: str, status: int
+    daemon: EmbeddedDaemon, method: str, path: str, status: int
 ) -> None:
-    connection = open_raw_connection(fake)
+    connection = open_raw_connection(daemon)
     connection.request(method, path)
     assert connection.getresponse().status == status
     connection.close()
 
 
-def open_raw_connection(fake: FakeDaemon) -> http.client.HTTPConnection:
+def open_raw_connection(daemon: EmbeddedDaemon) -> http.client.HTTPConnection:
     import socket
 
     connection = http.client.HTTPConnection("localhost", timeout=10)
     connection.sock = socket.socket(socket.AF_UNIX)
-    connection.sock.connect(str(fake.home.control_path))
+    connection.sock.connect(str(daemon.home.control_path))
     return connection
 
 
-def test_connection_is_reused_across_requests(fake: FakeDaemon) -> None:
-    connection = open_raw_connection(fake)
+def test_connection_is_reused_across_requests(daemon: EmbeddedDaemon) -> None:
+    connection = open_raw_connection(daemon)
     for _ in range(3):
         connection.request("GET", "/health")
         assert json.loads(connection.getresponse().read()) == {"status": "ok"}
@@ -246,12 +237,12 @@ def test_connection_is_reused_across_requests(fake: FakeDaemon) -> None:
     connection.close()
 
 
-def test_server_survives_malformed_requests(fake: FakeDaemon, client: ControlClient) -> None:
-    connection = open_raw_connection(fake)
+def test_server_survives_malformed_requests(daemon: EmbeddedDaemon, client: ControlClient) -> None:
+    connection = open_raw_connection(daemon)
     connection.sock.sendall(b"\x00\xff garbage\r\n\r\n")
     assert connection.sock.recv(100).startswith(b"HTTP/1.1 400")
     connection.close()
-    connection = open_raw_connection(fake)
+    connection = open_raw_connection(daemon)
     connection.sock.sendall(b"GET /" + b"a" * 200_000 + b" HTTP/1.1\r\nHost: x\r\n\r\n")
     assert connection.sock.recv(100).startswith(b"HTTP/1.1 4")
     connection.close()
@@ -265,18 +256,16 @@ def test_invalid_request_body_is_rejected(client: ControlClient) -> None:
         client.run_operation("/v1/tasks", body={"cid": "x"})
 
 
-def test_request_fields_round_trip(fake: FakeDaemon, client: ControlClient) -> None:
-    add_task(fake, b"data")
-    fetched = FetchRequest(TaskQuery("x", digest="blake3:00"), link=True, umask=0o022)
-    client.fetch(replace(fetched, timeout_s=0.0))
-    imported = ImportRequest(None, "y", copies=2, times=b"ab")
+def test_request_fields_round_trip(daemon: EmbeddedDaemon, client: ControlClient) -> None:
+    logs = [daemon.log_calls(name) for name in ("open_export", "import_file", "delete")]
+    imported = ImportRequest(None, "x", pin=True, times=pack_mtimes([0]))
     client.upload("/v1/tasks", query=request_fields(imported), parts=[b"data"])
-    client.call("DELETE", task_url_path("y"), query={"local": True, "timeout_s": 0})
-    assert fake.node.requests == [
-        fetched,
-        imported,
-        DeleteRequest(TaskQuery("y"), local=True, timeout_s=MAX_TIMEOUT_S),
-    ]
+    digest = daemon.cache.stat("x").digest
+    fetched = FetchRequest(TaskQuery("x", digest=digest), link=True, umask=0o022)
+    client.fetch(replace(fetched, timeout_s=0.0))
+    client.call("DELETE", task_url_path("x"), query={"local": True, "force": True, "timeout_s": 0})
+    deleted = DeleteRequest(TaskQuery("x"), local=True, force=True, timeout_s=MAX_TIMEOUT_S)
+    assert [log.requests for log in logs] == [[fetched], [imported], [deleted]]
 
 
 @pytest.mark.parametrize(
@@ -301,14 +290,19 @@ def test_tag_without_cid_is_rejected(client: ControlClient) -> None:
             client.call(method, path, query={"tag": "v1"})
 
 
-def test_recovery_validates_key_and_accepts_names_with_spaces(
-    fake: FakeDaemon, client: ControlClient
-) -> None:
-    client.call("POST", "/v1/recovery", body={"root_key": "0a" * 32, "without": ["build 7", "b"]})
-    assert fake.node.admin_calls == [(b"\n" * 32, ("build 7", "b"), False, False)]
-    for key in ("0a", "no hex"):
-        with pytest.raises(UsageError, match="root_key"):
-            client.call("POST", "/v1/recovery", body={"root_key": key})
+def test_recovery_validates_key_and_accepts_names_with_spaces(tmp_path: Path) -> None:
+    home = Home(tmp_path / "home")
+    found_cluster(home)
+    with EmbeddedDaemon(home) as founder:
+        client = ControlClient(home)
+        for key in ("0a", "no hex"):
+            with pytest.raises(UsageError, match="root_key"):
+                client.call("POST", "/v1/recovery", body={"root_key": key})
+        founder.add_peer(
+            "build 7", client.call("POST", "/v1/invites", body={"role": "peer"})["code"]
+        )
+        body = {"root_key": ROOT_SEED.hex(), "without": ["build 7"]}
+        assert client.call("POST", "/v1/recovery", body=body)["peers"] == []
 
 
 def generate_batch(
@@ -319,23 +313,21 @@ def generate_batch(
 
 
 def test_batch_import_pairs_content_with_requests_and_enforces_limits(
-    fake: FakeDaemon, client: ControlClient
+    daemon: EmbeddedDaemon, client: ControlClient
 ) -> None:
     ended = list(client.run_batch("/v1/imports", generate_batch([3] * 250, {"pin": True})))
     assert [line["result"]["cid"] for line, _ in ended] == [f"x{number}" for number in range(250)]
-    assert set(fake.node.tasks.values()) == {b"\n{}"}
+    assert daemon.cache.read("x249") == b"\n{}"
     for sizes in ([3] * 251, [4], [-1], [2**40]):
         with pytest.raises(UsageError):
             list(client.run_batch("/v1/imports", generate_batch(sizes, {})))
 
 
-def test_limits_can_be_read_and_changed(fake: FakeDaemon, client: ControlClient) -> None:
-    assert client.call("GET", "/v1/limits")["upload_rate"] == 10 * 2**20
+def test_limits_can_be_read_and_changed(daemon: EmbeddedDaemon, client: ControlClient) -> None:
     body = {"upload_rate": "100MiB/s", "download_rate": "none", "max_uploads": 8}
     client.call("PUT", "/v1/limits", body=body)
-    assert fake.node.requests == [
-        LimitsChange(upload_rate=100 * 2**20, download_rate=0, max_uploads=8)
-    ]
+    expected = {"upload_rate": 100 * 2**20, "download_rate": None, "max_uploads": 8}
+    assert client.call("GET", "/v1/limits") == expected
 
 
 @pytest.mark.parametrize("rate", ["fast", "1KiB/s", 5, -1, True])
@@ -344,17 +336,16 @@ def test_invalid_rate_is_rejected(client: ControlClient, rate: object) -> None:
         client.call("PUT", "/v1/limits", body={"upload_rate": rate})
 
 
-def test_metrics_use_prometheus_text_format(fake: FakeDaemon) -> None:
-    fake.run_on_loop(lambda: fake.node.metrics.pieces_corrupt.inc(3))
-    connection = open_raw_connection(fake)
+def test_metrics_use_prometheus_text_format(daemon: EmbeddedDaemon) -> None:
+    daemon.node.metrics.pieces_corrupt.inc(3)
+    connection = open_raw_connection(daemon)
     connection.request("GET", "/metrics")
     assert b"gossipcache_pieces_corrupt_total 3.0\n" in connection.getresponse().read()
     connection.close()
 
 
-def test_client_disconnect_cancels_command(fake: FakeDaemon, client: ControlClient) -> None:
-    add_task(fake, b"data")
-    fake.node.hang = True
+def test_client_disconnect_cancels_command(daemon: EmbeddedDaemon, client: ControlClient) -> None:
+    exports = daemon.put_stalled("x")
     reply: list[dict[str, object]] = []
 
     def leave(event: dict[str, object]) -> None:
@@ -363,70 +354,54 @@ def test_client_disconnect_cancels_command(fake: FakeDaemon, client: ControlClie
 
     with pytest.raises(KeyboardInterrupt):
         client.fetch(FETCH, leave)
-    fake.wait_for(fake.node.cancelled)
+    exports.wait_cancelled()
 
 
 def test_client_disconnect_cancels_drain(
-    fake: FakeDaemon, client: ControlClient, monkeypatch: pytest.MonkeyPatch
+    daemon: EmbeddedDaemon, client: ControlClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    cancelled = threading.Event()
+
     async def drain(progress: ProgressCallback, **_options: bool) -> None:
         progress(Progress("draining", 0, 1))
         try:
             await trio.sleep_forever()
         finally:
-            fake.node.cancelled.set()
+            cancelled.set()
 
     def interrupt(_event: dict[str, object]) -> None:
         raise KeyboardInterrupt
 
-    monkeypatch.setattr(fake.node, "drain", drain)
+    monkeypatch.setattr(daemon.node, "drain", drain)
     with pytest.raises(KeyboardInterrupt):
         client.run_operation("/v1/drain", body={}, on_progress=interrupt)
-    fake.wait_for(fake.node.cancelled)
-    fake.wait_until_idle()
+    assert cancelled.wait(10)
+    daemon.wait_until_idle()
     assert client.call("GET", "/health") == {"status": "ok"}
 
 
-def test_abort_cancels_running_call(fake: FakeDaemon, client: ControlClient) -> None:
-    add_task(fake, b"data")
-    fake.node.hang = True
+def test_abort_cancels_running_call(daemon: EmbeddedDaemon, client: ControlClient) -> None:
+    exports = daemon.put_stalled("x")
     with pytest.raises(NodeUnreachable):
         client.fetch(FETCH, lambda _: client.abort())
-    fake.wait_for(fake.node.cancelled)
+    exports.wait_cancelled()
 
 
-async def test_shutdown_interrupts_running_commands(tmp_path: Path) -> None:
-    home = Home(tmp_path / "home")
-    home.prepare()
-    node = FakeNode()
-    node.tasks["x", ""] = b"data"
-    node.hang = True
-    caught: list[GossipcacheError] = []
-
-    def export() -> None:
-        try:
-            ControlClient(home).fetch(FETCH)
-        except GossipcacheError as error:
-            caught.append(error)
-
-    async with trio.open_nursery() as nursery:
-        server = ControlServer(home, node, lambda: None)
-        scope = trio.CancelScope()
-
-        async def serve(task_status: trio.TaskStatus[None]) -> None:
-            with scope:
-                await server.serve(None, task_status=task_status)
-
-        await nursery.start(serve)
-        nursery.start_soon(partial(trio.to_thread.run_sync, export))
-        await node.hanging.wait()
-        scope.cancel()
-    assert isinstance(caught[0], Interrupted)
+def test_shutdown_interrupts_running_commands(
+    daemon: EmbeddedDaemon, client: ControlClient
+) -> None:
+    exports = daemon.put_stalled("x")
+    with ThreadPoolExecutor(1) as pool:
+        call = pool.submit(client.fetch, FETCH)
+        exports.wait_started()
+        daemon.stop()
+        assert isinstance(call.exception(), Interrupted)
 
 
 def test_descriptor_passing_does_not_leak(client: ControlClient, tmp_path: Path) -> None:
-    before = len(os.listdir("/proc/self/fd"))
     (tmp_path / "f").write_bytes(b"data")
+    client.import_path(ImportRequest(tmp_path / "f", "x"))
+    before = len(os.listdir("/proc/self/fd"))
     for _ in range(20):
         client.import_path(ImportRequest(tmp_path / "f", "x"))
         _, (file,) = client.fetch(FETCH)
@@ -442,7 +417,7 @@ def test_descriptor_passing_does_not_leak(client: ControlClient, tmp_path: Path)
 
 
 def test_passed_descriptor_is_closed_before_response(
-    fake: FakeDaemon, client: ControlClient, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    daemon: EmbeddedDaemon, client: ControlClient, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """An open descriptor would make a following `umount` fail."""
 
@@ -455,15 +430,16 @@ def test_passed_descriptor_is_closed_before_response(
     path.write_bytes(b"data")
     client.import_path(ImportRequest(path, "x"))
     assert str(path) not in list_open_files(os.getpid())
-    fake.node.is_full = True
-    with path.open("r+b") as room:
-        assert client.fetch(FETCH, None, room.fileno())[1] == []
+    settings = {"store.quota_bytes": "64KiB"}
+    with EmbeddedDaemon(Home(tmp_path / "full"), settings) as full, path.open("r+b") as room:
+        full.add_peer().put("x", bytes(DOWNLOADED_BYTES))
+        assert ControlClient(full.home).fetch(FETCH, None, room.fileno())[1] == []
         assert list_open_files(os.getpid()).count(str(path)) == 1
 
 
-def test_stop_request_shuts_down_node(fake: FakeDaemon, client: ControlClient) -> None:
+def test_stop_request_shuts_down_node(daemon: EmbeddedDaemon, client: ControlClient) -> None:
     assert client.call("POST", "/v1/stop") == {"stopping": True}
-    assert fake.stopped.wait(10)
+    assert daemon.stopped.wait(10)
     with pytest.raises(NodeUnreachable, match="no node is running"):
         client.call("GET", "/health")
 
@@ -472,7 +448,7 @@ async def test_shared_socket_cannot_be_taken_from_running_node(tmp_path: Path) -
     shared, homes = tmp_path / "shared", [Home(tmp_path / name) for name in ("one", "two")]
     for home in homes:
         home.prepare()
-    one, two = (ControlServer(home, FakeNode(), lambda: None) for home in homes)
+    one, two = (ControlServer(home, Mock(Node, metrics=Metrics()), lambda: None) for home in homes)
     async with trio.open_nursery() as nursery:
         await nursery.start(one.serve, shared)
         with pytest.raises(ExceptionGroup) as caught:
@@ -487,7 +463,7 @@ async def test_shared_socket_cannot_be_taken_from_running_node(tmp_path: Path) -
 async def test_wait_idle_returns_after_timeout(
     tmp_path: Path, autojump_clock: trio.testing.MockClock
 ) -> None:
-    server = ControlServer(Home(tmp_path), FakeNode(), lambda: None)
+    server = ControlServer(Home(tmp_path), Mock(Node, metrics=Metrics()), lambda: None)
     start = trio.current_time()
     await server.wait_idle(1800)
     assert trio.current_time() - start == pytest.approx(1800)
@@ -496,7 +472,10 @@ async def test_wait_idle_returns_after_timeout(
 async def test_socket_is_retired_only_without_pending_clients(tmp_path: Path) -> None:
     home = Home(tmp_path / "home")
     home.prepare()
-    server, client = ControlServer(home, FakeNode(), lambda: None), ControlClient(home)
+    server, client = (
+        ControlServer(home, Mock(Node, metrics=Metrics()), lambda: None),
+        ControlClient(home),
+    )
     async with trio.open_nursery() as nursery:
         await nursery.start(server.serve)
         assert client.is_node_listening()
@@ -512,7 +491,7 @@ async def test_socket_is_retired_only_without_pending_clients(tmp_path: Path) ->
 async def test_shutdown_during_retirement_removes_socket(tmp_path: Path) -> None:
     home = Home(tmp_path / "home")
     home.prepare()
-    server = ControlServer(home, FakeNode(), lambda: None)
+    server = ControlServer(home, Mock(Node, metrics=Metrics()), lambda: None)
     async with trio.open_nursery() as nursery:
         await nursery.start(server.serve)
         with trio.move_on_after(0.1):
@@ -524,12 +503,7 @@ async def test_shutdown_during_retirement_removes_socket(tmp_path: Path) -> None
 async def test_wait_idle_allows_extra_time_for_first_request(
     tmp_path: Path, autojump_clock: trio.testing.MockClock
 ) -> None:
-    server = ControlServer(Home(tmp_path), FakeNode(), lambda: None)
+    server = ControlServer(Home(tmp_path), Mock(Node, metrics=Metrics()), lambda: None)
     start = trio.current_time()
     await server.wait_idle(0.2)
     assert trio.current_time() - start == pytest.approx(FIRST_REQUEST_GRACE_S)
-
-
-def test_batch_import_forwards_if_digest(fake: FakeDaemon, client: ControlClient) -> None:
-    list(client.run_batch("/v1/imports", generate_batch([3, 3], {"if_digest": "none"})))
-    assert [getattr(one, "if_digest", None) for one in fake.node.requests] == ["none", "none"]

@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from pathlib import Path
-
 import pytest
 
 from gossipcache.client.api import ControlClient
@@ -12,8 +9,7 @@ from gossipcache.daemon import api, handlers
 from gossipcache.daemon.api import ROUTES, ApiRoute
 from gossipcache.daemon.params import MembersParams, parse_seconds
 from gossipcache.errors import NotPermitted
-from gossipcache.home.directory import Home
-from tests.fakes.served import FakeDaemon, run_fake_daemon
+from tests.embedded import EmbeddedDaemon
 
 USER_ROUTES = {
     "GET /health",
@@ -54,12 +50,6 @@ USER_ROUTES = {
 }
 
 
-@pytest.fixture
-def fake(tmp_path: Path) -> Iterator[FakeDaemon]:
-    with run_fake_daemon(Home(tmp_path / "home")) as running:
-        yield running
-
-
 def test_user_routes_match_allowlist() -> None:
     routes = {f"{route.method} {route.path}" for route in ROUTES if route.role == "user"}
     assert routes == USER_ROUTES
@@ -71,22 +61,22 @@ def test_routes_are_unique() -> None:
 
 @pytest.mark.parametrize("method", ["GET", "POST"])
 def test_new_route_requires_admin_by_default(
-    fake: FakeDaemon, monkeypatch: pytest.MonkeyPatch, method: str
+    daemon: EmbeddedDaemon, monkeypatch: pytest.MonkeyPatch, method: str
 ) -> None:
     monkeypatch.setattr(api, "ROUTES", (ApiRoute(method, "/v1/new", handlers.get_health),))
-    assert ControlClient(fake.home).call(method, "/v1/new") == {"status": "ok"}
+    assert ControlClient(daemon.home).call(method, "/v1/new") == {"status": "ok"}
     with pytest.raises(NotPermitted):
-        ControlClient(fake.shared_home).call(method, "/v1/new")
+        ControlClient(daemon.shared_home).call(method, "/v1/new")
 
 
-def test_shared_socket_refuses_admin_routes_even_to_user_of_node(fake: FakeDaemon) -> None:
-    client = ControlClient(fake.shared_home)
+def test_shared_socket_refuses_admin_routes_even_to_user_of_node(daemon: EmbeddedDaemon) -> None:
+    client = ControlClient(daemon.shared_home)
     client.call("GET", "/v1/status")
     for route in ROUTES:
         if route.role == "admin":
             with pytest.raises(NotPermitted) as caught:
                 client.call(route.method, route.path.format(cid="x"))
-            assert f"--home {fake.home.path}" in caught.value.hint
+            assert f"--home {daemon.home.path}" in caught.value.hint
 
 
 def test_route_requires_parser_for_numeric_field() -> None:

@@ -1,4 +1,4 @@
-"""Tests for listings whose pages come from a fake node."""
+"""Tests for listings whose pages come from a stub."""
 
 from __future__ import annotations
 
@@ -13,12 +13,27 @@ from gossipcache.errors import Busy
 from gossipcache.gateway.objects import ObjectStore
 from gossipcache.gateway.paths import PathResolver
 from gossipcache.model.ids import TaskId
+from gossipcache.model.results import ClusterTask, ClusterTasks, NamedNode
 from gossipcache.node.context import NodeContext
-from tests.fakes.node import FakeNode
+from gossipcache.node.node import Node
 
 
-class ListingNode(FakeNode):
+class ListingNode(Node):
     """A node without directories that lists one task per page."""
+
+    def __init__(self, cids: tuple[str, ...], silent: tuple[str, ...]) -> None:
+        self._names = sorted((cid, "") for cid in cids)
+        self._silent = tuple(NamedNode(name, name) for name in silent)
+
+    async def list_cluster_tasks(
+        self, prefix: str = "", after: tuple[str, str] | None = None
+    ) -> ClusterTasks:
+        left = [name for name in self._names if name[0].startswith(prefix)]
+        if after is not None:
+            left = [name for name in left if name > after]
+        holder = NamedNode("00", "holder")
+        tasks = tuple(ClusterTask(*name, "00", 7, 1, (holder,), 0, holder) for name in left[:1])
+        return ClusterTasks(tasks, self._silent, left[0] if len(left) > 1 else None)
 
     @property
     def services(self) -> NodeContext:
@@ -29,9 +44,7 @@ class ListingNode(FakeNode):
 
 
 def make_resolver(*cids: str, silent: tuple[str, ...] = ()) -> PathResolver:
-    node = ListingNode()
-    node.tasks = {(cid, ""): b"content" for cid in cids}
-    node.pending = silent
+    node = ListingNode(cids, silent)
     objects = ObjectStore(node, node.services.records, node.services.store, copies=1)
     return PathResolver(Mock(node=node, objects=objects))
 

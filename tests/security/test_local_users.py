@@ -20,19 +20,13 @@ from gossipcache.home.directory import Home
 from gossipcache.system.disk import OsDisk
 from gossipcache.system.fd_passing import pack_fds
 from gossipcache.transfer.files.ingest_tree import scan_tree, serialize_tree
-from tests.fakes.served import FakeDaemon, run_fake_daemon
+from tests.embedded import EmbeddedDaemon
 
 
-@pytest.fixture
-def fake(tmp_path: Path) -> Iterator[FakeDaemon]:
-    with run_fake_daemon(Home(tmp_path / "home")) as running:
-        yield running
-
-
-def test_passed_file_descriptors_do_not_accumulate(fake: FakeDaemon) -> None:
+def test_passed_file_descriptors_do_not_accumulate(daemon: EmbeddedDaemon) -> None:
     before = len(os.listdir("/proc/self/fd"))
     with socket.socket(socket.AF_UNIX) as caller, open(os.devnull) as file:
-        caller.connect(str(fake.home.control_path))
+        caller.connect(str(daemon.home.control_path))
         for letter in b"GET /health HTTP/1.1\r\nHost: " + bytes(b"a" * 1000):
             caller.sendmsg([bytes([letter])], pack_fds(file.fileno()))
         caller.sendall(b"\r\n\r\n")
@@ -41,7 +35,7 @@ def test_passed_file_descriptors_do_not_accumulate(fake: FakeDaemon) -> None:
 
 
 def test_blocking_close_does_not_stall_other_clients(
-    fake: FakeDaemon, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    daemon: EmbeddedDaemon, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """For example, closing a file on an unresponsive FUSE file system blocks."""
     (tmp_path / "f").touch()
@@ -55,13 +49,13 @@ def test_blocking_close_does_not_stall_other_clients(
         close(descriptor)
 
     monkeypatch.setattr("os.close", close_or_hang)
-    attacker = HttpConnection(fake.home)
+    attacker = HttpConnection(daemon.home)
     attacker.connect(10)
     try:
         with (tmp_path / "f").open() as file:
             attacker.send_request("GET", "/health", None, {}, 10, file=file.fileno())
         assert hangs.wait(10)
-        assert ControlClient(fake.home).call("GET", "/health", timeout_s=1) == {"status": "ok"}
+        assert ControlClient(daemon.home).call("GET", "/health", timeout_s=1) == {"status": "ok"}
     finally:
         released.set()
         attacker.close()
@@ -72,13 +66,13 @@ def test_connection_limit_is_per_user(tmp_path: Path, monkeypatch: pytest.Monkey
     monkeypatch.setattr("gossipcache.httpd.server.get_peer_uid", lambda _option: next(users))
     monkeypatch.setattr("gossipcache.daemon.listeners.MAX_LOCAL_CONNECTIONS", 1)
     monkeypatch.setattr("gossipcache.httpd.connection.CONNECTION_SLOT_TIMEOUT_S", 0.01)
-    with run_fake_daemon(Home(tmp_path / "home")) as fake:
+    with EmbeddedDaemon(Home(tmp_path / "home")) as daemon:
 
         def parts() -> Iterator[bytes]:
-            assert ControlClient(fake.home).call("GET", "/health") == {"status": "ok"}
+            assert ControlClient(daemon.home).call("GET", "/health") == {"status": "ok"}
             yield b"content"
 
-        ControlClient(fake.home).upload("/v1/tasks", query={"cid": "x"}, parts=parts())
+        ControlClient(daemon.home).upload("/v1/tasks", query={"cid": "x"}, parts=parts())
 
 
 def test_swapped_symlink_cannot_leak_private_file(tmp_path: Path) -> None:
@@ -99,20 +93,20 @@ def test_swapped_symlink_cannot_leak_private_file(tmp_path: Path) -> None:
 
 
 def test_client_refuses_default_home_node_of_other_user(
-    fake: FakeDaemon, monkeypatch: pytest.MonkeyPatch
+    daemon: EmbeddedDaemon, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """This happens with `sudo -E`, which preserves HOME."""
     monkeypatch.setattr("gossipcache.client.http.get_peer_uid", lambda _option: 1000)
-    unnamed = ControlClient(Home(fake.home.path, is_default=True))
+    unnamed = ControlClient(Home(daemon.home.path, is_default=True))
     with pytest.raises(NotPermitted, match="user 1000"):
         unnamed.call("GET", "/health")
-    assert ControlClient(fake.home).call("GET", "/health") == {"status": "ok"}
+    assert ControlClient(daemon.home).call("GET", "/health") == {"status": "ok"}
 
 
 def test_client_drops_connection_when_effective_uid_changes(
-    fake: FakeDaemon, monkeypatch: pytest.MonkeyPatch
+    daemon: EmbeddedDaemon, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    client = ControlClient(fake.home)
+    client = ControlClient(daemon.home)
     client.call("GET", "/health")
     assert client.has_idle_connection()
     monkeypatch.setattr("os.geteuid", lambda: 1000)
