@@ -26,6 +26,7 @@ from gossipcache.node.content.batcher import Batcher
 from gossipcache.node.content.export_failures import ExportFailures
 from gossipcache.node.content.read_cache import ReadCache
 from gossipcache.node.content.reconciler import Reconciler
+from gossipcache.node.content.replay import Replayer
 from gossipcache.node.members import Members
 from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.protocol.messages.records import TaskName
@@ -92,6 +93,7 @@ class NodeContext:
     store: Store
     downloads: DownloadManager
     limits: TransferLimits
+    replayer: Replayer
     reconciler: Reconciler
     background: BackgroundTasks
     batcher: Batcher

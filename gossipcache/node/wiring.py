@@ -55,6 +55,7 @@ from gossipcache.node.content.maintenance import cleanup_loop, gc_loop, scrub_lo
 from gossipcache.node.content.migration import migrate_local_tasks
 from gossipcache.node.content.patch_policy import handle_download_rate_request
 from gossipcache.node.content.reconciler import Reconciler
+from gossipcache.node.content.replay import Replayer
 from gossipcache.node.content.replication import copy_repair_loop
 from gossipcache.node.content.replication_queue import ReplicationQueue
 from gossipcache.node.content.spool import handle_spool_read
@@ -221,6 +222,7 @@ class NodeServices:
             repair_grace_period_s=config.store.repair_grace_period_s,
             iter_trusted_machines=self._membership.iter_trusted_machines,
         )
+        replayer = Replayer(env, cluster.cluster_id, store, self._records)
         announcer = SchedulerClient(
             env,
             identity,
@@ -230,7 +232,7 @@ class NodeServices:
             ring=self._membership.ring,
             is_alive=self._membership.is_alive,
             on_changed=lambda task_ids: reconciler.schedule(task_ids),
-            on_unknown=lambda task_ids: reconciler.on_unknown(task_ids),
+            on_unknown=replayer.on_unknown,
         )
         limits = TransferLimits(config.transfer, env.cpu_count)
         downloader = Downloader(
@@ -256,9 +258,9 @@ class NodeServices:
         )
         reconciler: Reconciler = Reconciler(
             env,
-            cluster.cluster_id,
             store,
             self._records,
+            replayer,
             announcer,
             metrics,
             downloads.on_references_changed,
@@ -289,6 +291,7 @@ class NodeServices:
             announcer=announcer,
             store=store,
             downloads=downloads,
+            replayer=replayer,
             reconciler=reconciler,
             background=background,
             batcher=Batcher(background),

@@ -56,8 +56,8 @@ RECORD_MUTANTS = (
     Mutant(
         name="lost-epoch-not-replayed",
         breaks="the writes of the losing epoch vanish when a partition heals",
-        module="gossipcache.node.content.reconciler",
-        old="is_confirmed = item.epoch == epoch and",
+        module="gossipcache.node.content.reference_rules",
+        old="is_confirmed = item.epoch == record.epoch and",
         new="is_confirmed = item.epoch and",
         scenarios=("partition-forget",),
     ),

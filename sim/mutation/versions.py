@@ -20,9 +20,9 @@ VERSION_MUTANTS = (
     Mutant(
         name="replace-interrupts-reads",
         breaks="a replace removes the old content from under its readers",
-        module="gossipcache.node.content.reconciler",
-        old='return old.with_manifest(previous, "previous"), None',
-        new='return old, "superseded"',
+        module="gossipcache.node.content.reference_rules",
+        old='return _Outcome(old.with_manifest(facts.previous, "previous"))',
+        new='return _Outcome(old, "superseded")',
         scenarios=("replace-storm",),
     ),
     Mutant(
@@ -84,9 +84,9 @@ VERSION_MUTANTS = (
     Mutant(
         name="patch-outlives-task",
         breaks="a deleted file leaves its patches behind",
-        module="gossipcache.node.content.reconciler",
-        old='return old, None if is_kept else "superseded"',
-        new="return old, None",
+        module="gossipcache.node.content.reference_rules",
+        old='return _Outcome(old, None if is_kept else "superseded")',
+        new="return _Outcome(old)",
         scenarios=("patch-skipped-versions",),
     ),
 )

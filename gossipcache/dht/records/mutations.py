@@ -150,6 +150,11 @@ class TaskRecord:
             return self.tombstone.tombstone.generation
         return self.version if self.manifest is None else self.manifest.manifest.generation
 
+    @property
+    def deleted_version(self) -> int:
+        """The version of the latest deletion in `history`, or 0."""
+        return max((item.version for item in self.history if not item.digest), default=0)
+
     def get_live_manifest(self, now_s: float) -> SignedManifest | None:
         """Return the current manifest, unless the task is deleted or expired."""
         return _unless_expired(self.manifest, now_s)

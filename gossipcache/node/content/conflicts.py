@@ -49,19 +49,19 @@ def list_recent_conflicts(services: NodeContext) -> list[TaskName]:
 
 async def conflict_loop(services: NodeContext) -> None:
     """Call `keep_conflicts` whenever there are any, until cancelled."""
-    reconciler, delay_s = services.reconciler, MIN_RETRY_INTERVAL_S
+    replayer, delay_s = services.replayer, MIN_RETRY_INTERVAL_S
     while True:
         await keep_conflicts(services)
-        is_unfinished = any(reconciler.conflicts.values())
+        is_unfinished = any(replayer.conflicts.values())
         retry_at = trio.current_time() + delay_s if is_unfinished else None
-        has_more = await reconciler.conflict_found.wait_until(retry_at)
+        has_more = await replayer.conflict_found.wait_until(retry_at)
         delay_s = MIN_RETRY_INTERVAL_S if has_more else min(2 * delay_s, MAX_RETRY_INTERVAL_S)
 
 
 async def keep_conflicts(services: NodeContext) -> None:
     """Copy the references whose replay was refused, and then release them."""
-    reconciler = services.reconciler
-    for key in [key for key, is_due in reconciler.conflicts.items() if is_due]:
+    replayer = services.replayer
+    for key in [key for key, is_due in replayer.conflicts.items() if is_due]:
         reference = services.store.catalog.find_reference(*key)
         if reference is not None and reference.is_provisional:
             try:
@@ -71,10 +71,10 @@ async def keep_conflicts(services: NodeContext) -> None:
                     reference.signed.manifest.cid, reference.signed.manifest.tag
                 )
                 _log.warning("cannot publish this node's version of %s: %s", name, error.message)
-                reconciler.conflicts[key] = not isinstance(error, NotPermitted)
+                replayer.conflicts[key] = not isinstance(error, NotPermitted)
                 continue
-            await reconciler.supersede(reference)
-        reconciler.conflicts.pop(key, None)
+            await services.reconciler.supersede(reference)
+        replayer.conflicts.pop(key, None)
 
 
 async def _keep_conflict(services: NodeContext, reference: Reference) -> None:

@@ -575,7 +575,7 @@ class _PublishBatch:
         unknown = {item.task_id: item for item in items}
         with trio.move_on_after(ANNOUNCE_TIMEOUT_S):
             while True:
-                for task_id in await reconciler.offer(unknown):
+                for task_id in await self._services.replayer.offer(unknown):
                     unknown.pop(task_id, None)
                 # If the quorum has returned, offers are refused, and this replays the writes.
                 for task_id, read in (await reconciler.apply_and_replay(list(unknown))).items():

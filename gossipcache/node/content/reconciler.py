@@ -3,9 +3,8 @@
 This is the only code that changes what a reference means. It runs whenever a name is resolved,
 after a publish, when a replica reports a change, and when a pending reference expires.
 
-A degraded record never supersedes or deletes a confirmed reference. Once a quorum responds, each
-current reference that its epoch has not confirmed is *replayed*: it is written to the record, or
-else handed to `conflicts`. This covers provisional writes, lost records and joining a cluster.
+Reconciling has three steps: *read* the records, *apply* them to the references (`reference_rules`),
+and *replay* the references that they lack (`replay`).
 """
 
 from __future__ import annotations
@@ -13,14 +12,13 @@ from __future__ import annotations
 import heapq
 import math
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from itertools import islice
 
 import trio
-from msgspec.structs import replace
 
 from gossipcache.dht.records.client import BATCH_TIMEOUT_S, RecordClient
 from gossipcache.dht.records.mutations import TaskRecord
@@ -29,12 +27,13 @@ from gossipcache.dht.records.reads import (
     Degraded,
     ReachableRead,
     RecordRead,
-    Unreachable,
     select_reachable,
 )
-from gossipcache.errors import Conflict, GossipcacheError, NotPermitted, QuorumLost, TaskNotFound
+from gossipcache.errors import GossipcacheError
 from gossipcache.model.ids import BlobId, NodeId, TaskId
-from gossipcache.protocol.manifest import SignedManifest
+from gossipcache.node.content.reference_rules import Plan, plan_degraded_references, plan_references
+from gossipcache.node.content.replay import MAX_CONCURRENT_REPLAYS, Replayer
+from gossipcache.protocol.manifest import SignedManifest, SignedTombstone
 from gossipcache.protocol.messages.schedule import MAX_OTHER_BLOBS, AnnouncedTask
 from gossipcache.schedule.client import SchedulerClient
 from gossipcache.system.concurrency import Wakeup, for_each_concurrent, supervise
@@ -45,7 +44,6 @@ from gossipcache.transfer.store.rows import (
     Reference,
     ReferenceState,
     RemovalReason,
-    supersede_references,
 )
 from gossipcache.transfer.store.store import Store
 
@@ -57,7 +55,6 @@ RETRY_INTERVAL_S = 2.0
 BATCH_SIZE = 512
 PROBE_BATCH_SIZE = 32
 """How many unconfirmed tasks are polled to find out whether their quorum has returned."""
-MAX_CONCURRENT_REPLAYS = 16
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,18 +89,18 @@ class Reconciler:
     def __init__(
         self,
         env: Env,
-        cluster_id: bytes,
         store: Store,
         records: RecordClient,
+        replayer: Replayer,
         announcer: SchedulerClient,
         metrics: Metrics,
         on_changed: Callable[[Sequence[TaskId]], None],
     ) -> None:
         self._workers = env.workers
-        self._cluster_id = cluster_id
         self._store = store
         self._catalog = store.catalog
         self._records = records
+        self._replayer = replayer
         self._announcer = announcer
         self._metrics = metrics
         self._on_changed = on_changed
@@ -114,16 +111,7 @@ class Reconciler:
         self._due_at: dict[TaskId, float] = {}
         self._timers: list[tuple[float, TaskId]] = []
         """A heap of scheduled tasks. Entries that disagree with `_due_at` are stale."""
-        self._unknown: dict[TaskId, None] = {}
-        """The tasks whose record a replica lacks."""
-        self._unconfirmed: dict[TaskId, None] = {}
-        """The tasks to reconcile once their records have a quorum."""
-        self._scanned_epoch = 0
-        self.conflicts: dict[tuple[TaskId, BlobId], bool] = {}
-        """The provisional references whose replay was refused, and whether to try to copy each."""
-        self.conflict_found = Wakeup()
-        self._timer_wakeup, self._unknown_wakeup = Wakeup(), Wakeup()
-        self._unconfirmed_wakeup = Wakeup()
+        self._timer_wakeup = Wakeup()
 
     async def run(self) -> None:
         """Reconcile scheduled tasks and replay unconfirmed ones until cancelled."""
@@ -149,8 +137,6 @@ class Reconciler:
         self.schedule(task_ids)
         return task_ids
 
-    # Reconciling
-
     async def apply_and_replay(
         self, task_ids: Sequence[TaskId], timeout_s: float = BATCH_TIMEOUT_S
     ) -> dict[TaskId, RecordRead]:
@@ -161,63 +147,59 @@ class Reconciler:
         """
         deadline = trio.current_time() + timeout_s
         reads = await self._read_and_apply(task_ids, timeout_s)
-        degraded = {key: read for key, read in reads.items() if isinstance(read, Degraded)}
-        held = [
-            task_id
-            for task_id, read in reads.items()
-            if not isinstance(read, Unreachable) and self._catalog.get_references(task_id)
-        ]
-        replayable = [
-            task_id
-            for task_id in held
-            if task_id not in degraded and self._list_replayable(task_id)
-        ]
-        for task_id in held:
-            self._unconfirmed.pop(task_id, None)
-        self._poll_unconfirmed(task_id for task_id in held if task_id in degraded)
+        replayable = self._track_unconfirmed(select_reachable(reads))
+        replayed: dict[TaskId, ReachableRead] = {}
         if replayable:
-            self._poll_unconfirmed(replayable)
             with trio.move_on_at(deadline):
                 await for_each_concurrent(replayable, self._replay, limit=MAX_CONCURRENT_REPLAYS)
-                reads |= select_reachable(await self._read_and_apply(replayable, timeout_s))
-        newer: dict[TaskId, RecordRead] = {}
-        for task_id, read in degraded.items():
-            own = self._catalog.find_current(task_id)
-            if own is not None and own.generation > (read.record.generation if read.record else 0):
-                record = TaskRecord(own.signed, None, own.generation, (), epoch=own.epoch)
-                newer[task_id] = Degraded(record)
+                replayed = select_reachable(await self._read_and_apply(replayable, timeout_s))
+        newer = self._find_newer_references(reads)
         if newer:
-            await self.offer(newer)
-        return reads | newer
+            await self._replayer.offer(newer)
+        return {**reads, **replayed, **newer}
 
     async def _read_and_apply(
         self, task_ids: Sequence[TaskId], timeout_s: float
     ) -> dict[TaskId, RecordRead]:
-        known = {task_id: self._catalog.get_known_version(task_id) for task_id in task_ids}
-        reads = await self._records.read_many(task_ids, timeout_s, include_expired=True)
-        applicable: dict[TaskId, ReachableRead] = {}
-        for task_id, read in reads.items():
-            match read:
-                case Unreachable():
-                    # A record that another command has read is better than none.
-                    match self._records.get_cached_read(task_id):
-                        case Confirmed(TaskRecord(version=version)) as cached:
-                            if version > known[task_id]:
-                                applicable[task_id] = cached
-                case Degraded(TaskRecord() as record) if self._is_unauthorized_offer(
-                    task_id, record
-                ):
-                    reads[task_id] = applicable[task_id] = Degraded(None)
-                case _:
-                    applicable[task_id] = read
-        await self.apply(applicable, known)
-        if self._records.epoch != self._scanned_epoch:
-            self._unconfirmed_wakeup.notify()
+        known_versions = {task_id: self._catalog.get_known_version(task_id) for task_id in task_ids}
+        reads = await self._read(task_ids, timeout_s)
+        applicable = select_reachable(reads)
+        for task_id in reads:
+            # After a timeout, a record that another command has read is better than none.
+            cached = None if task_id in applicable else self._records.get_cached_read(task_id)
+            match cached:
+                case Confirmed(TaskRecord(version=version)) if version > known_versions[task_id]:
+                    applicable[task_id] = cached
+        await self.apply(applicable, known_versions)
+        self._replayer.on_records_read()
         return reads
 
-    def _is_unauthorized_offer(self, task_id: TaskId, record: TaskRecord) -> bool:
-        own = self._catalog.find_current(task_id)
-        return own is not None and self._records.is_unauthorized_offer(record, own.signed)
+    # Reading
+
+    async def _read(self, task_ids: Sequence[TaskId], timeout_s: float) -> dict[TaskId, RecordRead]:
+        """Read records, and hide each offer whose signer may not replace our own reference."""
+        reads = await self._records.read_many(task_ids, timeout_s, include_expired=True)
+        for task_id, read in reads.items():
+            if isinstance(read, Degraded) and read.record is not None:
+                own = self._catalog.find_current(task_id)
+                if own and self._records.is_unauthorized_offer(read.record, own.signed):
+                    reads[task_id] = Degraded(None)
+        return reads
+
+    def _find_newer_references(self, reads: Mapping[TaskId, RecordRead]) -> dict[TaskId, Degraded]:
+        """Return a record for each current reference that is newer than its degraded record."""
+        newer = {}
+        for task_id, read in reads.items():
+            if not isinstance(read, Degraded):
+                continue
+            own = self._catalog.find_current(task_id)
+            generation = 0 if read.record is None else read.record.generation
+            if own is not None and own.generation > generation:
+                record = TaskRecord(own.signed, None, own.generation, (), epoch=own.epoch)
+                newer[task_id] = Degraded(record)
+        return newer
+
+    # Applying
 
     async def apply(
         self,
@@ -230,64 +212,58 @@ class Reconciler:
         A record that is older than the references is either a slow read or a real loss. It is a
         loss only if the references had their version, `known_versions`, before the read began.
         """
-        catalog, now_s = self._catalog, self._records.clock.confirmed_time()
-        records = {task_id: read.record for task_id, read in reads.items()}
-        for task_id, record in records.items():
-            self._expire_holds(task_id, record)
+        now_s = self._records.clock.confirmed_time()
+        for task_id, read in reads.items():
+            self._expire_holds(task_id, read.record)
         postponed: list[TaskId] = []
 
-        def update(
-            task_id: TaskId, references: Sequence[Reference]
-        ) -> Sequence[Reference | RemovalReason]:
-            record, version = records[task_id], catalog.get_known_version(task_id)
-            pending = [hold.blob_id for hold in self._holds.get(task_id, ())]
-            is_older = version > (0 if record is None else record.version)
-            if isinstance(reads[task_id], Degraded):
-                planned = plan_degraded_references(references, record, pending)
-            elif is_older and version != known_versions.get(task_id):
+        def plan(task_id: TaskId, references: Sequence[Reference]) -> Plan:
+            read, version = reads[task_id], self._catalog.get_known_version(task_id)
+            is_older = version > (0 if read.record is None else read.record.version)
+            if isinstance(read, Confirmed) and is_older and version != known_versions.get(task_id):
                 postponed.append(task_id)
-                return references
-            else:
-                planned = plan_references(
-                    references,
-                    record,
-                    now_s,
-                    pending,
-                    self.is_idle,
-                    self._can_replay,
-                    self._records.epoch,
-                )
-            for old, new in zip(references, planned, strict=True):
-                # The idle time starts now, because a reader may have just resolved this version.
-                if isinstance(new, Reference) and old.state != new.state == "superseded":
-                    catalog.touch(new.blob_id, now_s)
+                return list(references)
+            planned = self._plan(task_id, references, read, now_s)
+            self._start_idle_times(references, planned, now_s)
             return planned
 
-        def write() -> list[TaskId]:
-            self._store.add_deletions(deleted)
-            return self._store.update_references(outdated, update, durability)
+        def write() -> None:
+            self._store.add_deletions(_list_tombstones(reads[task_id] for task_id in outdated))
+            # Plan again under the store's lock, because the references may have changed.
+            self._store.update_references(outdated, plan, durability)
 
-        outdated = [
-            task_id
-            for task_id in records
-            if (references := catalog.get_references(task_id))
-            and tuple(update(task_id, references)) != references
-        ]
-        deleted = [
-            record.tombstone
-            for task_id in outdated
-            if (record := records[task_id])
-            and record.tombstone
-            and isinstance(reads[task_id], Confirmed)
-        ]
+        outdated = []
+        for task_id in reads:
+            references = self._catalog.get_references(task_id)
+            if references and tuple(plan(task_id, references)) != references:
+                outdated.append(task_id)
         if outdated:
             with trio.CancelScope(shield=True):  # Every change must be announced.
                 await self._workers.run(write)
                 self.announce(outdated)
         self.schedule(postponed, RETRY_INTERVAL_S)
-        for task_id, record in records.items():
-            if record and (live := record.get_live_manifest(now_s)) and live.manifest.expires_at:
+        for task_id, read in reads.items():
+            live = None if read.record is None else read.record.get_live_manifest(now_s)
+            if live is not None and live.manifest.expires_at:
                 self._schedule_expiry(task_id, live.manifest.expires_at)
+
+    def _plan(
+        self, task_id: TaskId, references: Sequence[Reference], read: ReachableRead, now_s: float
+    ) -> Plan:
+        pending = [hold.blob_id for hold in self._holds.get(task_id, ())]
+        if isinstance(read, Degraded):
+            return plan_degraded_references(references, read.record, pending)
+        can_replay, epoch = self._replayer.can_replay, self._records.epoch
+        return plan_references(
+            references, read.record, now_s, pending, self.is_idle, can_replay, epoch
+        )
+
+    def _start_idle_times(self, references: Sequence[Reference], plan: Plan, now_s: float) -> None:
+        """Count newly superseded blobs as used, because a reader may have just resolved them."""
+        for old, new in zip(references, plan, strict=True):
+            is_superseded = isinstance(new, Reference) and new.state == "superseded"
+            if is_superseded and old.state != "superseded":
+                self._catalog.touch(old.blob_id, now_s)
 
     def _schedule_expiry(self, task_id: TaskId, expires_at: int) -> None:
         """Reconcile a task when it expires, because garbage collection sees only cached TTLs."""
@@ -312,6 +288,8 @@ class Reconciler:
                 return item.blob_id == reference.blob_id
         return False
 
+    # Reconciling in the background
+
     def schedule(self, task_ids: Iterable[TaskId], delay_s: float = 0.0) -> None:
         """Reconcile tasks in the background, retrying until their records can be read."""
         due_at = trio.current_time() + delay_s
@@ -321,17 +299,21 @@ class Reconciler:
                 heapq.heappush(self._timers, (due_at, task_id))
                 self._timer_wakeup.notify()
 
+    def _pop_due_tasks(self) -> list[TaskId]:
+        batch: list[TaskId] = []
+        now = trio.current_time()
+        while self._timers and self._timers[0][0] <= now and len(batch) < BATCH_SIZE:
+            due_at, task_id = heapq.heappop(self._timers)
+            if self._due_at.get(task_id) == due_at:
+                del self._due_at[task_id]
+                self._expire_holds(task_id, None)
+                if self._catalog.get_references(task_id):
+                    batch.append(task_id)
+        return batch
+
     async def _reconcile_loop(self) -> None:
         while True:
-            batch: list[TaskId] = []
-            now = trio.current_time()
-            while self._timers and self._timers[0][0] <= now and len(batch) < BATCH_SIZE:
-                due_at, task_id = heapq.heappop(self._timers)
-                if self._due_at.get(task_id) == due_at:
-                    del self._due_at[task_id]
-                    self._expire_holds(task_id, None)
-                    if self._catalog.get_references(task_id):
-                        batch.append(task_id)
+            batch = self._pop_due_tasks()
             if not batch:
                 await self._timer_wakeup.wait_until(self._timers[0][0] if self._timers else None)
                 continue
@@ -367,7 +349,8 @@ class Reconciler:
         return self._hold_counts[publisher]
 
     def _expire_holds(self, task_id: TaskId, record: TaskRecord | None) -> None:
-        if holds := self._holds.get(task_id):
+        holds = self._holds.get(task_id)
+        if holds:
             now = trio.current_time()
             active = [
                 hold for hold in holds if now < hold.deadline and not hold.is_fulfilled(record)
@@ -383,16 +366,29 @@ class Reconciler:
         else:
             self._holds.pop(task_id, None)
 
-    # Unconfirmed references
+    # Replaying
 
-    async def offer(self, task_ids: Iterable[TaskId]) -> set[TaskId]:
-        """Offer the current manifests of degraded tasks, and return those that were accepted."""
-        current = filter(None, map(self._catalog.find_current, task_ids))
-        offers = {
-            item.task_id: (item.signed, item.epoch) for item in current if self._can_replay(item)
-        }
-        self._poll_unconfirmed(offers)
-        return await self._records.offer(offers)
+    def _track_unconfirmed(self, reads: Mapping[TaskId, ReachableRead]) -> list[TaskId]:
+        """Note which tasks still wait for a quorum, and return those that can be replayed now."""
+        stored = [task_id for task_id in reads if self._catalog.get_references(task_id)]
+        degraded, replayable = [], []
+        for task_id in stored:
+            if isinstance(reads[task_id], Degraded):
+                degraded.append(task_id)
+            elif self._replayer.list_replayable(task_id):
+                replayable.append(task_id)
+        self._replayer.remove_unconfirmed(stored)
+        self._replayer.add_unconfirmed([*degraded, *replayable])
+        return replayable
+
+    async def _replay(self, task_id: TaskId) -> None:
+        for item in self._replayer.list_replayable(task_id):
+            try:
+                kept = await self._replayer.replay(item)
+            except GossipcacheError:
+                return
+            if kept is not None and kept.hash != item.manifest_hash:
+                await self.update([task_id], partial(_adopt_equal_content, kept))
 
     async def supersede(self, reference: Reference) -> None:
         """Release a provisional reference that has been copied to another name."""
@@ -404,98 +400,30 @@ class Reconciler:
         await self.update([reference.task_id], update)
         self.schedule([reference.task_id])
 
-    def on_unknown(self, task_ids: Iterable[TaskId]) -> None:
-        """Replay or offer some tasks in the background, because a replica lacks their records."""
-        self._unknown |= dict.fromkeys(task_ids)
-        self._unknown_wakeup.notify()
-
-    def _can_replay(self, reference: Reference) -> bool:
-        """Return False if the name would refer to content that we lack, or to another cluster's."""
-        blob = self._catalog.find_blob(reference.blob_id)
-        is_stored = blob is not None and blob.state != "partial"
-        return is_stored and reference.cluster_id == self._cluster_id
-
-    def _list_replayable(self, task_id: TaskId) -> list[Reference]:
-        return [
-            item
-            for item in self._catalog.get_references(task_id)
-            if item.is_provisional and (task_id, item.blob_id) not in self.conflicts
-            if self._can_replay(item)
-        ]
-
-    async def _replay(self, task_id: TaskId) -> None:
-        for item in self._list_replayable(task_id):
-            try:
-                record = await self._records.replay(item.signed, BATCH_TIMEOUT_S)
-            except (Conflict, NotPermitted):
-                self.conflicts[task_id, item.blob_id] = True
-                self.conflict_found.notify()
-            except TaskNotFound:  # It may have been deleted, so only this node keeps it.
-                self._unconfirmed.pop(task_id, None)
-            except GossipcacheError:
-                return
-            else:
-                if (kept := record.manifest) and kept.hash != item.manifest_hash:
-                    await self.update([task_id], partial(_adopt_equal_content, kept))
-
     async def _unknown_loop(self) -> None:
-        async def replay(task_id: TaskId) -> None:
-            current = self._catalog.find_current(task_id)
-            if current is not None and self._can_replay(current):
-                try:
-                    # If the record has it already, this makes the coordinator repair the replica.
-                    await self._records.replay(current.signed, BATCH_TIMEOUT_S)
-                except QuorumLost:
-                    degraded.append(task_id)
-                except GossipcacheError:
-                    pass  # The replica reports it again.
-            self._unknown.pop(task_id, None)
-
         while True:
-            while batch := list(islice(self._unknown, BATCH_SIZE)):
-                degraded: list[TaskId] = []
-                await for_each_concurrent(batch, replay, limit=MAX_CONCURRENT_REPLAYS)
-                await self.offer(degraded)
-                self.schedule([key for key in batch if key not in degraded], RETRY_INTERVAL_S)
-            await self._unknown_wakeup.wait_until(None)
-
-    def _poll_unconfirmed(self, task_ids: Iterable[TaskId]) -> None:
-        was_empty = not self._unconfirmed
-        self._unconfirmed |= dict.fromkeys(task_ids)
-        if was_empty and self._unconfirmed:
-            self._unconfirmed_wakeup.notify()
+            restored = await self._replayer.restore_unknown(BATCH_SIZE)
+            self.schedule(restored, RETRY_INTERVAL_S)
 
     async def _unconfirmed_loop(self) -> None:
+        replayer = self._replayer
         while True:
-            if (epoch := self._records.epoch) != self._scanned_epoch:
-                outdated = await self._workers.run(partial(self._find_outside_epoch, epoch))
-                self._unconfirmed |= dict.fromkeys((*outdated, *self._holds))
-                self._scanned_epoch = epoch
-            if not self._unconfirmed:
-                await self._unconfirmed_wakeup.wait_until(None)
-                continue
+            await replayer.wait_for_unconfirmed(self._holds)
             await trio.sleep(RETRY_INTERVAL_S)
-            batch_size = PROBE_BATCH_SIZE
-            while batch := list(islice(self._unconfirmed, batch_size)):
-                for task_id in batch:  # Move it to the end, or drop it if it has no references.
-                    del self._unconfirmed[task_id]
-                    if self._catalog.get_references(task_id):
-                        self._unconfirmed[task_id] = None
+            batch = replayer.rotate_unconfirmed(PROBE_BATCH_SIZE)
+            while batch:
                 with suppress(GossipcacheError):
-                    await self.apply_and_replay([key for key in batch if key in self._unconfirmed])
-                if all(task_id in self._unconfirmed for task_id in batch):
-                    break
-                batch_size = BATCH_SIZE
+                    await self.apply_and_replay(list(filter(replayer.is_unconfirmed, batch)))
+                if all(map(replayer.is_unconfirmed, batch)):
+                    break  # The quorum has not returned yet.
+                batch = replayer.rotate_unconfirmed(BATCH_SIZE)
 
     async def confirm_references(self) -> None:
         """Reconcile every current reference that another epoch, or none, has confirmed."""
         await self._records.sync_clock(BATCH_TIMEOUT_S)  # This also reveals the epoch.
-        outdated = await self._workers.run(partial(self._find_outside_epoch, self._records.epoch))
+        outdated = await self._replayer.find_outside_epoch(self._records.epoch)
         for start in range(0, len(outdated), BATCH_SIZE):
             await self.apply_and_replay(outdated[start : start + BATCH_SIZE])
-
-    def _find_outside_epoch(self, epoch: int) -> list[TaskId]:
-        return [item.task_id for item in self._catalog.iter_current() if item.epoch != epoch]
 
     # Announcing
 
@@ -504,8 +432,9 @@ class Reconciler:
         for task_id in task_ids:
             references = self._catalog.get_references(task_id)
             if any(item.is_current and not item.version for item in references):
-                self._poll_unconfirmed([task_id])
-            if (entry := self._build_announcement(task_id)) is None:
+                self._replayer.add_unconfirmed([task_id])
+            entry = self._build_announcement(task_id)
+            if entry is None:
                 self._announcer.withdraw(task_id)
             else:
                 self._announcer.announce(entry)
@@ -526,7 +455,8 @@ class Reconciler:
         """Describe the durable pieces only, because other nodes may drop their copies for ours."""
         references = sorted(self._catalog.get_references(task_id), key=_rank_for_announcement)
         blobs = (self._catalog.find_blob(item.blob_id) for item in references)
-        if (blob := next(blobs, None)) is None:
+        blob = next(blobs, None)
+        if blob is None:
             return None
         complete = (other.blob_id for other in blobs if other and other.state == "complete")
         piece_count = blob.info.piece_count
@@ -559,123 +489,10 @@ class Reconciler:
             self.announce(await self._workers.run(write))
 
 
-def plan_references(
-    references: Sequence[Reference],
-    record: TaskRecord | None,
-    now_s: float,
-    pending: Collection[BlobId],
-    is_idle: Callable[[Reference], bool],
-    can_replay: Callable[[Reference], bool],
-    current_epoch: int,
-) -> list[Reference | RemovalReason]:
-    """Decide what becomes of each of a task's references, given a quorum's record.
-
-    The first matching rule applies. A pending reference changes state like any other, but is never
-    removed.
-
-        the record                          the reference
-        has not confirmed this current one  becomes provisional, to be replayed
-        has this blob as current            becomes current
-        lists this patch, or soon may       stays
-        does not list this patch            is removed
-        is not of the epoch written to      becomes provisional: the write may have succeeded there
-        may be revived by such a replay     stays
-        has this blob as previous           becomes previous
-        never named this blob               is removed
-        was deleted since, or has expired   is removed
-        otherwise                           is superseded, and removed once it is idle
-    """
-    live = None if record is None else record.get_live_manifest(now_s)
-    previous = None if record is None else record.get_live_previous(now_s)
-    version = 0 if record is None else record.version
-    history = () if record is None else record.history
-    deleted_version = max((item.version for item in history if not item.digest), default=0)
-    epoch = 0 if record is None else record.epoch
-
-    def needs_replay(item: Reference) -> bool:
-        if not item.is_current or record is None:
-            return item.is_current
-        if live and live.blob_id == item.blob_id and live.manifest.generation >= item.generation:
-            return False
-        is_confirmed = item.epoch == epoch and item.generation <= record.generation
-        is_superseded = is_confirmed or record.has_revision(item.signed.manifest)
-        return not is_superseded and (live is None or can_replay(item))
-
-    def is_in_doubt(item: Reference) -> bool:
-        if item.state != "unpublished" or item.epoch in (0, epoch or current_epoch):
-            return False
-        is_known = record is not None and record.has_revision(item.signed.manifest)
-        is_known |= live is not None and live.blob_id == item.blob_id
-        return not is_known and item.blob_id not in pending
-
-    is_record_lost = live is None and any(map(needs_replay, references))
-
-    def plan(old: Reference) -> tuple[Reference, RemovalReason | None]:
-        if needs_replay(old):
-            return replace(old, epoch=0), None
-        if live is not None and old.blob_id == live.blob_id:
-            return old.with_manifest(live, "current"), None
-        if old.state == "patch":
-            is_listed = any(signed and signed.find_blob(old.blob_id) for signed in (live, previous))
-            may_be_listed = bool(pending) or any(map(needs_replay, references))
-            is_kept = is_listed or (may_be_listed and old.generation > deleted_version)
-            return old, None if is_kept else "superseded"
-        if is_in_doubt(old):
-            return replace(old.with_state("current"), version=0, epoch=0), None
-        if is_record_lost:
-            is_unused = old.state == "unpublished" or (not old.is_current and is_idle(old))
-            return old, "superseded" if is_unused else None
-        if previous is not None and old.blob_id == previous.blob_id:
-            return old.with_manifest(previous, "previous"), None
-        if old.state == "unpublished" and not (record and record.has_revision(old.signed.manifest)):
-            return old, "unpublished"
-        superseded = old.with_state("superseded")
-        if old.generation < deleted_version:
-            return superseded, "deleted"
-        if live is None:
-            return superseded, "expired" if record and record.manifest else "deleted"
-        return superseded, "superseded" if old.state == "superseded" and is_idle(old) else None
-
-    planned: list[Reference | RemovalReason] = []
-    has_version = is_record_lost
-    for old in references:
-        new, reason = plan(old)
-        is_pending = old.blob_id in pending
-        if not is_pending and (reason := "expired" if new.is_expired(now_s) else reason):
-            planned.append(reason)
-            continue
-        # One reference suffices to remember the version, which saves rewriting all the others.
-        is_outdated = new.is_current or not has_version or new.version > version
-        if is_outdated and not (is_record_lost or needs_replay(old) or is_in_doubt(old)):
-            new_epoch = old.epoch if new.state == "unpublished" else epoch
-            new, has_version = replace(new, version=version, epoch=new_epoch), True
-        planned.append(replace(new, is_pending=is_pending))
-    return planned
-
-
-def plan_degraded_references(
-    references: Sequence[Reference], record: TaskRecord | None, pending: Collection[BlobId]
-) -> list[Reference | RemovalReason]:
-    """Make the reference to a degraded record's blob current, and leave confirmed ones alone."""
-    # Only a quorum can tell whether the write of an unpublished reference has succeeded.
-    planned = [
-        replace(item, is_pending=item.blob_id in pending or item.state == "unpublished")
-        for item in references
-    ]
-    if record is None or record.manifest is None:
-        return list(planned)
-    signed = record.manifest
-    for position, old in enumerate(planned):
-        is_newer = signed.manifest.generation > old.generation
-        if old.blob_id == signed.blob_id and (is_newer or old.state in ("unpublished", "previous")):
-            planned[position] = new = replace(
-                old.with_manifest(signed, "current"),
-                version=old.version if old.is_current else 0,
-                epoch=record.epoch,
-                is_pending=old.blob_id in pending,
-            )
-            return list(supersede_references(planned, new))
-    return list(planned)
+def _list_tombstones(reads: Iterable[ReachableRead]) -> list[SignedTombstone]:
+    """Return the deletions that a quorum has confirmed."""
+    records = (read.record for read in reads if isinstance(read, Confirmed))
+    return [record.tombstone for record in records if record and record.tombstone]
 
 
 def _rank_for_announcement(item: Reference) -> tuple[bool, bool]:

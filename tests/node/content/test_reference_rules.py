@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from gossipcache.dht.records.mutations import TaskRecord
-from gossipcache.node.content.reconciler import plan_degraded_references, plan_references
+from gossipcache.node.content.reference_rules import plan_degraded_references, plan_references
 from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.protocol.messages.records import RecordRevision
 from gossipcache.transfer.store.rows import Reference, ReferenceState

@@ -1,0 +1,211 @@
+"""The rules that derive the state of a task's references from its record.
+
+`_RULES` has one function for each row of the table in docs/explanation/transfers-and-storage.md.
+Nothing here reads or writes anything: `Reconciler.apply` carries out the plans.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Sequence
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from gossipcache.dht.records.mutations import TaskRecord
+from gossipcache.model.ids import BlobId
+from gossipcache.protocol.manifest import SignedManifest
+from gossipcache.transfer.store.rows import Reference, RemovalReason, supersede_references
+
+Plan = list[Reference | RemovalReason]
+"""For each reference, in order, its new row or the reason for removing it."""
+
+_NO_RECORD = TaskRecord(None, None, 0, ())
+
+
+@dataclass(slots=True)
+class _Facts:
+    """What the rules know about a task."""
+
+    record: TaskRecord
+    live: SignedManifest | None
+    previous: SignedManifest | None
+    epoch: int
+    """The record's epoch, or the cluster's if there is no record."""
+    pending: Collection[BlobId]
+    unconfirmed: Collection[BlobId]
+    """The current references that have to be replayed."""
+    is_idle: Callable[[Reference], bool]
+
+    @property
+    def is_record_lost(self) -> bool:
+        """Whether a replay will make the name exist again."""
+        return self.live is None and bool(self.unconfirmed)
+
+
+class _Outcome(NamedTuple):
+    reference: Reference
+    removal: RemovalReason | None = None
+    """Ignored if the reference is pending."""
+    awaits_replay: bool = False
+
+
+def plan_references(
+    references: Sequence[Reference],
+    record: TaskRecord | None,
+    now_s: float,
+    pending: Collection[BlobId],
+    is_idle: Callable[[Reference], bool],
+    can_replay: Callable[[Reference], bool],
+    current_epoch: int,
+) -> Plan:
+    """Decide what becomes of each of a task's references, given a quorum's record.
+
+    A pending reference changes state like any other, but is never removed.
+    """
+    record = record or _NO_RECORD
+    live, previous = record.get_live_manifest(now_s), record.get_live_previous(now_s)
+    unconfirmed = [
+        item.blob_id
+        for item in references
+        if _is_unconfirmed(item, record, live) and (live is None or can_replay(item))
+    ]
+    epoch = record.epoch or current_epoch
+    facts = _Facts(record, live, previous, epoch, pending, unconfirmed, is_idle)
+    plan: Plan = []
+    has_version = False
+    for old in references:
+        new, removal, awaits_replay = _apply_first_rule(old, facts)
+        if new.is_expired(now_s):
+            removal = "expired"
+        is_pending = old.blob_id in pending
+        if removal and not is_pending:
+            plan.append(removal)
+            continue
+        # One reference suffices to remember the version, which saves rewriting all the others.
+        needs_version = new.is_current or not has_version or new.version > record.version
+        if needs_version and not (awaits_replay or facts.is_record_lost):
+            new_epoch = old.epoch if new.state == "unpublished" else record.epoch
+            new = replace(new, version=record.version, epoch=new_epoch)
+            has_version = True
+        plan.append(replace(new, is_pending=is_pending))
+    return plan
+
+
+def _is_unconfirmed(item: Reference, record: TaskRecord, live: SignedManifest | None) -> bool:
+    """Return whether `item` is current here, but the record neither has it nor has replaced it."""
+    if not item.is_current:
+        return False
+    if live and live.blob_id == item.blob_id and live.manifest.generation >= item.generation:
+        return False
+    is_confirmed = item.epoch == record.epoch and item.generation <= record.generation
+    return not (is_confirmed or record.has_revision(item.signed.manifest))
+
+
+def _apply_first_rule(old: Reference, facts: _Facts) -> _Outcome:
+    for rule in _RULES:
+        outcome = rule(old, facts)
+        if outcome is not None:
+            return outcome
+    return _supersede_until_idle(old, facts)
+
+
+def _replay_unconfirmed(old: Reference, facts: _Facts) -> _Outcome | None:
+    if old.blob_id not in facts.unconfirmed:
+        return None
+    return _Outcome(replace(old, epoch=0), awaits_replay=True)
+
+
+def _make_current(old: Reference, facts: _Facts) -> _Outcome | None:
+    if facts.live is None or old.blob_id != facts.live.blob_id:
+        return None
+    return _Outcome(old.with_manifest(facts.live, "current"))
+
+
+def _keep_listed_patch(old: Reference, facts: _Facts) -> _Outcome | None:
+    if old.state != "patch":
+        return None
+    versions = (facts.live, facts.previous)
+    is_listed = any(signed and signed.find_blob(old.blob_id) for signed in versions)
+    # A write that is pending, or has yet to be replayed, may list it soon.
+    may_be_listed = bool(facts.pending or facts.unconfirmed)
+    is_kept = is_listed or (may_be_listed and old.generation > facts.record.deleted_version)
+    return _Outcome(old, None if is_kept else "superseded")
+
+
+def _replay_write_to_other_epoch(old: Reference, facts: _Facts) -> _Outcome | None:
+    """Treat a write as provisional if it may have succeeded in an epoch that has ended."""
+    if old.state != "unpublished" or old.epoch in (0, facts.epoch):
+        return None
+    if old.blob_id in facts.pending or facts.record.has_revision(old.signed.manifest):
+        return None
+    return _Outcome(replace(old.with_state("current"), version=0, epoch=0), awaits_replay=True)
+
+
+def _keep_until_record_restored(old: Reference, facts: _Facts) -> _Outcome | None:
+    if not facts.is_record_lost:
+        return None
+    is_unused = old.state == "unpublished" or (not old.is_current and facts.is_idle(old))
+    return _Outcome(old, "superseded" if is_unused else None)
+
+
+def _make_previous(old: Reference, facts: _Facts) -> _Outcome | None:
+    if facts.previous is None or old.blob_id != facts.previous.blob_id:
+        return None
+    return _Outcome(old.with_manifest(facts.previous, "previous"))
+
+
+def _remove_unpublished(old: Reference, facts: _Facts) -> _Outcome | None:
+    if old.state != "unpublished" or facts.record.has_revision(old.signed.manifest):
+        return None
+    return _Outcome(old, "unpublished")
+
+
+def _remove_deleted_or_expired(old: Reference, facts: _Facts) -> _Outcome | None:
+    if old.generation < facts.record.deleted_version or facts.record.manifest is None:
+        return _Outcome(old.with_state("superseded"), "deleted")
+    if facts.live is None:
+        return _Outcome(old.with_state("superseded"), "expired")
+    return None
+
+
+def _supersede_until_idle(old: Reference, facts: _Facts) -> _Outcome:
+    is_unused = old.state == "superseded" and facts.is_idle(old)
+    return _Outcome(old.with_state("superseded"), "superseded" if is_unused else None)
+
+
+_RULES = (
+    _replay_unconfirmed,
+    _make_current,
+    _keep_listed_patch,
+    _replay_write_to_other_epoch,
+    _keep_until_record_restored,
+    _make_previous,
+    _remove_unpublished,
+    _remove_deleted_or_expired,
+)
+
+
+def plan_degraded_references(
+    references: Sequence[Reference], record: TaskRecord | None, pending: Collection[BlobId]
+) -> Plan:
+    """Make the reference to a degraded record's blob current, and leave confirmed ones alone."""
+    # Only a quorum can tell whether the write of an unpublished reference has succeeded.
+    planned = [
+        replace(item, is_pending=item.blob_id in pending or item.state == "unpublished")
+        for item in references
+    ]
+    if record is None or record.manifest is None:
+        return list(planned)
+    signed = record.manifest
+    for position, old in enumerate(planned):
+        is_newer = signed.manifest.generation > old.generation
+        if old.blob_id == signed.blob_id and (is_newer or old.state in ("unpublished", "previous")):
+            planned[position] = new = replace(
+                old.with_manifest(signed, "current"),
+                version=old.version if old.is_current else 0,
+                epoch=record.epoch,
+                is_pending=old.blob_id in pending,
+            )
+            return list(supersede_references(planned, new))
+    return list(planned)
