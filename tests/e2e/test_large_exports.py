@@ -7,10 +7,12 @@ import stat
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
 from gossipcache.testing import LocalNode, cluster
+from gossipcache.transfer.files.atomic_write import StagedOutput
 from gossipcache.transfer.store.store import MIN_DETACHED_LEAVES
 
 LEAF_BYTES = 16 * 1024
@@ -67,6 +69,17 @@ def test_cache_is_filled_when_output_is_deleted_immediately(
     (tmp_path / "output").unlink()
     node.export("deleted", tmp_path / "output", local=True)
     assert (tmp_path / "output").read_bytes() == content
+
+
+def test_download_is_not_moved_when_times_are_restored(
+    nodes: list[LocalNode], tmp_path: Path
+) -> None:
+    """A new mtime would look like an edit to the node, which is still copying the moved file."""
+    publisher, node = nodes
+    publish(publisher, "times", tmp_path)
+    with patch.object(StagedOutput, "move_in", autospec=True, return_value=False) as move_in:
+        node.export("times", tmp_path / "output", times=True)
+    assert not move_in.called
 
 
 def test_output_is_executable_immediately_when_file_was_moved(

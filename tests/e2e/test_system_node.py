@@ -181,6 +181,16 @@ def test_link_falls_back_to_copy_across_users(shared: SharedMachine) -> None:
         assert shared.owner_and_mode(user, "copy") == f"{user} 600"
 
 
+def test_node_shares_no_file_with_administrator_of_other_user(shared: SharedMachine) -> None:
+    """The node must refuse by itself, because a client in a container may see other owners."""
+    shared.run(0, "sh", "-c", "head -c 4M /dev/urandom >model")
+    shared.gossipcache(0, "import", "-i", "model", "model")
+    shared.gossipcache(0, "export", "--link", "model", "copy", "--home", "/var/lib/gossipcache")
+    # A cached file becomes read-only when the node lets a client link it.
+    linkable = shared.run(0, "find", "/var/lib/gossipcache", "-size", "4M", "!", "-perm", "-u+w")
+    assert not linkable.stdout
+
+
 def test_library_uses_system_wide_node(shared: SharedMachine) -> None:
     script = "from gossipcache import Cache; Cache().import_bytes(b'x', 'model')"
     shared.run(ALICE, sys.executable, "-c", script)

@@ -10,7 +10,7 @@ from unittest.mock import patch
 import pytest
 import trio
 
-from gossipcache.errors import Conflict, QuorumLost, TaskNotFound
+from gossipcache.errors import Conflict, NoSpace, QuorumLost, TaskNotFound
 from gossipcache.model.ids import TaskId
 from gossipcache.model.results import ImportResult
 from gossipcache.model.warnings import PROVISIONAL_WRITE_WARNING, STALE_READ_WARNING
@@ -91,6 +91,32 @@ def test_provisional_write_becomes_conflict_copy_when_name_has_changed(has_base:
         assert [problem.code for problem in world.node("n2").list_problems()] == ["conflict"]
 
     run_in_cluster(test)
+
+
+def test_conflict_copy_stays_pinned() -> None:
+    async def test(world: SimCluster) -> None:
+        async with partition(world, "n2"):
+            await put(world, "n0", b"release")
+            await put(world, "n2", b"laptop")
+            await world.run_on_node("n2", lambda node: node.pin(query("model"), True))
+        pinned = [item for item in list_references(world, "n2") if item.is_pinned]
+        assert [item.signed.manifest.tag.partition("-")[0] for item in pinned] == ["conflict"]
+
+    run_in_cluster(test)
+
+
+def test_provisional_write_is_not_evicted() -> None:
+    async def test(world: SimCluster) -> None:
+        async with partition(world, "n2", "n3"):
+            await put(world, "n2", LARGE, copies=1)
+            await world.export("n3", "model", sync=True)  # With this copy, one is spare.
+            await trio.sleep(10)
+            world.node("n2").services.store.set_quota(3 * len(LARGE) // 2)
+            with pytest.raises(NoSpace):
+                await put(world, "n2", LARGE[::-1], "other")
+        assert await read_content(world, "n2", "model") == LARGE
+
+    run_in_cluster(test, nodes=5)
 
 
 def test_deletion_stays_when_other_side_has_replaced_name() -> None:

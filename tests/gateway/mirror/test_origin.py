@@ -52,6 +52,19 @@ async def test_iter_range_times_out_when_origin_trickles(
             _ = [chunk async for chunk in chunks]
 
 
+async def test_iter_range_fails_when_origin_sends_other_range(
+    client: OriginClient, autojump_clock: trio.testing.MockClock
+) -> None:
+    def respond(request: httpx2.Request) -> httpx2.Response:
+        headers = {"content-range": "bytes 0-3/10"}
+        return httpx2.Response(206, headers=headers, stream=httpx2.ByteStream(b"0123"))
+
+    client._client = httpx2.AsyncClient(transport=httpx2.MockTransport(respond))
+    async with aclosing(client.iter_range("/", ANONYMOUS, {}, 10, 4, 8)) as chunks:
+        with pytest.raises(NodeUnreachable):
+            await anext(chunks)
+
+
 async def test_run_raises_usage_error_when_ca_file_is_missing(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

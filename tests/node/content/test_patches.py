@@ -254,6 +254,25 @@ def test_export_keeps_base_when_other_content_can_be_evicted() -> None:
     run_in_cluster(test)
 
 
+def test_export_keeps_base_when_space_runs_out_during_patch_download() -> None:
+    async def test(world: SimCluster) -> None:
+        async def lower_quota() -> None:
+            while not list_patches(world, "n1"):  # noqa: ASYNC110
+                await trio.sleep(0.0001)
+            world.node("n1").services.store.set_quota(2 * SIZE + 2 * PIECE_BYTES)
+
+        await seed(world)
+        await world.import_content("n0", "other", SIZE)
+        await world.export("n1", "other", sync=True)
+        await publish(world, 1)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(lower_quota)
+            assert await export(world) < MAX_PATCH_BYTES
+        assert list_states(world, "n1", "other") == []
+
+    run_in_cluster(test)
+
+
 def test_import_succeeds_when_patch_exceeds_quota() -> None:
     async def test(world: SimCluster) -> None:
         await seed(world)

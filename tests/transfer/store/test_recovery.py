@@ -15,6 +15,7 @@ from gossipcache.errors import IntegrityError, UnsupportedVersion
 from gossipcache.model.config import StoreConfig
 from gossipcache.model.ids import TaskId
 from gossipcache.transfer.store.recovery import FORMAT_VERSION
+from gossipcache.transfer.store.rows import Reference
 from sim.storage.disk import DiskCrashed
 from sim.storage.inodes import Defect
 from tests.fakes.manifests import TASK, make_signed_tombstone, manifest_for
@@ -277,6 +278,15 @@ def test_startup_finishes_interrupted_deletion_but_keeps_pending_import(sim: Sim
     sim.store.add_deletions([make_signed_tombstone(sim.manifest())])
     sim.crash()
     assert sim.store.catalog.get_references(TASK) == (pending,)
+
+
+def test_startup_keeps_provisional_write_when_name_was_deleted(sim: SimHarness) -> None:
+    """The write has yet to be replayed, which turns it into a conflict copy."""
+    signed = manifest_for(NEW)
+    sim.commit([Reference.create(signed, "current", version=0, epoch=0)], [make_blob(NEW)])
+    sim.store.add_deletions([make_signed_tombstone(signed)])
+    sim.crash()
+    assert sim.content() == NEW
 
 
 # Rebuilding the catalog

@@ -13,6 +13,7 @@ from gossipcache.model.ids import BlobId
 from gossipcache.transfer.merkle import DigestTree
 from gossipcache.transfer.store.files import Staging
 from gossipcache.transfer.store.rows import Reference, RemovalReason
+from gossipcache.transfer.store.store import MIN_DETACHED_LEAVES
 from tests.fakes.manifests import (
     PIECE,
     TASK,
@@ -466,3 +467,17 @@ def test_repair_gets_writable_file_when_link_could_not_be_recorded(sim: SimHarne
     stat = sim.store.files.stat(sim.begin_download(NEW, SIGNED))
     assert stat is not None
     assert stat.mode & 0o200
+
+
+def test_detached_file_can_be_claimed_only_once(sim: SimHarness) -> None:
+    sim.disk.medium.supports_reflinks = False
+    content = random_content(MIN_DETACHED_LEAVES * PIECE)
+    signed = manifest_for(content)
+    blob = sim.begin_download(content, signed)
+    sim.write(content, signed, blob.have.missing())
+    stat = sim.store.files.stat(blob)
+    assert stat is not None
+    sim.store.finish_download(signed.blob_id, output_device=stat.device)
+    assert sim.store.claim_movable_files(signed.blob_id) == {0: sim.content_path()}
+    assert sim.store.claim_movable_files(signed.blob_id) == {}
+    sim.store.sync_download(signed.blob_id)
