@@ -106,7 +106,7 @@ from gossipcache.protocol.messages.records import (
     WriteRecordsResponse,
     WriteResult,
 )
-from gossipcache.system.concurrency import supervise
+from gossipcache.system.concurrency import BackgroundTasks, supervise
 from gossipcache.system.env import Env
 from gossipcache.system.metrics import Metrics
 
@@ -200,7 +200,7 @@ class RecordServer:
         self._offers = OfferTable()
         self._round_trips = RoundTripEstimator()
         self._path = journal_path
-        self._nursery: trio.Nursery | None = None
+        self._background = BackgroundTasks(metrics)
         self._write_locks: WeakValueDictionary[Hashable, trio.Lock] = WeakValueDictionary()
         """Keyed by task ID, and by (sender, task ID). See `_lock_records`."""
         self._repair_queue: dict[TaskId, None] = {}
@@ -265,17 +265,14 @@ class RecordServer:
             self._is_journal_void = False
             await self._update_names()
             self.is_loading = False
-            async with trio.open_nursery() as self._nursery:
+            async with self._background.open() as nursery:
                 task_status.started()
                 for name, loop in (
                     ("record repair loop", self._repair_loop),
                     ("ring reconfiguration loop", self._reconfigure_loop),
                 ):
-                    self._nursery.start_soon(supervise, self._metrics, name, loop)
-                try:
-                    await trio.sleep_forever()
-                finally:
-                    self._nursery = None
+                    nursery.start_soon(supervise, self._metrics, name, loop)
+                await trio.sleep_forever()
         finally:
             self.is_loading = False
             await self._log.close()
@@ -292,7 +289,7 @@ class RecordServer:
 
     def discard(self) -> None:
         """Discard the ring and all records, now or when the journal is next loaded."""
-        self._is_journal_void = self._nursery is None
+        self._is_journal_void = self._background.nursery is None
         self.acceptor.reset()
         self.trigger_reconfiguration()
 
@@ -356,7 +353,8 @@ class RecordServer:
         Requests that are still outstanding on return finish in the background, so that we also
         measure the round trips that exceed our timeout.
         """
-        if self._nursery is None:
+        nursery = self._background.nursery
+        if nursery is None:
             await trio.lowlevel.checkpoint_if_cancelled()  # Our own loops are stopping with us.
             raise NotReady("scheduler is starting or stopping")
         responses: ResponsesByNode = {}
@@ -390,9 +388,9 @@ class RecordServer:
 
         for node, message in messages.items():
             finished = trio.Event()
-            self._nursery.start_soon(send_to, node, message, finished)
+            nursery.start_soon(send_to, node, message, finished)
             if isinstance(message, PaxosAcceptRequest):
-                self._nursery.start_soon(repair_missed, node, message, finished)
+                nursery.start_soon(repair_missed, node, message, finished)
         while outstanding and not (is_sufficient(responses) and self._is_clock_skew_tolerable()):
             if not await self._round_trips.wait(progress, sent_at, MIN_PAXOS_TIMEOUT_S):
                 break
@@ -406,7 +404,7 @@ class RecordServer:
         """Pass a request to the acceptor, and respond once its effects are durable."""
         if "scheduler" not in peer.roles:
             raise NotPermitted("only schedulers may send this message")
-        if self._nursery is None:
+        if self._background.nursery is None:
             raise NotReady("scheduler is starting or stopping")
         proposals = message.proposals if isinstance(message, PaxosAcceptRequest) else ()
         before = {
@@ -563,7 +561,7 @@ class RecordServer:
             await self._report_changes()
 
     async def _handle_peek(self, _peer: Peer, message: PeekRecordsRequest) -> PeekRecordsResponse:
-        if self._nursery is None:
+        if self._background.nursery is None:
             raise NotReady("scheduler is starting or stopping")
         records = (self._peek_record(TaskId(task_id)) for task_id in message.task_ids)
         return PeekRecordsResponse(
@@ -581,7 +579,7 @@ class RecordServer:
     async def _handle_offers(
         self, peer: Peer, message: OfferRecordsRequest
     ) -> OfferRecordsResponse:
-        if self._nursery is None or not self._dependencies.is_alive(peer.node_id):
+        if self._background.nursery is None or not self._dependencies.is_alive(peer.node_id):
             raise NotReady("the scheduler does not know this node yet")
         try:
             manifests = await self._env.workers.run(
@@ -641,7 +639,7 @@ class RecordServer:
 
     async def _handle_list_tasks(self, _peer: Peer, message: ListTasksRequest) -> ListTasksResponse:
         is_degraded = self._reconfigurer.is_degraded()
-        if self._nursery is None or not (self.acceptor.state.is_ready or is_degraded):
+        if self._background.nursery is None or not (self.acceptor.state.is_ready or is_degraded):
             raise NotReady("scheduler is still loading its records")
         await self._update_names()
         page = self._names.list_page(
