@@ -262,7 +262,8 @@ class Acceptor:
         self._set_in_memory(key, encoded)
 
     def _delete_register(self, key: TaskId) -> None:
-        if (before := self._remove_from_memory(key)) is not None:
+        before = self._remove_from_memory(key)
+        if before is not None:
             self._pending_writes.append(PendingWrite(key, None, before))
 
     def _set_in_memory(self, key: TaskId, encoded: bytes) -> None:

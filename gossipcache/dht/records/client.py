@@ -11,12 +11,13 @@ returns the newest version within reach, and writing it raises `QuorumLost`.
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import count
 from math import inf
+from operator import attrgetter
 from typing import Any, Protocol, TypeVar
 
 import trio
@@ -39,6 +40,7 @@ from gossipcache.dht.records.reads import (
     RecordRead,
     Unreachable,
     require_reachable,
+    select_reachable,
 )
 from gossipcache.dht.records.round_trips import RoundTripEstimator
 from gossipcache.dht.ring import RECORD_REPLICAS, Ring
@@ -114,6 +116,8 @@ WATCH_POLL_INTERVAL_S = 5.0
 """The polling interval for watches beyond `MAX_WATCHES`."""
 
 _TRANSIENT_ERRORS = (Busy, NodeUnreachable, NotReady, ProtocolError, TimedOut)
+_Listings = dict[TaskName, list[ListedTask]]
+"""The rows that the schedulers have sent for each task, newest first."""
 ResponseT = TypeVar("ResponseT", ReadRecordsResponse, WriteRecordsResponse)
 
 
@@ -436,47 +440,44 @@ class RecordClient:
             with trio.move_on_after(INITIAL_SYNC_TIMEOUT_S):
                 await self._local_replica.wait_synced()
         schedulers = self._directory.ring().members or tuple(self._directory.schedulers())
-        while True:
-            was_loading = self._local_replica.is_loading
-            responses = await self._fetch_pages_from_schedulers(
-                schedulers, ListTasksRequest(prefix=prefix, after=after)
-            )
-            if responses or not was_loading:
-                break
-            await trio.sleep(RETRY_INTERVAL_S)
-        if not responses:
-            raise TimedOut(
-                "cannot list files: no scheduler responded",
-                "run 'gossipcache members' to check for offline schedulers",
-            )
+        responses = await self._fetch_pages_once_loaded(
+            schedulers, ListTasksRequest(prefix=prefix, after=after)
+        )
         missing = tuple(node for node in schedulers if node not in responses)
         offline = {NodeId(node) for response in responses.values() for node in response.offline}
         unresponsive = (*(missing if len(missing) > 1 else ()), *sorted(offline))
-        until = min(
-            (item.until for item in responses.values() if item.until is not None), default=None
-        )
-        listed: dict[TaskName, list[ListedTask]] = {}
-        for response in responses.values():
-            for task in response.tasks:
-                if until is None or task.name <= until:
-                    listed.setdefault(task.name, []).append(task)
-        found = {
-            name: max(tasks, key=lambda task: (task.version, task.copies))
-            for name, tasks in sorted(listed.items())
-        }
-        is_degraded = any(response.is_degraded for response in responses.values())
+        listings, until = _merge_pages(responses.values())
         if len(responses) > 1 and not unresponsive:
-            unconfirmed = {
-                derive_task_id(name.cid, name.tag): name
-                for name, task in found.items()
-                if sum(item.version == task.version for item in listed[name]) < 2
-            }
-            for task_id, read in (await self.read_many(tuple(unconfirmed))).items():
-                if isinstance(read, Unreachable):
-                    continue
-                if read.record is None or read.record.manifest is None:
-                    del found[unconfirmed[task_id]]
-        return TaskListPage(tuple(found.values()), until, unresponsive, is_degraded)
+            await self._remove_deleted(listings)
+        is_degraded = any(response.is_degraded for response in responses.values())
+        newest = tuple(rows[0] for rows in listings.values())
+        return TaskListPage(newest, until, unresponsive, is_degraded)
+
+    async def _remove_deleted(self, listings: _Listings) -> None:
+        """Read the tasks on which no two schedulers agree, and drop those that are gone."""
+        unconfirmed = {
+            derive_task_id(name.cid, name.tag): name
+            for name, rows in listings.items()
+            if len(rows) < 2 or rows[1].version != rows[0].version
+        }
+        for task_id, read in select_reachable(await self.read_many(tuple(unconfirmed))).items():
+            if read.record is None or read.record.manifest is None:
+                del listings[unconfirmed[task_id]]
+
+    async def _fetch_pages_once_loaded(
+        self, schedulers: Sequence[NodeId], message: ListTasksRequest
+    ) -> dict[NodeId, ListTasksResponse]:
+        while True:
+            was_loading = self._local_replica.is_loading
+            responses = await self._fetch_pages_from_schedulers(schedulers, message)
+            if responses:
+                return responses
+            if not was_loading:
+                raise TimedOut(
+                    "cannot list files: no scheduler responded",
+                    "run 'gossipcache members' to check for offline schedulers",
+                )
+            await trio.sleep(RETRY_INTERVAL_S)
 
     async def _fetch_pages_from_schedulers(
         self, schedulers: Sequence[NodeId], message: ListTasksRequest
@@ -543,6 +544,7 @@ class RecordClient:
             )
             for write in writes
         ]
+        is_batch = len(writes) > 1
         outcomes: dict[int, PublishResult | GossipcacheError] = {}
 
         async def write_batch(positions: Sequence[int]) -> None:
@@ -568,7 +570,7 @@ class RecordClient:
             work = partial(self._publish_with_retries, writes[at], changes[at], deadline, is_batch)
             outcomes[at] = await result_or_error(work)
 
-        if is_batch := len(writes) > 1:
+        if is_batch:
             batches = split_into_messages(
                 range(len(writes)), lambda at: writes[at].manifest.signed.encoded_size_bound
             )
@@ -668,7 +670,9 @@ class RecordClient:
         """Commit one change, retrying transient errors until `deadline`."""
         request = WriteRecordsRequest(changes=(replace(change, seen=None),))
         retry_request = WriteRecordsRequest(changes=(replace(change, seen=change.seen or 0),))
-        request, attempts = retry_request if is_retry else request, count()
+        if is_retry:
+            request = retry_request
+        attempts = count()
         while True:
             response = await self._send_hedged(
                 request, WriteRecordsResponse, deadline, retry_request
@@ -770,6 +774,19 @@ class RecordClient:
         local = [self._me] if self._local_replica.is_active else []
         order = (*replicas, *local) if owner_first else (*local, *replicas)
         return list(dict.fromkeys(order)) or list(self._directory.schedulers())[:RECORD_REPLICAS]
+
+
+def _merge_pages(pages: Collection[ListTasksResponse]) -> tuple[_Listings, TaskName | None]:
+    """Return the tasks, sorted by name, up to the end of the shortest page, and that end."""
+    until = min((page.until for page in pages if page.until is not None), default=None)
+    listings: _Listings = {}
+    for page in pages:
+        for task in page.tasks:
+            if until is None or task.name <= until:
+                listings.setdefault(task.name, []).append(task)
+    for rows in listings.values():
+        rows.sort(key=attrgetter("version", "copies"), reverse=True)
+    return dict(sorted(listings.items())), until
 
 
 def _is_transient(error: GossipcacheError) -> bool:

@@ -268,7 +268,8 @@ class RecordMutation:
         if changed is None:
             return None
         digest, generation = "", 0
-        if changed.tombstone is None and (written := self.manifest or decode_manifest(changed)):
+        written = None if changed.tombstone else self.manifest or decode_manifest(changed)
+        if written is not None:
             digest, generation = written.manifest.digest, written.manifest.generation
         publisher = self.sender if self.manifest is None else self.manifest.publisher
         revision = RecordRevision(
@@ -338,16 +339,13 @@ class RecordMutation:
             return False
         is_newer = manifest.generation > known.manifest.generation
         is_base = manifest.base == hash_manifest(value.tombstone or known.signed)
-        if live is None:
-            if is_permitted and (is_base or (is_newer and value.tombstone is None)):
-                return True
-        else:
-            is_same = live.blob_id == signed.blob_id
-            is_harmless = is_base or (is_same and is_newer and manifest.outlasts(live.manifest))
-            if is_permitted and is_harmless:
-                return True
-            if is_same:
-                return False
+        has_expired = live is None and value.tombstone is None
+        is_same = live is not None and live.blob_id == signed.blob_id
+        loses_nothing = has_expired or (is_same and manifest.outlasts(known.manifest))
+        if is_permitted and (is_base or (is_newer and loses_nothing)):
+            return True
+        if is_same:
+            return False
         raise Conflict("the entry has changed since the manifest was signed")
 
     def _should_publish(self, value: RecordValue | None, manifest: SignedManifest) -> bool:
@@ -395,7 +393,8 @@ class RecordMutation:
         target_hash = decode(
             self.change.tombstone.payload, Tombstone, MAX_TOMBSTONE_BYTES
         ).manifest_hash
-        if (known := decode_manifest(value)) is not None and target_hash != known.hash:
+        known = decode_manifest(value)
+        if known is not None and target_hash != known.hash:
             raise Conflict("the entry has been replaced")
         tombstone = verify_tombstone(self.change.tombstone, value.manifest, self.cluster_id)
         # A holder that restores a lost deletion sends another node's tombstone.

@@ -73,7 +73,8 @@ class NameTable:
         unprocessed, registers = self._acceptor.unprocessed_keys, self._acceptor.registers
         for _ in range(min(BATCH_SIZE, len(unprocessed))):
             key, _ = unprocessed.popitem()
-            if (record := decode_record(registers[key].value)) is not None:
+            record = decode_record(registers[key].value)
+            if record is not None:
                 self._add_record(key, record)
         # A merge takes linear time, so we wait for a number of entries proportional to that.
         if len(self._unsorted) > len(self._entries) // 8:
@@ -125,7 +126,8 @@ class NameTable:
             if not name[0].startswith(message.prefix):
                 last = None
                 break
-            if (task := self._build_listed_task(name, now_s, get_holders)) is not None:
+            task = self._build_listed_task(name, now_s, get_holders)
+            if task is not None:
                 remaining_bytes -= _estimate_row_size(task)
                 if remaining_bytes < 0 or len(tasks) == MAX_TASKS_PER_PAGE:
                     last = previous
@@ -145,15 +147,14 @@ class NameTable:
         key = derive_task_id(*name)
         offer = self._get_offer(key)
         record = offer or decode_record(self._acceptor.get_register(key).value)
-        if record is None or (task := record.manifest) is None:
+        if record is None or record.manifest is None:
             del self._entries[bisect_left(self._entries, name)]
             return None
-        manifest = task.manifest
+        task, manifest = record.manifest, record.manifest.manifest
         if manifest.is_expired(now_s):
             return None
-        if offer is None and self._acceptor.me not in get_replicas(
-            self._acceptor.ring.members, key
-        ):
+        acceptor = self._acceptor
+        if offer is None and acceptor.me not in get_replicas(acceptor.ring.members, key):
             return None  # We no longer replicate this record, so it may be stale.
         holders = get_holders(key, task.blob_id)
         return ListedTask(

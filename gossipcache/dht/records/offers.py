@@ -75,7 +75,8 @@ class OfferTable:
         return expired
 
     def _remove(self, task_id: TaskId) -> None:
-        if (offer := self._offers.pop(task_id, None)) is not None:
+        offer = self._offers.pop(task_id, None)
+        if offer is not None:
             self._charge(offer, -1)
 
     def _charge(self, offer: _Offer, sign: int) -> None:

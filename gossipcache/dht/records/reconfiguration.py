@@ -238,7 +238,8 @@ class Reconfigurer:
             return
         elif _has_quorums(proposed.as_previous, live) and len(earlier) <= MAX_PREVIOUS_RINGS:
             results = await self._proposer.run_write_round({NEXT_RING_KEY: ProposeRing(proposed)})
-            if isinstance(decided := results.get(NEXT_RING_KEY), Register):
+            decided = results.get(NEXT_RING_KEY)
+            if isinstance(decided, Register):
                 acceptor.adopt_ring(decode(decided.value, VersionedRing))
         if acceptor.ring != ring:
             await self._exchange_rings(live)

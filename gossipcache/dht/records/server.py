@@ -441,7 +441,8 @@ class RecordServer:
         return acceptor.ring, set(acceptor.wiped_members), set(acceptor.leaving_members)
 
     def _wake_watches(self, key: TaskId) -> None:
-        if (watch := self._watches.pop(key, None)) is not None:
+        watch = self._watches.pop(key, None)
+        if watch is not None:
             watch.set()
 
     def trigger_reconfiguration(self) -> None:
@@ -450,11 +451,8 @@ class RecordServer:
 
     async def _reconfigure_loop(self) -> None:
         wait_s, has_caught_up = MIN_RECONFIGURE_INTERVAL_S, False
-        reset_count, epoch, was_degraded = (
-            self.acceptor.reset_count,
-            self.acceptor.ring.epoch,
-            False,
-        )
+        reset_count = self.acceptor.reset_count
+        epoch, was_degraded = self.acceptor.ring.epoch, False
         while True:
             self._wakeup = wakeup = trio.Event()
             ring = self.acceptor.ring
@@ -543,7 +541,8 @@ class RecordServer:
 
     def _get_offer(self, key: TaskId) -> TaskRecord | None:
         """Return the offer for a degraded record, if it is newer than our register."""
-        if (offer := self._offers.get(key)) is None or not self._accepts_offers(key):
+        offer = self._offers.get(key)
+        if offer is None or not self._accepts_offers(key):
             return None
         record = decode_record(offer.value)
         if record is None or record.version <= self.acceptor.get_register(key).version:
@@ -569,7 +568,8 @@ class RecordServer:
         )
 
     def _peek_record(self, key: TaskId) -> PeekedRecord:
-        if self._get_offer(key) and (offer := self._offers.get(key)):
+        offer = self._offers.get(key)
+        if offer is not None and self._get_offer(key):
             return offer
         ring, value = self.acceptor.ring, self.acceptor.get_register(key).value
         rings = (ring.as_previous, *ring.earlier) if self.acceptor.state.is_ready else ring.earlier
@@ -601,19 +601,12 @@ class RecordServer:
 
     def _accept_offer(self, signed: SignedManifest, epoch: int, sender: NodeId) -> bool:
         """Apply the rules for a write to the newest version that we know."""
-        key, generation, now_s = (
-            signed.task_id,
-            signed.manifest.generation,
-            self._get_cluster_time(),
-        )
+        key, generation = signed.task_id, signed.manifest.generation
+        now_s = self._get_cluster_time()
         if not self._accepts_offers(key) or generation > now_s * 1000 + MAX_CLOCK_SKEW_MS:
             return False
-        known, permissions = self.get_record(key), self._dependencies.permissions
-        if known is not None and is_unauthorized_offer(permissions, known, signed):
-            # It took the name only because we did not know of this manifest.
-            live = known.get_live_manifest(now_s)
-            if may_replay(permissions, signed, sender, live):
-                known = decode_record(self.acceptor.get_register(key).value)
+        permissions = self._dependencies.permissions
+        known = self._find_rival_record(signed, sender, now_s)
         live = None if known is None else known.get_live_manifest(now_s)
         is_repeated = known is not None and known.is_offered and live == signed
         if known is not None and known.version >= generation and not is_repeated:
@@ -628,12 +621,27 @@ class RecordServer:
             self._dependencies.on_changed(key)
         return True
 
+    def _find_rival_record(
+        self, signed: SignedManifest, sender: NodeId, now_s: float
+    ) -> TaskRecord | None:
+        """Return the record that an offer of `signed` has to be newer than."""
+        known, permissions = self.get_record(signed.task_id), self._dependencies.permissions
+        if known is None or not is_unauthorized_offer(permissions, known, signed):
+            return known
+        # It took the name only because we did not know of this manifest.
+        if may_replay(permissions, signed, sender, known.get_live_manifest(now_s)):
+            return decode_record(self.acceptor.get_register(signed.task_id).value)
+        return known
+
     # Requests from any node
 
     async def _handle_watch(self, _peer: Peer, message: WatchRecordRequest) -> WatchRecordResponse:
         key = TaskId(message.task_id)
         with trio.move_on_after(LONG_POLL_TIMEOUT_S):
-            while (record := self.get_record(key)) is None or record.version <= message.version:
+            while True:
+                record = self.get_record(key)
+                if record is not None and record.version > message.version:
+                    break
                 await self._watches.setdefault(key, trio.Event()).wait()
         return WatchRecordResponse()
 
@@ -703,10 +711,7 @@ class RecordServer:
         keys, epoch = list(map(TaskId, message.task_ids)), self.acceptor.ring.epoch
         is_degraded = self._reconfigurer.is_degraded
         found = await self._proposer.read([key for key in keys if not is_degraded(key)])
-        values = [
-            register.value if isinstance(register := found.get(key), Register) else None
-            for key in keys
-        ]
+        values = [row.value if isinstance(row, Register) else None for row in map(found.get, keys)]
         degraded = tuple(
             key
             for key, value in zip(keys, values, strict=True)
@@ -770,7 +775,8 @@ class RecordServer:
         )
 
     def _penalize_invalid_signatures(self, sender: NodeId, results: RegisterResults) -> None:
-        if invalid_count := sum(isinstance(error, IntegrityError) for error in results.values()):
+        invalid_count = sum(isinstance(error, IntegrityError) for error in results.values())
+        if invalid_count:
             self._dependencies.on_invalid_signatures(sender, invalid_count)
 
     def _has_room_for(self, keys: Collection[TaskId], sender: NodeId) -> bool:

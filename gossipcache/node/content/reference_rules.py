@@ -66,9 +66,7 @@ def plan_references(
     record = record or _NO_RECORD
     live, previous = record.get_live_manifest(now_s), record.get_live_previous(now_s)
     unconfirmed = [
-        item.blob_id
-        for item in references
-        if _is_unconfirmed(item, record, live) and (live is None or can_replay(item))
+        item.blob_id for item in references if _needs_replay(item, record, live, can_replay)
     ]
     epoch = record.epoch or current_epoch
     facts = _Facts(record, live, previous, epoch, pending, unconfirmed, is_idle)
@@ -92,14 +90,22 @@ def plan_references(
     return plan
 
 
-def _is_unconfirmed(item: Reference, record: TaskRecord, live: SignedManifest | None) -> bool:
+def _needs_replay(
+    item: Reference,
+    record: TaskRecord,
+    live: SignedManifest | None,
+    can_replay: Callable[[Reference], bool],
+) -> bool:
     """Return whether `item` is current here, but the record neither has it nor has replaced it."""
     if not item.is_current:
         return False
     if live and live.blob_id == item.blob_id and live.manifest.generation >= item.generation:
         return False
     is_confirmed = item.epoch == record.epoch and item.generation <= record.generation
-    return not (is_confirmed or record.has_revision(item.signed.manifest))
+    if is_confirmed or record.has_revision(item.signed.manifest):
+        return False
+    # What we cannot replay must not hide the content that the name has.
+    return live is None or can_replay(item)
 
 
 def _apply_first_rule(old: Reference, facts: _Facts) -> _Outcome:

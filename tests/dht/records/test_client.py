@@ -365,6 +365,7 @@ async def test_batch_is_completed_when_response_exceeds_size_limit(
         ]
         assert len(await cluster.nodes[0].publish_many(tasks)) == MAX_TASKS_PER_MESSAGE
         reads = await service.read_many([one.task_id for one in tasks])
+        assert len(reads) == len(tasks)
         assert len(select_reachable(reads)) == MAX_TASKS_PER_MESSAGE
 
 
@@ -561,6 +562,8 @@ async def test_minority_is_degraded_until_others_are_forgotten(autojump_clock: M
         assert isinstance(read, Degraded)
         assert read.record is not None
         assert read.record.manifest == written
+        missing = await one.service.read(derive_task_id("other", ""), timeout_s=1.0)
+        assert missing == Degraded(None, is_vacant=True)
         with pytest.raises(QuorumLost):
             await one.delete("model")
         cluster.forget(*others)
