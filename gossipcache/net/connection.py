@@ -50,6 +50,7 @@ from gossipcache.protocol.messages.rpc import (
 )
 from gossipcache.protocol.messages.transfer import PieceMessage
 from gossipcache.protocol.signing import PublicKey
+from gossipcache.system.concurrency import cancel_when_set
 from gossipcache.system.env import ByteStream
 from gossipcache.system.filesystem import DiskFile
 from gossipcache.system.metrics import Metrics
@@ -269,7 +270,7 @@ class WebSocketPieceChannel:
         """Wait until either side closes the channel."""
         async with trio.open_nursery() as nursery:
             for event in (self._closed, self._stream.ended):
-                nursery.start_soon(_cancel_when_set, event, nursery.cancel_scope)
+                nursery.start_soon(cancel_when_set, event, nursery.cancel_scope)
 
 
 def _encode_channel_message(message: Message) -> bytes:
@@ -277,11 +278,6 @@ def _encode_channel_message(message: Message) -> bytes:
     if len(data) > MAX_MESSAGE_BYTES:
         raise ProtocolError(f"message too large: {len(data)} bytes (limit {MAX_MESSAGE_BYTES})")
     return data
-
-
-async def _cancel_when_set(event: trio.Event, scope: trio.CancelScope) -> None:
-    await event.wait()
-    scope.cancel()
 
 
 ConnectionHandler = Callable[[NodeConnection], Awaitable[None]]

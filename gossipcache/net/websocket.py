@@ -39,6 +39,7 @@ from gossipcache.net.frames import (
 )
 from gossipcache.net.interface import PieceSink, Throttle
 from gossipcache.protocol.codec import MAX_MESSAGE_BYTES
+from gossipcache.system.concurrency import cancel_when_set
 from gossipcache.system.env import ByteStream
 from gossipcache.system.filesystem import DiskFile
 from gossipcache.system.metrics import Metrics
@@ -110,7 +111,7 @@ class WebSocketStream(trio.abc.Stream):
         Cancels `handshake_scope` if the stream closes first.
         """
         # trio-websocket hangs if the stream closes during the handshake.
-        nursery.start_soon(_cancel_when_set, self.ended, handshake_scope)
+        nursery.start_soon(cancel_when_set, self.ended, handshake_scope)
         websocket = await self._do_handshake(nursery)
         nursery.start_soon(self._close_queue_on_disconnect, websocket)
         return websocket
@@ -419,8 +420,3 @@ def encode_frame(message: bytes, mask: bytes = b"") -> bytes:
     if not mask:
         return header + message
     return bytes((header[0], header[1] | 0x80)) + header[2:] + mask + apply_mask(message, mask)
-
-
-async def _cancel_when_set(event: trio.Event, scope: trio.CancelScope) -> None:
-    await event.wait()
-    scope.cancel()

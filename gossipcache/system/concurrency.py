@@ -144,6 +144,11 @@ async def result_or_error(work: Callable[[], Awaitable[T]]) -> T | GossipcacheEr
         return normalize_error(error)
 
 
+async def cancel_when_set(event: trio.Event, scope: trio.CancelScope) -> None:
+    await event.wait()
+    scope.cancel()
+
+
 async def run_with_background(
     background: Callable[[], Awaitable[object]], work: Callable[[], Awaitable[R]]
 ) -> R:

@@ -312,12 +312,7 @@ class OsDisk:
             shutil.rmtree(path)
 
     def sync_dir(self, path: PurePath) -> None:
-        descriptor = os.open(path, _OPEN_DIR_FLAGS)
-        try:
-            with _OsErrorTranslator(path):
-                os.fsync(descriptor)
-        finally:
-            os.close(descriptor)
+        _fsync_and_close(os.open(path, _OPEN_DIR_FLAGS), path)
 
     def sync_all(self, paths: Iterable[PurePath]) -> None:
         """Fsync a few paths in parallel, or use syncfs(2) if there are many.
@@ -695,7 +690,11 @@ def _fsync_path(path: PurePath) -> None:
         descriptor = os.open(path, _OPEN_FOR_SYNC_FLAGS)
     except PermissionError:
         _sync_file_system(path)
-        return
+    else:
+        _fsync_and_close(descriptor, path)
+
+
+def _fsync_and_close(descriptor: int, path: PurePath) -> None:
     try:
         with _OsErrorTranslator(path):
             os.fsync(descriptor)

@@ -456,7 +456,8 @@ class _DownloadRunner:
     async def _open_store_and_deduplicate(self) -> None:
         """Wait for the digest tree, open the store, and copy any local duplicates."""
         if not self._digest_tree.completed.is_set():
-            if (tree := await self._writer.load_stored_tree()) is not None:
+            tree = await self._writer.load_stored_tree()
+            if tree is not None:
                 self._digest_tree.set_tree(tree)
             await self._digest_tree.completed.wait()
         self._dispatch_event(DigestTreeReady())
@@ -631,7 +632,8 @@ class _DownloadRunner:
         """
         effects: list[Effect] = []
         for node, connection in self._connections.items():
-            if received_bytes := connection.poll_received_bytes():
+            received_bytes = connection.poll_received_bytes()
+            if received_bytes:
                 effects += self._core.handle_event(BytesReceived(node, received_bytes), now)
             if connection.is_writing:
                 effects += self._core.handle_event(DiskBusy(node), now)
@@ -754,7 +756,8 @@ class _DownloadRunner:
             self._report_to_scheduler()
 
     def _report_to_scheduler(self) -> None:
-        if reports := self._stats.pop_reports():
+        reports = self._stats.pop_reports()
+        if reports:
             have = [index for report in reports for index in report.pieces]
             self._parent_source.report_pieces(have if self._is_cached else (), reports)
 
