@@ -423,8 +423,9 @@ class DownloadCore:
             return None
         deadlines = [self._get_parent_deadline(parent) for parent in self._parents.values()]
         if self._parents.keys() != set(self._assigned) and len(self._parents) < self._max_parents:
-            waiting = (self._backoffs.keys() & self._assigned) - self._parents.keys() - self._banned
-            deadlines += [self._backoffs[node].until for node in waiting]
+            excluded = self._parents.keys() | self._banned
+            waiting = [node for node in self._assigned if node not in excluded]
+            deadlines += [self._backoffs[node].until for node in waiting if node in self._backoffs]
         if self._throttled_until is not None:
             deadlines.append(self._throttled_until)
         elif self._has_buffer_budget() and self._fetch_all:
