@@ -357,7 +357,7 @@ class DownloadCore:
         """Disregard the time until now, in which the driver did not need any parent."""
         self._stall_detector.record_progress(now)
 
-    def handle_event(self, event: Event, now: float) -> list[Effect]:
+    def handle_event(self, event: Event, now: float) -> list[Effect]:  # noqa: C901 (flat dispatch)
         """Process `event`, ignoring it if it refers to an unknown parent or request."""
         effects: list[Effect] = []
         parents = self._parents
