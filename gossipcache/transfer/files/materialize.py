@@ -256,13 +256,13 @@ def _materialize_tree(
             copy_range(file, content.file, start, entry.size, progress, move=content.is_temporary)
         return "copy"
 
-    methods: set[CopyMethod] = {"copy"}
+    methods: list[CopyMethod] = ["copy"]
     with _write_directory(disk, listing, target, options, token, warn) as (output, root):
         for entry in entries:
             if isinstance(entry, DirectoryEntry):
                 output.mkdir(split_output_path(entry.path))
         for entry, start in listing.locate_files(content.listing_size, content.leaf_size):
-            methods.add(stage_file(entry, start))
+            methods.append(stage_file(entry, start))
             progress(start + entry.size)
         # Create symlinks last, so that we never write through one.
         for entry in entries:
