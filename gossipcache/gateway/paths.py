@@ -30,7 +30,6 @@ from gossipcache.model.ids import INTERNAL_PREFIX
 from gossipcache.model.results import ClusterTask, DirectoryFile
 from gossipcache.model.units import clamp_timestamp
 from gossipcache.node.commands.read import TaskReader
-from gossipcache.node.content.availability import check_not_evicted
 from gossipcache.protocol.manifest import (
     MAX_METADATA_BYTES,
     Manifest,
@@ -133,7 +132,7 @@ class PathResolver:
         if request.method == "HEAD" and not is_digest_cid(path):
             info = await self.stat(path)
             if info.signed is not None:
-                await check_not_evicted(self._node.services, info.signed)
+                await self._node.services.availability.check_not_evicted(info.signed)
             yield info, None
             return
         async with self.open(path) as (info, reader):

@@ -13,20 +13,25 @@ import trio
 from gossipcache.auth.trust import ClusterIdentity
 from gossipcache.dht.membership.service import MembershipService
 from gossipcache.dht.records.client import RecordClient
-from gossipcache.dht.records.mutations import TaskRecord
 from gossipcache.dht.records.server import RecordServer
 from gossipcache.model.config import NodeConfig
-from gossipcache.model.ids import BlobId, NodeId, TaskId
+from gossipcache.model.ids import NodeId, TaskId
 from gossipcache.net.interface import RpcTransport
 from gossipcache.node.audit import AuditLog
 from gossipcache.node.cluster.forget import ForgetService
 from gossipcache.node.cluster.health_checks import HealthChecker
 from gossipcache.node.cluster.policy_sync import PolicyService
+from gossipcache.node.content.availability import AvailabilityChecker
 from gossipcache.node.content.batcher import Batcher
+from gossipcache.node.content.confirmations import CopyConfirmer
 from gossipcache.node.content.export_failures import ExportFailures
+from gossipcache.node.content.inline_fetch import InlineFetcher
 from gossipcache.node.content.read_cache import ReadCache
 from gossipcache.node.content.reconciler import Reconciler
 from gossipcache.node.content.replay import Replayer
+from gossipcache.node.content.replicator import Replicator
+from gossipcache.node.content.spool import SpoolRegistry
+from gossipcache.node.content.stalls import StallHandler
 from gossipcache.node.members import Members
 from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.protocol.messages.records import TaskName
@@ -34,7 +39,6 @@ from gossipcache.protocol.signing import Identity
 from gossipcache.schedule.client import SchedulerClient
 from gossipcache.system.concurrency import BackgroundTasks
 from gossipcache.system.env import Env
-from gossipcache.system.filesystem import DiskFile
 from gossipcache.system.metrics import Metrics
 from gossipcache.transfer.download.manager import DownloadManager
 from gossipcache.transfer.files.tar import VirtualTar
@@ -51,23 +55,6 @@ class Flight:
 
     lock: trio.Lock = field(default_factory=trio.Lock)
     claimant: NodeId | None = None
-
-
-@dataclass
-class Spool:
-    """The part of a streaming import that has been written; see `content.spool`."""
-
-    file: DiskFile
-    size: int = 0
-    extended: trio.Event = field(default_factory=trio.Event)
-    lock: trio.Lock = field(default_factory=trio.Lock)
-    """Keeps `file` from being closed during a read."""
-
-    def extend(self, size_bytes: int) -> None:
-        """Record that `size_bytes` more have been written."""
-        self.size += size_bytes
-        self.extended.set()
-        self.extended = trio.Event()
 
 
 @dataclass
@@ -99,23 +86,21 @@ class NodeContext:
     batcher: Batcher
     sweep_for_space: Callable[[], Awaitable[None]]
     """Calls `commands.sweep`, which eviction cannot import, because a sweep downloads indexes."""
+    replicator: Replicator
+    confirmer: CopyConfirmer
+    availability: AvailabilityChecker
+    stalls: StallHandler
+    spools: SpoolRegistry
+    inline: InlineFetcher
     eviction_lock: trio.Lock = field(default_factory=trio.Lock)
-    evicting_blobs: list[BlobId] = field(default_factory=list)
-    """The blobs that this node has marked, and so does not confirm (see `confirmations`)."""
     unreadable_indexes_since: dict[NodeId, float] = field(default_factory=dict)
     """The Trio time since which sweeps have failed to read an index of each of these publishers."""
     index_members: dict[TaskId, frozenset[TaskId]] = field(default_factory=dict)
     """The members of each index that has been pinned or followed."""
     batch_lock: trio.Lock = field(default_factory=trio.Lock)
     """Serializes batches of small files, because concurrent ones would contend for the GIL."""
-    drain_lock: trio.Lock = field(default_factory=trio.Lock)
-    """Acquired when a drain starts, and released only if it fails."""
     eviction_retry_at: float = -inf
     """The Trio time until which commands do not evict merely to maintain `min_free`."""
-    requested_downloads: list[BlobId] = field(default_factory=list)
-    """The blobs that this node is downloading at the request of other nodes."""
-    unreachable_until: dict[NodeId, float] = field(default_factory=dict)
-    """The holders whose blobs are relayed without waiting for another dial to time out."""
     archive_cache: dict[bytes, VirtualTar] = field(default_factory=dict)
     """An LRU cache of directory archives, keyed by manifest hash. See `TaskReader.open`."""
     read_cache: ReadCache = field(default_factory=ReadCache)
@@ -128,9 +113,6 @@ class NodeContext:
     )
     """This node's recent conflict copies, as pairs of creation time (Trio clock) and name."""
     flights: WeakValueDictionary[TaskId, Flight] = field(default_factory=WeakValueDictionary)
-    spools: dict[TaskId, Spool] = field(default_factory=dict)
-    spool_opened: trio.Event = field(default_factory=trio.Event)
-    """Is set and replaced whenever `spools` gains an entry."""
     _publish_locks: WeakValueDictionary[TaskId, trio.Lock] = field(
         default_factory=WeakValueDictionary
     )
@@ -138,11 +120,6 @@ class NodeContext:
     @property
     def node_id(self) -> NodeId:
         return self.identity.node_id
-
-    @property
-    def is_draining(self) -> bool:
-        """Whether this node is about to leave, so that others must not rely on its copies."""
-        return self.drain_lock.locked()
 
     def publish_lock(self, task_id: TaskId) -> trio.Lock:
         """Return the lock that serializes publishing a task on this node."""
@@ -153,7 +130,3 @@ class NodeContext:
         now_s, catalog = self.records.clock.confirmed_time(), self.store.catalog
         newest = filter(None, map(catalog.find_current, catalog.list_task_ids()))
         return [item for item in newest if not item.is_expired(now_s)]
-
-    def get_live_manifest(self, record: TaskRecord | None) -> SignedManifest | None:
-        """Return a record's current manifest, unless the task is missing, deleted or expired."""
-        return None if record is None else record.get_live_manifest(self.records.clock.now())

@@ -39,9 +39,9 @@ from gossipcache.node.commands.delete import tombstone_repair_loop
 from gossipcache.node.commands.follow import SubscriptionManager
 from gossipcache.node.commands.import_ import import_files
 from gossipcache.node.commands.sweep import sweep_for_space, sweep_loop
-from gossipcache.node.content.availability import handle_availability_request
+from gossipcache.node.content.availability import AvailabilityChecker
 from gossipcache.node.content.batcher import Batcher
-from gossipcache.node.content.confirmations import handle_confirm_copies
+from gossipcache.node.content.confirmations import CopyConfirmer
 from gossipcache.node.content.conflicts import (
     conflict_loop,
     handle_conflict_copy_request,
@@ -50,25 +50,24 @@ from gossipcache.node.content.conflicts import (
 )
 from gossipcache.node.content.export_failures import ExportFailures
 from gossipcache.node.content.indexes import load_retained_members
-from gossipcache.node.content.inline_fetch import handle_inline_request
+from gossipcache.node.content.inline_fetch import InlineFetcher
 from gossipcache.node.content.maintenance import cleanup_loop, gc_loop, scrub_loop
 from gossipcache.node.content.migration import migrate_local_tasks
 from gossipcache.node.content.patch_policy import handle_download_rate_request
 from gossipcache.node.content.reconciler import Reconciler
 from gossipcache.node.content.replay import Replayer
-from gossipcache.node.content.replication import copy_repair_loop
 from gossipcache.node.content.replication_queue import ReplicationQueue
-from gossipcache.node.content.spool import handle_spool_read
+from gossipcache.node.content.replicator import Replicator
+from gossipcache.node.content.spool import SpoolRegistry
+from gossipcache.node.content.stalls import StallHandler
 from gossipcache.node.context import NodeContext
 from gossipcache.node.members import Members
-from gossipcache.protocol.messages.diagnostics import AvailabilityRequest, StatusRequest
+from gossipcache.protocol.messages.diagnostics import StatusRequest
 from gossipcache.protocol.messages.enrollment import ReadmitRequest, RecoveryDatagram
 from gossipcache.protocol.messages.records import ForgetRequest
-from gossipcache.protocol.messages.replication import ConfirmCopiesRequest, ConflictCopyRequest
+from gossipcache.protocol.messages.replication import ConflictCopyRequest
 from gossipcache.protocol.messages.transfer import (
     DownloadRateRequest,
-    InlineContentRequest,
-    SpoolReadRequest,
 )
 from gossipcache.protocol.signing import Identity
 from gossipcache.schedule.client import SchedulerClient
@@ -269,10 +268,58 @@ class NodeServices:
         membership, records = self._membership, self._records
         members = Members(env, identity.node_id, membership, trust, transport)
         audit = AuditLog(config.name)
+        catalog = store.catalog
+        health = HealthChecker(env, trust, transport, membership, members)
         forgetter = ForgetService(
             trust, membership, members, records, record_server, audit, reconciler.confirm_references
         )
+        replicator = Replicator(metrics, transport, membership, members, trust, announcer, catalog)
+        confirmer = CopyConfirmer(
+            env, transport, membership, members, trust, announcer, store, catalog
+        )
+        availability = AvailabilityChecker(
+            env,
+            transport,
+            membership,
+            members,
+            health,
+            trust,
+            records,
+            record_server,
+            announcer,
+            catalog,
+            self._scheduler.list_offline_holders,
+        )
+        stalls = StallHandler(
+            config.transfer,
+            transport,
+            membership,
+            announcer,
+            reconciler,
+            background,
+            replicator,
+            availability,
+        )
+        spools = SpoolRegistry(env, metrics, transport, members, limits)
+        inline = InlineFetcher(
+            env,
+            metrics,
+            transport,
+            membership,
+            members,
+            records,
+            store,
+            catalog,
+            limits,
+            self._scheduler.sample_holders,
+        )
         self.services = NodeContext(
+            inline=inline,
+            spools=spools,
+            stalls=stalls,
+            availability=availability,
+            confirmer=confirmer,
+            replicator=replicator,
             env=env,
             config=config,
             identity=identity,
@@ -282,7 +329,7 @@ class NodeServices:
             membership=self._membership,
             members=members,
             audit=audit,
-            health=HealthChecker(env, trust, transport, membership, members),
+            health=health,
             forgetter=forgetter,
             export_failures=ExportFailures(env),
             policy=policy,
@@ -333,7 +380,12 @@ class NodeServices:
             env, transport, membership, records, background, self.status
         )
         self._role_selector = RoleSelector(
-            config, policy, membership, members, record_server, lambda: self.services.is_draining
+            config,
+            policy,
+            membership,
+            members,
+            record_server,
+            lambda: self.services.confirmer.is_draining,
         )
         self._credentials_changed = Wakeup()
         self._ring_join_attempted = trio.Event()
@@ -345,22 +397,13 @@ class NodeServices:
         """The live members as of the last iteration of `_watch_membership`."""
 
     def _register_handlers(self) -> None:
-        services, scheduler = self.services, self._scheduler
+        services = self.services
         register = services.transport.register_handler
-        register(ConfirmCopiesRequest, partial(handle_confirm_copies, services))
         register(ConflictCopyRequest, partial(handle_conflict_copy_request, services))
         register(ForgetRequest, services.forgetter.handle_request)
         register(ReadmitRequest, self.recovery.handle_readmit_request)
         register(StatusRequest, self.status.handle_status_request)
-        register(
-            InlineContentRequest, partial(handle_inline_request, services, scheduler.sample_holders)
-        )
         register(DownloadRateRequest, partial(handle_download_rate_request, services))
-        register(SpoolReadRequest, partial(handle_spool_read, services))
-        register(
-            AvailabilityRequest,
-            partial(handle_availability_request, services, scheduler.list_offline_holders),
-        )
         self._membership.register_datagram_handler(RecoveryDatagram, self._policy.handle_update)
 
     async def run(self, port: BoundPort | None, task_status: trio.TaskStatus[None]) -> None:
@@ -407,10 +450,11 @@ class NodeServices:
                 ("conflict loop", conflict_loop),
                 ("sweep loop", sweep_loop),
                 ("scrub loop", scrub_loop),
-                ("copy repair loop", copy_repair_loop),
                 ("tombstone repair loop", tombstone_repair_loop),
             ):
                 nursery.start_soon(supervise, metrics, description, partial(loop, services))
+            for description, method in (("copy repair loop", services.replicator.repair_loop),):
+                nursery.start_soon(supervise, metrics, description, method)
             nursery.start_soon(self._replication_queue.run)
             self.subscriptions.start()
             nursery.start_soon(self._policy.run)

@@ -65,8 +65,8 @@ STORE_MUTANTS = (
         name="draining-machine-awaited",
         breaks="concurrent drains fail, because each wants a copy on the others",
         module="gossipcache.node.commands.drain",
-        old=" if node not in draining))",
-        new="))",
+        old=" if node not in draining)",
+        new=")",
         scenarios=("evictions-and-drains",),
     ),
     Mutant(

@@ -7,7 +7,6 @@ import trio
 
 from gossipcache.errors import NoSpace
 from gossipcache.model.config import StoreConfig
-from gossipcache.node.content.replication import request_copies
 from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.protocol.messages.replication import ReplicationMode
 from gossipcache.protocol.messages.transfer import OpenBlobRequest
@@ -52,7 +51,9 @@ async def request_copy(
     """Ask `target` for a copy, and return the error code, or an empty string."""
     failures = await cluster.world.run_on_node(
         requester,
-        lambda node: request_copies(node.services, cluster.node_id(target), [signed], mode),
+        lambda node: node.services.replicator.request_copies(
+            cluster.node_id(target), [signed], mode
+        ),
     )
     return failures[0].code if failures else ""
 

@@ -366,6 +366,10 @@ class RecordClient:
             for node, assigned in by_node.items():
                 nursery.start_soon(result_or_error, partial(query, node, assigned))
 
+    def get_live_manifest(self, record: TaskRecord | None) -> SignedManifest | None:
+        """Return a record's current manifest, unless the task is missing, deleted or expired."""
+        return None if record is None else record.get_live_manifest(self.clock.now())
+
     def get_cached_read(self, task_id: TaskId) -> ReachableRead | None:
         """Return this node's last read of a task, if it found a record and is still cached."""
         return self._cache.get(task_id)

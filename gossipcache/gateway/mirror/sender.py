@@ -41,7 +41,6 @@ from gossipcache.httpd.connection import Headers
 from gossipcache.httpd.exchange import Exchange
 from gossipcache.httpd.ranges import send_content
 from gossipcache.node.content.single_flight import find_claimant
-from gossipcache.node.content.spool import read_spool
 from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.system.concurrency import Future, run_with_background, unwrap_single_error
 from gossipcache.system.filesystem import Buffer
@@ -184,7 +183,7 @@ class _RangeCopier:
                 if node is None or not members.is_trusted(node):
                     await trio.sleep(CLAIMANT_POLL_INTERVAL_S)
                     continue
-                data = await read_spool(services, node, file.task_id, self._offset, self._stop)
+                data = await services.spools.read(node, file.task_id, self._offset, self._stop)
                 if data:
                     return data, "origin" if node == members.node_id else "peer"
 

@@ -16,7 +16,6 @@ from gossipcache.model.results import ImportResult
 from gossipcache.model.timeouts import LOOKUP_TIMEOUT_S, RPC_TIMEOUT_S
 from gossipcache.node.commands.delete import delete_manifest
 from gossipcache.node.content.availability import (
-    explain_not_found,
     format_history_hint,
     not_found_error,
 )
@@ -29,13 +28,11 @@ from gossipcache.node.content.publish import (
     complete_copies,
     publish,
 )
-from gossipcache.node.content.replication import CopyGoal, request_copies
+from gossipcache.node.content.replicator import CopyGoal
 from gossipcache.node.context import NodeContext
 from gossipcache.node.progress import ProgressTracker
 from gossipcache.protocol.manifest import SignedManifest, is_digest_cid
-from gossipcache.protocol.messages.records import (
-    IfVersion,
-)
+from gossipcache.protocol.messages.records import IfVersion
 from gossipcache.requests import CopyRequest, DeleteRequest, TaskQuery
 
 
@@ -122,7 +119,7 @@ async def rollback(
         read = await read_record(services, replace(query, consistent=True), LOOKUP_TIMEOUT_S)
         record = read.record
         if record is None or record.manifest is None:
-            raise await explain_not_found(services, query, read)
+            raise await services.availability.explain_not_found(query, read)
         if (previous := record.get_live_previous(services.records.clock.now())) is None:
             raise not_found_error(query, "it has no previous version", format_history_hint(query))
         expected = (
@@ -158,7 +155,9 @@ async def _add_name_to_holders(
     faked. Verifying those instead would mean reading all their content.
     """
     found = await services.announcer.find_holders(source.task_id, RPC_TIMEOUT_S, source.blob_id)
-    request = partial(request_copies, services, manifests=[goal.signed], mode="push", wait=False)
+    request = partial(
+        services.replicator.request_copies, manifests=[goal.signed], mode="push", wait=False
+    )
     async with trio.open_nursery() as nursery:
         for holder in found.online:
             if holder.complete and holder.node_id not in (services.node_id, *goal.holders):

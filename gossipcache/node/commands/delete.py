@@ -10,10 +10,7 @@ from msgspec.structs import replace
 
 from gossipcache.dht.membership.member import INCARNATION_COUNTER_BITS
 from gossipcache.dht.records.mutations import TaskRecord
-from gossipcache.dht.records.reads import (
-    Confirmed,
-    select_reachable,
-)
+from gossipcache.dht.records.reads import Confirmed, select_reachable
 from gossipcache.errors import (
     GossipcacheError,
     IntegrityError,
@@ -24,10 +21,7 @@ from gossipcache.errors import (
 from gossipcache.model.ids import BlobId, NodeId, TaskId
 from gossipcache.model.results import DeletedCopy, DeleteResult
 from gossipcache.model.timeouts import RECORD_TIMEOUT_S, RPC_RETRY_INTERVAL_S, RPC_TIMEOUT_S
-from gossipcache.node.content.availability import query_availability
-from gossipcache.node.content.confirmations import drop_when_confirmed
 from gossipcache.node.content.fetch import get_local, read_manifest
-from gossipcache.node.content.replication import request_reconcile
 from gossipcache.node.context import NodeContext
 from gossipcache.protocol.manifest import SignedManifest, SignedTombstone, sign_tombstone
 from gossipcache.requests import DeleteRequest
@@ -88,10 +82,7 @@ def _create_tombstone(services: NodeContext, signed: SignedManifest) -> SignedTo
 
 def _build_delete_result(copies: tuple[DeletedCopy, ...], record_copies: int) -> DeleteResult:
     copies = tuple(sorted(copies, key=lambda copy: (not copy.dropped, copy.name, copy.node)))
-    return DeleteResult(
-        record_copies=record_copies,
-        copies=copies,
-    )
+    return DeleteResult(record_copies=record_copies, copies=copies)
 
 
 def _describe_deleted_copy(services: NodeContext, node: NodeId, failure: str = "") -> DeletedCopy:
@@ -113,7 +104,7 @@ async def _find_holders_and_offline_copies(
     """Return the live holders of a task, and the copies on offline nodes."""
     found = await services.announcer.find_holders(task.task_id, RPC_TIMEOUT_S)
     # Query live holders first, so that one that dies in between appears in at least one response.
-    known = await query_availability(services, task.manifest.cid, task.manifest.tag)
+    known = await services.availability.query_replicas(task.manifest.cid, task.manifest.tag)
     holders = [holder.node_id for holder in found.online]
     if services.node_id not in holders and services.store.catalog.get_references(task.task_id):
         holders.append(services.node_id)  # The local copy has not been announced yet.
@@ -143,7 +134,7 @@ async def _notify_holders(
         while services.membership.is_alive(holder):
             timeout_s = max(0.1, deadline - trio.current_time())
             try:
-                await request_reconcile(services, holder, [task_id], timeout_s=timeout_s)
+                await services.replicator.request_reconcile(holder, [task_id], timeout_s=timeout_s)
             except GossipcacheError as error:
                 if isinstance(error, NodeUnreachable):
                     failures[holder] = "is unreachable"
@@ -221,7 +212,7 @@ async def _delete_local_copy(services: NodeContext, request: DeleteRequest) -> D
     is_intact = partial(_is_intact, services.store, current.blob_id)
     needs_confirmation = not request.force and await services.env.workers.run(is_intact)
     required_counts = {current: 1 if needs_confirmation else 0}
-    if await drop_when_confirmed(services, required_counts, drop, wait=True):
+    if await services.confirmer.drop_when_confirmed(required_counts, drop, wait=True):
         raise NotPermitted(
             f"cannot delete {request.task.cid!r} locally: it is the last complete copy that the"
             " cluster can rely on",

@@ -17,11 +17,8 @@ from gossipcache.model.timeouts import RPC_TIMEOUT_S
 from gossipcache.model.units import MAX_NAMES_IN_MESSAGE, format_truncated_list
 from gossipcache.node.content.confirmations import (
     CopyCheck,
-    ask_holders,
-    count_machines,
-    select_holders,
 )
-from gossipcache.node.content.replication import CopyGoal, ensure_copies, list_storage_nodes
+from gossipcache.node.content.replicator import CopyGoal
 from gossipcache.node.context import NodeContext
 from gossipcache.node.progress import ProgressTracker
 from gossipcache.protocol.manifest import SignedManifest
@@ -66,7 +63,7 @@ async def drain(
         Busy: A drain is already in progress.
     """
     try:
-        services.drain_lock.acquire_nowait()
+        services.confirmer.drain_lock.acquire_nowait()
     except trio.WouldBlock:
         raise Busy("a drain is already in progress") from None
     work = _DrainOperation(services, tracker)
@@ -81,7 +78,7 @@ async def drain(
             await services.forgetter.broadcast([services.node_id])
         return result
     except BaseException:
-        services.drain_lock.release()
+        services.confirmer.drain_lock.release()
         services.reconciler.announce(list(work.released))
         raise
 
@@ -94,7 +91,7 @@ async def drain_before_stop(services: NodeContext, timeout_s: float) -> None:
     """
     work = _DrainOperation(services, ProgressTracker(), may_return=True)
     with trio.move_on_after(timeout_s):
-        await services.drain_lock.acquire()
+        await services.confirmer.drain_lock.acquire()
         # Start the records immediately, because we may be killed before the copies are complete.
         async with trio.open_nursery() as nursery:
             nursery.start_soon(_leave_ring_before_stop, services)
@@ -235,7 +232,7 @@ class _DrainOperation:
             references = await self._filter_current(references)
             goals = await self._replicate(references)
             checks = list(map(self._create_check, references, goals))
-            await ask_holders(services, checks)
+            await services.confirmer.ask_holders(checks)
             references = []
             for check, goal in zip(checks, goals, strict=True):
                 if self._try_release(check):
@@ -250,14 +247,18 @@ class _DrainOperation:
     def _create_check(self, reference: Reference, goal: CopyGoal) -> CopyCheck:
         # A node that has refused a copy is asked too, because it may be draining.
         nodes = dict.fromkeys((*goal.holders, *goal.preferred, *goal.failures))
-        return CopyCheck(reference, goal.count, select_holders(self._services, reference, nodes))
+        return CopyCheck(
+            reference, goal.count, self._services.confirmer.select_holders(reference, nodes)
+        )
 
     def _try_release(self, check: CopyCheck) -> bool:
         """Give up our copy if enough machines have confirmed theirs, and return whether we did."""
         services, reference = self._services, check.reference
-        if not check.is_confirmed(services):
+        if not services.confirmer.is_confirmed(check):
             staying_count = _count_staying_machines(services, check.list_nodes("draining"))
-            if count_machines(services, check.list_nodes("confirmed")) < max(1, staying_count):
+            if services.confirmer.count_machines(check.list_nodes("confirmed")) < max(
+                1, staying_count
+            ):
                 return False
             self._under_replicated.add(_format_name(reference))
         if not self._may_return:
@@ -286,7 +287,7 @@ class _DrainOperation:
             )
             for item in references
         ]
-        await ensure_copies(services, goals, on_progress=self._record_progress)
+        await services.replicator.ensure_copies(goals, on_progress=self._record_progress)
         for item, goal in zip(references, goals, strict=True):
             if any(node not in goal.preferred for node in goal.holders):
                 self._copied_bytes[item.task_id] = item.size
@@ -300,13 +301,13 @@ class _DrainOperation:
 
 def _count_staying_machines(services: NodeContext, draining: Sequence[NodeId]) -> int:
     """Return how many other machines could take a copy."""
-    trusted = filter(services.policy.trust.is_trusted, list_storage_nodes(services))
-    return count_machines(services, (node for node in trusted if node not in draining))
+    trusted = filter(services.policy.trust.is_trusted, services.replicator.list_storage_nodes())
+    return services.confirmer.count_machines(node for node in trusted if node not in draining)
 
 
 def _explain_failure(services: NodeContext, goal: CopyGoal) -> str:
     if goal.missing_count:
-        return goal.explain_shortage(services)
+        return services.replicator.explain_shortage(goal)
     return "the other holders did not confirm their copies"
 
 
@@ -331,7 +332,7 @@ async def find_unreplicated(services: NodeContext) -> UnreplicatedTasks:
     If this node is the only member, no tasks are reported.
     """
     catalog = services.store.catalog
-    references = services.list_unexpired() if list_storage_nodes(services) else []
+    references = services.list_unexpired() if services.replicator.list_storage_nodes() else []
     references = [
         item
         for item in references

@@ -28,7 +28,7 @@ from gossipcache.node.content.fetch import (
     resolve_many,
     store_references,
 )
-from gossipcache.node.content.inline_fetch import InlineContent, read_small_blobs
+from gossipcache.node.content.inline_fetch import InlineContent
 from gossipcache.node.context import NodeContext
 from gossipcache.node.progress import ProgressTracker, run_cancellable_in_thread
 from gossipcache.protocol.manifest import SignedManifest
@@ -133,7 +133,7 @@ async def export_inline(
     if cached:
         async with services.batch_lock:
             contents = await services.env.workers.run(
-                partial(read_small_blobs, services, cached.values())
+                partial(services.inline.read_small_blobs, cached.values())
             )
         for number, item in cached.items():
             if (data := contents.get(item.blob_id)) is not None:

@@ -18,9 +18,7 @@ from functools import partial
 
 import trio
 
-from gossipcache.dht.records.reads import (
-    require_reachable,
-)
+from gossipcache.dht.records.reads import require_reachable
 from gossipcache.errors import (
     Busy,
     GossipcacheError,
@@ -199,7 +197,7 @@ class SubscriptionManager:
         reads = await services.reconciler.apply_and_replay([entry.task_id], RECONCILE_TIMEOUT_S)
         read = require_reachable(reads[entry.task_id])
         record = read.record
-        current = services.get_live_manifest(record)
+        current = services.records.get_live_manifest(record)
         entry.version = 0 if record is None else record.version
         digest = "" if current is None else current.manifest.digest
         if digest != entry.digest:
@@ -209,7 +207,7 @@ class SubscriptionManager:
         if current is None:
             return
         is_cached = services.store.catalog.has_complete_blob(current.blob_id)
-        if services.is_draining and not is_cached:
+        if services.confirmer.is_draining and not is_cached:
             raise Busy("the node is being drained")
         reference = create_reference(current, read)
         download = await self._fetch_or_displace(reference)

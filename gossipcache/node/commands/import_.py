@@ -27,7 +27,6 @@ from gossipcache.node.content.publish import (
     complete_copies,
     publish,
 )
-from gossipcache.node.content.spool import open_spool
 from gossipcache.node.context import NodeContext
 from gossipcache.node.progress import ProgressTracker, run_cancellable_in_thread
 from gossipcache.node.warnings import warn
@@ -299,7 +298,7 @@ async def _ingest_stream(
 
     try:
         async with (
-            nullcontext() if spool_key is None else open_spool(services, spool_key, staging.path)
+            nullcontext() if spool_key is None else services.spools.open(spool_key, staging.path)
         ) as spool:
             async for chunk in stream:
                 await retry_after_eviction(services, partial(feed, chunk))

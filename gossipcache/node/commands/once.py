@@ -15,7 +15,6 @@ from gossipcache.model.ids import NodeId, format_task_name
 from gossipcache.model.results import Progress, ProgressCallback
 from gossipcache.model.units import MAX_NAMES_IN_MESSAGE, format_truncated_list
 from gossipcache.node.commands.stat import stat
-from gossipcache.node.content.availability import find_possible_holders
 from gossipcache.node.content.fetch import resolve
 from gossipcache.node.content.single_flight import find_claimant, run_once
 from gossipcache.node.context import NodeContext
@@ -69,7 +68,7 @@ async def create_once(
         nonlocal possible_holders
         waiting.cancel()
         if unavailable is not None:
-            possible_holders = await find_possible_holders(services, unavailable)
+            possible_holders = await services.availability.find_possible_holders(unavailable)
         if possible_holders:
             return True  # Release the claim, because each caller needs a result of its own.
         if unavailable is None:

@@ -16,7 +16,7 @@ from gossipcache.model.results import PushedCopy, PushResult
 from gossipcache.model.timeouts import LOOKUP_TIMEOUT_S
 from gossipcache.node.content.fetch import read_manifest
 from gossipcache.node.content.indexes import MAX_CONCURRENT_MEMBERS, list_current_members
-from gossipcache.node.content.replication import request_copies, track_copies
+from gossipcache.node.content.replicator import track_copies
 from gossipcache.node.context import NodeContext
 from gossipcache.node.progress import ProgressTracker
 from gossipcache.protocol.manifest import SignedManifest
@@ -86,8 +86,8 @@ async def _push_manifests(
 
     async def push_to(node: NodeId) -> None:
         with trio.move_on_at(deadline):
-            errors = await request_copies(
-                services, node, tasks, "push", wait=not no_wait, on_progress=on_progress
+            errors = await services.replicator.request_copies(
+                node, tasks, "push", wait=not no_wait, on_progress=on_progress
             )
             failures.update((node, error) for error in errors.values())
             return

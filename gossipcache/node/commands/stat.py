@@ -39,13 +39,8 @@ from gossipcache.model.warnings import STALE_READ_WARNING
 from gossipcache.node.content.availability import (
     ANNOUNCE_DELAY_S,
     UnavailableCopy,
-    are_announcements_stable,
-    describe_faults,
-    explain_not_found,
-    list_offline_copies,
-    list_unavailable_copies,
+    get_fault_cause,
     make_unavailable_error,
-    query_availability,
 )
 from gossipcache.node.content.fetch import find_local, read_manifest, read_record, resolve
 from gossipcache.node.context import NodeContext
@@ -104,9 +99,12 @@ async def stat(
         signed, holders, unreachable = found
         if holders.has_all_pieces or signed.manifest.size == 0:
             break
-        may_change = _is_record_recent(services, task_id) or not are_announcements_stable(services)
+        may_change = (
+            _is_record_recent(services, task_id)
+            or not services.availability.are_announcements_stable()
+        )
         if not may_change or trio.current_time() >= deadline:
-            lost = await list_unavailable_copies(services, signed, holders.online)
+            lost = await services.availability.list_unavailable_copies(signed, holders.online)
             raise make_unavailable_error(query.cid, query.tag, lost)
         await trio.sleep(RPC_RETRY_INTERVAL_S)
     return build_stat_result(services, signed, holders.online, unreachable, tuple(warnings))
@@ -139,9 +137,9 @@ async def _find_manifest_and_holders(
             holders = await services.announcer.find_holders(task_id, timeout_s)
             faults = await _probe_holders(services, holders.online)
             if not holders.online:
-                lost = await list_offline_copies(services, query.cid, query.tag)
+                lost = await services.availability.list_offline_copies(query.cid, query.tag)
             elif len(faults) == len(holders.online):
-                lost = describe_faults(services, faults)
+                lost = services.availability.describe_faults(faults)
             if lost:
                 with trio.move_on_at(record_deadline):
                     await manifest_found.wait()
@@ -200,17 +198,12 @@ async def _probe_holders(
     faults: dict[NodeId, FaultCause] = dict.fromkeys(probed, "silent")
 
     async def probe(node: NodeId) -> None:
-        try:
-            await services.health.measure_clock_skew(node, force_dial=True)
-        except NodeUnreachable:
-            faults[node] = "unreachable"
-            return
-        except TimedOut:
-            return
-        except GossipcacheError:
-            pass  # An error response still proves that the node is reachable.
-        del faults[node]
-        shorten_deadline()
+        cause = get_fault_cause(await services.availability.probe_node(node))
+        if cause is None:
+            del faults[node]
+            shorten_deadline()
+        else:
+            faults[node] = cause
 
     def shorten_deadline() -> None:
         scope = nursery.cancel_scope
@@ -291,7 +284,7 @@ async def history(
     """Return the recent versions of a task. Raises `TaskNotFound` if it has no record."""
     read = await read_record(services, query, timeout_s)
     if read.record is None:
-        raise await explain_not_found(services, query, read)
+        raise await services.availability.explain_not_found(query, read)
     versions = tuple(_describe_version(services, revision) for revision in read.record.history)
     return HistoryResult(query.cid, query.tag, versions)
 
@@ -470,7 +463,7 @@ async def _query_schedulers(
 async def diagnose_availability(services: NodeContext, query: TaskQuery) -> TaskDiagnosis:
     """Probe the schedulers and holders of a task, to explain why it is or is not available."""
     task_id = derive_task_id(query.cid, query.tag)
-    known = await query_availability(services, query.cid, query.tag)
+    known = await services.availability.query_replicas(query.cid, query.tag)
     now = services.env.wall_time()
     offline = {
         NodeId(copy.node_id): ProbedNode(
@@ -490,11 +483,9 @@ async def diagnose_availability(services: NodeContext, query: TaskQuery) -> Task
     replicas = list(services.members.get_record_replicas(task_id))
 
     async def probe(node: NodeId) -> ProbedNode:
-        member, failure = services.membership.get_member(node), ""
-        try:
-            await services.health.measure_clock_skew(node)
-        except GossipcacheError as error:
-            failure = error.message
+        member = services.membership.get_member(node)
+        error = await services.availability.probe_node(node, force_dial=False)
+        failure = "" if error is None else error.message
         address = "" if member is None else str(member.address)
         return ProbedNode(node.hex(), services.members.get_name(node), address, failure)
 

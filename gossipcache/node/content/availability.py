@@ -11,11 +11,11 @@ from math import inf
 
 import trio
 
-from gossipcache.dht.records.reads import (
-    Degraded,
-    ReachableRead,
-    Unreachable,
-)
+from gossipcache.auth.trust import TrustStore
+from gossipcache.dht.membership.service import MembershipService
+from gossipcache.dht.records.client import RecordClient
+from gossipcache.dht.records.reads import Degraded, ReachableRead
+from gossipcache.dht.records.server import RecordServer
 from gossipcache.errors import (
     GossipcacheError,
     IntegrityError,
@@ -23,7 +23,6 @@ from gossipcache.errors import (
     QuorumLost,
     TaskNotFound,
     TimedOut,
-    normalize_error,
 )
 from gossipcache.model.ids import (
     BlobId,
@@ -33,11 +32,11 @@ from gossipcache.model.ids import (
     format_task_name,
     is_hex_digest,
 )
-from gossipcache.model.timeouts import RECORD_TIMEOUT_S, RPC_RETRY_INTERVAL_S, RPC_TIMEOUT_S
+from gossipcache.model.timeouts import RPC_RETRY_INTERVAL_S, RPC_TIMEOUT_S
 from gossipcache.model.units import format_count, format_time
-from gossipcache.net.interface import Peer
-from gossipcache.node.content.relay import request_relay_copy
-from gossipcache.node.context import NodeContext
+from gossipcache.net.interface import Peer, RpcTransport
+from gossipcache.node.cluster.health_checks import HealthChecker
+from gossipcache.node.members import Members
 from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.protocol.messages.diagnostics import (
     MAX_LISTED_TAGS,
@@ -47,9 +46,11 @@ from gossipcache.protocol.messages.diagnostics import (
     OfflineCopy,
 )
 from gossipcache.requests import TaskQuery
-from gossipcache.schedule.client import HolderInfo, HolderLookup
+from gossipcache.schedule.client import HolderInfo, SchedulerClient
 from gossipcache.system.concurrency import map_concurrent
-from gossipcache.transfer.download.progress import FaultCause, ParentFault, Stall
+from gossipcache.system.env import Env
+from gossipcache.transfer.download.progress import FaultCause, ParentFault
+from gossipcache.transfer.store.catalog import Catalog
 
 REANNOUNCE_DELAY_S = 4.0
 """The time that holders need to announce themselves to new replicas after a ring change."""
@@ -85,86 +86,317 @@ def not_found_error(query: TaskQuery, cause: str, hint: str | None = None) -> Ta
     return TaskNotFound(f"cannot find {format_task_name(query.cid, query.tag)}: {cause}", hint)
 
 
-async def handle_availability_request(
-    services: NodeContext,
-    list_offline_holders: Callable[[TaskId], tuple[NodeId, ...]],
-    _peer: Peer,
-    request: AvailabilityRequest,
-) -> AvailabilityResponse:
-    """Report a task's other tags, its expiry, and its copies on offline nodes."""
-    task_id, now = TaskId(request.task_id), services.env.wall_time()
-    record = services.record_server.get_record(task_id)
-    signed = record.manifest if record else None
-    expires_at = (signed.manifest.expires_at or 0) if signed else 0
-    offline = []
-    for node in list_offline_holders(task_id)[:MAX_OFFLINE_COPIES]:
-        member, since = services.membership.get_member(node), services.membership.down_since(node)
-        if member is not None and since is not None:
-            offline_ms = max(0, int(1000 * (now - since)))
-            offline.append(OfflineCopy(node, member.name, str(member.address), offline_ms))
-    return AvailabilityResponse(
-        tags=services.record_server.list_tags(request.cid)[:MAX_LISTED_TAGS],
-        expired_at=expires_at if expires_at <= now else 0,
-        offline=tuple(offline),
-        is_publisher_forgotten=bool(signed and services.membership.is_forgotten(signed.publisher)),
-        has_blob=bool(request.blob_id and _has_blob(services, task_id, BlobId(request.blob_id))),
-    )
+@dataclass
+class AvailabilityChecker:
+    """Finds out from schedulers and holders what has become of a name and of its copies."""
 
+    env: Env
+    transport: RpcTransport
+    membership: MembershipService
+    members: Members
+    health: HealthChecker
+    trust: TrustStore
+    records: RecordClient
+    record_server: RecordServer
+    announcer: SchedulerClient
+    catalog: Catalog
+    list_offline_holders: Callable[[TaskId], tuple[NodeId, ...]]
 
-def _has_blob(services: NodeContext, task_id: TaskId, blob_id: BlobId) -> bool:
-    catalog = services.store.catalog
-    blob = catalog.find_blob(blob_id)
-    # A blob that still has to be verified counts, because it is probably intact.
-    return blob is not None and blob.state != "partial" and catalog.is_referenced(blob_id, task_id)
+    def __post_init__(self) -> None:
+        self.transport.register_handler(AvailabilityRequest, self._handle_request)
 
+    async def _handle_request(
+        self, _peer: Peer, request: AvailabilityRequest
+    ) -> AvailabilityResponse:
+        """Report a task's other tags, its expiry, and its copies on offline nodes."""
+        task_id, now = TaskId(request.task_id), self.env.wall_time()
+        record = self.record_server.get_record(task_id)
+        signed = record.manifest if record else None
+        expires_at = (signed.manifest.expires_at or 0) if signed else 0
+        offline = []
+        for node in self.list_offline_holders(task_id)[:MAX_OFFLINE_COPIES]:
+            member, since = self.membership.get_member(node), self.membership.down_since(node)
+            if member is not None and since is not None:
+                offline_ms = max(0, int(1000 * (now - since)))
+                offline.append(OfflineCopy(node, member.name, str(member.address), offline_ms))
+        return AvailabilityResponse(
+            tags=self.record_server.list_tags(request.cid)[:MAX_LISTED_TAGS],
+            expired_at=expires_at if expires_at <= now else 0,
+            offline=tuple(offline),
+            is_publisher_forgotten=bool(signed and self.membership.is_forgotten(signed.publisher)),
+            has_blob=bool(request.blob_id and self._has_blob(task_id, BlobId(request.blob_id))),
+        )
 
-async def query_availability(services: NodeContext, cid: str, tag: str) -> AvailabilityResponse:
-    """Send an `AvailabilityRequest` to a task's replicas, and merge the responses."""
-    task_id = derive_task_id(cid, tag)
-    request = AvailabilityRequest(task_id=task_id, cid=cid)
-    alive = filter(services.membership.is_alive, services.members.get_record_replicas(task_id))
-    by_node = await services.members.request_all(
-        alive, request, AvailabilityResponse, AVAILABILITY_TIMEOUT_S
-    )
-    responses = by_node.values()
-    offline = {copy.node_id: copy for response in responses for copy in response.offline}
-    return AvailabilityResponse(
-        tags=tuple(sorted({tag for response in responses for tag in response.tags})),
-        expired_at=max((response.expired_at for response in responses), default=0),
-        offline=tuple(offline.values()),
-        is_publisher_forgotten=any(response.is_publisher_forgotten for response in responses),
-    )
+    def _has_blob(self, task_id: TaskId, blob_id: BlobId) -> bool:
+        catalog = self.catalog
+        blob = catalog.find_blob(blob_id)
+        # A blob that still has to be verified counts, because it is probably intact.
+        return (
+            blob is not None and blob.state != "partial" and catalog.is_referenced(blob_id, task_id)
+        )
 
+    async def query_replicas(self, cid: str, tag: str) -> AvailabilityResponse:
+        """Send an `AvailabilityRequest` to a task's replicas, and merge the responses."""
+        task_id = derive_task_id(cid, tag)
+        request = AvailabilityRequest(task_id=task_id, cid=cid)
+        alive = filter(self.membership.is_alive, self.members.get_record_replicas(task_id))
+        by_node = await self.members.request_all(
+            alive, request, AvailabilityResponse, AVAILABILITY_TIMEOUT_S
+        )
+        responses = by_node.values()
+        offline = {copy.node_id: copy for response in responses for copy in response.offline}
+        return AvailabilityResponse(
+            tags=tuple(sorted({tag for response in responses for tag in response.tags})),
+            expired_at=max((response.expired_at for response in responses), default=0),
+            offline=tuple(offline.values()),
+            is_publisher_forgotten=any(response.is_publisher_forgotten for response in responses),
+        )
 
-# Names that do not resolve
+    # Names that do not resolve
 
+    async def explain_not_found(self, query: TaskQuery, read: ReachableRead) -> GossipcacheError:
+        """Build the error for a query that selects nothing in the record of `read`."""
+        record = read.record
+        if isinstance(read, Degraded) and self.records.get_live_manifest(record) is None:
+            cause = "the reachable schedulers do not list it, but they have no quorum"
+            return not_found_error(query, cause, QuorumLost.default_hint)
+        if record is not None and record.tombstone is not None:
+            at = format_time(record.tombstone.tombstone.deleted_at, self.env.wall_time())
+            deleter = self.members.get_name(record.tombstone.signer)
+            return not_found_error(query, f"it was deleted by {deleter} at {at}", "import it again")
+        if (live := self.records.get_live_manifest(record)) is None:
+            return await self._explain_missing_record(query)
+        if query.version is not None:
+            cause = f"version {query.version} is neither its current nor its previous version"
+            return not_found_error(query, cause, format_history_hint(query))
+        if query.blob_id is not None:
+            return not_found_error(query, "the version being read is gone", "read it again")
+        if matches_query(query, live):
+            return not_found_error(query, "it was deleted", "import it again")
+        return TaskNotFound(
+            f"digest or publisher mismatch for {query.cid!r}: "
+            f"found {live.manifest.digest}, published by {live.publisher.hex()}",
+            "omit --digest and --publisher to accept the current content",
+        )
 
-async def explain_not_found(
-    services: NodeContext, query: TaskQuery, read: ReachableRead
-) -> GossipcacheError:
-    """Build the error for a query that selects nothing in the record of `read`."""
-    record = read.record
-    if isinstance(read, Degraded) and services.get_live_manifest(record) is None:
-        cause = "the reachable schedulers do not list it, but they have no quorum"
-        return not_found_error(query, cause, QuorumLost.default_hint)
-    if record is not None and record.tombstone is not None:
-        at = format_time(record.tombstone.tombstone.deleted_at, services.env.wall_time())
-        deleter = services.members.get_name(record.tombstone.signer)
-        return not_found_error(query, f"it was deleted by {deleter} at {at}", "import it again")
-    if (live := services.get_live_manifest(record)) is None:
-        return await _explain_missing_record(services, query)
-    if query.version is not None:
-        cause = f"version {query.version} is neither its current nor its previous version"
-        return not_found_error(query, cause, format_history_hint(query))
-    if query.blob_id is not None:
-        return not_found_error(query, "the version being read is gone", "read it again")
-    if matches_query(query, live):
-        return not_found_error(query, "it was deleted", "import it again")
-    return TaskNotFound(
-        f"digest or publisher mismatch for {query.cid!r}: "
-        f"found {live.manifest.digest}, published by {live.publisher.hex()}",
-        "omit --digest and --publisher to accept the current content",
-    )
+    async def _explain_missing_record(self, query: TaskQuery) -> GossipcacheError:
+        if self._is_isolated():
+            return NodeUnreachable(
+                f"cannot look up {format_task_name(query.cid, query.tag)}: no other member is"
+                " online",
+                "run 'gossipcache members', then start the other nodes or restart this one with"
+                " --join and the address of a member",
+            )
+        known = await self.query_replicas(query.cid, query.tag)
+        if known.expired_at:
+            at = format_time(known.expired_at, self.env.wall_time())
+            return not_found_error(query, f"it expired at {at}", "import it again")
+        tags = [tag for tag in known.tags if tag != query.tag]
+        if tags == [""]:
+            return not_found_error(query, f"{query.cid} has no tag", "omit the tag")
+        if tags := [tag for tag in tags if tag]:
+            listed = f"{'tag' if len(tags) == 1 else 'tags'} {', '.join(tags)}"
+            hint = f"specify -t {shlex.quote(tags[0])}"  # Another node chose the tag, so quote it.
+            return not_found_error(query, f"{query.cid} has {listed}", hint)
+        name = (
+            f"{query.cid}:{query.tag}"  # Docker's notation, but here the colon is part of the cid.
+        )
+        if query.tag and "" in (await self.query_replicas(name, "")).tags:
+            return not_found_error(query, f"{name} exists without a tag", f"use {name} as the name")
+        advice = _suggest_correction(query.cid)
+        if advice is None and not self.trust.cluster.requires_admission and self._is_standalone():
+            return not_found_error(
+                query,
+                "it is not on this standalone node",
+                "run 'gossipcache cluster init' on the machine that has it, then run the printed"
+                " join command here; users of one machine can share a system-wide node instead",
+            )
+        return not_found_error(query, "no such file in the cluster", advice)
+
+    def _is_isolated(self) -> bool:
+        """Return whether this node expects other members but sees none."""
+        others = [
+            item for item in self.membership.members() if item.node_id != self.members.node_id
+        ]
+        if any(member.is_live for member in others):
+            return False
+        return any(member.is_dead for member in others) or not self.membership.joined.is_set()
+
+    def _is_standalone(self) -> bool:
+        return len(self.membership.members()) == 1 and self.membership.joined.is_set()
+
+    def are_announcements_stable(self) -> bool:
+        """Return whether all holders have had time to announce themselves to their replicas."""
+        return self.membership.time_since_change_s > REANNOUNCE_DELAY_S or self._is_standalone()
+
+    # Content that no node serves
+
+    async def check_not_evicted(self, signed: SignedManifest) -> None:
+        """Raise `TaskNotFound` if no node holds content whose last copy may be evicted.
+
+        The record outlives such content, and a build tool should not wait for a download to stall.
+        """
+        manifest = signed.manifest
+        if manifest.retention != "cache" or self.catalog.has_complete_blob(signed.blob_id):
+            return
+        age_s = max(0.0, self.records.clock.now() - manifest.generation / 1000)
+        deadline = trio.current_time() + CACHE_ANNOUNCE_DELAY_S - age_s
+        with suppress(NodeUnreachable, TimedOut):
+            while manifest.size and self.are_announcements_stable():
+                holders = await self.announcer.find_holders(
+                    signed.task_id, HOLDER_LOOKUP_TIMEOUT_S, signed.blob_id
+                )
+                if holders.has_all_pieces:
+                    return
+                if trio.current_time() >= deadline:
+                    query = TaskQuery(manifest.cid, manifest.tag)
+                    raise not_found_error(query, "it has been evicted", "store it again")
+                await trio.sleep(RPC_RETRY_INTERVAL_S)
+
+    async def find_possible_holders(self, signed: SignedManifest) -> list[NodeId]:
+        """Return members that have, or may have, content that cannot be downloaded at the moment.
+
+        The result is empty only if each candidate has denied having it, or is gone for good.
+        """
+        membership = self.membership
+        candidates = [
+            node
+            for node in sorted(await self._list_holder_candidates(signed))
+            if not (membership.is_forgotten(node) or self.trust.is_node_revoked(node))
+        ]
+        offline = [node for node in candidates if not membership.is_alive(node)]
+        if offline:
+            return offline
+        request = AvailabilityRequest(
+            task_id=signed.task_id, cid=signed.manifest.cid, blob_id=signed.blob_id
+        )
+        responses = await self.members.request_all(
+            candidates, request, AvailabilityResponse, RPC_TIMEOUT_S
+        )
+        return [node for node in candidates if node not in responses or responses[node].has_blob]
+
+    async def _list_holder_candidates(self, signed: SignedManifest) -> set[NodeId]:
+        manifest = signed.manifest
+        known = await self.query_replicas(manifest.cid, manifest.tag)
+        candidates = {NodeId(copy.node_id) for copy in known.offline}
+        announced = await self.announcer.find_holders(
+            signed.task_id, HOLDER_LOOKUP_TIMEOUT_S, signed.blob_id
+        )
+        candidates.update(holder.node_id for holder in announced.online if holder.complete)
+        candidates.add(signed.publisher)
+        # A replica that has restarted no longer knows the offline holders, and any trusted member
+        # may have been given a copy. Content with the retention "cache" has no copy that must
+        # survive.
+        if manifest.retention != "cache":
+            members = (member.node_id for member in self.membership.members())
+            candidates.update(filter(self.members.is_trusted, members))
+            candidates.update(self.membership.list_unseen())
+        if known.is_publisher_forgotten and not self.membership.is_alive(signed.publisher):
+            candidates.remove(signed.publisher)
+        return candidates
+
+    async def list_unavailable_copies(
+        self,
+        signed: SignedManifest,
+        holders: Iterable[HolderInfo],
+        faults: Sequence[ParentFault] = (),
+    ) -> list[UnavailableCopy]:
+        """Find out what is wrong with each known copy of a blob."""
+        causes = {fault.parent: fault.cause for fault in faults}
+        pieces = {
+            info.node_id: info.pieces for info in holders if info.node_id != self.members.node_id
+        }
+        copies = []
+        blob = self.catalog.find_blob(signed.blob_id)
+        if blob is not None and blob.state == "partial" and blob.has_lost_pieces:
+            copies.append(_describe_corrupt_copy("this node"))
+        nodes = list(dict.fromkeys((*pieces, *causes)))
+
+        async def describe(node: NodeId) -> UnavailableCopy:
+            if not self.membership.is_alive(node):
+                return self._describe_offline_copy(node)
+            return await self._describe_online_copy(
+                signed, node, pieces.get(node), causes.get(node)
+            )
+
+        probed = nodes[:MAX_HOLDERS_IN_MESSAGE]
+        copies += await map_concurrent(probed, describe, limit=MAX_HOLDERS_IN_MESSAGE)
+        if omitted := len(nodes) - len(probed):
+            copies.append(UnavailableCopy(f"{omitted} more", "did not serve it either"))
+        if all(copy.is_partial or copy.is_corrupt for copy in copies):
+            offline = await self.list_offline_copies(signed.manifest.cid, signed.manifest.tag)
+            publisher = signed.publisher
+            is_online = publisher == self.members.node_id or self.membership.is_alive(publisher)
+            if not (offline or is_online or self.membership.is_forgotten(publisher)):
+                offline = [self._describe_offline_copy(publisher)]
+            copies += offline
+        return [copy for copy in copies if not copy.is_partial] or copies
+
+    def describe_faults(self, faults: Iterable[ParentFault]) -> list[UnavailableCopy]:
+        """Describe the copies on holders that failed to respond."""
+        return [
+            UnavailableCopy(self._describe_node(fault.parent), _CAUSES[fault.cause])
+            if self.membership.is_alive(fault.parent)
+            else self._describe_offline_copy(fault.parent)
+            for fault in faults
+        ]
+
+    async def list_offline_copies(self, cid: str, tag: str) -> list[UnavailableCopy]:
+        """Return the complete copies on offline nodes, as far as the replicas remember them."""
+        known = await self.query_replicas(cid, tag)
+        now = self.env.wall_time()
+        return [
+            UnavailableCopy(
+                f"{copy.name} {copy.address}",
+                self.members.format_offline_since(now - copy.offline_ms / 1000),
+                is_offline=True,
+                duration_s=copy.offline_ms / 1000,
+            )
+            for copy in known.offline
+        ]
+
+    async def _describe_online_copy(
+        self, signed: SignedManifest, node: NodeId, pieces: int | None, cause: FaultCause | None
+    ) -> UnavailableCopy:
+        holder, total = self._describe_node(node), signed.manifest.piece_count
+        # A holder is also busy while it verifies its copy, which may have lost pieces since.
+        if cause in (None, "missing", "busy") and pieces is not None and pieces < total:
+            if node != signed.publisher:
+                progress = f"has {pieces} of {format_count(total, 'piece')}"
+                return UnavailableCopy(holder, progress, is_partial=True)
+            cause = "damaged"  # The publisher's copy was once complete.
+        if cause == "damaged":
+            return _describe_corrupt_copy(holder)
+        if cause is None:
+            cause = get_fault_cause(await self.probe_node(node))
+        return UnavailableCopy(
+            holder, "has not sent any data yet" if cause is None else _CAUSES[cause]
+        )
+
+    async def probe_node(self, node: NodeId, *, force_dial: bool = True) -> GossipcacheError | None:
+        """Send a request to a node, and return the error if that fails.
+
+        `force_dial` tests the path that a download takes, even if the node has connected to us.
+        """
+        try:
+            await self.health.measure_clock_skew(node, force_dial=force_dial)
+        except GossipcacheError as error:
+            return error
+        return None
+
+    def _describe_offline_copy(self, node: NodeId) -> UnavailableCopy:
+        holder = self._describe_node(node)
+        if self.trust.is_node_revoked(node):
+            return UnavailableCopy(holder, "was revoked", duration_s=inf)
+        since, now = self.membership.down_since(node), self.env.wall_time()
+        if since is None:
+            return UnavailableCopy(holder, "offline", is_offline=True)
+        cause = self.members.format_offline_since(since)
+        return UnavailableCopy(holder, cause, is_offline=True, duration_s=now - since)
+
+    def _describe_node(self, node: NodeId) -> str:
+        member = self.membership.get_member(node)
+        return node.hex() if member is None else f"{member.name} {member.address}"
 
 
 def format_name_arguments(query: TaskQuery) -> str:
@@ -174,38 +406,6 @@ def format_name_arguments(query: TaskQuery) -> str:
 
 def format_history_hint(query: TaskQuery) -> str:
     return f"run 'gossipcache history {format_name_arguments(query)}' to list its versions"
-
-
-async def _explain_missing_record(services: NodeContext, query: TaskQuery) -> GossipcacheError:
-    if _is_isolated(services):
-        return NodeUnreachable(
-            f"cannot look up {format_task_name(query.cid, query.tag)}: no other member is online",
-            "run 'gossipcache members', then start the other nodes or restart this one with"
-            " --join and the address of a member",
-        )
-    known = await query_availability(services, query.cid, query.tag)
-    if known.expired_at:
-        at = format_time(known.expired_at, services.env.wall_time())
-        return not_found_error(query, f"it expired at {at}", "import it again")
-    tags = [tag for tag in known.tags if tag != query.tag]
-    if tags == [""]:
-        return not_found_error(query, f"{query.cid} has no tag", "omit the tag")
-    if tags := [tag for tag in tags if tag]:
-        listed = f"{'tag' if len(tags) == 1 else 'tags'} {', '.join(tags)}"
-        hint = f"specify -t {shlex.quote(tags[0])}"  # Another node chose the tag, so quote it.
-        return not_found_error(query, f"{query.cid} has {listed}", hint)
-    name = f"{query.cid}:{query.tag}"  # Docker's notation, but here the colon is part of the cid.
-    if query.tag and "" in (await query_availability(services, name, "")).tags:
-        return not_found_error(query, f"{name} exists without a tag", f"use {name} as the name")
-    advice = _suggest_correction(query.cid)
-    if advice is None and not services.cluster.requires_admission and _is_standalone(services):
-        return not_found_error(
-            query,
-            "it is not on this standalone node",
-            "run 'gossipcache cluster init' on the machine that has it, then run the printed join"
-            " command here; users of one machine can share a system-wide node instead",
-        )
-    return not_found_error(query, "no such file in the cluster", advice)
 
 
 def _suggest_correction(cid: str) -> str | None:
@@ -224,92 +424,6 @@ def _suggest_correction(cid: str) -> str | None:
     return None
 
 
-def _is_isolated(services: NodeContext) -> bool:
-    """Return whether this node expects other members but sees none."""
-    others = [item for item in services.membership.members() if item.node_id != services.node_id]
-    if any(member.is_live for member in others):
-        return False
-    return any(member.is_dead for member in others) or not services.membership.joined.is_set()
-
-
-def _is_standalone(services: NodeContext) -> bool:
-    return len(services.membership.members()) == 1 and services.membership.joined.is_set()
-
-
-def are_announcements_stable(services: NodeContext) -> bool:
-    """Return whether all holders have had time to announce themselves to the current replicas."""
-    return services.membership.time_since_change_s > REANNOUNCE_DELAY_S or _is_standalone(services)
-
-
-# Content that no node serves
-
-
-async def check_not_evicted(services: NodeContext, signed: SignedManifest) -> None:
-    """Raise `TaskNotFound` if no node holds content whose last copy may be evicted.
-
-    The record outlives such content, and a build tool should not wait for a download to stall.
-    """
-    manifest = signed.manifest
-    if manifest.retention != "cache" or services.store.catalog.has_complete_blob(signed.blob_id):
-        return
-    age_s = max(0.0, services.records.clock.now() - manifest.generation / 1000)
-    deadline = trio.current_time() + CACHE_ANNOUNCE_DELAY_S - age_s
-    with suppress(NodeUnreachable, TimedOut):
-        while manifest.size and are_announcements_stable(services):
-            holders = await services.announcer.find_holders(
-                signed.task_id, HOLDER_LOOKUP_TIMEOUT_S, signed.blob_id
-            )
-            if holders.has_all_pieces:
-                return
-            if trio.current_time() >= deadline:
-                query = TaskQuery(manifest.cid, manifest.tag)
-                raise not_found_error(query, "it has been evicted", "store it again")
-            await trio.sleep(RPC_RETRY_INTERVAL_S)
-
-
-async def find_possible_holders(services: NodeContext, signed: SignedManifest) -> list[NodeId]:
-    """Return members that have, or may have, content that cannot be downloaded at the moment.
-
-    The result is empty only if each candidate has denied having it, or is gone for good.
-    """
-    membership = services.membership
-    candidates = [
-        node
-        for node in sorted(await _list_holder_candidates(services, signed))
-        if not (membership.is_forgotten(node) or services.policy.trust.is_node_revoked(node))
-    ]
-    offline = [node for node in candidates if not membership.is_alive(node)]
-    if offline:
-        return offline
-    request = AvailabilityRequest(
-        task_id=signed.task_id, cid=signed.manifest.cid, blob_id=signed.blob_id
-    )
-    responses = await services.members.request_all(
-        candidates, request, AvailabilityResponse, RPC_TIMEOUT_S
-    )
-    return [node for node in candidates if node not in responses or responses[node].has_blob]
-
-
-async def _list_holder_candidates(services: NodeContext, signed: SignedManifest) -> set[NodeId]:
-    manifest = signed.manifest
-    known = await query_availability(services, manifest.cid, manifest.tag)
-    candidates = {NodeId(copy.node_id) for copy in known.offline}
-    announced = await services.announcer.find_holders(
-        signed.task_id, HOLDER_LOOKUP_TIMEOUT_S, signed.blob_id
-    )
-    candidates.update(holder.node_id for holder in announced.online if holder.complete)
-    candidates.add(signed.publisher)
-    # A replica that has restarted no longer knows the offline holders, and any trusted member may
-    # have been given a copy. Content with the retention "cache" has no copy that must survive.
-    if manifest.retention != "cache":
-        members = (member.node_id for member in services.membership.members())
-        candidates.update(filter(services.members.is_trusted, members))
-        candidates.update(services.membership.list_unseen())
-    if known.is_publisher_forgotten and not services.membership.is_alive(signed.publisher):
-        candidates.remove(signed.publisher)
-    return candidates
-
-
 @dataclass(frozen=True, slots=True)
 class UnavailableCopy:
     """A copy that cannot be downloaded."""
@@ -325,155 +439,11 @@ class UnavailableCopy:
     """How long it has been unavailable, or infinity if it will not recover by itself."""
 
 
-def on_stall(services: NodeContext, stall: Stall) -> None:
-    services.background.start_soon("a stall", _handle_stall, services, stall)
-
-
-async def _handle_stall(services: NodeContext, stall: Stall) -> None:
-    try:
-        await _diagnose_stall(services, stall)
-    except (GossipcacheError, OSError) as error:
-        stall.abort(normalize_error(error))
-
-
-async def _diagnose_stall(services: NodeContext, stall: Stall) -> None:
-    """Explain a stalled download, or raise the error to abort it with.
-
-    The download fails early if waiting is pointless: all copies are corrupt, their nodes have been
-    offline for as long as a download waits, or no node has announced a copy for several seconds.
-    A blob that is no longer current fails as soon as it has no live holder. If the holders are
-    alive but unreachable, another node is asked to relay the blob.
-    """
-    signed, faults = stall.signed, stall.faults
-    try:
-        holders = await services.announcer.find_holders(
-            signed.task_id, HOLDER_LOOKUP_TIMEOUT_S, signed.blob_id
-        )
-    except (NodeUnreachable, TimedOut):
-        holders = None
-    online = () if holders is None else holders.online
-    relay_failure = await request_relay_copy(services, signed, online, faults)
-    copies = await list_unavailable_copies(services, signed, online, faults)
-    if relay_failure:
-        copies.append(UnavailableCopy("no other node", f"can relay it: {relay_failure}"))
-    if holders is None and not copies:
-        copies = [UnavailableCopy("its schedulers", "did not report any copies")]
-    error = make_unavailable_error(signed.manifest.cid, signed.manifest.tag, copies)
-    if holders is not None and not holders.has_all_pieces and await _is_replaced(services, signed):
-        raise error
-    if stall.timed_out or not _may_become_available(services, holders, copies, stall.duration_s):
-        raise error
-    waits_for = "; ".join(f"{copy.holder} ({copy.cause})" for copy in copies)
-    stall.explain(waits_for or "a node with a copy")
-
-
-def _may_become_available(
-    services: NodeContext,
-    holders: HolderLookup | None,
-    copies: Sequence[UnavailableCopy],
-    stalled_s: float,
-) -> bool:
-    if holders is None or not are_announcements_stable(services):
-        return True  # There may be holders that we do not know of.
-    if holders.has_all_pieces and not any(holder.complete for holder in holders.online):
-        return True  # The partial holders can complete each other.
-    if copies:
-        limit_s = services.config.transfer.no_progress_timeout_s
-        return any(copy.duration_s < limit_s for copy in copies)
-    return stalled_s < ANNOUNCE_DELAY_S  # The publisher may be about to announce its copy.
-
-
-async def _is_replaced(services: NodeContext, signed: SignedManifest) -> bool:
-    reads = await services.reconciler.apply_and_replay([signed.task_id], RECORD_TIMEOUT_S)
-    read = reads[signed.task_id]
-    record = None if isinstance(read, Unreachable) else read.record
-    return bool(record and record.manifest and record.manifest.blob_id != signed.blob_id)
-
-
-async def list_unavailable_copies(
-    services: NodeContext,
-    signed: SignedManifest,
-    holders: Iterable[HolderInfo],
-    faults: Sequence[ParentFault] = (),
-) -> list[UnavailableCopy]:
-    """Find out what is wrong with each known copy of a blob."""
-    causes = {fault.parent: fault.cause for fault in faults}
-    pieces = {info.node_id: info.pieces for info in holders if info.node_id != services.node_id}
-    copies = []
-    blob = services.store.catalog.find_blob(signed.blob_id)
-    if blob is not None and blob.state == "partial" and blob.has_lost_pieces:
-        copies.append(_describe_corrupt_copy("this node"))
-    nodes = list(dict.fromkeys((*pieces, *causes)))
-
-    async def probe(node: NodeId) -> UnavailableCopy:
-        if not services.membership.is_alive(node):
-            return _describe_offline_copy(services, node)
-        return await _probe_holder(services, signed, node, pieces.get(node), causes.get(node))
-
-    probed = nodes[:MAX_HOLDERS_IN_MESSAGE]
-    copies += await map_concurrent(probed, probe, limit=MAX_HOLDERS_IN_MESSAGE)
-    if omitted := len(nodes) - len(probed):
-        copies.append(UnavailableCopy(f"{omitted} more", "did not serve it either"))
-    if all(copy.is_partial or copy.is_corrupt for copy in copies):
-        offline = await list_offline_copies(services, signed.manifest.cid, signed.manifest.tag)
-        publisher = signed.publisher
-        is_online = publisher == services.node_id or services.membership.is_alive(publisher)
-        if not (offline or is_online or services.membership.is_forgotten(publisher)):
-            offline = [_describe_offline_copy(services, publisher)]
-        copies += offline
-    return [copy for copy in copies if not copy.is_partial] or copies
-
-
-def describe_faults(services: NodeContext, faults: Iterable[ParentFault]) -> list[UnavailableCopy]:
-    """Describe the copies on holders that failed to respond."""
-    return [
-        UnavailableCopy(_describe_node(services, fault.parent), _CAUSES[fault.cause])
-        if services.membership.is_alive(fault.parent)
-        else _describe_offline_copy(services, fault.parent)
-        for fault in faults
-    ]
-
-
-async def list_offline_copies(services: NodeContext, cid: str, tag: str) -> list[UnavailableCopy]:
-    """Return the complete copies on offline nodes, as far as the replicas remember them."""
-    known = await query_availability(services, cid, tag)
-    now = services.env.wall_time()
-    return [
-        UnavailableCopy(
-            f"{copy.name} {copy.address}",
-            services.members.format_offline_since(now - copy.offline_ms / 1000),
-            is_offline=True,
-            duration_s=copy.offline_ms / 1000,
-        )
-        for copy in known.offline
-    ]
-
-
-async def _probe_holder(
-    services: NodeContext,
-    signed: SignedManifest,
-    node: NodeId,
-    pieces: int | None,
-    cause: FaultCause | None,
-) -> UnavailableCopy:
-    holder, total = _describe_node(services, node), signed.manifest.piece_count
-    # A holder is also busy while it verifies its copy, which may have lost pieces since.
-    if cause in (None, "missing", "busy") and pieces is not None and pieces < total:
-        if node != signed.publisher:
-            progress = f"has {pieces} of {format_count(total, 'piece')}"
-            return UnavailableCopy(holder, progress, is_partial=True)
-        cause = "damaged"  # The publisher's copy was once complete.
-    if cause == "damaged":
-        return _describe_corrupt_copy(holder)
-    if cause is not None:
-        return UnavailableCopy(holder, _CAUSES[cause])
-    try:
-        await services.health.measure_clock_skew(node, force_dial=True)
-    except NodeUnreachable:
-        return UnavailableCopy(holder, _CAUSES["unreachable"])
-    except GossipcacheError:
-        return UnavailableCopy(holder, _CAUSES["silent"])
-    return UnavailableCopy(holder, "has not sent any data yet")
+def get_fault_cause(error: GossipcacheError | None) -> FaultCause | None:
+    """Classify the result of a probe. An error response still proves that a node is reachable."""
+    if isinstance(error, NodeUnreachable):
+        return "unreachable"
+    return "silent" if isinstance(error, TimedOut) else None
 
 
 def make_unavailable_error(
@@ -504,19 +474,3 @@ def make_unavailable_error(
 
 def _describe_corrupt_copy(holder: str) -> UnavailableCopy:
     return UnavailableCopy(holder, _CAUSES["damaged"], is_corrupt=True, duration_s=inf)
-
-
-def _describe_offline_copy(services: NodeContext, node: NodeId) -> UnavailableCopy:
-    holder = _describe_node(services, node)
-    if services.policy.trust.is_node_revoked(node):
-        return UnavailableCopy(holder, "was revoked", duration_s=inf)
-    since, now = services.membership.down_since(node), services.env.wall_time()
-    if since is None:
-        return UnavailableCopy(holder, "offline", is_offline=True)
-    cause = services.members.format_offline_since(since)
-    return UnavailableCopy(holder, cause, is_offline=True, duration_s=now - since)
-
-
-def _describe_node(services: NodeContext, node: NodeId) -> str:
-    member = services.membership.get_member(node)
-    return node.hex() if member is None else f"{member.name} {member.address}"

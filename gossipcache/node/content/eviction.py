@@ -27,14 +27,11 @@ from typing import NamedTuple, TypeVar
 
 import trio
 
-from gossipcache.dht.records.reads import (
-    select_reachable,
-)
+from gossipcache.dht.records.reads import select_reachable
 from gossipcache.errors import NoSpace, TimedOut
 from gossipcache.model.ids import BlobId, TaskId
 from gossipcache.model.results import GcResult
 from gossipcache.model.timeouts import RPC_TIMEOUT_S
-from gossipcache.node.content.confirmations import drop_when_confirmed
 from gossipcache.node.context import NodeContext
 from gossipcache.protocol.manifest import Manifest
 from gossipcache.transfer.merkle import DigestTree
@@ -369,7 +366,7 @@ class _Eviction:
             for plan in plans.values()
             for item, removal in plan.items()
         }
-        self.refused.update(await drop_when_confirmed(services, required_counts, drop))
+        self.refused.update(await services.confirmer.drop_when_confirmed(required_counts, drop))
         if not self._dry_run:
             await self.measure_disk()
 

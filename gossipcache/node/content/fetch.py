@@ -38,14 +38,11 @@ from gossipcache.model.ids import BlobId, NodeId, TaskId, derive_task_id
 from gossipcache.model.timeouts import LOOKUP_TIMEOUT_S, RPC_RETRY_INTERVAL_S
 from gossipcache.model.warnings import STALE_READ_WARNING
 from gossipcache.node.content.availability import (
-    check_not_evicted,
-    explain_not_found,
     matches_query,
     not_found_error,
-    on_stall,
 )
 from gossipcache.node.content.eviction import evict_for, evict_for_directory
-from gossipcache.node.content.inline_fetch import InlineContent, InlineFetch, is_inline_size
+from gossipcache.node.content.inline_fetch import InlineContent, InlineSearch, is_inline_size
 from gossipcache.node.content.patch_fetch import fetch_patches
 from gossipcache.node.content.reconciler import create_reference
 from gossipcache.node.context import NodeContext
@@ -172,7 +169,7 @@ async def resolve(
         read = require_reachable(found.read or Unreachable())
         if found.is_stale:
             _accept_stale_read(query, is_unknown=_is_unknown(read))
-        raise await explain_not_found(services, query, read)
+        raise await services.availability.explain_not_found(query, read)
     if query.consistent and isinstance(found.read, Unreachable):
         raise make_quorum_timeout_error()
     if found.is_stale:
@@ -238,7 +235,7 @@ async def read_manifest(
     for reference in _iter_recorded(services, query, read):
         if _matches(query, reference, read.record):
             return reference.signed
-    raise await explain_not_found(services, query, read)
+    raise await services.availability.explain_not_found(query, read)
 
 
 def find_local(services: NodeContext, query: TaskQuery) -> Reference | None:
@@ -350,7 +347,7 @@ async def _fetch_inline_during(
     guessed = {item.task_id: None for item in resolutions if not catalog.find_current(item.task_id)}
     missing: list[tuple[Resolution, Reference]] = []
 
-    async def collect(fetch: InlineFetch, wanted: Sequence[tuple[Resolution, Reference]]) -> None:
+    async def collect(fetch: InlineSearch, wanted: Sequence[tuple[Resolution, Reference]]) -> None:
         if wanted:
             with trio.move_on_after(wait_s):
                 await fetch.finished.wait()
@@ -369,10 +366,10 @@ async def _fetch_inline_during(
         )
         await collect(early, [pair for pair in missing if pair[0].task_id in guessed])
 
-    early = InlineFetch(services, guessed)
+    early = InlineSearch(services.inline, guessed)
     await (run_with_background(early.run, read_and_collect) if guessed else read_and_collect())
     if replaced := [pair for pair in missing if pair[0].task_id not in guessed]:
-        late = InlineFetch(services, [item.task_id for item, _ in replaced])
+        late = InlineSearch(services.inline, [item.task_id for item, _ in replaced])
         await run_with_background(late.run, partial(collect, late, replaced))
     if fetched := [(reference, item.inline.blob) for item, reference in missing if item.inline]:
         references, blobs = zip(*fetched, strict=True)
@@ -399,7 +396,7 @@ async def read_with_failover(
     while True:
         try:
             if inline is None:
-                await check_not_evicted(services, reference.signed)
+                await services.availability.check_not_evicted(reference.signed)
             return await read(reference, inline)
         except (Conflict, IntegrityError, NodeUnreachable, TaskNotFound):
             failed = reference
@@ -458,7 +455,7 @@ async def open_blob(
             # fails, we download what is missing.
             with suppress(IntegrityError, NoSpace):
                 async with services.downloads.join(
-                    reference, on_progress=on_progress, on_stall=partial(on_stall, services)
+                    reference, on_progress=on_progress, on_stall=services.stalls.on_stall
                 ) as download:
                     await download.wait_durable()
         blob = catalog.find_blob(blob_id)
@@ -490,7 +487,7 @@ async def open_blob(
         async with services.downloads.join(
             reference,
             on_progress=on_progress,
-            on_stall=abort_on_timeout if source else partial(on_stall, services),
+            on_stall=abort_on_timeout if source else services.stalls.on_stall,
             compute_digest=scheme if hashes else None,
             reclaim_space=reclaim_space,
             fetch_all=fetch_all,
@@ -548,7 +545,7 @@ def open_uncached(
     return services.downloads.join(
         reference,
         on_progress=partial(report_progress, services, tracker),
-        on_stall=partial(on_stall, services),
+        on_stall=services.stalls.on_stall,
         fetch_all=fetch_all,
         into=file,
     )

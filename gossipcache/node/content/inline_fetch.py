@@ -12,11 +12,13 @@ from itertools import islice
 import trio
 from blake3 import blake3
 
+from gossipcache.dht.membership.service import MembershipService
+from gossipcache.dht.records.client import RecordClient
 from gossipcache.errors import GossipcacheError
 from gossipcache.model.ids import BlobId, NodeId, TaskId
 from gossipcache.model.timeouts import RPC_TIMEOUT_S
-from gossipcache.net.interface import Peer
-from gossipcache.node.context import NodeContext
+from gossipcache.net.interface import Peer, RpcTransport
+from gossipcache.node.members import Members
 from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.protocol.messages.records import MAX_TASKS_PER_MESSAGE
 from gossipcache.protocol.messages.transfer import (
@@ -25,9 +27,13 @@ from gossipcache.protocol.messages.transfer import (
     InlineContentRequest,
     InlineContentResponse,
 )
+from gossipcache.system.env import Env
+from gossipcache.system.metrics import Metrics
+from gossipcache.transfer.limits import TransferLimits
+from gossipcache.transfer.store.catalog import Catalog
 from gossipcache.transfer.store.integrity import match_content
 from gossipcache.transfer.store.rows import Reference
-from gossipcache.transfer.store.store import NewBlob
+from gossipcache.transfer.store.store import NewBlob, Store
 
 HEDGE_DELAY_S = 0.1
 """How long to wait for a response before also asking the next node."""
@@ -51,30 +57,148 @@ def is_inline_size(reference: Reference) -> bool:
     return reference.size <= MAX_INLINE_CONTENT_BYTES and reference.signed.manifest.kind != "tree"
 
 
-async def fetch_from_node(
-    services: NodeContext, node: NodeId, references: Sequence[Reference]
-) -> dict[BlobId, InlineContent]:
-    """Request blobs from a node that is expected to have them, omitting those that it lacks."""
-    by_blob = {item.blob_id: item for item in references}
-    found: dict[BlobId, InlineContent] = {}
-    async with aclosing(_request_entries(services, node, by_blob, by_task=False)) as entries:
-        async for key, entry in entries:
-            reference = by_blob[BlobId(key)]
-            if content := _verify_entry(services, reference.signed, node, entry):
-                found[reference.blob_id] = content
-                await _throttle_download(services, reference.size)
-    return found
+@dataclass
+class InlineFetcher:
+    """Requests small blobs from other nodes, and serves their requests."""
+
+    env: Env
+    metrics: Metrics
+    transport: RpcTransport
+    membership: MembershipService
+    members: Members
+    records: RecordClient
+    store: Store
+    catalog: Catalog
+    limits: TransferLimits
+    suggest_holders: SuggestHolders
+
+    def __post_init__(self) -> None:
+        self.transport.register_handler(InlineContentRequest, self._handle_request)
+
+    async def fetch_from_node(
+        self, node: NodeId, references: Sequence[Reference]
+    ) -> dict[BlobId, InlineContent]:
+        """Request blobs from a node that is expected to have them, omitting those that it lacks."""
+        by_blob = {item.blob_id: item for item in references}
+        found: dict[BlobId, InlineContent] = {}
+        async with aclosing(self.request_entries(node, by_blob, by_task=False)) as entries:
+            async for key, entry in entries:
+                reference = by_blob[BlobId(key)]
+                if content := self.verify_entry(reference.signed, node, entry):
+                    found[reference.blob_id] = content
+                    await self.throttle_download(reference.size)
+        return found
+
+    async def request_entries(
+        self, node: NodeId, ids: Iterable[bytes], *, by_task: bool
+    ) -> AsyncGenerator[tuple[bytes, InlineContentEntry], None]:
+        """Yield each id with the node's response to it, stopping at the first failed request."""
+        remaining = deque(ids)
+        while remaining:
+            batch = tuple(islice(remaining, MAX_TASKS_PER_MESSAGE))
+            request = InlineContentRequest(ids=batch, by_task=by_task)
+            try:
+                if by_task:  # A search moves on to the next node.
+                    response = await self.transport.request(
+                        node, request, InlineContentResponse, RPC_TIMEOUT_S
+                    )
+                else:
+                    response = await self.members.request_while_alive(
+                        node, request, InlineContentResponse
+                    )
+            except GossipcacheError:
+                return
+            if not response.contents:
+                return
+            for entry in response.contents[: len(batch)]:
+                yield remaining.popleft(), entry
+
+    async def throttle_download(self, size_bytes: int) -> None:
+        await self.limits.throttle(self.limits.download.create_limiter(), size_bytes)
+
+    def verify_entry(
+        self, signed: SignedManifest, source: NodeId, entry: InlineContentEntry
+    ) -> InlineContent | None:
+        manifest, data = signed.manifest, entry.data
+        if data is None or entry.blob_id != signed.blob_id:
+            return None
+        scheme = manifest.digest.partition(":")[0]
+        hasher = hashlib.sha256(data) if scheme == "sha256" else blake3(data)
+        tree = match_content(manifest.blob, data)
+        if tree is None or f"{scheme}:{hasher.hexdigest()}" != manifest.digest:
+            self.metrics.inline_files_rejected.inc()
+            return None
+        self.metrics.inline_received_bytes.inc(len(data))
+        self.metrics.received.add(len(data))
+        return InlineContent(data, NewBlob(manifest.blob, tree, data, (manifest.digest,)), source)
+
+    # Serving
+
+    async def _handle_request(
+        self, peer: Peer, request: InlineContentRequest
+    ) -> InlineContentResponse:
+        """Respond with as many of the blobs as fit in a message, within the upload limits."""
+        limits, metrics = self.limits, self.metrics
+        page = self._select_page(request)
+        stored = [reference for _, reference in page if reference is not None]
+        found: dict[BlobId, bytes] = {}
+        if stored:
+            async with limits.upload_slot(peer.node_id):
+                page_bytes = sum(reference.size for reference in stored)
+                await limits.throttle(limits.upload.create_limiter(), page_bytes)
+                found = await self.env.workers.run(lambda: self.read_small_blobs(stored))
+            size = sum(map(len, found.values()))
+            metrics.inline_sent_bytes.inc(size)
+            metrics.sent.add(size)
+
+        def build_entry(key: bytes, reference: Reference | None) -> InlineContentEntry:
+            if reference is not None and reference.blob_id in found:
+                return InlineContentEntry(reference.blob_id, found[reference.blob_id], ())
+            holders = self.suggest_holders(TaskId(key), peer.node_id) if request.by_task else ()
+            return InlineContentEntry(None, None, holders)
+
+        return InlineContentResponse(contents=tuple(build_entry(*item) for item in page))
+
+    def _select_page(self, request: InlineContentRequest) -> list[tuple[bytes, Reference | None]]:
+        catalog, remaining_bytes = self.catalog, MAX_INLINE_CONTENT_BYTES
+        page: list[tuple[bytes, Reference | None]] = []
+        for key in request.ids:
+            if request.by_task:
+                reference = catalog.find_current(TaskId(key))
+            else:
+                reference = catalog.find_referrer(BlobId(key))
+            if reference is not None and not (
+                reference.size <= MAX_INLINE_CONTENT_BYTES
+                and catalog.has_complete_blob(reference.blob_id)
+                and not reference.is_expired(self.records.clock.confirmed_time())
+            ):
+                reference = None
+            remaining_bytes -= _ENTRY_OVERHEAD_BYTES + (0 if reference is None else reference.size)
+            if page and remaining_bytes < 0:
+                break
+            page.append((key, reference))
+        return page
+
+    def read_small_blobs(self, references: Iterable[Reference]) -> dict[BlobId, bytes]:
+        """Read and verify small blobs, omitting those that are gone or corrupt. This blocks."""
+        found: dict[BlobId, bytes] = {}
+        for blob_id in dict.fromkeys(item.blob_id for item in references):
+            try:
+                found[blob_id] = self.store.read_small(blob_id)
+            except (GossipcacheError, OSError):
+                self.metrics.piece_read_errors.inc()
+        return found
 
 
-class InlineFetch:
+class InlineSearch:
     """A search for the content of tasks whose records have not been read yet.
 
     A holder responds with its current content. A replica without it suggests holders, which are
     asked next. Pass the manifests to `verify` to obtain the results.
     """
 
-    def __init__(self, services: NodeContext, task_ids: Iterable[TaskId]) -> None:
-        self._services = services
+    def __init__(self, fetcher: InlineFetcher, task_ids: Iterable[TaskId]) -> None:
+        self._fetcher = fetcher
         self._missing = dict.fromkeys(task_ids)
         self._entries: dict[TaskId, tuple[NodeId, InlineContentEntry]] = {}
         self._tried: dict[TaskId, list[NodeId]] = {task_id: [] for task_id in self._missing}
@@ -107,7 +231,7 @@ class InlineFetch:
     def verify(self, task_id: TaskId, signed: SignedManifest) -> InlineContent | None:
         """Return the content that was received for a task, if it is the blob of `signed`."""
         received = self._entries.get(task_id)
-        return None if received is None else _verify_entry(self._services, signed, *received)
+        return None if received is None else self._fetcher.verify_entry(signed, *received)
 
     def _plan_requests(self) -> dict[NodeId, list[TaskId]]:
         by_node: dict[NodeId, list[TaskId]] = {}
@@ -122,27 +246,25 @@ class InlineFetch:
 
     def _choose_node(self, task_id: TaskId) -> NodeId | None:
         """Prefer our own replica, then suggested holders in our zone, then the other replicas."""
-        services, tried = self._services, self._tried[task_id]
-        replicas = services.members.get_record_replicas(task_id)
-        if not tried and services.node_id in replicas:
-            return services.node_id
-        membership, zone = services.membership, services.config.zone
+        fetcher, tried = self._fetcher, self._tried[task_id]
+        replicas = fetcher.members.get_record_replicas(task_id)
+        if not tried and fetcher.members.node_id in replicas:
+            return fetcher.members.node_id
+        membership, zone = fetcher.membership, fetcher.membership.me.zone
         suggested = self._suggested.get(task_id, ())
         for node in sorted(suggested, key=lambda n: membership.zone_of(n) != zone) or replicas:
-            if node not in tried and node != services.node_id and membership.is_alive(node):
+            if node not in tried and node != fetcher.members.node_id and membership.is_alive(node):
                 return node if len(tried) < MAX_NODES_PER_TASK else None
         return None
 
     async def _request_from(self, node: NodeId, task_ids: list[TaskId]) -> None:
-        services, unanswered = self._services, dict.fromkeys(task_ids)
+        fetcher, unanswered = self._fetcher, dict.fromkeys(task_ids)
         try:
-            async with aclosing(
-                _request_entries(services, node, task_ids, by_task=True)
-            ) as entries:
+            async with aclosing(fetcher.request_entries(node, task_ids, by_task=True)) as entries:
                 async for key, entry in entries:
                     task_id = TaskId(key)
-                    if entry.data is not None and node != services.node_id:
-                        await _throttle_download(services, len(entry.data))
+                    if entry.data is not None and node != fetcher.members.node_id:
+                        await fetcher.throttle_download(len(entry.data))
                         self._entries[task_id] = node, entry
                         self._missing.pop(task_id, None)
                     elif entry.holders:
@@ -160,115 +282,3 @@ class InlineFetch:
             del self._in_flight[task_id]
         self._ready[task_id] = None
         self._progress.set()
-
-
-async def _request_entries(
-    services: NodeContext, node: NodeId, ids: Iterable[bytes], *, by_task: bool
-) -> AsyncGenerator[tuple[bytes, InlineContentEntry], None]:
-    """Yield each id with the node's response to it, stopping at the first failed request."""
-    remaining = deque(ids)
-    while remaining:
-        batch = tuple(islice(remaining, MAX_TASKS_PER_MESSAGE))
-        request = InlineContentRequest(ids=batch, by_task=by_task)
-        try:
-            if by_task:  # A search moves on to the next node.
-                response = await services.transport.request(
-                    node, request, InlineContentResponse, RPC_TIMEOUT_S
-                )
-            else:
-                response = await services.members.request_while_alive(
-                    node, request, InlineContentResponse
-                )
-        except GossipcacheError:
-            return
-        if not response.contents:
-            return
-        for entry in response.contents[: len(batch)]:
-            yield remaining.popleft(), entry
-
-
-async def _throttle_download(services: NodeContext, size_bytes: int) -> None:
-    await services.limits.throttle(services.limits.download.create_limiter(), size_bytes)
-
-
-def _verify_entry(
-    services: NodeContext, signed: SignedManifest, source: NodeId, entry: InlineContentEntry
-) -> InlineContent | None:
-    manifest, data = signed.manifest, entry.data
-    if data is None or entry.blob_id != signed.blob_id:
-        return None
-    scheme = manifest.digest.partition(":")[0]
-    hasher = hashlib.sha256(data) if scheme == "sha256" else blake3(data)
-    tree = match_content(manifest.blob, data)
-    if tree is None or f"{scheme}:{hasher.hexdigest()}" != manifest.digest:
-        services.metrics.inline_files_rejected.inc()
-        return None
-    services.metrics.inline_received_bytes.inc(len(data))
-    services.metrics.received.add(len(data))
-    return InlineContent(data, NewBlob(manifest.blob, tree, data, (manifest.digest,)), source)
-
-
-# Serving
-
-
-async def handle_inline_request(
-    services: NodeContext,
-    suggest_holders: SuggestHolders,
-    peer: Peer,
-    request: InlineContentRequest,
-) -> InlineContentResponse:
-    """Respond with as many of the requested blobs as fit in a message, within the upload limits."""
-    limits, metrics = services.limits, services.metrics
-    page = _select_page(services, request)
-    stored = [reference for _, reference in page if reference is not None]
-    found: dict[BlobId, bytes] = {}
-    if stored:
-        async with limits.upload_slot(peer.node_id):
-            page_bytes = sum(reference.size for reference in stored)
-            await limits.throttle(limits.upload.create_limiter(), page_bytes)
-            found = await services.env.workers.run(lambda: read_small_blobs(services, stored))
-        size = sum(map(len, found.values()))
-        metrics.inline_sent_bytes.inc(size)
-        metrics.sent.add(size)
-
-    def build_entry(key: bytes, reference: Reference | None) -> InlineContentEntry:
-        if reference is not None and reference.blob_id in found:
-            return InlineContentEntry(reference.blob_id, found[reference.blob_id], ())
-        holders = suggest_holders(TaskId(key), peer.node_id) if request.by_task else ()
-        return InlineContentEntry(None, None, holders)
-
-    return InlineContentResponse(contents=tuple(build_entry(*item) for item in page))
-
-
-def _select_page(
-    services: NodeContext, request: InlineContentRequest
-) -> list[tuple[bytes, Reference | None]]:
-    catalog, remaining_bytes = services.store.catalog, MAX_INLINE_CONTENT_BYTES
-    page: list[tuple[bytes, Reference | None]] = []
-    for key in request.ids:
-        if request.by_task:
-            reference = catalog.find_current(TaskId(key))
-        else:
-            reference = catalog.find_referrer(BlobId(key))
-        if reference is not None and not (
-            reference.size <= MAX_INLINE_CONTENT_BYTES
-            and catalog.has_complete_blob(reference.blob_id)
-            and not reference.is_expired(services.records.clock.confirmed_time())
-        ):
-            reference = None
-        remaining_bytes -= _ENTRY_OVERHEAD_BYTES + (0 if reference is None else reference.size)
-        if page and remaining_bytes < 0:
-            break
-        page.append((key, reference))
-    return page
-
-
-def read_small_blobs(services: NodeContext, references: Iterable[Reference]) -> dict[BlobId, bytes]:
-    """Read and verify small blobs, omitting those that are gone or corrupt. This blocks."""
-    found: dict[BlobId, bytes] = {}
-    for blob_id in dict.fromkeys(item.blob_id for item in references):
-        try:
-            found[blob_id] = services.store.read_small(blob_id)
-        except (GossipcacheError, OSError):
-            services.metrics.piece_read_errors.inc()
-    return found

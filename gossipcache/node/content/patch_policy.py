@@ -8,7 +8,6 @@ from math import inf
 from gossipcache.errors import NodeUnreachable
 from gossipcache.model.ids import BlobId, NodeId
 from gossipcache.net.interface import Peer
-from gossipcache.node.content.availability import query_availability
 from gossipcache.node.context import NodeContext
 from gossipcache.protocol.manifest import MAX_PATCHES, SignedManifest
 from gossipcache.protocol.messages.transfer import DownloadRateRequest, DownloadRateResponse
@@ -104,5 +103,6 @@ async def _may_have_offline_users(services: NodeContext, base: SignedManifest) -
     # The schedulers remember offline holders of the current version only.
     manifest = base.manifest
     return bool(
-        manifest.patches or (await query_availability(services, manifest.cid, manifest.tag)).offline
+        manifest.patches
+        or (await services.availability.query_replicas(manifest.cid, manifest.tag)).offline
     )

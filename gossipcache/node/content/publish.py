@@ -27,12 +27,7 @@ from msgspec.structs import replace
 from gossipcache.dht.records.client import ManifestWrite
 from gossipcache.dht.records.mutations import TaskRecord, check_condition, is_takeover
 from gossipcache.dht.records.proposer import make_quorum_lost_error
-from gossipcache.dht.records.reads import (
-    Confirmed,
-    Degraded,
-    ReachableRead,
-    require_reachable,
-)
+from gossipcache.dht.records.reads import Confirmed, Degraded, ReachableRead, require_reachable
 from gossipcache.errors import (
     Conflict,
     GossipcacheError,
@@ -49,12 +44,9 @@ from gossipcache.model.timeouts import RPC_RETRY_INTERVAL_S, RPC_TIMEOUT_S
 from gossipcache.model.warnings import PROVISIONAL_WRITE_WARNING, STALE_READ_WARNING
 from gossipcache.node.content.eviction import evict_for
 from gossipcache.node.content.reconciler import PENDING_TTL_S
-from gossipcache.node.content.replication import (
+from gossipcache.node.content.replicator import (
     CopyGoal,
     CopyProgressCallback,
-    ensure_copies,
-    request_copies,
-    request_reconcile,
     track_copies,
 )
 from gossipcache.node.context import NodeContext
@@ -208,7 +200,9 @@ async def complete_copies(
             present[task_id].preferred = holders
     for wait in (False, True):
         goals = [item.goal for item in unfinished if item.no_wait != wait]
-        await ensure_copies(services, goals, wait=wait, on_progress=_track_goals(tracker, goals))
+        await services.replicator.ensure_copies(
+            goals, wait=wait, on_progress=_track_goals(tracker, goals)
+        )
 
 
 def build_result(
@@ -224,8 +218,8 @@ def build_result(
     if goal.missing_count and not goal.is_obsolete:
         warnings.append(
             f"only {len(goal.counted_holders)} of {goal.count} copies were created"
-            f" ({goal.explain_shortage(services)}); the rest will be added when more trusted"
-            " machines are available"
+            f" ({services.replicator.explain_shortage(goal)}); the rest will be added"
+            " when more trusted machines are available"
         )
     complete = set(goal.counted_holders)
     if publication.no_wait:  # The other nodes have only accepted the request.
@@ -354,7 +348,7 @@ class _PublishBatch:
         unsigned: dict[Publication, Manifest] = {}
         for item in self._active:
             with _record_failure([item]):
-                item.replaced = live = services.get_live_manifest(item.read.record)
+                item.replaced = live = services.records.get_live_manifest(item.read.record)
                 item.manifest = self._complete_manifest(item, live)
                 if not item.is_forged:
                     is_plain = isinstance(item.condition, IfAbsentOrSame)
@@ -464,7 +458,7 @@ class _PublishBatch:
             for position, item in enumerate(items):
                 if position not in errors:
                     is_linked = catalog.is_borrowed(item.goal.signed.blob_id)
-                    item.goal.add_holder(services, services.node_id, is_linked=is_linked)
+                    services.replicator.add_holder(item.goal, services.node_id, is_linked=is_linked)
                 elif isinstance(item.content, NewBlob):
                     item.error = errors[position]
 
@@ -488,11 +482,11 @@ class _PublishBatch:
         }
         goals, started_at = list(backups.values()), trio.current_time()
         on_progress = _track_goals(self._tracker, goals)
-        await ensure_copies(self._services, goals, "pending", on_progress=on_progress)
+        await self._services.replicator.ensure_copies(goals, "pending", on_progress=on_progress)
         if trio.current_time() > started_at + PENDING_TTL_S - PUBLISH_TIMEOUT_S:
             for goal in goals:  # Those that completed early need a new deadline.
                 goal.preferred, goal.holders = goal.holders[1:], goal.holders[:1]
-            await ensure_copies(self._services, goals, "pending")
+            await self._services.replicator.ensure_copies(goals, "pending")
         for item, goal in backups.items():
             item.goal.holders, item.goal.failures = goal.holders, goal.failures
 
@@ -509,10 +503,16 @@ class _PublishBatch:
             # One slow holder must not outlast the pending references of the others.
             with trio.move_on_after(PENDING_TTL_S - PUBLISH_TIMEOUT_S):
                 # A name that has this blob already may have no copy left after a `mv`.
-                await ensure_copies(services, [goal], "copy" if item.is_redundant else "link")
+                await services.replicator.ensure_copies(
+                    [goal], "copy" if item.is_redundant else "link"
+                )
         if not goal.holders:
             name = format_task_name(source.manifest.cid, source.manifest.tag)
-            cause = goal.explain_shortage(services) if goal.failures else "no online node has it"
+            cause = (
+                services.replicator.explain_shortage(goal)
+                if goal.failures
+                else "no online node has it"
+            )
             raise NodeUnreachable(
                 f"version {source.manifest.generation} of {name} is unavailable: {cause}",
                 "start a node that has it, or import it again",
@@ -599,10 +599,10 @@ class _PublishBatch:
         """Have a scheduler download our content, verify its digest and correct the record."""
         services, cause = self._services, ""
         for node in services.members.get_record_replicas(item.task_id):
-            failures = await request_copies(services, node, [item.goal.signed], "pending")
+            failures = await services.replicator.request_copies(node, [item.goal.signed], "pending")
             cause = "".join(f"; {error.message}" for error in failures.values())
             if not failures and node not in item.goal.holders:
-                item.goal.add_holder(services, node)
+                services.replicator.add_holder(item.goal, node)
             read = await services.records.read(item.task_id, timeout_s=PUBLISH_TIMEOUT_S)
             current = None if read.record is None else read.record.manifest
             if current is not None and current.manifest.is_equivalent(item.manifest):
@@ -680,5 +680,7 @@ class _PublishBatch:
                     by_node.setdefault(node, []).append(item.task_id)
         async with trio.open_nursery() as nursery:
             for node, task_ids in by_node.items():
-                request = partial(request_reconcile, services, node, task_ids, ends_publish=True)
+                request = partial(
+                    services.replicator.request_reconcile, node, task_ids, ends_publish=True
+                )
                 nursery.start_soon(result_or_error, request)

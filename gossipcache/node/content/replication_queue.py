@@ -1,4 +1,4 @@
-"""Keep the copies that other nodes ask for (see `replication`).
+"""Keep the copies that other nodes ask for (see `replicator`).
 
 A copy for an untrusted member uses free space only, so that the member cannot displace anything.
 """
@@ -6,18 +6,14 @@ A copy for an untrusted member uses free space only, so that the member cannot d
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 
 import trio
 from msgspec.structs import replace
 
-from gossipcache.dht.records.reads import (
-    Confirmed,
-    ReachableRead,
-    require_reachable,
-)
+from gossipcache.dht.records.reads import Confirmed, ReachableRead, require_reachable
 from gossipcache.errors import (
     Busy,
     Conflict,
@@ -30,14 +26,14 @@ from gossipcache.errors import (
     TimedOut,
     normalize_error,
 )
-from gossipcache.model.ids import BlobId, NodeId, TaskId
+from gossipcache.model.ids import NodeId, TaskId
 from gossipcache.model.timeouts import BULK_RPC_TIMEOUT_S, RECORD_TIMEOUT_S, RPC_TIMEOUT_S
 from gossipcache.net.interface import Peer
 from gossipcache.node.content.eviction import evict_for, has_space_for
 from gossipcache.node.content.fetch import fetch_blob, store_references
-from gossipcache.node.content.inline_fetch import fetch_from_node, is_inline_size
+from gossipcache.node.content.inline_fetch import is_inline_size
 from gossipcache.node.content.reconciler import create_reference
-from gossipcache.node.content.replication import LINKED_COPY_CAUSE, POLL_INTERVAL_S
+from gossipcache.node.content.replicator import LINKED_COPY_CAUSE, POLL_INTERVAL_S
 from gossipcache.node.context import NodeContext
 from gossipcache.node.progress import ProgressTracker
 from gossipcache.protocol.manifest import SignedManifest, verify_manifest
@@ -179,7 +175,7 @@ class ReplicationQueue:
         """Return whether a job needs a worker, or raise the reason for refusing it."""
         services, requested = self._services, job.reference.signed
         catalog = services.store.catalog
-        live = services.get_live_manifest(read.record)
+        live = services.records.get_live_manifest(read.record)
         version = read.record.version if read.record and isinstance(read, Confirmed) else 0
         if job.mode in ("pending", "link"):
             job.disproves = self._authorize_unpublished(job, live)
@@ -192,7 +188,7 @@ class ReplicationQueue:
         blob = catalog.find_blob(requested.blob_id)
         is_stored = blob is not None and blob.state == "complete"
         is_new = not catalog.is_referenced(requested.blob_id, requested.task_id)
-        if services.is_draining:
+        if services.confirmer.is_draining:
             raise NotPermitted("the node is being drained")
         # A second name would make the store copy the user's file.
         stays_linked = blob is not None and blob.is_borrowed and not is_new
@@ -326,7 +322,7 @@ class ReplicationQueue:
         if not may_evict:
             await self._check_free_space(total_bytes)
         references = [job.reference for job in jobs]
-        contents = await fetch_from_node(services, jobs[0].requester, references)
+        contents = await services.inline.fetch_from_node(jobs[0].requester, references)
         if fetched := [job for job in jobs if job.reference.blob_id in contents]:
             if may_evict:
                 is_wanted = all(job.mode != "push" for job in jobs)
@@ -345,7 +341,7 @@ class ReplicationQueue:
                 if not may_evict and services.store.catalog.find_blob(reference.blob_id) is None:
                     await self._check_free_space(reference.size)
                 source = job.requester if reference.is_pending else None
-                with self._register_download(reference.blob_id):
+                with services.stalls.forbid_relay(reference.blob_id):
                     await fetch_blob(
                         services,
                         reference,
@@ -369,14 +365,6 @@ class ReplicationQueue:
             self._enqueue(job)
         else:
             self._finish_job(job, None)
-
-    @contextmanager
-    def _register_download(self, blob_id: BlobId) -> Iterator[None]:
-        self._services.requested_downloads.append(blob_id)
-        try:
-            yield
-        finally:
-            self._services.requested_downloads.remove(blob_id)
 
     def _finish_job(self, job: _Job, error: GossipcacheError | None) -> None:
         self._jobs.pop(job.key, None)

@@ -18,9 +18,7 @@ import trio
 from msgspec.structs import replace
 
 from gossipcache.dht.membership.member import INCARNATION_COUNTER_BITS, Member
-from gossipcache.dht.records.reads import (
-    Degraded,
-)
+from gossipcache.dht.records.reads import Degraded
 from gossipcache.errors import (
     Busy,
     Conflict,
@@ -150,7 +148,7 @@ class _ClaimChain:
                 return None
             record = read.record
             slot = _ClaimSlot(name, 0 if record is None else record.version)
-            if (claim := services.get_live_manifest(record)) is None:
+            if (claim := services.records.get_live_manifest(record)) is None:
                 return slot
             if self._is_honored(claim):
                 is_own = claim.publisher == services.node_id

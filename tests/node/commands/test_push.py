@@ -11,7 +11,7 @@ from gossipcache.errors import TaskNotFound, UsageError
 from gossipcache.model.config import StoreConfig, TransferConfig
 from gossipcache.model.results import PushResult
 from gossipcache.net.interface import Peer
-from gossipcache.node.content.replication import UNRESPONSIVE_TIMEOUT_S, request_copies
+from gossipcache.node.content.replicator import UNRESPONSIVE_TIMEOUT_S
 from gossipcache.protocol.messages.replication import ReplicateRequest, ReplicateResponse
 from gossipcache.requests import PushRequest
 from sim.cluster.client import SimNode
@@ -195,7 +195,9 @@ async def request_copies_then_crash(world: SimCluster, count: int) -> int:
             [item.task_id for item in references], lambda _: "deleted"
         )
         manifests = [item.signed for item in references]
-        refused = len(await request_copies(node.services, target, manifests, "push", wait=False))
+        refused = len(
+            await node.services.replicator.request_copies(target, manifests, "push", wait=False)
+        )
 
     await world.run_on_node("n0", drop_and_request)
     await world.kill("n0")

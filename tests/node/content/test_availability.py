@@ -15,7 +15,6 @@ from gossipcache.model.config import TransferConfig
 from gossipcache.model.ids import NodeId
 from gossipcache.model.results import ClockOffset
 from gossipcache.node.cluster.health_checks import HealthChecker
-from gossipcache.node.content import availability
 from gossipcache.requests import TaskQuery
 from gossipcache.schedule.client import HolderInfo
 from sim.faults import AnyFault
@@ -215,7 +214,7 @@ def test_unresponsive_holders_are_probed_concurrently_and_list_is_truncated(
         monkeypatch.setattr(services.health, "measure_clock_skew", be_silent)
         monkeypatch.setattr(services.membership, "is_alive", lambda _node: True)
         started = trio.current_time()
-        lost = await availability.list_unavailable_copies(services, stored.signed, holders)
+        lost = await services.availability.list_unavailable_copies(stored.signed, holders)
         assert trio.current_time() - started < 3.1
         assert [copy.cause for copy in lost[:16]] == ["is not responding"] * 16
         assert [copy.holder for copy in lost[16:]] == ["83 more"]
@@ -254,8 +253,8 @@ def test_not_found_does_not_mention_tags_for_untagged_task() -> None:
         await world.import_content("n0", "model", SIZE)
         absent = await world.run_on_node(
             "n0",
-            lambda node: availability.explain_not_found(
-                node.services, query("model"), Confirmed(None)
+            lambda node: node.services.availability.explain_not_found(
+                query("model"), Confirmed(None)
             ),
         )
         assert "no such file in the cluster" in str(absent)

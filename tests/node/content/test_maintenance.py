@@ -13,9 +13,7 @@ from gossipcache.errors import TaskNotFound, TimedOut
 from gossipcache.model.config import StoreConfig
 from gossipcache.model.ids import derive_task_id
 from gossipcache.node.content import confirmations
-from gossipcache.node.content.confirmations import ask_holders
 from gossipcache.node.content.maintenance import _repair
-from gossipcache.node.context import NodeContext
 from tests.node.content.helpers import (
     export_content,
     flip_bit,
@@ -68,14 +66,16 @@ def test_gc_keeps_content_replaced_during_collection() -> None:
         await export_content(world, "n1")
         await trio.sleep(20.0)
 
+        ask_holders = confirmations.CopyConfirmer.ask_holders
+
         async def ask_then_replace(
-            services: NodeContext, checks: Sequence[confirmations.CopyCheck]
+            confirmer: confirmations.CopyConfirmer, checks: Sequence[confirmations.CopyCheck]
         ) -> None:
-            await ask_holders(services, checks)
-            assert [check.is_confirmed(services) for check in checks] == [True]
+            await ask_holders(confirmer, checks)
+            assert [confirmer.is_confirmed(check) for check in checks] == [True]
             await import_latest(world, "n1", make_content(1))
 
-        with patch.object(confirmations, "ask_holders", ask_then_replace):
+        with patch.object(confirmations.CopyConfirmer, "ask_holders", ask_then_replace):
             await world.node("n1").gc(dry_run=False)
         assert await export_content(world, "n1") == make_content(1)
         assert await export_content(world, "n2") == make_content(1)

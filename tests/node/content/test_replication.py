@@ -13,7 +13,7 @@ from gossipcache.errors import NoSpace, TimedOut
 from gossipcache.model.config import StoreConfig, TransferConfig
 from gossipcache.model.ids import NodeId, TaskId, derive_task_id
 from gossipcache.model.results import BatchItemResult, ImportResult, Progress
-from gossipcache.node.content.replication import CopyGoal, ensure_copies, rank_nodes
+from gossipcache.node.content.replicator import CopyGoal, rank_nodes
 from gossipcache.requests import TaskQuery
 from gossipcache.schedule import holder_table
 from sim.cluster.client import SimNode
@@ -129,7 +129,9 @@ def test_handoff_skips_own_machine_when_node_is_untrusted() -> None:
         await world.import_content(neighbor.name, "report", SIZE)
         signed = list_references(world, neighbor.name)[0].signed
         goal = CopyGoal(signed, 1, preferred=[neighbor.identity.node_id], is_handoff=True)
-        await world.run_on_node(reader.name, lambda node: ensure_copies(node.services, [goal]))
+        await world.run_on_node(
+            reader.name, lambda node: node.services.replicator.ensure_copies([goal])
+        )
         assert goal.holders == [world.machines["n0"].identity.node_id]
 
     run_in_cluster(test, nodes=1)
