@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
-from math import inf
 from weakref import WeakValueDictionary
 
 import trio
@@ -24,16 +22,20 @@ from gossipcache.node.cluster.policy_sync import PolicyService
 from gossipcache.node.content.availability import AvailabilityChecker
 from gossipcache.node.content.batcher import Batcher
 from gossipcache.node.content.confirmations import CopyConfirmer
+from gossipcache.node.content.evictor import Evictor
 from gossipcache.node.content.export_failures import ExportFailures
+from gossipcache.node.content.fetcher import Fetcher
 from gossipcache.node.content.inline_fetch import InlineFetcher
+from gossipcache.node.content.patch_fetch import PatchFetcher
+from gossipcache.node.content.patch_policy import PatchPolicy
 from gossipcache.node.content.read_cache import ReadCache
 from gossipcache.node.content.reconciler import Reconciler
 from gossipcache.node.content.replay import Replayer
 from gossipcache.node.content.replicator import Replicator
+from gossipcache.node.content.resolver import Resolver
 from gossipcache.node.content.spool import SpoolRegistry
 from gossipcache.node.content.stalls import StallHandler
 from gossipcache.node.members import Members
-from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.protocol.messages.records import TaskName
 from gossipcache.protocol.signing import Identity
 from gossipcache.schedule.client import SchedulerClient
@@ -84,28 +86,24 @@ class NodeContext:
     reconciler: Reconciler
     background: BackgroundTasks
     batcher: Batcher
-    sweep_for_space: Callable[[], Awaitable[None]]
-    """Calls `commands.sweep`, which eviction cannot import, because a sweep downloads indexes."""
     replicator: Replicator
     confirmer: CopyConfirmer
     availability: AvailabilityChecker
     stalls: StallHandler
     spools: SpoolRegistry
     inline: InlineFetcher
-    eviction_lock: trio.Lock = field(default_factory=trio.Lock)
+    evictor: Evictor
+    patch_policy: PatchPolicy
+    patch_fetcher: PatchFetcher
+    fetcher: Fetcher
+    resolver: Resolver
     unreadable_indexes_since: dict[NodeId, float] = field(default_factory=dict)
     """The Trio time since which sweeps have failed to read an index of each of these publishers."""
-    index_members: dict[TaskId, frozenset[TaskId]] = field(default_factory=dict)
-    """The members of each index that has been pinned or followed."""
     batch_lock: trio.Lock = field(default_factory=trio.Lock)
     """Serializes batches of small files, because concurrent ones would contend for the GIL."""
-    eviction_retry_at: float = -inf
-    """The Trio time until which commands do not evict merely to maintain `min_free`."""
     archive_cache: dict[bytes, VirtualTar] = field(default_factory=dict)
     """An LRU cache of directory archives, keyed by manifest hash. See `TaskReader.open`."""
     read_cache: ReadCache = field(default_factory=ReadCache)
-    recent_manifests: dict[tuple[TaskId, str], SignedManifest] = field(default_factory=dict)
-    """The results of `fetch.resolve_for_later_read` by task and hex blob id, oldest first."""
     version_polls: dict[TaskId, trio.Event] = field(default_factory=dict)
     """Long polls for a new version that are in flight. The event is set when the poll ends."""
     recent_conflicts: deque[tuple[float, TaskName]] = field(

@@ -37,7 +37,7 @@ from gossipcache.node.commands.delete import delete as delete_task
 from gossipcache.node.commands.export_selection import export_selection
 from gossipcache.node.commands.follow import SubscriptionManager
 from gossipcache.node.commands.sweep import sweep_and_collect_garbage
-from gossipcache.node.content import fetch, maintenance
+from gossipcache.node.content import maintenance
 from gossipcache.node.context import NodeContext
 from gossipcache.node.progress import run_with_progress
 from gossipcache.node.warnings import collect_warnings
@@ -84,6 +84,18 @@ def _delegate(
 
     def method(self: Node, /, *args: P.args, **options: P.kwargs) -> R:
         return get_method(self._get_running())(*args, **options)
+
+    return method
+
+
+def _delegate_timed(
+    label: str, get_method: Callable[[NodeServices], Callable[P, Awaitable[R]]]
+) -> Callable[Concatenate[Node, P], Coroutine[Any, Any, R]]:
+    """Like `_delegate`, but also record the duration and result of each call under `label`."""
+
+    async def method(self: Node, /, *args: P.args, **options: P.kwargs) -> R:
+        with time_command(self.metrics, label):
+            return await get_method(self._get_running())(*args, **options)
 
     return method
 
@@ -194,7 +206,7 @@ class Node:
     stat = _bind_timed("stat", stat_commands.stat)
     history = _bind_timed("history", stat_commands.history)
     list_cluster_tasks = _bind_timed("list", stat_commands.list_cluster_tasks)
-    resolve = _bind(fetch.resolve_for_later_read)
+    resolve = _delegate(lambda running: running.services.resolver.resolve_for_later_read)
     create_once = _bind(once.create_once)
     open_reader = _bind(read.open_reader)
     wait_for_version = _bind(stat_commands.wait_for_version)

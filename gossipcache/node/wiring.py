@@ -38,7 +38,7 @@ from gossipcache.node.cluster.status import StatusReporter
 from gossipcache.node.commands.delete import tombstone_repair_loop
 from gossipcache.node.commands.follow import SubscriptionManager
 from gossipcache.node.commands.import_ import import_files
-from gossipcache.node.commands.sweep import sweep_for_space, sweep_loop
+from gossipcache.node.commands.sweep import sweep_loop
 from gossipcache.node.content.availability import AvailabilityChecker
 from gossipcache.node.content.batcher import Batcher
 from gossipcache.node.content.confirmations import CopyConfirmer
@@ -48,16 +48,20 @@ from gossipcache.node.content.conflicts import (
     keep_conflicts,
     list_recent_conflicts,
 )
+from gossipcache.node.content.evictor import Evictor
 from gossipcache.node.content.export_failures import ExportFailures
+from gossipcache.node.content.fetcher import Fetcher
 from gossipcache.node.content.indexes import load_retained_members
 from gossipcache.node.content.inline_fetch import InlineFetcher
 from gossipcache.node.content.maintenance import cleanup_loop, gc_loop, scrub_loop
 from gossipcache.node.content.migration import migrate_local_tasks
-from gossipcache.node.content.patch_policy import handle_download_rate_request
+from gossipcache.node.content.patch_fetch import PatchFetcher
+from gossipcache.node.content.patch_policy import PatchPolicy
 from gossipcache.node.content.reconciler import Reconciler
 from gossipcache.node.content.replay import Replayer
 from gossipcache.node.content.replication_queue import ReplicationQueue
 from gossipcache.node.content.replicator import Replicator
+from gossipcache.node.content.resolver import Resolver
 from gossipcache.node.content.spool import SpoolRegistry
 from gossipcache.node.content.stalls import StallHandler
 from gossipcache.node.context import NodeContext
@@ -66,9 +70,6 @@ from gossipcache.protocol.messages.diagnostics import StatusRequest
 from gossipcache.protocol.messages.enrollment import ReadmitRequest, RecoveryDatagram
 from gossipcache.protocol.messages.records import ForgetRequest
 from gossipcache.protocol.messages.replication import ConflictCopyRequest
-from gossipcache.protocol.messages.transfer import (
-    DownloadRateRequest,
-)
 from gossipcache.protocol.signing import Identity
 from gossipcache.schedule.client import SchedulerClient
 from gossipcache.schedule.server import SchedulerServer
@@ -267,6 +268,7 @@ class NodeServices:
         background = BackgroundTasks(metrics)
         membership, records = self._membership, self._records
         members = Members(env, identity.node_id, membership, trust, transport)
+        batcher = Batcher(background)
         audit = AuditLog(config.name)
         catalog = store.catalog
         health = HealthChecker(env, trust, transport, membership, members)
@@ -313,7 +315,63 @@ class NodeServices:
             limits,
             self._scheduler.sample_holders,
         )
+        evictor = Evictor(
+            env, config.store, records, announcer, store, catalog, reconciler, confirmer
+        )
+        patch_policy = PatchPolicy(
+            config.transfer,
+            transport,
+            membership,
+            members,
+            announcer,
+            downloads,
+            limits,
+            availability,
+        )
+        patch_fetcher = PatchFetcher(
+            env,
+            config.transfer,
+            metrics,
+            members,
+            announcer,
+            store,
+            catalog,
+            downloads,
+            background,
+            evictor,
+            patch_policy,
+        )
+        fetcher = Fetcher(
+            env,
+            members,
+            records,
+            store,
+            catalog,
+            downloads,
+            reconciler,
+            stalls,
+            evictor,
+            patch_fetcher,
+        )
+        resolver = Resolver(
+            config.records,
+            membership,
+            records,
+            announcer,
+            catalog,
+            reconciler,
+            batcher,
+            availability,
+            inline,
+            evictor,
+            fetcher,
+        )
         self.services = NodeContext(
+            resolver=resolver,
+            fetcher=fetcher,
+            patch_fetcher=patch_fetcher,
+            patch_policy=patch_policy,
+            evictor=evictor,
             inline=inline,
             spools=spools,
             stalls=stalls,
@@ -341,8 +399,7 @@ class NodeServices:
             replayer=replayer,
             reconciler=reconciler,
             background=background,
-            batcher=Batcher(background),
-            sweep_for_space=lambda: sweep_for_space(self.services),
+            batcher=batcher,
             limits=limits,
         )
         self.admin = ClusterAdmin(env, policy, membership, members, audit)
@@ -403,7 +460,6 @@ class NodeServices:
         register(ForgetRequest, services.forgetter.handle_request)
         register(ReadmitRequest, self.recovery.handle_readmit_request)
         register(StatusRequest, self.status.handle_status_request)
-        register(DownloadRateRequest, partial(handle_download_rate_request, services))
         self._membership.register_datagram_handler(RecoveryDatagram, self._policy.handle_update)
 
     async def run(self, port: BoundPort | None, task_status: trio.TaskStatus[None]) -> None:

@@ -48,7 +48,7 @@ STORE_MUTANTS = (
     Mutant(
         name="import-evicted",
         breaks="a node evicts what it has imported",
-        module="gossipcache.node.content.eviction",
+        module="gossipcache.node.content.evictor",
         old="reference.is_original\n",
         new="False\n",
         scenarios=("quota-of-the-last-copy",),

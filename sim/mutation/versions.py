@@ -11,7 +11,7 @@ VERSION_MUTANTS = (
     Mutant(
         name="cached-name-not-resolved",
         breaks="a read returns the cached version after the name has been replaced",
-        module="gossipcache.node.content.fetch",
+        module="gossipcache.node.content.resolver",
         old="    task_ids = [item.task_id for item in unresolved]\n",
         new="    task_ids = [r.task_id for r in unresolved"
         " if not catalog.find_current(r.task_id)]\n",
@@ -36,7 +36,7 @@ VERSION_MUTANTS = (
     Mutant(
         name="wanted-copy-evicted",
         breaks="eviction leaves one copy of a file that should have two",
-        module="gossipcache.node.content.eviction",
+        module="gossipcache.node.content.evictor",
         old='_Removal("spare", reference.copies)',
         new='_Removal("spare", 1)',
         scenarios=("evictions-and-drains",),

@@ -11,7 +11,7 @@ import trio
 from gossipcache.errors import Conflict
 from gossipcache.model.config import RecordConfig
 from gossipcache.model.ids import TaskId
-from gossipcache.node.content.fetch import resolve
+from gossipcache.node.content.resolver import Resolver
 from sim.cluster.client import SimNode
 from sim.cluster.cluster import PIECE_BYTES, SimCluster
 from tests.node.content.helpers import export_content, import_latest, make_content
@@ -97,6 +97,8 @@ def test_new_version_survives_when_download_of_old_one_starts_late(size: int) ->
     async def test(world: SimCluster) -> None:
         delayed: list[object] = []
 
+        resolve = Resolver.resolve
+
         async def resolve_then_replace(*args: Any, **options: Any) -> Any:
             found = await resolve(*args, **options)
             if not delayed:
@@ -105,7 +107,7 @@ def test_new_version_survives_when_download_of_old_one_starts_late(size: int) ->
             return found
 
         await import_latest(world, "n0", make_content(0))
-        with patch("gossipcache.node.content.fetch.resolve", resolve_then_replace):
+        with patch.object(Resolver, "resolve", resolve_then_replace):
             await export_content(world, "n2")
         assert await export_content(world, "n1") == make_content(1, size)
 

@@ -9,7 +9,6 @@ import trio
 from msgspec.structs import replace
 
 from gossipcache.model.ids import derive_task_id
-from gossipcache.node.content.fetch import store_references
 from gossipcache.protocol.blob import MIN_SEGMENT_LEAVES
 from gossipcache.protocol.manifest import Manifest, SignedManifest, sign_manifest
 from gossipcache.protocol.messages.replication import ReplicateRequest, ReplicateResponse
@@ -44,7 +43,9 @@ async def stage(
 
     async def store(node: SimNode) -> None:
         node.services.reconciler.hold(signed, node.node_id)
-        await store_references(node.services, [reference], [NewBlob(manifest.blob, tree, content)])
+        await node.services.fetcher.store_references(
+            [reference], [NewBlob(manifest.blob, tree, content)]
+        )
 
     await world.run_on_node(peer.name, store)
     return signed

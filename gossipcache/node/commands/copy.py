@@ -15,11 +15,7 @@ from gossipcache.model.ids import derive_task_id, format_task_name
 from gossipcache.model.results import ImportResult
 from gossipcache.model.timeouts import LOOKUP_TIMEOUT_S, RPC_TIMEOUT_S
 from gossipcache.node.commands.delete import delete_manifest
-from gossipcache.node.content.availability import (
-    format_history_hint,
-    not_found_error,
-)
-from gossipcache.node.content.fetch import fetch_blob, read_manifest, read_record, resolve
+from gossipcache.node.content.availability import format_history_hint, not_found_error
 from gossipcache.node.content.indexes import read_document, renew_members, select_blob
 from gossipcache.node.content.publish import (
     Publication,
@@ -50,7 +46,9 @@ async def copy(services: NodeContext, request: CopyRequest) -> ImportResult:
     target = request.destination
     task_id = derive_task_id(target.cid, target.tag)
     with _fail_after(request.timeout_s, action, query):
-        source = await read_manifest(services, replace(query, consistent=True), LOOKUP_TIMEOUT_S)
+        source = await services.resolver.read_manifest(
+            replace(query, consistent=True), LOOKUP_TIMEOUT_S
+        )
         old, record = source.manifest, services.records.get_cached(source.task_id)
         if is_digest_cid(target.cid) and target.cid != old.digest:
             raise UsageError(
@@ -58,8 +56,8 @@ async def copy(services: NodeContext, request: CopyRequest) -> ImportResult:
             )
         if is_digest_cid(target.cid):
             # The source's digest is only a claim, and we are about to sign it.
-            reference, _ = await resolve(services, select_blob(source))
-            await fetch_blob(services, reference, needs_digest=True)
+            reference, _ = await services.resolver.resolve(select_blob(source))
+            await services.fetcher.fetch_blob(reference, needs_digest=True)
         if request.move:
             if task_id == source.task_id or query.version is not None:
                 raise UsageError(
@@ -89,8 +87,8 @@ async def copy(services: NodeContext, request: CopyRequest) -> ImportResult:
         result = await _publish_existing(services, item)
         await _add_name_to_holders(services, source, item.goal)
         if request.move:
-            if members := services.index_members.get(source.task_id):
-                services.index_members[task_id] = members  # The pin has moved too.
+            if members := services.evictor.index_members.get(source.task_id):
+                services.evictor.index_members[task_id] = members  # The pin has moved too.
             # A concurrent move to the source changes its version, even if the content is equal.
             version = None if record is None else record.version
             deletion = DeleteRequest(query, record_version=version)
@@ -116,7 +114,9 @@ async def rollback(
         NotPermitted, TimedOut
     """
     with _fail_after(timeout_s, "roll back", query):
-        read = await read_record(services, replace(query, consistent=True), LOOKUP_TIMEOUT_S)
+        read = await services.resolver.read_record(
+            replace(query, consistent=True), LOOKUP_TIMEOUT_S
+        )
         record = read.record
         if record is None or record.manifest is None:
             raise await services.availability.explain_not_found(query, read)

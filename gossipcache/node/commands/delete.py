@@ -21,7 +21,6 @@ from gossipcache.errors import (
 from gossipcache.model.ids import BlobId, NodeId, TaskId
 from gossipcache.model.results import DeletedCopy, DeleteResult
 from gossipcache.model.timeouts import RECORD_TIMEOUT_S, RPC_RETRY_INTERVAL_S, RPC_TIMEOUT_S
-from gossipcache.node.content.fetch import get_local, read_manifest
 from gossipcache.node.context import NodeContext
 from gossipcache.protocol.manifest import SignedManifest, SignedTombstone, sign_tombstone
 from gossipcache.requests import DeleteRequest
@@ -46,8 +45,8 @@ async def delete(services: NodeContext, request: DeleteRequest) -> DeleteResult:
     if request.local:
         return await _delete_local_copy(services, request)
     deadline = trio.current_time() + request.timeout_s
-    signed = await read_manifest(
-        services, replace(request.task, consistent=True), request.timeout_s
+    signed = await services.resolver.read_manifest(
+        replace(request.task, consistent=True), request.timeout_s
     )
     remaining_s = max(0.0, deadline - trio.current_time())
     return await delete_manifest(services, signed, replace(request, timeout_s=remaining_s))
@@ -199,7 +198,7 @@ async def _restore_lost_tombstones(services: NodeContext) -> None:
 
 
 async def _delete_local_copy(services: NodeContext, request: DeleteRequest) -> DeleteResult:
-    current = get_local(services, request.task)
+    current = services.resolver.get_local(request.task)
     task_id = current.task_id
 
     def plan_removal(item: Reference) -> Reference | RemovalReason:

@@ -19,14 +19,8 @@ from gossipcache.errors import IntegrityError, NoSpace, TimedOut
 from gossipcache.model.ids import NodeId, derive_task_id
 from gossipcache.model.results import FetchResult
 from gossipcache.model.units import format_size
-from gossipcache.node.content.fetch import (
-    drop_corrupt_pieces,
-    fetch_blob,
-    open_uncached,
-    read_with_failover,
+from gossipcache.node.content.fetcher import (
     requires_digest,
-    resolve_many,
-    store_references,
 )
 from gossipcache.node.content.inline_fetch import InlineContent
 from gossipcache.node.context import NodeContext
@@ -84,8 +78,8 @@ async def open_export(
 
     query, timeout_s = request.task, request.timeout_s
     with trio.move_on_after(timeout_s or math.inf):
-        return await read_with_failover(
-            services, query, export, local=request.local, timeout_s=timeout_s
+        return await services.resolver.read_with_failover(
+            query, export, local=request.local, timeout_s=timeout_s
         )
     cause = f" while waiting for {tracker.waits_for}" if tracker.waits_for else ""
     has_pieces = services.store.catalog.find_current(derive_task_id(query.cid, query.tag))
@@ -108,7 +102,7 @@ async def export_inline(
         for n, item in enumerate(requests)
         if not (item.local or item.link or item.timeout_s)
     }
-    resolutions = await resolve_many(services, list(plain.values()), fetch_inline=True)
+    resolutions = await services.resolver.resolve_many(list(plain.values()), fetch_inline=True)
     found: dict[int, InlineExport] = {}
     cached: dict[int, Reference] = {}
     for number, resolution in zip(plain, resolutions, strict=True):
@@ -129,7 +123,7 @@ async def export_inline(
     ]
     if new:
         with suppress(NoSpace):
-            await store_references(services, new)
+            await services.fetcher.store_references(new)
     if cached:
         async with services.batch_lock:
             contents = await services.env.workers.run(
@@ -183,8 +177,7 @@ async def _fetch_and_open(
         if not catalog.has_complete_blob(blob_id):
             tracker.start_phase("export", reference.size)
         fetch = partial(
-            fetch_blob,
-            services,
+            services.fetcher.fetch_blob,
             reference,
             tracker=tracker,
             needs_digest=request.task.digest is not None,
@@ -212,7 +205,7 @@ async def _fetch_and_open(
             if blob.state == "partial":
                 is_repairable = blob.has_lost_pieces
             else:
-                corrupt = await drop_corrupt_pieces(services, blob_id)
+                corrupt = await services.fetcher.drop_corrupt_pieces(blob_id)
                 is_repairable = bool(corrupt) or blob.state == "suspect"
             if not is_repairable:
                 raise
@@ -310,7 +303,7 @@ async def _download_uncached(
             " destination disk",
             "free up space, or export to another disk",
         ) from error
-    async with open_uncached(services, reference, file, tracker) as download:
+    async with services.fetcher.open_uncached(reference, file, tracker) as download:
         result = await download.wait_durable()
     if requires_digest(request.task, signed):
         await run(partial(verify_digest, file, manifest))

@@ -30,7 +30,6 @@ from gossipcache.errors import (
 from gossipcache.model.ids import TaskId, derive_task_id, format_task_name
 from gossipcache.model.results import FollowedTask
 from gossipcache.node.commands.stat import wait_for_version
-from gossipcache.node.content.fetch import fetch_blob
 from gossipcache.node.content.indexes import retain_members
 from gossipcache.node.content.reconciler import create_reference
 from gossipcache.node.context import NodeContext
@@ -220,7 +219,7 @@ class SubscriptionManager:
         """Download a version, dropping the older ones first if that is the only way it fits."""
         services, store = self._services, self._services.store
         try:
-            return await fetch_blob(services, reference)
+            return await services.fetcher.fetch_blob(reference)
         except NoSpace:
             older = [
                 item
@@ -233,4 +232,4 @@ class SubscriptionManager:
             await services.reconciler.update(
                 [reference.task_id], lambda item: "superseded" if item in older else item
             )
-            return await fetch_blob(services, reference)
+            return await services.fetcher.fetch_blob(reference)

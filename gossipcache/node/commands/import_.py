@@ -3,20 +3,21 @@
 from __future__ import annotations
 
 import math
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager, nullcontext, suppress
 from functools import partial
 from pathlib import PurePath
+from typing import TypeVar
 
 import trio
 from msgspec.structs import replace
 
-from gossipcache.errors import GossipcacheError, IntegrityError, TimedOut
+from gossipcache.errors import GossipcacheError, IntegrityError, NoSpace, TimedOut
 from gossipcache.model.ids import TaskId, derive_task_id, format_task_name
 from gossipcache.model.results import ImportResult
 from gossipcache.model.warnings import PROVISIONAL_WRITE_WARNING, STALE_READ_WARNING
 from gossipcache.node.audit import current_caller
-from gossipcache.node.content.eviction import retry_after_eviction
+from gossipcache.node.commands.sweep import retry_after_sweep, sweep_for_space
 from gossipcache.node.content.patch_creation import attach_patch
 from gossipcache.node.content.publish import (
     PUBLISH_TIMEOUT_S,
@@ -46,6 +47,7 @@ from gossipcache.transfer.store.store import NewBlob
 EARLY_CHECK_THRESHOLD_BYTES = 16 * 2**20
 """A larger file is checked for a conflict before it is copied, because copying takes longer."""
 
+R = TypeVar("R")
 Source = DiskFile | AsyncIterator[Buffer] | bytes
 """Content that is given as bytes must be small, because it is hashed on the event loop."""
 
@@ -78,7 +80,7 @@ async def import_file(
             final_request = request if finalize is None else finalize()
             item = _prepare(services, final_request, ingested, content)
             async with attach_patch(services, item, tracker):
-                await publish(services, [item], tracker)
+                await _publish(services, [item], tracker)
         is_committed = isinstance(content, Staging) and content.is_committed
         method = ingested.method if is_committed else "copy"
         if item.error is not None:
@@ -134,7 +136,7 @@ async def import_files(
     async with services.batch_lock:
         prepared = await services.env.workers.run(lambda: list(map(prepare, requests, contents)))
     items = [item for item in prepared if isinstance(item, Publication)]
-    await publish(services, items, ProgressTracker())
+    await _publish(services, items, ProgressTracker())
     await complete_copies(services, items, ProgressTracker())
     return [
         item.error or build_result(services, item, started_at)
@@ -142,6 +144,23 @@ async def import_files(
         else item
         for item in prepared
     ]
+
+
+async def _publish(
+    services: NodeContext, items: Sequence[Publication], tracker: ProgressTracker
+) -> None:
+    """Publish `items`, and give those that find no space a second chance after a sweep."""
+    await publish(services, items, tracker)
+    refused = [item for item in items if isinstance(item.error, NoSpace)]
+    if refused and await sweep_for_space(services):
+        for item in refused:
+            item.error = None
+        await publish(services, refused, tracker)
+
+
+async def _retry_with_space(services: NodeContext, write: Callable[[], Awaitable[R]]) -> R:
+    """Run a step that stages content. If the store is full, evict, and if need be sweep."""
+    return await retry_after_sweep(services, partial(services.evictor.retry_after_eviction, write))
 
 
 def _report_warnings(result: ImportResult) -> ImportResult:
@@ -267,7 +286,7 @@ async def _ingest_file(
         )
 
     run_ingest = partial(run_cancellable_in_thread, services.env, ingest, tracker)
-    return await retry_after_eviction(services, run_ingest)
+    return await _retry_with_space(services, run_ingest)
 
 
 async def _ingest_stream(
@@ -301,7 +320,7 @@ async def _ingest_stream(
             nullcontext() if spool_key is None else services.spools.open(spool_key, staging.path)
         ) as spool:
             async for chunk in stream:
-                await retry_after_eviction(services, partial(feed, chunk))
+                await _retry_with_space(services, partial(feed, chunk))
                 tracker.done_bytes += len(chunk)
                 if spool is not None:
                     spool.extend(len(chunk))

@@ -15,7 +15,6 @@ from gossipcache.model.ids import NodeId, format_task_name
 from gossipcache.model.results import Progress, ProgressCallback
 from gossipcache.model.units import MAX_NAMES_IN_MESSAGE, format_truncated_list
 from gossipcache.node.commands.stat import stat
-from gossipcache.node.content.fetch import resolve
 from gossipcache.node.content.single_flight import find_claimant, run_once
 from gossipcache.node.context import NodeContext
 from gossipcache.node.progress import PROGRESS_REPORT_INTERVAL_S
@@ -53,7 +52,7 @@ async def create_once(
         nonlocal unavailable
         unavailable = reference = None
         try:
-            reference, _ = await resolve(services, name)
+            reference, _ = await services.resolver.resolve(name)
             if not services.store.catalog.has_complete_blob(reference.blob_id):
                 await stat(services, name)
         except (QuorumLost, TaskNotFound):

@@ -14,7 +14,6 @@ from gossipcache.errors import GossipcacheError, TimedOut, UsageError
 from gossipcache.model.ids import NodeId, selector_matches_node
 from gossipcache.model.results import PushedCopy, PushResult
 from gossipcache.model.timeouts import LOOKUP_TIMEOUT_S
-from gossipcache.node.content.fetch import read_manifest
 from gossipcache.node.content.indexes import MAX_CONCURRENT_MEMBERS, list_current_members
 from gossipcache.node.content.replicator import track_copies
 from gossipcache.node.context import NodeContext
@@ -42,7 +41,7 @@ async def push(services: NodeContext, request: PushRequest, tracker: ProgressTra
     nodes = resolve_targets(services.membership.members(), request.to)
     deadline = started + (request.timeout_s or math.inf)
     timeout_s = min(LOOKUP_TIMEOUT_S, request.timeout_s or LOOKUP_TIMEOUT_S)
-    read = partial(read_manifest, services, timeout_s=timeout_s)
+    read = partial(services.resolver.read_manifest, timeout_s=timeout_s)
     latest = await read(request.task)
     for _ in range(MAX_PUSH_ATTEMPTS):
         signed = latest

@@ -21,13 +21,8 @@ from gossipcache.errors import (
 )
 from gossipcache.model.ids import format_task_name
 from gossipcache.model.results import DirectoryFile, DownloadSource
-from gossipcache.node.content.eviction import has_space_for
-from gossipcache.node.content.fetch import (
-    open_blob,
-    open_uncached,
-    read_with_failover,
+from gossipcache.node.content.fetcher import (
     requires_digest,
-    verify_digest,
 )
 from gossipcache.node.content.inline_fetch import InlineContent
 from gossipcache.node.context import NodeContext
@@ -145,7 +140,7 @@ class TaskReader:
             self._download.fetch_remaining()
             await self._download.wait_written()
         if self._needs_digest:
-            await verify_digest(self._services, self.signed)
+            await self._services.fetcher.verify_digest(self.signed)
             self._needs_digest = False
 
     async def read(self, offset: int, count: int) -> bytes:
@@ -304,8 +299,7 @@ class TaskReader:
             self._buffer, self._needs_digest = memoryview(inline.data), False
             return
         self._download = await stack.enter_async_context(
-            open_blob(
-                self._services,
+            self._services.fetcher.open_blob(
                 reference,
                 tracker=self.tracker,
                 needs_digest=self._needs_digest,
@@ -392,7 +386,7 @@ class _UncachedReader(TaskReader):
         self._scratch = await run(partial(staging.create, reference.size, ()))
         stack.push_async_callback(clean_up, self._scratch.close)
         self._download = await stack.enter_async_context(
-            open_uncached(services, reference, self._scratch, self.tracker, fetch_all=False)
+            services.fetcher.open_uncached(reference, self._scratch, self.tracker, fetch_all=False)
         )
         with trio.move_on_after(MIN_REPORTED_STALL_S):
             await self._download.wait_started()
@@ -441,7 +435,7 @@ async def open_reader(
     async def should_bypass_store(reference: Reference) -> bool:
         if may_evict or services.store.catalog.find_blob(reference.blob_id) is not None:
             return False
-        return not await has_space_for(services, reference.size)
+        return not await services.evictor.has_space_for(reference.size)
 
     async def open_version(reference: Reference, inline: InlineContent | None) -> TaskReader:
         signed = reference.signed
@@ -461,8 +455,8 @@ async def open_reader(
     with services.export_failures.record(query):
         with trio.move_on_after(timeout_s or math.inf) as scope:
             async with AsyncExitStack() as stack:
-                reader = await read_with_failover(
-                    services, query, open_version, local=local, timeout_s=timeout_s
+                reader = await services.resolver.read_with_failover(
+                    query, open_version, local=local, timeout_s=timeout_s
                 )
                 if path is not None:
                     reader.select_file(path)

@@ -42,7 +42,6 @@ from gossipcache.node.content.availability import (
     get_fault_cause,
     make_unavailable_error,
 )
-from gossipcache.node.content.fetch import find_local, read_manifest, read_record, resolve
 from gossipcache.node.context import NodeContext
 from gossipcache.node.warnings import collect_warnings, warn
 from gossipcache.protocol.codec import Message
@@ -90,7 +89,7 @@ async def stat(
     task_id = derive_task_id(query.cid, query.tag)
     if local:
         with collect_warnings() as warnings:
-            reference, _ = await resolve(services, query, local=True)
+            reference, _ = await services.resolver.resolve(query, local=True)
         return build_stat_result(services, reference.signed, (), warnings=tuple(warnings))
     deadline = trio.current_time() + timeout_s
     while True:
@@ -154,7 +153,7 @@ async def _find_manifest_and_holders(
 
     async def find() -> SignedManifest:
         nonlocal manifest
-        manifest = await read_manifest(services, query, timeout_s)
+        manifest = await services.resolver.read_manifest(query, timeout_s)
         manifest_found.set()
         if not holders_checked.is_set():
             await holders_checked.wait()
@@ -173,7 +172,7 @@ def _is_cached_locally(
     services: NodeContext, query: TaskQuery, signed: SignedManifest | None
 ) -> bool:
     """Return whether this node has the content of `signed`, or if that is unknown, of the name."""
-    known = signed or find_local(services, query)
+    known = signed or services.resolver.find_local(query)
     if known is None:
         return False
     return services.store.catalog.has_complete_blob(known.blob_id) or (
@@ -282,7 +281,7 @@ async def history(
     services: NodeContext, query: TaskQuery, timeout_s: float = STAT_TIMEOUT_S
 ) -> HistoryResult:
     """Return the recent versions of a task. Raises `TaskNotFound` if it has no record."""
-    read = await read_record(services, query, timeout_s)
+    read = await services.resolver.read_record(query, timeout_s)
     if read.record is None:
         raise await services.availability.explain_not_found(query, read)
     versions = tuple(_describe_version(services, revision) for revision in read.record.history)

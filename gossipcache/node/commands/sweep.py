@@ -12,18 +12,18 @@ from __future__ import annotations
 
 import logging
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
+from typing import TypeVar
 
 import trio
 from msgspec.structs import replace
 
 from gossipcache.dht.records.proposer import make_quorum_lost_error
-from gossipcache.errors import Busy, Conflict, GossipcacheError, NotPermitted, TaskNotFound
+from gossipcache.errors import Busy, Conflict, GossipcacheError, NoSpace, NotPermitted, TaskNotFound
 from gossipcache.model.ids import NodeId, derive_task_id, format_task_name
 from gossipcache.model.results import GcResult
 from gossipcache.model.timeouts import LOOKUP_TIMEOUT_S
 from gossipcache.node.commands.delete import delete
-from gossipcache.node.content.eviction import collect_garbage
 from gossipcache.node.content.indexes import MAX_CONCURRENT_MEMBERS, list_dependencies
 from gossipcache.node.context import NodeContext
 from gossipcache.node.warnings import warn
@@ -32,6 +32,8 @@ from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.protocol.messages.records import ListedTask, TaskName
 from gossipcache.requests import DeleteRequest, TaskQuery
 from gossipcache.system.concurrency import map_concurrent
+
+R = TypeVar("R")
 
 _log = logging.getLogger(__name__)
 
@@ -68,7 +70,7 @@ async def sweep_and_collect_garbage(services: NodeContext, dry_run: bool = False
     digests: list[str] = []
     if sizes or services.record_server.has_index_members:
         digests = await _try_sweep(services, GC_SWEEP_TIMEOUT_S, dry_run=dry_run)
-    result = await collect_garbage(services, dry_run)
+    result = await services.evictor.collect_garbage(dry_run)
     removed, freed_bytes = dict.fromkeys(result.removed), result.freed_bytes
     for digest in digests:
         task_id = derive_task_id(digest, "")
@@ -79,10 +81,22 @@ async def sweep_and_collect_garbage(services: NodeContext, dry_run: bool = False
     return replace(result, removed=tuple(removed), freed_bytes=freed_bytes)
 
 
-async def sweep_for_space(services: NodeContext) -> None:
-    """Sweep for a write that would otherwise fail, if this node stores any members."""
-    if services.store.catalog.indexed_tasks:
-        await _try_sweep(services, WRITE_SWEEP_TIMEOUT_S)
+async def sweep_for_space(services: NodeContext) -> bool:
+    """Sweep for a write that has found no space, and return whether to try it again."""
+    if not services.store.catalog.indexed_tasks:
+        return False
+    await _try_sweep(services, WRITE_SWEEP_TIMEOUT_S)
+    return True
+
+
+async def retry_after_sweep(services: NodeContext, write: Callable[[], Awaitable[R]]) -> R:
+    """Run `write`. If the store is full, sweep and try once more."""
+    try:
+        return await write()
+    except NoSpace:
+        if not await sweep_for_space(services):
+            raise
+    return await write()
 
 
 async def _try_sweep(

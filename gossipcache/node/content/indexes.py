@@ -20,7 +20,6 @@ from gossipcache.errors import (
 )
 from gossipcache.model.ids import derive_task_id
 from gossipcache.model.timeouts import LOOKUP_TIMEOUT_S
-from gossipcache.node.content.fetch import fetch_blob, open_uncached, read_with_failover, resolve
 from gossipcache.node.content.inline_fetch import InlineContent
 from gossipcache.node.content.publish import Publication, publish
 from gossipcache.node.context import NodeContext
@@ -33,9 +32,7 @@ from gossipcache.protocol.index import (
     decode_index,
 )
 from gossipcache.protocol.manifest import SignedManifest, renew_manifest
-from gossipcache.protocol.messages.records import (
-    IfAbsentOrSame,
-)
+from gossipcache.protocol.messages.records import IfAbsentOrSame
 from gossipcache.requests import TaskQuery
 from gossipcache.system.concurrency import map_concurrent
 from gossipcache.transfer.store.integrity import verify_digest
@@ -63,7 +60,7 @@ async def read_document(services: NodeContext, query: TaskQuery, *, local: bool 
             return inline.data
         with services.store.protect(reference.blob_id):
             try:
-                await fetch_blob(services, reference, needs_sync=False)
+                await services.fetcher.fetch_blob(reference, needs_sync=False)
             except NoSpace:  # A sweep is needed most when the store is full.
                 return await _read_uncached(services, reference)
             return await services.env.workers.run(
@@ -71,7 +68,7 @@ async def read_document(services: NodeContext, query: TaskQuery, *, local: bool 
             )
 
     with trio.move_on_after(READ_TIMEOUT_S):
-        return await read_with_failover(services, query, read, local=local, timeout_s=None)
+        return await services.resolver.read_with_failover(query, read, local=local, timeout_s=None)
     raise TimedOut(f"cannot read the index {query.cid!r}: timed out after {READ_TIMEOUT_S:g} s")
 
 
@@ -80,7 +77,7 @@ async def _read_uncached(services: NodeContext, reference: Reference) -> bytes:
     run, staging = services.env.workers.run, services.store.stage()
     try:
         with closing(await run(partial(services.env.disk.open, staging.path, "create"))) as file:
-            async with open_uncached(services, reference, file) as download:
+            async with services.fetcher.open_uncached(reference, file) as download:
                 await download.wait_durable()
             if signed.manifest.is_content_addressed:
                 await run(partial(verify_digest, file, signed.manifest))
@@ -122,7 +119,7 @@ async def list_members(services: NodeContext, index: Index, *, local: bool = Fal
 async def _find_nested_index(services: NodeContext, digest: str, *, local: bool) -> Index | None:
     """Read an index, or return None if it is certain that there is no such index."""
     try:
-        reference, _ = await resolve(services, TaskQuery(digest), local=local)
+        reference, _ = await services.resolver.resolve(TaskQuery(digest), local=local)
     except TaskNotFound:
         return None
     try:
@@ -199,8 +196,8 @@ async def _take_over_member(services: NodeContext, signed: SignedManifest) -> No
 
     A client does not upload a member that exists, so we verify and sign the stored one.
     """
-    reference, _ = await resolve(services, select_blob(signed))
-    await fetch_blob(services, reference, needs_digest=True)
+    reference, _ = await services.resolver.resolve(select_blob(signed))
+    await services.fetcher.fetch_blob(reference, needs_digest=True)
     item = Publication(
         manifest=replace(signed.manifest, patches=()), content=signed, condition=IfAbsentOrSame()
     )
@@ -218,8 +215,8 @@ async def retain_members(services: NodeContext, reference: Reference) -> int:
         return 0
 
     async def fetch(digest: str) -> int:
-        member, inline = await resolve(services, TaskQuery(digest), fetch_inline=True)
-        download = await fetch_blob(services, member)
+        member, inline = await services.resolver.resolve(TaskQuery(digest), fetch_inline=True)
+        download = await services.fetcher.fetch_blob(member)
         return member.size if inline else sum(download.bytes_by_source.values())
 
     members = await _register_members(services, reference, local=False)
@@ -240,7 +237,7 @@ async def _register_members(
 ) -> list[str]:
     members = await list_current_members(services, reference.signed, local=local)
     task_ids = frozenset(derive_task_id(digest, "") for digest in members)
-    services.index_members[reference.task_id] = task_ids
+    services.evictor.index_members[reference.task_id] = task_ids
     return members
 
 

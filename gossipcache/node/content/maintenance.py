@@ -13,9 +13,7 @@ from operator import attrgetter
 import trio
 from msgspec.structs import replace
 
-from gossipcache.dht.records.reads import (
-    select_reachable,
-)
+from gossipcache.dht.records.reads import select_reachable
 from gossipcache.errors import GossipcacheError, IntegrityError, NodeUnreachable
 from gossipcache.model.ids import BlobId, TaskId
 from gossipcache.model.results import (
@@ -26,8 +24,6 @@ from gossipcache.model.results import (
     VerifyResult,
 )
 from gossipcache.model.timeouts import RECORD_TIMEOUT_S
-from gossipcache.node.content.eviction import collect_garbage
-from gossipcache.node.content.fetch import drop_corrupt_pieces, fetch_blob, get_local
 from gossipcache.node.content.indexes import retain_members
 from gossipcache.node.context import NodeContext
 from gossipcache.requests import TaskQuery
@@ -98,7 +94,7 @@ async def look_up(services: NodeContext, hex_ids: Sequence[str]) -> StoreLookup:
 
 async def pin(services: NodeContext, query: TaskQuery, pinned: bool) -> None:
     """Pin or unpin the local copy of a task. Raises `TaskNotFound`."""
-    current = get_local(services, query)
+    current = services.resolver.get_local(query)
     await services.reconciler.update(
         [current.task_id], lambda item: replace(item, is_pinned=pinned and item.is_current)
     )
@@ -108,7 +104,9 @@ async def pin(services: NodeContext, query: TaskQuery, pinned: bool) -> None:
 
 async def verify(services: NodeContext, query: TaskQuery | None) -> VerifyResult:
     """Hash one task or all of them, and download corrupt pieces again."""
-    references = services.list_unexpired() if query is None else [get_local(services, query)]
+    references = (
+        services.list_unexpired() if query is None else [services.resolver.get_local(query)]
+    )
     outcomes: dict[BlobId, tuple[int, ...] | GossipcacheError] = {}
     damaged: list[tuple[Reference, tuple[int, ...]]] = []
     unchecked: list[UncheckedTask] = []
@@ -142,7 +140,7 @@ def _get_names(reference: Reference) -> tuple[str, str, str]:
 
 async def _find_lost_pieces(services: NodeContext, blob_id: BlobId) -> tuple[int, ...]:
     """Verify a blob, and return its corrupt pieces, including those found earlier."""
-    corrupt = await drop_corrupt_pieces(services, blob_id)
+    corrupt = await services.fetcher.drop_corrupt_pieces(blob_id)
     blob = services.store.catalog.find_blob(blob_id)
     if blob is not None and blob.state == "partial" and blob.has_lost_pieces:
         return tuple(blob.have.missing())
@@ -151,7 +149,7 @@ async def _find_lost_pieces(services: NodeContext, blob_id: BlobId) -> tuple[int
 
 async def _repair(services: NodeContext, reference: Reference) -> GossipcacheError | None:
     """Download the missing pieces of a blob, and return the error if that fails."""
-    outcome = await result_or_error(partial(fetch_blob, services, reference))
+    outcome = await result_or_error(partial(services.fetcher.fetch_blob, reference))
     if not isinstance(outcome, GossipcacheError):
         return None
     fields = {"task": reference.task_id, "cause": outcome.message}
@@ -170,7 +168,7 @@ async def gc_loop(services: NodeContext) -> None:
         # Holders that ask to evict their copies at the same moment may all be refused.
         await trio.sleep(services.config.store.gc_interval_s * services.env.rng.uniform(0.8, 1.2))
         with log_errors(services.metrics, "garbage collection"):
-            await collect_garbage(services, is_exhaustive=False)
+            await services.evictor.collect_garbage(is_exhaustive=False)
         await run(store.flush)
         if trio.current_time() >= compacted_at + COMPACTION_INTERVAL_S:
             compacted_at = trio.current_time()
@@ -226,7 +224,7 @@ def _find_unverified_blobs(store: Store, before_s: float) -> list[Blob]:
 
 
 async def _scrub(services: NodeContext, blob: Blob) -> None:
-    corrupt = await result_or_error(partial(drop_corrupt_pieces, services, blob.blob_id))
+    corrupt = await result_or_error(partial(services.fetcher.drop_corrupt_pieces, blob.blob_id))
     names = [
         item for item in services.store.catalog.list_referrers(blob.blob_id) if item.is_current
     ]

@@ -12,15 +12,12 @@ import trio
 from msgspec.structs import replace
 
 from gossipcache.errors import GossipcacheError
-from gossipcache.node.content.patch_policy import is_patch_faster, poll_slowest_rate
+from gossipcache.node.content.patch_policy import is_patch_faster
 from gossipcache.node.content.publish import Publication
 from gossipcache.node.context import NodeContext
 from gossipcache.node.progress import ProgressTracker
 from gossipcache.protocol.manifest import Manifest, Patch, SignedManifest, limit_patches
-from gossipcache.protocol.messages.records import (
-    IfAbsent,
-    IfAbsentOrSame,
-)
+from gossipcache.protocol.messages.records import IfAbsent, IfAbsentOrSame
 from gossipcache.system.filesystem import DiskFile
 from gossipcache.transfer.store.files import Staging
 from gossipcache.transfer.store.store import NewBlob
@@ -86,7 +83,7 @@ async def _create_patch(
     files: ExitStack,
     tracker: ProgressTracker,
 ) -> NewBlob | None:
-    rate = await poll_slowest_rate(services, base)
+    rate = await services.patch_policy.poll_slowest_rate(base)
     if rate is None or not is_patch_faster(rate, manifest.size, 0):
         return None
     store, run = services.store, services.env.workers.run

@@ -9,25 +9,32 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable
 from contextlib import ExitStack
+from dataclasses import dataclass
 from functools import partial
 
 import trio
 
 from gossipcache.errors import GossipcacheError, NodeUnreachable
+from gossipcache.model.config import TransferConfig
 from gossipcache.model.ids import BlobId, NodeId
-from gossipcache.node.content.eviction import evict_for
+from gossipcache.node.content.evictor import Evictor
 from gossipcache.node.content.patch_policy import (
-    estimate_download_rate,
-    estimate_download_time,
+    PatchPolicy,
     is_patch_faster,
 )
-from gossipcache.node.context import NodeContext
+from gossipcache.node.members import Members
 from gossipcache.node.progress import ProgressTracker
 from gossipcache.protocol.manifest import SignedManifest
-from gossipcache.system.concurrency import map_concurrent
+from gossipcache.schedule.client import SchedulerClient
+from gossipcache.system.concurrency import BackgroundTasks, map_concurrent
+from gossipcache.system.env import Env
+from gossipcache.system.metrics import Metrics
+from gossipcache.transfer.download.manager import DownloadManager
 from gossipcache.transfer.download.progress import DownloadProgress, Stall
 from gossipcache.transfer.patch.route import PatchRoute, find_route
+from gossipcache.transfer.store.catalog import Catalog
 from gossipcache.transfer.store.rows import Reference
+from gossipcache.transfer.store.store import Store
 
 STALL_TIMEOUT_S = 10.0
 """How long to wait for nodes that claim to have a patch, but send nothing."""
@@ -40,98 +47,113 @@ _CONGESTION_CAUSES = ("busy", "silent", "unreachable")
 """A working parent shows these on a slow link, where a whole download would cost the most."""
 
 
-async def fetch_patches(
-    services: NodeContext,
-    reference: Reference,
-    protections: ExitStack,
-    on_progress: Callable[[DownloadProgress], None],
-    *,
-    fetch_all: bool,
-    may_evict: bool,
-    source: NodeId | None,
-    tracker: ProgressTracker | None,
-) -> Counter[NodeId]:
-    """Store the patches for `reference` if that saves time, and return the bytes from each node.
+@dataclass
+class PatchFetcher:
+    """Downloads patches, and gives up on them sooner than on other content."""
 
-    If they are complete, `protections` keeps them and their base.
-    """
-    received: dict[BlobId, Counter[NodeId]] = {}
-    if (route := _choose_route(services, reference, fetch_all=fetch_all)) is None:
-        return Counter()
-    store, whole_s = services.store, estimate_download_time(services, reference.signed)
-    stall_timeout_s = max(STALL_TIMEOUT_S, STALL_FRACTION * whole_s)
-    missing = [item for item in route.patches if not store.catalog.has_complete_blob(item.blob_id)]
+    env: Env
+    config: TransferConfig
+    metrics: Metrics
+    members: Members
+    announcer: SchedulerClient
+    store: Store
+    catalog: Catalog
+    downloads: DownloadManager
+    background: BackgroundTasks
+    evictor: Evictor
+    patch_policy: PatchPolicy
 
-    def record_progress(blob_id: BlobId, progress: DownloadProgress) -> None:
-        received[blob_id] = Counter(progress.bytes_by_source)
-        total = sum(received.values(), Counter[NodeId]())
-        on_progress(DownloadProgress(total.total(), 0, total))
+    async def fetch_patches(
+        self,
+        reference: Reference,
+        protections: ExitStack,
+        on_progress: Callable[[DownloadProgress], None],
+        *,
+        fetch_all: bool,
+        may_evict: bool,
+        source: NodeId | None,
+        tracker: ProgressTracker | None,
+    ) -> Counter[NodeId]:
+        """Store the patches for `reference` if that saves time, and return the bytes by source.
 
-    async def fetch(patch: SignedManifest) -> None:
-        async with services.downloads.join(
-            Reference.create(patch, "patch", reference.version),
-            on_progress=partial(record_progress, patch.blob_id),
-            source=source,
-            on_stall=partial(
-                services.background.start_soon, "a stall", _handle_stall, services, stall_timeout_s
-            ),
-        ) as download:
-            received[patch.blob_id] = Counter((await download.wait_written()).bytes_by_source)
+        If they are complete, `protections` keeps them and their base.
+        """
+        received: dict[BlobId, Counter[NodeId]] = {}
+        if (route := self._choose_route(reference, fetch_all=fetch_all)) is None:
+            return Counter()
+        store, whole_s = self.store, self.patch_policy.estimate_download_time(reference.signed)
+        stall_timeout_s = max(STALL_TIMEOUT_S, STALL_FRACTION * whole_s)
+        missing = [
+            item for item in route.patches if not self.catalog.has_complete_blob(item.blob_id)
+        ]
 
-    with ExitStack() as held:
-        for blob_id in (route.base, *(item.blob_id for item in route.patches)):
-            held.enter_context(store.protect(blob_id))
-        needed_bytes = patch_bytes = sum(item.manifest.size for item in missing)
-        needed_bytes += 0 if store.catalog.find_blob(reference.blob_id) else reference.size
-        if may_evict:
-            await evict_for(services, needed_bytes)
-        if not await services.env.workers.run(partial(store.quota.can_store, needed_bytes)):
-            return Counter()  # The new version fits only in place of its base.
-        try:
-            with (
-                trio.fail_after(STALL_TIMEOUT_S + whole_s),  # A trickle is not a stall.
-                (tracker or ProgressTracker()).enter_phase("patch", patch_bytes),
-            ):
-                await map_concurrent(missing, fetch, limit=len(route.patches))
-        except* (GossipcacheError, OSError, trio.TooSlowError):
-            services.metrics.patch_failures.labels("unavailable").inc()
-        else:
-            protections.enter_context(held.pop_all())
-    return sum(received.values(), Counter[NodeId]())
+        def record_progress(blob_id: BlobId, progress: DownloadProgress) -> None:
+            received[blob_id] = Counter(progress.bytes_by_source)
+            total = sum(received.values(), Counter[NodeId]())
+            on_progress(DownloadProgress(total.total(), 0, total))
 
+        async def fetch(patch: SignedManifest) -> None:
+            async with self.downloads.join(
+                Reference.create(patch, "patch", reference.version),
+                on_progress=partial(record_progress, patch.blob_id),
+                source=source,
+                on_stall=partial(
+                    self.background.start_soon, "a stall", self._handle_stall, stall_timeout_s
+                ),
+            ) as download:
+                received[patch.blob_id] = Counter((await download.wait_written()).bytes_by_source)
 
-def _choose_route(
-    services: NodeContext, reference: Reference, *, fetch_all: bool
-) -> PatchRoute | None:
-    signed, catalog = reference.signed, services.store.catalog
-    blob = catalog.find_blob(reference.blob_id)
-    # Readers of ranges keep coming back, and must not wait for a lost patch each time.
-    if services.downloads.is_running(reference.blob_id) or (blob and not fetch_all):
-        return None
-    if not services.config.transfer.patches or (route := find_route(catalog, signed)) is None:
-        return None
-    missing_bytes = reference.size - (blob.have.count * blob.info.piece_size if blob else 0)
-    patch_bytes = sum(item.manifest.size for item in route.patches)
-    if patch_bytes >= missing_bytes * (1 if fetch_all else MAX_FRACTION_FOR_RANGES):
-        return None
-    rate = estimate_download_rate(services, signed.publisher)
-    return route if is_patch_faster(rate, missing_bytes, patch_bytes, len(route.patches)) else None
+        with ExitStack() as held:
+            for blob_id in (route.base, *(item.blob_id for item in route.patches)):
+                held.enter_context(store.protect(blob_id))
+            needed_bytes = patch_bytes = sum(item.manifest.size for item in missing)
+            needed_bytes += 0 if self.catalog.find_blob(reference.blob_id) else reference.size
+            if may_evict:
+                await self.evictor.evict_for(needed_bytes)
+            if not await self.env.workers.run(partial(store.quota.can_store, needed_bytes)):
+                return Counter()  # The new version fits only in place of its base.
+            try:
+                with (
+                    trio.fail_after(STALL_TIMEOUT_S + whole_s),  # A trickle is not a stall.
+                    (tracker or ProgressTracker()).enter_phase("patch", patch_bytes),
+                ):
+                    await map_concurrent(missing, fetch, limit=len(route.patches))
+            except* (GossipcacheError, OSError, trio.TooSlowError):
+                self.metrics.patch_failures.labels("unavailable").inc()
+            else:
+                protections.enter_context(held.pop_all())
+        return sum(received.values(), Counter[NodeId]())
 
-
-async def _handle_stall(services: NodeContext, timeout_s: float, stall: Stall) -> None:
-    """Abandon a patch as soon as no working node has it."""
-    if stall.timed_out or stall.duration_s >= timeout_s or await _has_no_sender(services, stall):
-        stall.abort(NodeUnreachable("cannot download a patch: no node is sending it"))
-
-
-async def _has_no_sender(services: NodeContext, stall: Stall) -> bool:
-    patch = stall.signed
-    try:
-        holders = await services.announcer.find_holders(
-            patch.task_id, HOLDER_LOOKUP_TIMEOUT_S, patch.blob_id
+    def _choose_route(self, reference: Reference, *, fetch_all: bool) -> PatchRoute | None:
+        signed, catalog = reference.signed, self.catalog
+        blob = catalog.find_blob(reference.blob_id)
+        # Readers of ranges keep coming back, and must not wait for a lost patch each time.
+        if self.downloads.is_running(reference.blob_id) or (blob and not fetch_all):
+            return None
+        if not self.config.patches or (route := find_route(catalog, signed)) is None:
+            return None
+        missing_bytes = reference.size - (blob.have.count * blob.info.piece_size if blob else 0)
+        patch_bytes = sum(item.manifest.size for item in route.patches)
+        if patch_bytes >= missing_bytes * (1 if fetch_all else MAX_FRACTION_FOR_RANGES):
+            return None
+        rate = self.patch_policy.estimate_download_rate(signed.publisher)
+        return (
+            route if is_patch_faster(rate, missing_bytes, patch_bytes, len(route.patches)) else None
         )
-    except GossipcacheError:
-        return False  # A congested link delays the lookup too.
-    failed = (fault.parent for fault in stall.faults if fault.cause not in _CONGESTION_CAUSES)
-    senders = {item.node_id for item in holders.online} - {services.node_id, *failed}
-    return not (holders.has_all_pieces and senders)
+
+    async def _handle_stall(self, timeout_s: float, stall: Stall) -> None:
+        """Abandon a patch as soon as no working node has it."""
+        if stall.timed_out or stall.duration_s >= timeout_s or await self._has_no_sender(stall):
+            stall.abort(NodeUnreachable("cannot download a patch: no node is sending it"))
+
+    async def _has_no_sender(self, stall: Stall) -> bool:
+        patch = stall.signed
+        try:
+            holders = await self.announcer.find_holders(
+                patch.task_id, HOLDER_LOOKUP_TIMEOUT_S, patch.blob_id
+            )
+        except GossipcacheError:
+            return False  # A congested link delays the lookup too.
+        failed = (fault.parent for fault in stall.faults if fault.cause not in _CONGESTION_CAUSES)
+        senders = {item.node_id for item in holders.online} - {self.members.node_id, *failed}
+        return not (holders.has_all_pieces and senders)

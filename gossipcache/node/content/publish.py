@@ -42,13 +42,8 @@ from gossipcache.model.ids import BlobId, NodeId, TaskId, format_task_name
 from gossipcache.model.results import ImportResult
 from gossipcache.model.timeouts import RPC_RETRY_INTERVAL_S, RPC_TIMEOUT_S
 from gossipcache.model.warnings import PROVISIONAL_WRITE_WARNING, STALE_READ_WARNING
-from gossipcache.node.content.eviction import evict_for
 from gossipcache.node.content.reconciler import PENDING_TTL_S
-from gossipcache.node.content.replicator import (
-    CopyGoal,
-    CopyProgressCallback,
-    track_copies,
-)
+from gossipcache.node.content.replicator import CopyGoal, CopyProgressCallback, track_copies
 from gossipcache.node.context import NodeContext
 from gossipcache.node.progress import ProgressTracker
 from gossipcache.protocol.manifest import (
@@ -434,7 +429,7 @@ class _PublishBatch:
             new.info.blob_id: new.info.size for new in blobs if isinstance(new.content, bytes)
         }
         needed_bytes = sum(size for key, size in unwritten.items() if not catalog.find_blob(key))
-        await evict_for(services, needed_bytes, is_wanted=bool(needed_bytes))
+        await services.evictor.evict_for(needed_bytes, is_wanted=bool(needed_bytes))
         for blob_id in (item.goal.signed.blob_id for item in items):
             if blob_id in catalog.incomplete_blobs or catalog.is_borrowed(blob_id):
                 self._changed_blobs[blob_id] = None

@@ -9,6 +9,7 @@ from collections import deque
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 
 import trio
 from msgspec.structs import replace
@@ -29,8 +30,7 @@ from gossipcache.errors import (
 from gossipcache.model.ids import NodeId, TaskId
 from gossipcache.model.timeouts import BULK_RPC_TIMEOUT_S, RECORD_TIMEOUT_S, RPC_TIMEOUT_S
 from gossipcache.net.interface import Peer
-from gossipcache.node.content.eviction import evict_for, has_space_for
-from gossipcache.node.content.fetch import fetch_blob, store_references
+from gossipcache.node.commands.sweep import retry_after_sweep
 from gossipcache.node.content.inline_fetch import is_inline_size
 from gossipcache.node.content.reconciler import create_reference
 from gossipcache.node.content.replicator import LINKED_COPY_CAUSE, POLL_INTERVAL_S
@@ -254,7 +254,7 @@ class ReplicationQueue:
         return is_trusted(job.requester) and is_trusted(job.reference.signed.publisher)
 
     async def _check_free_space(self, size_bytes: int) -> None:
-        if not await has_space_for(self._services, size_bytes):
+        if not await self._services.evictor.has_space_for(size_bytes):
             raise NoSpace("the cache is full, and nothing is evicted for an untrusted member")
 
     async def _add_references(self, jobs: Sequence[_Job]) -> None:
@@ -273,7 +273,7 @@ class ReplicationQueue:
             if has_flags or not catalog.is_referenced(job.reference.blob_id, job.reference.task_id):
                 new.append(job)
         if new:
-            errors = await store_references(self._services, [job.reference for job in new])
+            errors = await self._services.fetcher.store_references([job.reference for job in new])
             for position, error in errors.items():
                 _finish(new[position], error)
         for job in jobs:
@@ -326,9 +326,11 @@ class ReplicationQueue:
         if fetched := [job for job in jobs if job.reference.blob_id in contents]:
             if may_evict:
                 is_wanted = all(job.mode != "push" for job in jobs)
-                await evict_for(services, total_bytes, is_wanted=is_wanted)
+                await services.evictor.evict_for(total_bytes, is_wanted=is_wanted)
             blobs = [content.blob for content in contents.values()]
-            errors = await store_references(services, [job.reference for job in fetched], blobs)
+            errors = await services.fetcher.store_references(
+                [job.reference for job in fetched], blobs
+            )
             for position, job in enumerate(fetched):
                 if position not in errors:
                     self._finish_job(job, None)
@@ -341,15 +343,20 @@ class ReplicationQueue:
                 if not may_evict and services.store.catalog.find_blob(reference.blob_id) is None:
                     await self._check_free_space(reference.size)
                 source = job.requester if reference.is_pending else None
+                is_wanted = job.mode != "push"
+                fetch = partial(
+                    services.fetcher.fetch_blob,
+                    reference,
+                    tracker=job.tracker,
+                    may_evict=may_evict,
+                    is_wanted=is_wanted,
+                    source=source,
+                )
                 with services.stalls.forbid_relay(reference.blob_id):
-                    await fetch_blob(
-                        services,
-                        reference,
-                        tracker=job.tracker,
-                        may_evict=may_evict,
-                        is_wanted=job.mode != "push",
-                        source=source,
-                    )
+                    if may_evict and is_wanted:
+                        await retry_after_sweep(services, fetch)
+                    else:
+                        await fetch()
                 if job.disproves is not None:
                     await services.records.replay(
                         reference.signed, RECORD_TIMEOUT_S, disproves=job.disproves

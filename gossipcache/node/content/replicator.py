@@ -4,7 +4,7 @@ Several copies are meant to survive the loss of a machine. So each must be on an
 machine, and a file from `import --link`, which its user may overwrite, does not count.
 
 The receiving side is `replication_queue`. No node evicts a copy unless the wanted number remains
-(`eviction`), so any further copies are just cache.
+(`evictor`), so any further copies are just cache.
 """
 
 from __future__ import annotations

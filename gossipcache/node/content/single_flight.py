@@ -36,7 +36,6 @@ from gossipcache.model.results import ImportResult
 from gossipcache.model.timeouts import LOOKUP_TIMEOUT_S
 from gossipcache.node.commands.delete import delete_manifest
 from gossipcache.node.commands.import_ import import_bytes
-from gossipcache.node.content.fetch import read_manifest
 from gossipcache.node.context import Flight, NodeContext
 from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.requests import DeleteRequest, ImportRequest, Metadata, TaskQuery
@@ -221,8 +220,8 @@ class _ClaimChain:
         with suppress(GossipcacheError):
             while True:
                 with suppress(Busy, NodeUnreachable, NotReady, TimedOut):
-                    claim = await read_manifest(
-                        services, replace(name, consistent=True), LOOKUP_TIMEOUT_S
+                    claim = await services.resolver.read_manifest(
+                        replace(name, consistent=True), LOOKUP_TIMEOUT_S
                     )
                     if claim.manifest.metadata == metadata:
                         await delete_manifest(services, claim, DeleteRequest(name))

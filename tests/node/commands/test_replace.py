@@ -17,7 +17,7 @@ from gossipcache.dht.records.reads import (
 from gossipcache.errors import Conflict
 from gossipcache.model.config import TransferConfig
 from gossipcache.model.ids import derive_task_id
-from gossipcache.node.content.fetch import resolve
+from gossipcache.node.content.resolver import Resolver
 from gossipcache.requests import ImportRequest
 from sim.cluster.client import SimNode
 from sim.cluster.cluster import PIECE_BYTES, SimCluster
@@ -243,6 +243,8 @@ def test_exactly_one_concurrent_create_succeeds() -> None:
 
 def test_reader_gets_old_version_when_replaced_before_first_piece() -> None:
     async def test(world: SimCluster) -> None:
+        resolve = Resolver.resolve
+
         async def resolve_then_replace(*args: Any, **options: Any) -> Any:
             found = await resolve(*args, **options)
             await import_latest(world, "n1", make_content(1))
@@ -253,7 +255,7 @@ def test_reader_gets_old_version_when_replaced_before_first_piece() -> None:
                 return await reader.read(0, reader.size)
 
         await import_latest(world, "n0", make_content(0))
-        with patch("gossipcache.node.content.fetch.resolve", resolve_then_replace):
+        with patch.object(Resolver, "resolve", resolve_then_replace):
             assert await world.run_on_node("n2", read_all) == make_content(0)
 
     run_in_cluster(test)

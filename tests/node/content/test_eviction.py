@@ -12,7 +12,6 @@ from gossipcache.errors import NoSpace
 from gossipcache.model.config import StoreConfig
 from gossipcache.model.results import BatchItemResult, ImportResult
 from gossipcache.node.commands.export import NOT_CACHED_WARNING
-from gossipcache.node.content import eviction
 from sim.cluster.client import SimNode
 from sim.storage.inodes import Defect
 from tests.node.content.helpers import (
@@ -214,7 +213,7 @@ def test_eviction_finds_expired_task_without_inspecting_others() -> None:
         catalog = world.node("n0").services.store.catalog
         others = {get_current(world, "n0", cid).task_id for cid in "abc"}
         with patch.object(catalog, "get_references", wraps=catalog.get_references) as lookup:
-            await world.run_on_node("n0", lambda node: eviction.evict_for(node.services, SIZE))
+            await world.run_on_node("n0", lambda node: node.services.evictor.evict_for(SIZE))
         assert others.isdisjoint(call.args[0] for call in lookup.call_args_list)
         assert list_states(world, "n0") == []
 

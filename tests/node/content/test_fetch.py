@@ -16,7 +16,6 @@ from gossipcache.model.path_filter import PathFilter
 from gossipcache.model.results import BatchItemResult, ExportResult
 from gossipcache.net.interface import Peer
 from gossipcache.node.commands import export_selection
-from gossipcache.node.content.fetch import fetch_blob
 from gossipcache.node.node import Node
 from gossipcache.node.progress import ProgressTracker
 from gossipcache.protocol.messages.transfer import (
@@ -506,7 +505,7 @@ def test_fetch_fails_fast_when_replaced_content_has_no_holder() -> None:
         )
         started = trio.current_time()
         with pytest.raises(NodeUnreachable):
-            await world.run_on_node("n1", lambda node: fetch_blob(node.services, old))
+            await world.run_on_node("n1", lambda node: node.services.fetcher.fetch_blob(old))
         assert trio.current_time() - started < 3.0
 
     run_in_cluster(test)

@@ -10,7 +10,6 @@ import pytest
 import trio
 
 from gossipcache.errors import IntegrityError, NodeUnreachable
-from gossipcache.node.content.fetch import fetch_blob, store_references
 from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.protocol.messages.records import (
     RecordChange,
@@ -74,7 +73,7 @@ async def store_on_attacker(
     blob = NewBlob(manifest.blob, build_digest_tree(content, manifest.leaf_size), content)
     await cluster.world.run_on_node(
         attacker.name,
-        lambda node: store_references(node.services, [make_reference(forged)], [blob]),
+        lambda node: node.services.fetcher.store_references([make_reference(forged)], [blob]),
     )
     await trio.sleep(1)
 
@@ -181,7 +180,7 @@ def test_copy_does_not_replace_genuine_content_when_source_only_claims_its_diges
         await write_record(cluster, attacker, forged)
         await store_on_attacker(cluster, attacker, forged, OTHER_CONTENT)
         await world.run_on_node(
-            "n0", lambda node: fetch_blob(node.services, make_reference(forged))
+            "n0", lambda node: node.services.fetcher.fetch_blob(make_reference(forged))
         )
         copy = CopyRequest(TaskQuery("attacker/bait"), CID, replace=True)
         with pytest.raises(IntegrityError):

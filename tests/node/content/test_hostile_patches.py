@@ -16,12 +16,10 @@ from gossipcache.errors import TaskNotFound
 from gossipcache.model.ids import BlobId, derive_task_id
 from gossipcache.net.interface import Peer
 from gossipcache.node.commands import import_
-from gossipcache.node.content import patch_policy
-from gossipcache.node.content.fetch import store_references
 from gossipcache.node.content.patch_fetch import STALL_TIMEOUT_S
+from gossipcache.node.content.patch_policy import PatchPolicy
 from gossipcache.node.content.publish import Publication
 from gossipcache.node.content.reconciler import PENDING_TTL_S
-from gossipcache.node.context import NodeContext
 from gossipcache.protocol.blob import PATCH_LEAVES_PER_LEAF
 from gossipcache.protocol.manifest import MAX_PATCHES, Patch, sign_manifest
 from gossipcache.protocol.messages.replication import ReplicateRequest, ReplicateResponse
@@ -96,7 +94,7 @@ async def publish(
     references = [Reference.create(view, "patch", 0) for view in views if not is_withheld]
     blobs = [make_blob(patch) for _, patch in patches]
     await world.run_on_node(
-        ATTACKER, lambda node: store_references(node.services, references, blobs)
+        ATTACKER, lambda node: node.services.fetcher.store_references(references, blobs)
     )
     await trio.sleep(1)
 
@@ -258,7 +256,7 @@ def test_patch_is_charged_and_removed_when_peer_never_publishes_its_version() ->
 
         async def attack(_node: object) -> None:
             peer.reconciler.hold(signed, peer.node_id, PENDING_TTL_S)
-            await store_references(peer, [reference], [make_blob(garbage)])
+            await peer.fetcher.store_references([reference], [make_blob(garbage)])
             victim = world.node(VICTIM).services.node_id
             await peer.transport.request(victim, request, ReplicateResponse, 30)
 
@@ -328,12 +326,13 @@ def test_import_succeeds_when_base_is_hostile(fields: dict[str, object]) -> None
 @pytest.mark.parametrize("rate", [None, 0, 1, 2**63 - 1, math.inf])
 def test_import_creates_patch_when_one_holder_lies_about_rate(rate: float | None) -> None:
     """An infinite rate stands for a holder that never responds."""
+    handle_honestly = PatchPolicy._handle_request
 
     async def handle(
-        services: NodeContext, peer: Peer, request: DownloadRateRequest
+        policy: PatchPolicy, peer: Peer, request: DownloadRateRequest
     ) -> DownloadRateResponse:
-        if services.config.name != ATTACKER:
-            return await patch_policy.handle_download_rate_request(services, peer, request)
+        if policy.membership.me.name != ATTACKER:
+            return await handle_honestly(policy, peer, request)
         if isinstance(rate, float):
             await trio.sleep_forever()
         return DownloadRateResponse(bytes_per_s=None if rate is None else int(rate))
@@ -345,5 +344,5 @@ def test_import_creates_patch_when_one_holder_lies_about_rate(rate: float | None
         assert trio.current_time() - started < 1
         assert (await world.export(VICTIM, "model")).network_bytes < 0.02 * SIZE
 
-    with mock.patch("gossipcache.node.wiring.handle_download_rate_request", handle):
+    with mock.patch.object(PatchPolicy, "_handle_request", handle):
         run_with_base(test)

@@ -21,21 +21,29 @@ from __future__ import annotations
 import math
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import ExitStack, suppress
+from dataclasses import dataclass
 from enum import IntEnum, auto
 from functools import partial
 from typing import NamedTuple, TypeVar
 
 import trio
 
+from gossipcache.dht.records.client import RecordClient
 from gossipcache.dht.records.reads import select_reachable
 from gossipcache.errors import NoSpace, TimedOut
+from gossipcache.model.config import StoreConfig
 from gossipcache.model.ids import BlobId, TaskId
 from gossipcache.model.results import GcResult
 from gossipcache.model.timeouts import RPC_TIMEOUT_S
-from gossipcache.node.context import NodeContext
+from gossipcache.node.content.confirmations import CopyConfirmer
+from gossipcache.node.content.reconciler import Reconciler
 from gossipcache.protocol.manifest import Manifest
+from gossipcache.schedule.client import SchedulerClient
+from gossipcache.system.env import Env
 from gossipcache.transfer.merkle import DigestTree
+from gossipcache.transfer.store.catalog import Catalog
 from gossipcache.transfer.store.rows import Blob, Reference, RemovalReason
+from gossipcache.transfer.store.store import Store
 
 SAMPLE_SIZE = 256
 BATCH_SIZE = 128
@@ -62,93 +70,103 @@ class _Removal(NamedTuple):
     """How many other machines must confirm a copy."""
 
 
-async def evict_for(services: NodeContext, size_bytes: int, *, is_wanted: bool = False) -> None:
-    """Try to make `size_bytes` more fit within the quota and leave `min_free` on the disk.
+@dataclass
+class Evictor:
+    """Frees space for new content, and collects garbage."""
 
-    Nothing is evicted for content that could never fit. The caller must still handle `NoSpace`.
-    `is_wanted` means that the space is for an import or a wanted copy rather than for caching.
-    """
-    store = services.store
-    if size_bytes > store.quota.limit_bytes:
-        return
-    eviction = _Eviction(services, size_bytes)
-    await eviction.measure_disk()
-    if not eviction.wanted_bytes or size_bytes > store.catalog.used_bytes + eviction.free_bytes:
-        return
-    if not eviction.required_bytes and trio.current_time() < services.eviction_retry_at:
-        return
-    async with services.eviction_lock:  # Concurrent runs would pick the same blobs.
-        await eviction.run(_Class.LAST_CACHE if is_wanted else _Class.CACHE)
-    if is_wanted and eviction.required_bytes:
-        await services.sweep_for_space()
-    if not eviction.removed:
-        # A disk can stay below `min_free` indefinitely, and each attempt costs requests.
-        services.eviction_retry_at = trio.current_time() + services.config.store.gc_interval_s
+    env: Env
+    config: StoreConfig
+    records: RecordClient
+    announcer: SchedulerClient
+    store: Store
+    catalog: Catalog
+    reconciler: Reconciler
+    confirmer: CopyConfirmer
 
+    def __post_init__(self) -> None:
+        self._lock = trio.Lock()
+        self._retry_at = -math.inf
+        """The Trio time until which commands do not evict merely to maintain `min_free`."""
+        self.index_members: dict[TaskId, frozenset[TaskId]] = {}
+        """The members of each index that has been pinned or followed, which must stay."""
 
-async def evict_for_directory(
-    services: NodeContext, manifest: Manifest, tree: DigestTree, *, is_wanted: bool
-) -> None:
-    """Call `evict_for` for the part of a download that it cannot share with stored segments."""
-    measure, run = (
-        partial(services.store.measure_download, manifest, tree),
-        services.env.workers.run,
-    )
-    with ExitStack() as protections:
-        size_bytes = await run(partial(measure, protections))
-        # The old version would be evicted first, although it may save most of the download.
-        if size_bytes <= manifest.size // 2:
-            await evict_for(services, size_bytes)
-    requested_bytes = 0
-    while size_bytes > requested_bytes:  # We need more if a shared segment has been evicted.
-        await evict_for(services, requested_bytes := size_bytes, is_wanted=is_wanted)
+    async def evict_for(self, size_bytes: int, *, is_wanted: bool = False) -> None:
+        """Try to make `size_bytes` more fit within the quota and leave `min_free` on the disk.
+
+        Nothing is evicted for content that could never fit. The caller must still handle `NoSpace`.
+        `is_wanted` means that the space is for an import or a wanted copy rather than for caching.
+        """
+        store = self.store
+        if size_bytes > store.quota.limit_bytes:
+            return
+        eviction = _Eviction(self, size_bytes)
+        await eviction.measure_disk()
+        if not eviction.wanted_bytes or size_bytes > self.catalog.used_bytes + eviction.free_bytes:
+            return
+        if not eviction.required_bytes and trio.current_time() < self._retry_at:
+            return
+        async with self._lock:  # Concurrent runs would pick the same blobs.
+            await eviction.run(_Class.LAST_CACHE if is_wanted else _Class.CACHE)
+        if not eviction.removed:
+            # A disk can stay below `min_free` indefinitely, and each attempt costs requests.
+            self._retry_at = trio.current_time() + self.config.gc_interval_s
+
+    async def evict_for_directory(
+        self, manifest: Manifest, tree: DigestTree, *, is_wanted: bool
+    ) -> None:
+        """Call `evict_for` for the part of a download that it cannot share with stored segments."""
+        measure, run = (partial(self.store.measure_download, manifest, tree), self.env.workers.run)
         with ExitStack() as protections:
             size_bytes = await run(partial(measure, protections))
+            # The old version would be evicted first, although it may save most of the download.
+            if size_bytes <= manifest.size // 2:
+                await self.evict_for(size_bytes)
+        requested_bytes = 0
+        while size_bytes > requested_bytes:  # We need more if a shared segment has been evicted.
+            await self.evict_for(requested_bytes := size_bytes, is_wanted=is_wanted)
+            with ExitStack() as protections:
+                size_bytes = await run(partial(measure, protections))
 
+    async def has_space_for(self, size_bytes: int) -> bool:
+        """Return whether `size_bytes` more can be stored without evicting anything."""
+        eviction = _Eviction(self, size_bytes)
+        await eviction.measure_disk()
+        return not eviction.wanted_bytes
 
-async def has_space_for(services: NodeContext, size_bytes: int) -> bool:
-    """Return whether `size_bytes` more can be stored without evicting anything."""
-    eviction = _Eviction(services, size_bytes)
-    await eviction.measure_disk()
-    return not eviction.wanted_bytes
-
-
-async def retry_after_eviction(services: NodeContext, work: Callable[[], Awaitable[R]]) -> R:
-    """Run a step of an import. If the store is full, evict and try once more."""
-    try:
+    async def retry_after_eviction(self, work: Callable[[], Awaitable[R]]) -> R:
+        """Run a step of an import. If the store is full, evict and try once more."""
+        try:
+            return await work()
+        except NoSpace as error:
+            if not (required_bytes := error.required_bytes):
+                raise
+        await self.evict_for(required_bytes, is_wanted=True)
         return await work()
-    except NoSpace as error:
-        if not (required_bytes := error.required_bytes):
-            raise
-    await evict_for(services, required_bytes, is_wanted=True)
-    return await work()
 
+    async def collect_garbage(
+        self, dry_run: bool = False, *, is_exhaustive: bool = True
+    ) -> GcResult:
+        """Evict what has expired, is idle, or exceeds the quota or `min_free`.
 
-async def collect_garbage(
-    services: NodeContext, dry_run: bool = False, *, is_exhaustive: bool = True
-) -> GcResult:
-    """Evict what has expired, is idle, or exceeds the quota or `min_free`.
+        If `is_exhaustive`, every blob is considered rather than a sample.
+        """
+        catalog = self.catalog
+        if catalog.has_expiring_tasks or catalog.superseded_tasks or self.config.idle_ttl_s:
+            with suppress(TimedOut):
+                await self.records.sync_clock(RPC_TIMEOUT_S)
+        eviction = _Eviction(self, 0, dry_run=dry_run, is_exhaustive=is_exhaustive)
+        async with self._lock:
+            await eviction.run(_Class.SPARE, self.config.idle_ttl_s)
+        removed = tuple(task_id.hex() for task_id in eviction.removed)
+        return GcResult(removed, eviction.freed_bytes, len(eviction.refused), dry_run)
 
-    If `is_exhaustive`, every blob is considered rather than a sample.
-    """
-    catalog = services.store.catalog
-    if catalog.has_expiring_tasks or catalog.superseded_tasks or services.config.store.idle_ttl_s:
-        with suppress(TimedOut):
-            await services.records.sync_clock(RPC_TIMEOUT_S)
-    eviction = _Eviction(services, 0, dry_run=dry_run, is_exhaustive=is_exhaustive)
-    async with services.eviction_lock:
-        await eviction.run(_Class.SPARE, services.config.store.idle_ttl_s)
-    removed = tuple(task_id.hex() for task_id in eviction.removed)
-    return GcResult(removed, eviction.freed_bytes, len(eviction.refused), dry_run)
-
-
-def _list_retained_members(services: NodeContext) -> list[frozenset[TaskId]]:
-    """Return the members of each index that is still pinned or followed, and forget the others."""
-    for task_id in list(services.index_members):
-        references = services.store.catalog.get_references(task_id)
-        if not any(item.is_pinned or services.reconciler.is_followed(item) for item in references):
-            del services.index_members[task_id]
-    return list(services.index_members.values())
+    def list_retained_members(self) -> list[frozenset[TaskId]]:
+        """Return the members of each index that is still pinned or followed, and drop the rest."""
+        for task_id in list(self.index_members):
+            references = self.catalog.get_references(task_id)
+            if not any(item.is_pinned or self.reconciler.is_followed(item) for item in references):
+                del self.index_members[task_id]
+        return list(self.index_members.values())
 
 
 class _Eviction:
@@ -156,21 +174,21 @@ class _Eviction:
 
     def __init__(
         self,
-        services: NodeContext,
+        evictor: Evictor,
         size_bytes: int,
         *,
         dry_run: bool = False,
         is_exhaustive: bool = False,
     ) -> None:
-        self._services = services
-        self._store = services.store
-        self._catalog = services.store.catalog
+        self._evictor = evictor
+        self._store = evictor.store
+        self._catalog = evictor.catalog
         self._size_bytes = size_bytes
         self._dry_run = dry_run
         self._is_exhaustive = is_exhaustive
         self._min_free_bytes = self.free_bytes = self.freed_bytes = 0
         self._evicted: set[BlobId] = set()
-        self._retained = _list_retained_members(services)
+        self._retained = evictor.list_retained_members()
         self.removed: dict[TaskId, None] = {}
         self.refused: set[BlobId] = set()
         """The blobs that stay because too few other copies exist."""
@@ -184,7 +202,7 @@ class _Eviction:
                 self._store.quota.measure_min_free_bytes(),
             )
 
-        free_bytes, self._min_free_bytes = await self._services.env.workers.run(measure)
+        free_bytes, self._min_free_bytes = await self._evictor.env.workers.run(measure)
         # After an eviction, trust our own count too: copy-on-write file systems free blocks late.
         self.free_bytes = max(free_bytes, self.free_bytes if self._evicted else 0)
 
@@ -205,7 +223,7 @@ class _Eviction:
         if not self._size_bytes:
             await self._remove_idle_superseded()
         await self.measure_disk()
-        now_s = self._services.records.clock.confirmed_time()
+        now_s = self._evictor.records.clock.confirmed_time()
         idle_before_s = -math.inf if idle_ttl_s is None else now_s - idle_ttl_s
         for eviction_class in (item for item in _Class if item <= last_class):
             await self._evict_class(eviction_class, idle_before_s)
@@ -225,7 +243,7 @@ class _Eviction:
 
     async def _remove_expired(self) -> None:
         """Remove expired references. If the space is for some content, stop once that fits."""
-        now_s = self._services.records.clock.confirmed_time()
+        now_s = self._evictor.records.clock.confirmed_time()
         task_ids = self._catalog.list_expiring_tasks(now_s)
         for start in range(0, len(task_ids), BATCH_SIZE):
             batch = task_ids[start : start + BATCH_SIZE]
@@ -235,7 +253,7 @@ class _Eviction:
 
     async def _remove_idle_superseded(self) -> None:
         def is_due(item: Reference) -> bool:
-            return item.state == "superseded" and self._services.reconciler.is_idle(item)
+            return item.state == "superseded" and self._evictor.reconciler.is_idle(item)
 
         while True:
             count_before = len(self.removed)
@@ -255,7 +273,7 @@ class _Eviction:
         blobs = {item.blob_id: catalog.find_blob(item.blob_id) for item in due}
         if due and not self._dry_run:
             names = list({item.task_id: None for item in due})
-            reads = await self._services.reconciler.apply_and_replay(names, RPC_TIMEOUT_S)
+            reads = await self._evictor.reconciler.apply_and_replay(names, RPC_TIMEOUT_S)
             if not select_reachable(reads):
                 return False
         for item in due:
@@ -294,19 +312,19 @@ class _Eviction:
         return [item.blob_id for task_id in task_ids for item in catalog.get_references(task_id)]
 
     async def _sample_spare(self) -> list[TaskId]:
-        task_ids = await self._services.announcer.sample_spare(RPC_TIMEOUT_S)
+        task_ids = await self._evictor.announcer.sample_spare(RPC_TIMEOUT_S)
         # The schedulers name an original only if its record has changed, so it may be obsolete.
         references = filter(None, map(self._catalog.find_current, task_ids))
         originals = [item.task_id for item in references if item.is_original]
         if originals:
-            await self._services.reconciler.apply_and_replay(originals, RPC_TIMEOUT_S)
+            await self._evictor.reconciler.apply_and_replay(originals, RPC_TIMEOUT_S)
         return task_ids
 
     def _draw(self, keys: Iterable[K]) -> list[K]:
         items = list(keys)
         if self._is_exhaustive or len(items) <= SAMPLE_SIZE:
             return items
-        return self._services.env.rng.sample(items, SAMPLE_SIZE)
+        return self._evictor.env.rng.sample(items, SAMPLE_SIZE)
 
     async def _evict_oldest(
         self, candidates: Sequence[BlobId], eviction_class: _Class, idle_before_s: float
@@ -336,12 +354,10 @@ class _Eviction:
         return len(self._evicted) > count_before
 
     async def _evict_batch(self, blobs: Sequence[Blob], eviction_class: _Class) -> None:
-        services, catalog = self._services, self._catalog
+        evictor, catalog = self._evictor, self._catalog
         names = [item.task_id for blob in blobs for item in catalog.list_referrers(blob.blob_id)]
         # We may have missed a rollback, a renewal or a deletion.
-        reads = await services.reconciler.apply_and_replay(
-            list(dict.fromkeys(names)), RPC_TIMEOUT_S
-        )
+        reads = await evictor.reconciler.apply_and_replay(list(dict.fromkeys(names)), RPC_TIMEOUT_S)
         reached = select_reachable(reads)
         plans: dict[BlobId, dict[Reference, _Removal]] = {}
         for seen in blobs:
@@ -366,7 +382,7 @@ class _Eviction:
             for plan in plans.values()
             for item, removal in plan.items()
         }
-        self.refused.update(await services.confirmer.drop_when_confirmed(required_counts, drop))
+        self.refused.update(await evictor.confirmer.drop_when_confirmed(required_counts, drop))
         if not self._dry_run:
             await self.measure_disk()
 
@@ -377,9 +393,9 @@ class _Eviction:
             for blob_id, plan in plans.items()
         }
         with trio.CancelScope(shield=True):  # Every removal must be announced.
-            evicted = await self._services.env.workers.run(partial(self._store.evict, removals))
+            evicted = await self._evictor.env.workers.run(partial(self._store.evict, removals))
             task_ids = [item.task_id for blob_id in evicted for item in plans[blob_id]]
-            self._services.reconciler.announce(task_ids)
+            self._evictor.reconciler.announce(task_ids)
         return evicted
 
     def _plan_removals(
@@ -416,6 +432,6 @@ class _Eviction:
             reference.is_original
             or reference.is_pinned
             or reference.is_pending
-            or self._services.reconciler.is_followed(reference)
+            or self._evictor.reconciler.is_followed(reference)
             or any(reference.task_id in members for members in self._retained)
         )

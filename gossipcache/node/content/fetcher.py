@@ -1,0 +1,236 @@
+"""The second half of the read path: get a blob onto this node, and verify it.
+
+A read involves only the blob, which it protects from removal, so replacing the name cannot affect
+it. `resolver` is the first half.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import AsyncIterator, Iterable, Sequence
+from contextlib import AbstractAsyncContextManager, ExitStack, asynccontextmanager, suppress
+from dataclasses import dataclass
+from functools import partial
+
+import trio
+
+from gossipcache.dht.records.client import RecordClient
+from gossipcache.errors import GossipcacheError, IntegrityError, NoSpace, TaskNotFound
+from gossipcache.model.ids import BlobId, NodeId
+from gossipcache.node.content.evictor import Evictor
+from gossipcache.node.content.patch_fetch import PatchFetcher
+from gossipcache.node.content.reconciler import Reconciler
+from gossipcache.node.content.stalls import StallHandler
+from gossipcache.node.members import Members
+from gossipcache.node.progress import ProgressTracker
+from gossipcache.protocol.manifest import SignedManifest
+from gossipcache.requests import TaskQuery
+from gossipcache.system.env import Env
+from gossipcache.system.filesystem import DiskFile
+from gossipcache.transfer.download.manager import DownloadHandle, DownloadManager
+from gossipcache.transfer.download.progress import (
+    DownloadProgress,
+    DownloadResult,
+    abort_on_timeout,
+)
+from gossipcache.transfer.store.catalog import Catalog
+from gossipcache.transfer.store.integrity import make_corruption_error
+from gossipcache.transfer.store.rows import Reference
+from gossipcache.transfer.store.store import NewBlob, Store
+
+
+@dataclass
+class Fetcher:
+    """Gets blobs into the store, evicting others and using patches where that helps."""
+
+    env: Env
+    members: Members
+    records: RecordClient
+    store: Store
+    catalog: Catalog
+    downloads: DownloadManager
+    reconciler: Reconciler
+    stalls: StallHandler
+    evictor: Evictor
+    patch_fetcher: PatchFetcher
+
+    async def store_references(
+        self, references: Sequence[Reference], blobs: Iterable[NewBlob] = ()
+    ) -> dict[int, GossipcacheError]:
+        """Call `Store.commit`, and announce the result."""
+        linked = [item.blob_id for item in references if self.catalog.is_borrowed(item.blob_id)]
+        with trio.CancelScope(shield=True):
+            errors = await self.env.workers.run(partial(self.store.commit, references, blobs))
+            self.reconciler.announce([item.task_id for item in references])
+            for blob_id in linked:  # With a second name, the store has made its own copy.
+                self.reconciler.announce_blob(blob_id)
+        return errors
+
+    @asynccontextmanager
+    async def open_blob(
+        self,
+        reference: Reference,
+        *,
+        tracker: ProgressTracker | None = None,
+        needs_digest: bool = False,
+        needs_sync: bool = False,
+        may_evict: bool = True,
+        is_wanted: bool = False,
+        fetch_all: bool = True,
+        linger_s: float = 0.0,
+        source: NodeId | None = None,
+        output_device: int | None = None,
+    ) -> AsyncIterator[DownloadHandle | None]:
+        """Protect a blob, store `reference`, and yield its download, or None if it is complete.
+
+        `needs_digest` hashes the content as it arrives, for `verify_digest`. With `needs_sync`, a
+        blob counts as complete only if it is durable. Without `may_evict`, only free space is used.
+        For the other options, see `evict_for` and `DownloadManager.join`.
+        """
+        catalog, blob_id = self.catalog, reference.blob_id
+        with self.store.protect(blob_id), ExitStack() as patch_protections:
+            catalog.touch(blob_id, self.records.clock.confirmed_time())
+            on_progress = partial(self._report_progress, tracker)
+            if self.store.is_detached(blob_id):
+                # A user may modify these files at any time, so wait for the store's own copy. If
+                # that fails, we download what is missing.
+                with suppress(IntegrityError, NoSpace):
+                    async with self.downloads.join(
+                        reference, on_progress=on_progress, on_stall=self.stalls.on_stall
+                    ) as download:
+                        await download.wait_durable()
+            blob = catalog.find_blob(blob_id)
+            if blob is not None and (blob.state == "complete" if needs_sync else blob.is_complete):
+                if not catalog.is_referenced(blob_id, reference.task_id):
+                    with suppress(NoSpace):  # The protection suffices for reading.
+                        for error in (await self.store_references([reference])).values():
+                            raise error
+                yield None
+                return
+            patch_sources = await self.patch_fetcher.fetch_patches(
+                reference,
+                patch_protections,
+                on_progress,
+                fetch_all=fetch_all,
+                may_evict=may_evict,
+                source=source,
+                tracker=tracker,
+            )
+            manifest, reclaim_space = reference.signed.manifest, None
+            needs_eviction = may_evict and catalog.find_blob(blob_id) is None
+            if (
+                needs_eviction and manifest.segments
+            ):  # Only the digest tree tells which ones we have.
+                reclaim_space = partial(
+                    self.evictor.evict_for_directory, manifest, is_wanted=is_wanted
+                )
+            elif needs_eviction:
+                await self.evictor.evict_for(reference.size, is_wanted=is_wanted)
+            scheme = manifest.digest.partition(":")[0]
+            hashes = (needs_digest or manifest.is_content_addressed) and scheme != "tree"
+            async with self.downloads.join(
+                reference,
+                on_progress=on_progress,
+                on_stall=abort_on_timeout if source else self.stalls.on_stall,
+                compute_digest=scheme if hashes else None,
+                reclaim_space=reclaim_space,
+                fetch_all=fetch_all,
+                linger_s=linger_s,
+                source=source,
+                output_device=output_device,
+                patch_sources=patch_sources,
+            ) as download:
+                yield download
+
+    async def fetch_blob(
+        self,
+        reference: Reference,
+        *,
+        tracker: ProgressTracker | None = None,
+        needs_digest: bool = False,
+        needs_sync: bool = True,
+        may_evict: bool = True,
+        is_wanted: bool = False,
+        source: NodeId | None = None,
+        output_device: int | None = None,
+    ) -> DownloadResult:
+        """Store a whole blob, and verify its digest if required or if that is its name."""
+        was_cached = self.catalog.has_complete_blob(reference.blob_id)
+        async with self.open_blob(
+            reference,
+            tracker=tracker,
+            needs_digest=needs_digest,
+            needs_sync=needs_sync,
+            may_evict=may_evict,
+            is_wanted=is_wanted,
+            source=source,
+            output_device=output_device,
+        ) as download:
+            result = cached = DownloadResult({}, reference.size)
+            if download is not None:
+                result = await (download.wait_durable() if needs_sync else download.wait_written())
+            if needs_digest or reference.signed.manifest.is_content_addressed:
+                await self.verify_digest(reference.signed)
+            # We may have joined a download that had only its sync left.
+            return cached if was_cached else result
+
+    def open_uncached(
+        self,
+        reference: Reference,
+        file: DiskFile,
+        tracker: ProgressTracker | None = None,
+        *,
+        fetch_all: bool = True,
+    ) -> AbstractAsyncContextManager[DownloadHandle]:
+        """Download a blob into `file`, for when the store is full."""
+        return self.downloads.join(
+            reference,
+            on_progress=partial(self._report_progress, tracker),
+            on_stall=self.stalls.on_stall,
+            fetch_all=fetch_all,
+            into=file,
+        )
+
+    async def verify_digest(self, signed: SignedManifest) -> None:
+        """Raise `IntegrityError` unless a protected blob has the digest that `signed` claims."""
+        manifest, store = signed.manifest, self.store
+        if manifest.digest in self.catalog.get_blob(signed.blob_id).digests:
+            return
+        verify = partial(self.env.workers.run, partial(store.verify_digest, manifest))
+        with suppress(IntegrityError):
+            return await verify()
+        if await self.drop_corrupt_pieces(signed.blob_id):
+            raise make_corruption_error("the file")
+        try:
+            # The cause may have been a corrupt sidecar or a touched link, which is now repaired.
+            await verify()
+        except IntegrityError:
+            await self.reconciler.update(
+                [signed.task_id],
+                lambda item: "forged" if item.manifest_hash == signed.hash else item,
+            )
+            raise
+
+    async def drop_corrupt_pieces(self, blob_id: BlobId) -> tuple[int, ...]:
+        """Verify a stored blob, and return the pieces that it has lost."""
+        with suppress(TaskNotFound):
+            corrupt = await self.env.workers.run(partial(self.store.verify, blob_id))
+            self.reconciler.announce_blob(blob_id)
+            return corrupt
+        return ()
+
+    def _report_progress(self, tracker: ProgressTracker | None, progress: DownloadProgress) -> None:
+        """Copy the progress of a download to `tracker`, if there is one."""
+        if tracker is None:
+            return
+        tracker.done_bytes, tracker.sources = progress.done_bytes, {}
+        tracker.bytes_by_source = Counter(progress.bytes_by_source)
+        for node, size_bytes in progress.bytes_by_source.items():
+            name = self.members.get_name(node)
+            tracker.sources[node.hex() if name in tracker.sources else name] = size_bytes
+        tracker.set_waiting_for(progress.waits_for)
+
+
+def requires_digest(query: TaskQuery, signed: SignedManifest) -> bool:
+    """Return whether a read must verify the digest, because the query or the name pins it."""
+    return query.digest is not None or signed.manifest.is_content_addressed

@@ -1,0 +1,412 @@
+"""The first half of the read path: resolve a name to a blob.
+
+A name is resolved once, and `fetcher` then gets that blob. Only small content is fetched here,
+because asking for it along with the record saves a round trip.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+from typing import TypeVar
+
+import trio
+
+from gossipcache.dht.membership.service import MembershipService
+from gossipcache.dht.records.client import RecordClient
+from gossipcache.dht.records.mutations import TaskRecord
+from gossipcache.dht.records.proposer import make_quorum_lost_error, make_quorum_timeout_error
+from gossipcache.dht.records.reads import (
+    Confirmed,
+    Degraded,
+    ReachableRead,
+    RecordRead,
+    Unreachable,
+    require_reachable,
+)
+from gossipcache.errors import (
+    Conflict,
+    GossipcacheError,
+    IntegrityError,
+    NodeUnreachable,
+    NoSpace,
+    TaskNotFound,
+)
+from gossipcache.model.config import RecordConfig
+from gossipcache.model.ids import TaskId, derive_task_id
+from gossipcache.model.timeouts import LOOKUP_TIMEOUT_S, RPC_RETRY_INTERVAL_S
+from gossipcache.model.warnings import STALE_READ_WARNING
+from gossipcache.node.content.availability import (
+    AvailabilityChecker,
+    matches_query,
+    not_found_error,
+)
+from gossipcache.node.content.batcher import Batcher
+from gossipcache.node.content.evictor import Evictor
+from gossipcache.node.content.fetcher import Fetcher
+from gossipcache.node.content.inline_fetch import (
+    InlineContent,
+    InlineFetcher,
+    InlineSearch,
+    is_inline_size,
+)
+from gossipcache.node.content.reconciler import Reconciler, create_reference
+from gossipcache.node.warnings import warn
+from gossipcache.protocol.manifest import SignedManifest, is_digest_cid
+from gossipcache.requests import TaskQuery
+from gossipcache.schedule.client import SchedulerClient
+from gossipcache.system.concurrency import run_with_background
+from gossipcache.transfer.store.catalog import Catalog
+from gossipcache.transfer.store.rows import Reference
+
+OFFER_WAIT_S = 2.0
+"""How long to wait for the holders of a name to notice that all of its replicas are offline."""
+INLINE_WAIT_S = 0.5
+"""How long a single read waits for inline content before it starts a download instead."""
+MAX_RECENT_MANIFESTS = 1024
+
+R = TypeVar("R")
+
+
+@dataclass(slots=True)
+class Resolution:
+    """The outcome of looking up a name."""
+
+    query: TaskQuery
+    task_id: TaskId
+    reference: Reference | None = None
+    """The selected content, which may not be stored yet."""
+    read: RecordRead | None = None
+    """None if there was no need to read the record."""
+    inline: InlineContent | None = None
+    """The content, if it is small and has just been fetched."""
+
+    @property
+    def is_stale(self) -> bool:
+        """Whether the outcome may be out of date, because no quorum has vouched for it."""
+        if isinstance(self.read, Confirmed):
+            return self.reference is not None and self.reference.is_provisional
+        return self.read is not None
+
+
+@dataclass
+class Resolver:
+    """Finds the content that a query selects."""
+
+    config: RecordConfig
+    membership: MembershipService
+    records: RecordClient
+    announcer: SchedulerClient
+    catalog: Catalog
+    reconciler: Reconciler
+    batcher: Batcher
+    availability: AvailabilityChecker
+    inline: InlineFetcher
+    evictor: Evictor
+    fetcher: Fetcher
+
+    def __post_init__(self) -> None:
+        self._recent_manifests: dict[tuple[TaskId, str], SignedManifest] = {}
+        """The results of `resolve_for_later_read` by task and hex blob id, oldest first."""
+
+    async def resolve_many(
+        self,
+        queries: Sequence[TaskQuery],
+        *,
+        local: bool = False,
+        fetch_inline: bool = False,
+        timeout_s: float = LOOKUP_TIMEOUT_S,
+        inline_wait_s: float = math.inf,
+    ) -> list[Resolution]:
+        """Resolve names through their records, or through local references if no quorum responds.
+
+        With `local`, only content that is fully cached is selected. With `fetch_inline`, small
+        content is requested concurrently with the records, and stored if there is space.
+        """
+        catalog = self.catalog
+        resolutions = [Resolution(query, derive_task_id(query.cid, query.tag)) for query in queries]
+        for item in resolutions:
+            item.reference = self._find_immutable(item)
+        unresolved = [item for item in resolutions if item.reference is None]
+        task_ids = [item.task_id for item in unresolved]
+        if local:
+            task_ids = [task_id for task_id in task_ids if catalog.get_references(task_id)]
+        if local or all(map(catalog.find_current, task_ids)):
+            timeout_s = min(timeout_s, self.config.request_timeout_s)
+
+        async def reconcile_records() -> None:
+            reads = await self.reconciler.apply_and_replay(task_ids, timeout_s) if task_ids else {}
+            for item in unresolved:
+                item.read = reads.get(item.task_id)
+                item.reference = self._select_reference(item, local=local)
+
+        if local or not fetch_inline:
+            await reconcile_records()
+        else:
+            await self._fetch_inline_during(unresolved, reconcile_records, inline_wait_s)
+        return resolutions
+
+    async def resolve(
+        self,
+        query: TaskQuery,
+        *,
+        local: bool = False,
+        fetch_inline: bool = False,
+        timeout_s: float = LOOKUP_TIMEOUT_S,
+    ) -> tuple[Reference, InlineContent | None]:
+        """Resolve one name like `resolve_many`, in a batch with concurrent calls.
+
+        Raises `TaskNotFound` or `TimedOut`.
+        """
+        resolve_batch = partial(
+            self.resolve_many,
+            local=local,
+            fetch_inline=fetch_inline,
+            timeout_s=timeout_s,
+            inline_wait_s=INLINE_WAIT_S,
+        )
+        # A cached name waits only briefly for a quorum, so it must not share a batch with others.
+        is_cached = self.catalog.find_current(derive_task_id(query.cid, query.tag)) is not None
+        key = ("resolve", local, fetch_inline, timeout_s, is_cached)
+        found = await self.batcher.submit(key, resolve_batch, query)
+        if not local and found.reference is None and _is_unknown(found.read):
+            await self.read_record(query, timeout_s)
+            found = await self.batcher.submit(key, resolve_batch, query)
+        if found.reference is None and local:
+            hint = "omit --local to fetch it from other nodes"
+            raise not_found_error(query, "it is not fully cached on this node", hint)
+        if found.reference is None:
+            read = require_reachable(found.read or Unreachable())
+            if found.is_stale:
+                _accept_stale_read(query, is_unknown=_is_unknown(read))
+            raise await self.availability.explain_not_found(query, read)
+        if query.consistent and isinstance(found.read, Unreachable):
+            raise make_quorum_timeout_error()
+        if found.is_stale:
+            _accept_stale_read(query, is_unknown=False)
+        return found.reference, found.inline
+
+    async def resolve_for_later_read(
+        self, query: TaskQuery, *, local: bool = False, timeout_s: float | None = None
+    ) -> SignedManifest:
+        """Resolve a name, and remember its manifest for a read that continues with `blob_id`.
+
+        The record forgets it after two replaces, but the holders keep the blob for longer.
+        """
+        timeout_s = min(LOOKUP_TIMEOUT_S, timeout_s or math.inf)
+        reference, _ = await self.resolve(query, local=local, timeout_s=timeout_s)
+        recent, key = self._recent_manifests, (reference.task_id, reference.blob_id.hex())
+        recent.pop(key, None)
+        recent[key] = reference.signed
+        if len(recent) > MAX_RECENT_MANIFESTS:
+            del recent[next(iter(recent))]
+        return reference.signed
+
+    async def read_record(self, query: TaskQuery, timeout_s: float) -> ReachableRead:
+        """Read a task's record, with a warning if it is degraded. Raises `TimedOut`."""
+        task_id = derive_task_id(query.cid, query.tag)
+        deadline = trio.current_time() + min(timeout_s, OFFER_WAIT_S)
+        read = await self.records.read(task_id, timeout_s=timeout_s)
+        while _is_unknown(read) and trio.current_time() < deadline:
+            await trio.sleep(RPC_RETRY_INTERVAL_S)
+            read = await self.records.read(task_id, timeout_s=timeout_s)
+        if isinstance(read, Degraded):
+            _accept_stale_read(query, is_unknown=_is_unknown(read))
+        elif any(item.is_provisional for item in self.catalog.get_references(task_id)):
+            await self.reconciler.apply_and_replay(
+                [task_id], timeout_s
+            )  # The quorum has just returned.
+            read = await self.records.read(task_id, timeout_s=timeout_s)
+        return read
+
+    async def read_manifest(self, query: TaskQuery, timeout_s: float) -> SignedManifest:
+        """Return the manifest that the record has for `query`, never falling back to a local one.
+
+        Raises `TaskNotFound` or `TimedOut`.
+        """
+        read = await self.read_record(query, timeout_s)
+        for reference in self._iter_recorded(query, read):
+            if _matches(query, reference, read.record):
+                return reference.signed
+        raise await self.availability.explain_not_found(query, read)
+
+    def find_local(self, query: TaskQuery) -> Reference | None:
+        """Return the current local reference that matches `query`, without reading the record."""
+        current = self.catalog.find_current(derive_task_id(query.cid, query.tag))
+        return current if current is not None and _matches(query, current, None) else None
+
+    def get_local(self, query: TaskQuery) -> Reference:
+        """Return the current local reference that matches `query`, or raise `TaskNotFound`."""
+        if (current := self.find_local(query)) is None:
+            hint = "run 'gossipcache ls' to list the files on this node"
+            raise not_found_error(query, "it is not cached on this node", hint)
+        return current
+
+    def _find_immutable(self, resolution: Resolution) -> Reference | None:
+        """Return the local reference for a query whose answer no replace can change."""
+        query, task_id = resolution.query, resolution.task_id
+        if query.blob_id is not None:
+            for item in self.catalog.get_references(task_id):
+                if item.is_published_version and _matches(query, item, None):
+                    return item
+        elif is_digest_cid(query.cid) and self.announcer.is_confirmed(task_id):
+            current = self.find_local(query)  # A replica would have reported its deletion.
+            blob = self.catalog.find_blob(current.blob_id) if current else None
+            is_partitioned = any(m.is_dead and m.is_scheduler for m in self.membership.members())
+            if current and blob and current.expires_at is None and query.cid in blob.digests:
+                return None if is_partitioned or current.is_provisional else current
+        return None
+
+    def _choose_read(self, resolution: Resolution) -> ReachableRead:
+        """Return the read to select from, which is a cached one if no scheduler has responded."""
+        if isinstance(resolution.read, ReachableRead):
+            return resolution.read
+        # Our references may reflect a version whose content we do not have.
+        known_version = self.catalog.get_known_version(resolution.task_id)
+        cached = self.records.get_cached_read(resolution.task_id)
+        if known_version and cached and cached.record and cached.record.version >= known_version:
+            return cached
+        return Degraded(None)
+
+    def _select_reference(self, resolution: Resolution, *, local: bool) -> Reference | None:
+        """Choose the content for a query, after its record has been applied."""
+        query, task_id = resolution.query, resolution.task_id
+        read = self._choose_read(resolution)
+        record = read.record
+        catalog, now_s = self.catalog, self.records.clock.confirmed_time()
+        references = catalog.get_references(task_id)
+        recorded = list(self._iter_recorded(query, read))
+        # Our current reference may be newer than the record. It may also be older, if a slow
+        # download has just added it.
+        generation = 0 if record is None else record.generation
+        candidates = [
+            item for item in references if item.is_current and item.generation >= generation
+        ]
+        if record is not None and isinstance(read, Confirmed):
+            candidates = [item for item in candidates if not item.is_provisional]
+        candidates = candidates or recorded[:1]
+        if query.version is not None or query.blob_id is not None:
+            candidates += [
+                *(item for item in references if item.state == "previous"),
+                *recorded[1:],
+            ]
+            if recorded and (signed := self._recent_manifests.get((task_id, query.blob_id or ""))):
+                candidates.append(Reference.create(signed, "superseded", recorded[0].version))
+        elif local or query.digest is not None:
+            candidates += filter(self.reconciler.is_followed, references)
+        for item in candidates:
+            is_gone = item.is_expired(now_s) or item.generation <= catalog.get_deleted_generation(
+                task_id
+            )
+            is_missing = local and not catalog.has_complete_blob(item.blob_id)
+            if not (is_gone or is_missing) and _matches(query, item, record):
+                return item
+        return None
+
+    def _iter_recorded(self, query: TaskQuery, read: ReachableRead) -> Iterator[Reference]:
+        """Yield the record's current content, and its previous one if `query` can select that."""
+        record, now_s = read.record, self.records.clock.now()
+        if record is None or (current := record.get_live_manifest(now_s)) is None:
+            return
+        yield create_reference(current, read)
+        selects_version = query.version is not None or query.blob_id is not None
+        if selects_version and (previous := record.get_live_previous(now_s)) is not None:
+            yield create_reference(previous, read, "previous")
+
+    async def _fetch_inline_during(
+        self,
+        resolutions: Sequence[Resolution],
+        reconcile_records: Callable[[], Awaitable[None]],
+        wait_s: float,
+    ) -> None:
+        """Run `reconcile_records`, and fetch and store the small content that it selects."""
+        catalog = self.catalog
+        guessed = {
+            item.task_id: None for item in resolutions if not catalog.find_current(item.task_id)
+        }
+        missing: list[tuple[Resolution, Reference]] = []
+
+        async def collect(
+            fetch: InlineSearch, wanted: Sequence[tuple[Resolution, Reference]]
+        ) -> None:
+            if wanted:
+                with trio.move_on_after(wait_s):
+                    await fetch.finished.wait()
+            for item, reference in wanted:
+                item.inline = fetch.verify(item.task_id, reference.signed)
+
+        async def read_and_collect() -> None:
+            await reconcile_records()
+            missing.extend(
+                (item, reference)
+                for item in resolutions
+                if (reference := item.reference) is not None
+                and reference.is_current
+                and is_inline_size(reference)
+                and not catalog.has_complete_blob(reference.blob_id)
+            )
+            await collect(early, [pair for pair in missing if pair[0].task_id in guessed])
+
+        early = InlineSearch(self.inline, guessed)
+        await (run_with_background(early.run, read_and_collect) if guessed else read_and_collect())
+        if replaced := [pair for pair in missing if pair[0].task_id not in guessed]:
+            late = InlineSearch(self.inline, [item.task_id for item, _ in replaced])
+            await run_with_background(late.run, partial(collect, late, replaced))
+        if fetched := [(reference, item.inline.blob) for item, reference in missing if item.inline]:
+            references, blobs = zip(*fetched, strict=True)
+            await self.evictor.evict_for(sum(item.size for item in references))
+            with suppress(NoSpace):
+                await self.fetcher.store_references(references, blobs)
+
+    async def read_with_failover(
+        self,
+        query: TaskQuery,
+        read: Callable[[Reference, InlineContent | None], Awaitable[R]],
+        *,
+        local: bool,
+        timeout_s: float | None,
+    ) -> R:
+        """Resolve `query` and call `read`, which must deliver nothing if it fails.
+
+        If the blob turns out to be unavailable and the name has moved on, this starts over.
+        """
+        lookup_timeout_s = min(LOOKUP_TIMEOUT_S, timeout_s or math.inf)
+        lookup = partial(self.resolve, query, local=local, timeout_s=lookup_timeout_s)
+        reference, inline = await lookup(fetch_inline=True)
+        while True:
+            try:
+                if inline is None:
+                    await self.availability.check_not_evicted(reference.signed)
+                return await read(reference, inline)
+            except (Conflict, IntegrityError, NodeUnreachable, TaskNotFound):
+                failed = reference
+                with trio.move_on_after(self.config.request_timeout_s):
+                    with suppress(GossipcacheError):
+                        reference, inline = await lookup()
+                if (reference.blob_id, reference.generation) == (failed.blob_id, failed.generation):
+                    raise
+
+
+def _accept_stale_read(query: TaskQuery, *, is_unknown: bool) -> None:
+    """Warn, or raise `QuorumLost` if that is not enough or if nothing is known of the task."""
+    if query.consistent or is_unknown:
+        raise make_quorum_lost_error()
+    warn(STALE_READ_WARNING)
+
+
+def _is_unknown(read: RecordRead | None) -> bool:
+    """Return whether a record is degraded, and neither a replica nor a holder has supplied it."""
+    return read == Degraded(record=None, is_vacant=False)
+
+
+def _matches(query: TaskQuery, reference: Reference, record: TaskRecord | None) -> bool:
+    if query.blob_id not in (None, reference.blob_id.hex()):
+        return False
+    if query.version is not None:
+        generation = query.version if record is None else record.get_generation(query.version)
+        if generation != reference.generation:
+            return False
+    return (query.digest, query.publisher) == (None, None) or matches_query(query, reference.signed)
