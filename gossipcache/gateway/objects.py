@@ -43,8 +43,6 @@ from gossipcache.model.ids import (
 from gossipcache.model.results import ClusterTask, ClusterTasks, ImportResult
 from gossipcache.model.timeouts import LOOKUP_TIMEOUT_S
 from gossipcache.node.commands.read import TaskReader
-from gossipcache.node.commands.sweep import delete_member
-from gossipcache.node.content.indexes import renew_member
 from gossipcache.node.node import Node
 from gossipcache.protocol.manifest import SignedManifest, is_digest_cid
 from gossipcache.requests import (
@@ -134,7 +132,9 @@ class ObjectStore:
     ) -> ImportResult:
         """Import content under its digest, for an index that will list it."""
         result = await self.put(ImportRequest(None, digest, retention="indexed"), content)
-        if result.already_present and not await renew_member(self._node.services, result.digest):
+        if result.already_present and not await self._node.services.indexes.renew_member(
+            result.digest
+        ):
             raise Busy(f"cannot store {result.digest}: it was deleted meanwhile", "upload it again")
         return result
 
@@ -142,7 +142,7 @@ class ObjectStore:
         """Return whether a client may skip the upload of a member, and if so renew it."""
         return (
             await self.find_verified(digest) is not None
-            and await renew_member(self._node.services, digest) is not None
+            and await self._node.services.indexes.renew_member(digest) is not None
         )
 
     async def copy(self, request: CopyRequest) -> ImportResult:
@@ -164,7 +164,7 @@ class ObjectStore:
     async def delete_member(self, digest: str) -> bool:
         """Delete a member unless an index lists it, and return whether it was deleted."""
         check_name(digest)
-        return await delete_member(self._node.services, digest)
+        return await self._node.services.sweeper.delete_member(digest)
 
     async def find(self, query: TaskQuery) -> SignedManifest | None:
         """Return a task's manifest, or None if there is none. No content is fetched."""

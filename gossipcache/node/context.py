@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import deque
 from dataclasses import dataclass, field
 from weakref import WeakValueDictionary
 
@@ -22,21 +21,28 @@ from gossipcache.node.cluster.policy_sync import PolicyService
 from gossipcache.node.content.availability import AvailabilityChecker
 from gossipcache.node.content.batcher import Batcher
 from gossipcache.node.content.confirmations import CopyConfirmer
+from gossipcache.node.content.conflicts import ConflictKeeper
+from gossipcache.node.content.deleter import Deleter
 from gossipcache.node.content.evictor import Evictor
 from gossipcache.node.content.export_failures import ExportFailures
 from gossipcache.node.content.fetcher import Fetcher
+from gossipcache.node.content.indexes import IndexService
 from gossipcache.node.content.inline_fetch import InlineFetcher
+from gossipcache.node.content.maintenance import StoreMaintainer
+from gossipcache.node.content.patch_creation import PatchCreator
 from gossipcache.node.content.patch_fetch import PatchFetcher
 from gossipcache.node.content.patch_policy import PatchPolicy
+from gossipcache.node.content.publisher import Publisher
 from gossipcache.node.content.read_cache import ReadCache
 from gossipcache.node.content.reconciler import Reconciler
 from gossipcache.node.content.replay import Replayer
+from gossipcache.node.content.replication_queue import ReplicationQueue
 from gossipcache.node.content.replicator import Replicator
 from gossipcache.node.content.resolver import Resolver
 from gossipcache.node.content.spool import SpoolRegistry
 from gossipcache.node.content.stalls import StallHandler
+from gossipcache.node.content.sweeper import Sweeper
 from gossipcache.node.members import Members
-from gossipcache.protocol.messages.records import TaskName
 from gossipcache.protocol.signing import Identity
 from gossipcache.schedule.client import SchedulerClient
 from gossipcache.system.concurrency import BackgroundTasks
@@ -45,10 +51,7 @@ from gossipcache.system.metrics import Metrics
 from gossipcache.transfer.download.manager import DownloadManager
 from gossipcache.transfer.files.tar import VirtualTar
 from gossipcache.transfer.limits import TransferLimits
-from gossipcache.transfer.store.rows import Reference
 from gossipcache.transfer.store.store import Store
-
-MAX_RECORDED_CONFLICTS = 100
 
 
 @dataclass
@@ -97,8 +100,14 @@ class NodeContext:
     patch_fetcher: PatchFetcher
     fetcher: Fetcher
     resolver: Resolver
-    unreadable_indexes_since: dict[NodeId, float] = field(default_factory=dict)
-    """The Trio time since which sweeps have failed to read an index of each of these publishers."""
+    publisher: Publisher
+    patch_creator: PatchCreator
+    conflicts: ConflictKeeper
+    indexes: IndexService
+    deleter: Deleter
+    sweeper: Sweeper
+    maintenance: StoreMaintainer
+    replication_queue: ReplicationQueue
     batch_lock: trio.Lock = field(default_factory=trio.Lock)
     """Serializes batches of small files, because concurrent ones would contend for the GIL."""
     archive_cache: dict[bytes, VirtualTar] = field(default_factory=dict)
@@ -106,25 +115,8 @@ class NodeContext:
     read_cache: ReadCache = field(default_factory=ReadCache)
     version_polls: dict[TaskId, trio.Event] = field(default_factory=dict)
     """Long polls for a new version that are in flight. The event is set when the poll ends."""
-    recent_conflicts: deque[tuple[float, TaskName]] = field(
-        default_factory=lambda: deque(maxlen=MAX_RECORDED_CONFLICTS)
-    )
-    """This node's recent conflict copies, as pairs of creation time (Trio clock) and name."""
     flights: WeakValueDictionary[TaskId, Flight] = field(default_factory=WeakValueDictionary)
-    _publish_locks: WeakValueDictionary[TaskId, trio.Lock] = field(
-        default_factory=WeakValueDictionary
-    )
 
     @property
     def node_id(self) -> NodeId:
         return self.identity.node_id
-
-    def publish_lock(self, task_id: TaskId) -> trio.Lock:
-        """Return the lock that serializes publishing a task on this node."""
-        return self._publish_locks.setdefault(task_id, trio.Lock())
-
-    def list_unexpired(self) -> list[Reference]:
-        """Return each task's current reference, unless it has expired by the schedulers' clock."""
-        now_s, catalog = self.records.clock.confirmed_time(), self.store.catalog
-        newest = filter(None, map(catalog.find_current, catalog.list_task_ids()))
-        return [item for item in newest if not item.is_expired(now_s)]

@@ -33,11 +33,8 @@ from gossipcache.node.commands import drain, export, import_, once, push, read
 from gossipcache.node.commands import stat as stat_commands
 from gossipcache.node.commands.copy import copy as copy_task
 from gossipcache.node.commands.copy import rollback as roll_back_task
-from gossipcache.node.commands.delete import delete as delete_task
 from gossipcache.node.commands.export_selection import export_selection
 from gossipcache.node.commands.follow import SubscriptionManager
-from gossipcache.node.commands.sweep import sweep_and_collect_garbage
-from gossipcache.node.content import maintenance
 from gossipcache.node.context import NodeContext
 from gossipcache.node.progress import run_with_progress
 from gossipcache.node.warnings import collect_warnings
@@ -202,7 +199,7 @@ class Node:
 
     import_bytes = _bind_timed("import", import_.import_bytes)
     rollback = _bind_timed("rollback", roll_back_task)
-    delete = _bind_timed("delete", delete_task)
+    delete = _delegate_timed("delete", lambda running: running.services.deleter.delete)
     stat = _bind_timed("stat", stat_commands.stat)
     history = _bind_timed("history", stat_commands.history)
     list_cluster_tasks = _bind_timed("list", stat_commands.list_cluster_tasks)
@@ -215,11 +212,11 @@ class Node:
     list_changes = _bind(stat_commands.list_changes)
     drain_before_stop = _bind(drain.drain_before_stop)
     find_unreplicated = _bind(drain.find_unreplicated)
-    list_tasks = _bind(maintenance.list_tasks)
-    look_up_stored_tasks = _bind(maintenance.look_up)
-    pin = _bind(maintenance.pin)
-    verify = _bind(maintenance.verify)
-    gc = _bind(sweep_and_collect_garbage)
+    list_tasks = _delegate(lambda running: running.services.maintenance.list_tasks)
+    look_up_stored_tasks = _delegate(lambda running: running.services.maintenance.look_up)
+    pin = _delegate(lambda running: running.services.maintenance.pin)
+    verify = _delegate(lambda running: running.services.maintenance.verify)
+    gc = _delegate(lambda running: running.services.sweeper.sweep_and_collect_garbage)
 
     async def import_file(
         self,

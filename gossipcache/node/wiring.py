@@ -35,28 +35,26 @@ from gossipcache.node.cluster.policy_sync import PolicyService
 from gossipcache.node.cluster.recovery import RecoveryService
 from gossipcache.node.cluster.standby import RoleSelector
 from gossipcache.node.cluster.status import StatusReporter
-from gossipcache.node.commands.delete import tombstone_repair_loop
 from gossipcache.node.commands.follow import SubscriptionManager
 from gossipcache.node.commands.import_ import import_files
-from gossipcache.node.commands.sweep import sweep_loop
 from gossipcache.node.content.availability import AvailabilityChecker
 from gossipcache.node.content.batcher import Batcher
 from gossipcache.node.content.confirmations import CopyConfirmer
 from gossipcache.node.content.conflicts import (
-    conflict_loop,
-    handle_conflict_copy_request,
-    keep_conflicts,
-    list_recent_conflicts,
+    ConflictKeeper,
 )
+from gossipcache.node.content.deleter import Deleter
 from gossipcache.node.content.evictor import Evictor
 from gossipcache.node.content.export_failures import ExportFailures
 from gossipcache.node.content.fetcher import Fetcher
-from gossipcache.node.content.indexes import load_retained_members
+from gossipcache.node.content.indexes import IndexService
 from gossipcache.node.content.inline_fetch import InlineFetcher
-from gossipcache.node.content.maintenance import cleanup_loop, gc_loop, scrub_loop
+from gossipcache.node.content.maintenance import StoreMaintainer
 from gossipcache.node.content.migration import migrate_local_tasks
+from gossipcache.node.content.patch_creation import PatchCreator
 from gossipcache.node.content.patch_fetch import PatchFetcher
 from gossipcache.node.content.patch_policy import PatchPolicy
+from gossipcache.node.content.publisher import Publisher
 from gossipcache.node.content.reconciler import Reconciler
 from gossipcache.node.content.replay import Replayer
 from gossipcache.node.content.replication_queue import ReplicationQueue
@@ -64,12 +62,12 @@ from gossipcache.node.content.replicator import Replicator
 from gossipcache.node.content.resolver import Resolver
 from gossipcache.node.content.spool import SpoolRegistry
 from gossipcache.node.content.stalls import StallHandler
+from gossipcache.node.content.sweeper import Sweeper
 from gossipcache.node.context import NodeContext
 from gossipcache.node.members import Members
 from gossipcache.protocol.messages.diagnostics import StatusRequest
 from gossipcache.protocol.messages.enrollment import ReadmitRequest, RecoveryDatagram
 from gossipcache.protocol.messages.records import ForgetRequest
-from gossipcache.protocol.messages.replication import ConflictCopyRequest
 from gossipcache.protocol.signing import Identity
 from gossipcache.schedule.client import SchedulerClient
 from gossipcache.schedule.server import SchedulerServer
@@ -366,7 +364,109 @@ class NodeServices:
             evictor,
             fetcher,
         )
+        publisher = Publisher(
+            env,
+            identity,
+            members,
+            audit,
+            trust,
+            records,
+            announcer,
+            store,
+            catalog,
+            replayer,
+            reconciler,
+            replicator,
+            evictor,
+        )
+        patch_creator = PatchCreator(
+            env, config.transfer, metrics, store, catalog, limits, patch_policy
+        )
+        conflicts = ConflictKeeper(
+            env,
+            metrics,
+            transport,
+            members,
+            trust,
+            records,
+            catalog,
+            replayer,
+            reconciler,
+            publisher,
+        )
+        indexes = IndexService(
+            env,
+            identity,
+            members,
+            trust,
+            records,
+            store,
+            catalog,
+            reconciler,
+            evictor,
+            fetcher,
+            resolver,
+            publisher,
+        )
+        deleter = Deleter(
+            env,
+            identity,
+            membership,
+            members,
+            audit,
+            trust,
+            records,
+            announcer,
+            store,
+            catalog,
+            reconciler,
+            replicator,
+            confirmer,
+            availability,
+            resolver,
+        )
+        sweeper = Sweeper(
+            membership, trust, records, record_server, catalog, evictor, indexes, deleter
+        )
+        maintenance = StoreMaintainer(
+            env,
+            config.store,
+            metrics,
+            records,
+            store,
+            catalog,
+            reconciler,
+            evictor,
+            fetcher,
+            resolver,
+            indexes,
+        )
+        replication_queue = ReplicationQueue(
+            config.transfer,
+            metrics,
+            transport,
+            members,
+            trust,
+            records,
+            announcer,
+            catalog,
+            reconciler,
+            confirmer,
+            stalls,
+            inline,
+            evictor,
+            fetcher,
+            sweeper,
+        )
         self.services = NodeContext(
+            replication_queue=replication_queue,
+            maintenance=maintenance,
+            sweeper=sweeper,
+            deleter=deleter,
+            indexes=indexes,
+            conflicts=conflicts,
+            patch_creator=patch_creator,
+            publisher=publisher,
             resolver=resolver,
             fetcher=fetcher,
             patch_fetcher=patch_fetcher,
@@ -431,7 +531,7 @@ class NodeServices:
             store,
             downloads,
             limits,
-            partial(list_recent_conflicts, self.services),
+            partial(self.services.conflicts.list_recent),
         )
         self.status_poller = StatusPoller(
             env, transport, membership, records, background, self.status
@@ -448,7 +548,6 @@ class NodeServices:
         self._ring_join_attempted = trio.Event()
         self._set_roles(self._role_selector.choose_roles())
         self._register_handlers()
-        self._replication_queue = ReplicationQueue(self.services)
         self.subscriptions = SubscriptionManager(self.services)
         self._last_live_members: dict[NodeId, Member] = {}
         """The live members as of the last iteration of `_watch_membership`."""
@@ -456,7 +555,6 @@ class NodeServices:
     def _register_handlers(self) -> None:
         services = self.services
         register = services.transport.register_handler
-        register(ConflictCopyRequest, partial(handle_conflict_copy_request, services))
         register(ForgetRequest, services.forgetter.handle_request)
         register(ReadmitRequest, self.recovery.handle_readmit_request)
         register(StatusRequest, self.status.handle_status_request)
@@ -482,9 +580,16 @@ class NodeServices:
             nursery.start_soon(self._serve_roles)
             if self._membership.joined.is_set():
                 await self._ring_join_attempted.wait()
-            migrated = await migrate_local_tasks(services)
+            migrated = await migrate_local_tasks(
+                services.env,
+                services.identity,
+                services.cluster.cluster_id,
+                services.store,
+                services.store.catalog,
+                services.records,
+            )
             await self.subscriptions.load_subscriptions()
-            await load_retained_members(services)
+            await services.indexes.load_retained_members()
             interrupted = services.reconciler.resume_publishes()
             services.reconciler.announce(services.store.catalog.list_task_ids())
             nursery.start_soon(services.reconciler.run)
@@ -499,19 +604,18 @@ class NodeServices:
                     log_errors(metrics, "publishing migrated tasks"),
                 ):
                     await services.reconciler.apply_and_replay(migrated)
-                    await keep_conflicts(services)
-            for description, loop in (
-                ("store cleanup loop", cleanup_loop),
-                ("garbage collection loop", gc_loop),
-                ("conflict loop", conflict_loop),
-                ("sweep loop", sweep_loop),
-                ("scrub loop", scrub_loop),
-                ("tombstone repair loop", tombstone_repair_loop),
+                    await services.conflicts.keep_conflicts()
+            for description, method in (
+                ("conflict loop", services.conflicts.run),
+                ("tombstone repair loop", services.deleter.tombstone_repair_loop),
+                ("sweep loop", services.sweeper.run),
+                ("store cleanup loop", services.maintenance.cleanup_loop),
+                ("garbage collection loop", services.maintenance.gc_loop),
+                ("scrub loop", services.maintenance.scrub_loop),
+                ("copy repair loop", services.replicator.repair_loop),
             ):
-                nursery.start_soon(supervise, metrics, description, partial(loop, services))
-            for description, method in (("copy repair loop", services.replicator.repair_loop),):
                 nursery.start_soon(supervise, metrics, description, method)
-            nursery.start_soon(self._replication_queue.run)
+            nursery.start_soon(services.replication_queue.run)
             self.subscriptions.start()
             nursery.start_soon(self._policy.run)
             task_status.started()

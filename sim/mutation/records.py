@@ -32,7 +32,7 @@ RECORD_MUTANTS = (
     Mutant(
         name="provisional-condition",
         breaks="a conditional write succeeds on both sides of a partition",
-        module="gossipcache.node.content.publish",
+        module="gossipcache.node.content.publisher",
         old="return is_unconditional and isinstance",
         new="return isinstance",
         scenarios=("partition-writes",),

@@ -28,7 +28,7 @@ VERSION_MUTANTS = (
     Mutant(
         name="replace-without-second-copy",
         breaks="a name has no readable content if its publisher dies during a replace",
-        module="gossipcache.node.content.publish",
+        module="gossipcache.node.content.publisher",
         old="CopyGoal(item.goal.signed, 2,",
         new="CopyGoal(item.goal.signed, 1,",
         scenarios=("replace-kill",),
@@ -68,7 +68,7 @@ VERSION_MUTANTS = (
     Mutant(
         name="sweep-ignores-unavailable-index",
         breaks="an image loses its layers while the holder of its manifest is down",
-        module="gossipcache.node.commands.sweep",
+        module="gossipcache.node.content.sweeper",
         old="            self.unreadable[publisher] = task.name\n",
         new="",
         scenarios=("sweep-storm",),

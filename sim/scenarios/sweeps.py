@@ -10,8 +10,7 @@ import trio
 
 from gossipcache.errors import GossipcacheError
 from gossipcache.model.results import ImportResult
-from gossipcache.node.commands.sweep import GRACE_PERIOD_S, sweep
-from gossipcache.node.content.indexes import renew_members
+from gossipcache.node.content.sweeper import GRACE_PERIOD_S
 from gossipcache.protocol.index import compute_sha256_cid, decode_index
 from gossipcache.requests import ImportRequest
 from gossipcache.system.filesystem import BytesFile
@@ -53,12 +52,12 @@ async def sweep_storm(ctx: ScenarioContext) -> None:
     await _skip_grace_period(ctx)
     await ctx.faults.inject(Kill(node=holder))
     with suppress(GossipcacheError):
-        await cluster.run_on_node(sweeper, lambda node: sweep(node.services))
+        await cluster.run_on_node(sweeper, lambda node: node.services.sweeper.sweep())
     _check_members_exist(cluster)
     await ctx.faults.inject(Restart(node=holder))
     await heal_cluster(ctx)
     await cluster.wait_converged(ctx.nodes)
-    await cluster.run_on_node(sweeper, lambda node: sweep(node.services))
+    await cluster.run_on_node(sweeper, lambda node: node.services.sweeper.sweep())
     _check_members_exist(cluster)
 
 
@@ -87,7 +86,7 @@ async def _publish_and_delete(
 async def _sweep_once(cluster: SimCluster, name: str, rng: random.Random) -> None:
     await trio.sleep(rng.uniform(0.0, RACE_DURATION_S))
     with suppress(GossipcacheError):
-        await cluster.run_on_node(name, lambda node: sweep(node.services))
+        await cluster.run_on_node(name, lambda node: node.services.sweeper.sweep())
 
 
 async def _publish_index(cluster: SimCluster, name: str, cid: str, members: list[bytes]) -> None:
@@ -106,7 +105,7 @@ async def _publish_index(cluster: SimCluster, name: str, cid: str, members: list
             record = cluster.find_newest_record(digest)
             if record is None or record.manifest is None:
                 await import_bytes(node, ImportRequest(None, digest, retention="indexed"), member)
-        size = await renew_members(node.services, document)
+        size = await node.services.indexes.renew_members(document)
         request = ImportRequest(None, cid, replace=True, indexed_size=size)
         await import_bytes(node, request, document)
 

@@ -111,7 +111,7 @@ def test_overview_omits_conflict_when_peer_names_ordinary_entry() -> None:
         attacker = await start_with_attacker(scenario, ("peer",))
         world = scenario.world
         await world.import_content("n0", CID, 3000)
-        conflicts = world.node(attacker.name).services.recent_conflicts
+        conflicts = world.node(attacker.name).services.conflicts._recent
         conflicts.append((trio.current_time(), TaskName(CID, "")))
         overview = await world.run_on_node("n0", lambda node: node.collect_overview())
         assert [name for m in overview.members if m.usage for name in m.usage.conflicts] == []

@@ -37,7 +37,7 @@ from gossipcache.gateway.mirror.origin import run_clients
 from gossipcache.gateway.objects import DEFAULT_CONTENT_TYPE, SANDBOX_HEADER, check_name
 from gossipcache.httpd.connection import Headers
 from gossipcache.httpd.exchange import Exchange, HttpRequest, decode_json, status_for_error
-from gossipcache.node.content.indexes import read_document, select_blob
+from gossipcache.node.content.indexes import select_blob
 from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.requests import MAX_BATCHED_FILE_BYTES
 
@@ -235,7 +235,7 @@ class HubFrontend(Frontend):
                 is_large=len(files) > OFFLOAD_THRESHOLD_FILES,
             )
         elif commit is None:
-            data = await read_document(self.context.node.services, select_blob(signed))
+            data = await self.context.node.services.indexes.read_document(select_blob(signed))
             commit = await self._offload(
                 partial(decode_commit, data), is_large=len(data) > MAX_BATCHED_FILE_BYTES
             )

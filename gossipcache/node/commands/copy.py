@@ -14,15 +14,11 @@ from gossipcache.errors import Conflict, TimedOut, UsageError
 from gossipcache.model.ids import derive_task_id, format_task_name
 from gossipcache.model.results import ImportResult
 from gossipcache.model.timeouts import LOOKUP_TIMEOUT_S, RPC_TIMEOUT_S
-from gossipcache.node.commands.delete import delete_manifest
 from gossipcache.node.content.availability import format_history_hint, not_found_error
-from gossipcache.node.content.indexes import read_document, renew_members, select_blob
-from gossipcache.node.content.publish import (
+from gossipcache.node.content.indexes import select_blob
+from gossipcache.node.content.publisher import (
     Publication,
     build_condition,
-    build_result,
-    complete_copies,
-    publish,
 )
 from gossipcache.node.content.replicator import CopyGoal
 from gossipcache.node.context import NodeContext
@@ -93,7 +89,7 @@ async def copy(services: NodeContext, request: CopyRequest) -> ImportResult:
             version = None if record is None else record.version
             deletion = DeleteRequest(query, record_version=version)
             try:
-                await delete_manifest(services, source, deletion)
+                await services.deleter.delete_manifest(source, deletion)
             except Conflict as error:
                 raise Conflict(
                     f"copied to {format_task_name(target.cid, target.tag)}, but did not delete"
@@ -137,13 +133,13 @@ async def rollback(
 async def _publish_existing(services: NodeContext, item: Publication) -> ImportResult:
     started_at, tracker = trio.current_time(), ProgressTracker()
     if isinstance(item.content, SignedManifest) and item.manifest.kind == "index":
-        document = await read_document(services, select_blob(item.content))
-        await renew_members(services, document)
-    await publish(services, [item], tracker)
+        document = await services.indexes.read_document(select_blob(item.content))
+        await services.indexes.renew_members(document)
+    await services.publisher.publish([item], tracker)
     if item.error is not None:
         raise item.error
-    await complete_copies(services, [item], tracker)
-    return build_result(services, item, started_at)
+    await services.publisher.complete_copies([item], tracker)
+    return services.publisher.build_result(item, started_at)
 
 
 async def _add_name_to_holders(

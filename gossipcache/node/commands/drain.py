@@ -15,9 +15,7 @@ from gossipcache.model.ids import NodeId, TaskId, format_task_name
 from gossipcache.model.results import DrainResult, UnreplicatedTask, UnreplicatedTasks
 from gossipcache.model.timeouts import RPC_TIMEOUT_S
 from gossipcache.model.units import MAX_NAMES_IN_MESSAGE, format_truncated_list
-from gossipcache.node.content.confirmations import (
-    CopyCheck,
-)
+from gossipcache.node.content.confirmations import CopyCheck
 from gossipcache.node.content.replicator import CopyGoal
 from gossipcache.node.context import NodeContext
 from gossipcache.node.progress import ProgressTracker
@@ -332,7 +330,11 @@ async def find_unreplicated(services: NodeContext) -> UnreplicatedTasks:
     If this node is the only member, no tasks are reported.
     """
     catalog = services.store.catalog
-    references = services.list_unexpired() if services.replicator.list_storage_nodes() else []
+    references = (
+        services.store.catalog.list_unexpired(services.records.clock.confirmed_time())
+        if services.replicator.list_storage_nodes()
+        else []
+    )
     references = [
         item
         for item in references

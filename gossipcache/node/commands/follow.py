@@ -30,7 +30,6 @@ from gossipcache.errors import (
 from gossipcache.model.ids import TaskId, derive_task_id, format_task_name
 from gossipcache.model.results import FollowedTask
 from gossipcache.node.commands.stat import wait_for_version
-from gossipcache.node.content.indexes import retain_members
 from gossipcache.node.content.reconciler import create_reference
 from gossipcache.node.context import NodeContext
 from gossipcache.requests import TaskQuery
@@ -211,7 +210,7 @@ class SubscriptionManager:
         reference = create_reference(current, read)
         download = await self._fetch_or_displace(reference)
         entry.network_bytes += sum(download.bytes_by_source.values())
-        entry.network_bytes += await retain_members(services, reference)
+        entry.network_bytes += await services.indexes.retain_members(reference)
         await services.announcer.flush_all([entry.task_id], ANNOUNCE_TIMEOUT_S)
         entry.state = "complete"
 

@@ -1,4 +1,4 @@
-"""The `import` command: hash and stage content, and then publish it (see `content.publish`)."""
+"""The `import` command: hash and stage content, and then publish it (see `content.publisher`)."""
 
 from __future__ import annotations
 
@@ -17,16 +17,10 @@ from gossipcache.model.ids import TaskId, derive_task_id, format_task_name
 from gossipcache.model.results import ImportResult
 from gossipcache.model.warnings import PROVISIONAL_WRITE_WARNING, STALE_READ_WARNING
 from gossipcache.node.audit import current_caller
-from gossipcache.node.commands.sweep import retry_after_sweep, sweep_for_space
-from gossipcache.node.content.patch_creation import attach_patch
-from gossipcache.node.content.publish import (
+from gossipcache.node.content.publisher import (
     PUBLISH_TIMEOUT_S,
     Publication,
     build_condition,
-    build_result,
-    check_publishable,
-    complete_copies,
-    publish,
 )
 from gossipcache.node.context import NodeContext
 from gossipcache.node.progress import ProgressTracker, run_cancellable_in_thread
@@ -79,15 +73,17 @@ async def import_file(
         async with _ingest(services, request, source, tracker, spool_key) as (ingested, content):
             final_request = request if finalize is None else finalize()
             item = _prepare(services, final_request, ingested, content)
-            async with attach_patch(services, item, tracker):
+            async with services.patch_creator.attach_patch(item, tracker):
                 await _publish(services, [item], tracker)
         is_committed = isinstance(content, Staging) and content.is_committed
         method = ingested.method if is_committed else "copy"
         if item.error is not None:
             raise item.error
         published = item.manifest
-        await complete_copies(services, [item], tracker)
-        return _report_warnings(replace(build_result(services, item, started_at), method=method))
+        await services.publisher.complete_copies([item], tracker)
+        return _report_warnings(
+            replace(services.publisher.build_result(item, started_at), method=method)
+        )
     if published is None:
         raise TimedOut(
             f"cannot import {request.path or 'the stream'}: timed out after {request.timeout_s:g} s"
@@ -137,9 +133,9 @@ async def import_files(
         prepared = await services.env.workers.run(lambda: list(map(prepare, requests, contents)))
     items = [item for item in prepared if isinstance(item, Publication)]
     await _publish(services, items, ProgressTracker())
-    await complete_copies(services, items, ProgressTracker())
+    await services.publisher.complete_copies(items, ProgressTracker())
     return [
-        item.error or build_result(services, item, started_at)
+        item.error or services.publisher.build_result(item, started_at)
         if isinstance(item, Publication)
         else item
         for item in prepared
@@ -150,17 +146,19 @@ async def _publish(
     services: NodeContext, items: Sequence[Publication], tracker: ProgressTracker
 ) -> None:
     """Publish `items`, and give those that find no space a second chance after a sweep."""
-    await publish(services, items, tracker)
+    await services.publisher.publish(items, tracker)
     refused = [item for item in items if isinstance(item.error, NoSpace)]
-    if refused and await sweep_for_space(services):
+    if refused and await services.sweeper.sweep_for_space():
         for item in refused:
             item.error = None
-        await publish(services, refused, tracker)
+        await services.publisher.publish(refused, tracker)
 
 
 async def _retry_with_space(services: NodeContext, write: Callable[[], Awaitable[R]]) -> R:
     """Run a step that stages content. If the store is full, evict, and if need be sweep."""
-    return await retry_after_sweep(services, partial(services.evictor.retry_after_eviction, write))
+    return await services.sweeper.retry_after_sweep(
+        partial(services.evictor.retry_after_eviction, write)
+    )
 
 
 def _report_warnings(result: ImportResult) -> ImportResult:
@@ -226,7 +224,7 @@ async def _check_early(services: NodeContext, request: ImportRequest, size: int)
         live = await services.records.read_manifest(task_id, timeout_s=PUBLISH_TIMEOUT_S)
         if live is not None and live.manifest.size != size:
             condition = build_condition(request.replace, request.if_digest, request.if_version)
-            check_publishable(services, replace(live.manifest, size=size), live, condition)
+            services.publisher.check_publishable(replace(live.manifest, size=size), live, condition)
 
 
 @asynccontextmanager

@@ -14,7 +14,7 @@ from gossipcache.errors import GossipcacheError, TimedOut, UsageError
 from gossipcache.model.ids import NodeId, selector_matches_node
 from gossipcache.model.results import PushedCopy, PushResult
 from gossipcache.model.timeouts import LOOKUP_TIMEOUT_S
-from gossipcache.node.content.indexes import MAX_CONCURRENT_MEMBERS, list_current_members
+from gossipcache.node.content.indexes import MAX_CONCURRENT_MEMBERS
 from gossipcache.node.content.replicator import track_copies
 from gossipcache.node.context import NodeContext
 from gossipcache.node.progress import ProgressTracker
@@ -45,7 +45,9 @@ async def push(services: NodeContext, request: PushRequest, tracker: ProgressTra
     latest = await read(request.task)
     for _ in range(MAX_PUSH_ATTEMPTS):
         signed = latest
-        members = [TaskQuery(digest) for digest in await list_current_members(services, signed)]
+        members = [
+            TaskQuery(digest) for digest in await services.indexes.list_current_members(signed)
+        ]
         tasks = [*await map_concurrent(members, read, limit=MAX_CONCURRENT_MEMBERS), signed]
         failures = await _push_manifests(services, tasks, nodes, request.no_wait, deadline, tracker)
         with trio.move_on_at(deadline), suppress(TimedOut):

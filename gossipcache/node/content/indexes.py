@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 from contextlib import closing, suppress
+from dataclasses import dataclass
 from functools import partial
 
 import trio
 from msgspec.structs import replace
 
+from gossipcache.auth.trust import TrustStore
+from gossipcache.dht.records.client import RecordClient
 from gossipcache.dht.records.mutations import TaskRecord, is_takeover
 from gossipcache.errors import (
     Conflict,
@@ -20,9 +23,13 @@ from gossipcache.errors import (
 )
 from gossipcache.model.ids import derive_task_id
 from gossipcache.model.timeouts import LOOKUP_TIMEOUT_S
+from gossipcache.node.content.evictor import Evictor
+from gossipcache.node.content.fetcher import Fetcher
 from gossipcache.node.content.inline_fetch import InlineContent
-from gossipcache.node.content.publish import Publication, publish
-from gossipcache.node.context import NodeContext
+from gossipcache.node.content.publisher import Publication, Publisher
+from gossipcache.node.content.reconciler import Reconciler
+from gossipcache.node.content.resolver import Resolver
+from gossipcache.node.members import Members
 from gossipcache.node.progress import ProgressTracker
 from gossipcache.protocol.index import (
     Index,
@@ -33,10 +40,14 @@ from gossipcache.protocol.index import (
 )
 from gossipcache.protocol.manifest import SignedManifest, renew_manifest
 from gossipcache.protocol.messages.records import IfAbsentOrSame
+from gossipcache.protocol.signing import Identity
 from gossipcache.requests import TaskQuery
 from gossipcache.system.concurrency import map_concurrent
+from gossipcache.system.env import Env
+from gossipcache.transfer.store.catalog import Catalog
 from gossipcache.transfer.store.integrity import verify_digest
 from gossipcache.transfer.store.rows import Reference
+from gossipcache.transfer.store.store import Store
 
 READ_TIMEOUT_S = 30.0
 MAX_CONCURRENT_MEMBERS = 16
@@ -51,194 +62,196 @@ class MissingMember(NotFound):
         self.digest = digest
 
 
-async def read_document(services: NodeContext, query: TaskQuery, *, local: bool = False) -> bytes:
-    """Return the content of an index. Raises `InvalidIndex` if it is too large to be one."""
+@dataclass
+class IndexService:
+    """Reads indexes, and keeps their members from being swept or evicted."""
 
-    async def read(reference: Reference, inline: InlineContent | None) -> bytes:
-        check_index_size(reference.size)
-        if inline is not None:
-            return inline.data
-        with services.store.protect(reference.blob_id):
-            try:
-                await services.fetcher.fetch_blob(reference, needs_sync=False)
-            except NoSpace:  # A sweep is needed most when the store is full.
-                return await _read_uncached(services, reference)
-            return await services.env.workers.run(
-                partial(services.store.read_small, reference.blob_id)
-            )
+    env: Env
+    identity: Identity
+    members: Members
+    trust: TrustStore
+    records: RecordClient
+    store: Store
+    catalog: Catalog
+    reconciler: Reconciler
+    evictor: Evictor
+    fetcher: Fetcher
+    resolver: Resolver
+    publisher: Publisher
 
-    with trio.move_on_after(READ_TIMEOUT_S):
-        return await services.resolver.read_with_failover(query, read, local=local, timeout_s=None)
-    raise TimedOut(f"cannot read the index {query.cid!r}: timed out after {READ_TIMEOUT_S:g} s")
+    async def read_document(self, query: TaskQuery, *, local: bool = False) -> bytes:
+        """Return the content of an index. Raises `InvalidIndex` if it is too large to be one."""
 
+        async def read(reference: Reference, inline: InlineContent | None) -> bytes:
+            check_index_size(reference.size)
+            if inline is not None:
+                return inline.data
+            with self.store.protect(reference.blob_id):
+                try:
+                    await self.fetcher.fetch_blob(reference, needs_sync=False)
+                except NoSpace:  # A sweep is needed most when the store is full.
+                    return await self._read_uncached(reference)
+                return await self.env.workers.run(partial(self.store.read_small, reference.blob_id))
 
-async def _read_uncached(services: NodeContext, reference: Reference) -> bytes:
-    signed = reference.signed
-    run, staging = services.env.workers.run, services.store.stage()
-    try:
-        with closing(await run(partial(services.env.disk.open, staging.path, "create"))) as file:
-            async with services.fetcher.open_uncached(reference, file) as download:
-                await download.wait_durable()
-            if signed.manifest.is_content_addressed:
-                await run(partial(verify_digest, file, signed.manifest))
-            return await run(partial(file.read_at, 0, signed.manifest.size))
-    finally:
-        with trio.CancelScope(shield=True):
-            await run(staging.discard)
+        with trio.move_on_after(READ_TIMEOUT_S):
+            return await self.resolver.read_with_failover(query, read, local=local, timeout_s=None)
+        raise TimedOut(f"cannot read the index {query.cid!r}: timed out after {READ_TIMEOUT_S:g} s")
 
-
-async def parse_index(services: NodeContext, document: bytes) -> Index:
-    """Call `decode_index`, in a worker thread if that may take long."""
-    if len(document) <= MAX_INLINE_DECODE_BYTES:
-        return decode_index(document)
-    return await services.env.workers.run(partial(decode_index, document))
-
-
-async def read_index(services: NodeContext, query: TaskQuery, *, local: bool = False) -> Index:
-    return await parse_index(services, await read_document(services, query, local=local))
-
-
-async def list_members(services: NodeContext, index: Index, *, local: bool = False) -> list[str]:
-    """Return the members of an index and of all indexes that it lists, each once.
-
-    A member that does not exist lists nothing.
-    """
-    members: dict[str, None] = {}
-    pending, visited = [index], set[str]()
-    while pending:
-        index = pending.pop()
-        members |= dict.fromkeys((*index.leaves, *index.children))
-        for digest in index.children:
-            if digest not in visited:
-                visited.add(digest)
-                if (child := await _find_nested_index(services, digest, local=local)) is not None:
-                    pending.append(child)
-    return list(members)
-
-
-async def _find_nested_index(services: NodeContext, digest: str, *, local: bool) -> Index | None:
-    """Read an index, or return None if it is certain that there is no such index."""
-    try:
-        reference, _ = await services.resolver.resolve(TaskQuery(digest), local=local)
-    except TaskNotFound:
-        return None
-    try:
-        return await read_index(services, select_blob(reference.signed), local=local)
-    except InvalidIndex:
-        return None
-
-
-async def list_current_members(
-    services: NodeContext, signed: SignedManifest, *, local: bool = False
-) -> list[str]:
-    """Return the members that make up the content of a task. A file or directory has none."""
-    if signed.manifest.kind != "index":
-        return []
-    index = await read_index(services, select_blob(signed), local=local)
-    return await list_members(services, index, local=local)
-
-
-async def list_dependencies(services: NodeContext, signed: SignedManifest) -> list[str]:
-    """Return every task that an index keeps from being swept, including its own digest."""
-    if signed.manifest.kind != "index":
-        return []
-    document = await read_document(services, select_blob(signed))
-    index = await parse_index(services, document)
-    return [compute_sha256_cid(document), *await list_members(services, index)]
-
-
-async def renew_member(services: NodeContext, digest: str) -> TaskRecord | None:
-    """Keep a task for an index, and return its record, or None if it does not exist.
-
-    The record always gets a new version, so a sweep that is already running cannot delete it.
-    """
-    records, task_id = services.records, derive_task_id(digest, "")
-    read = partial(records.read_manifest, task_id, timeout_s=LOOKUP_TIMEOUT_S)
-    current = await read()
-    while current is not None:
-        renewed = renew_manifest(current, None, 1, services.identity, "indexed", force=True)
+    async def _read_uncached(self, reference: Reference) -> bytes:
+        signed = reference.signed
+        run, staging = self.env.workers.run, self.store.stage()
         try:
-            return await records.renew(renewed, LOOKUP_TIMEOUT_S)
-        except QuorumLost:
-            # We cannot renew without a quorum, but no sweep can delete without one either.
-            return (await records.read(task_id, timeout_s=LOOKUP_TIMEOUT_S)).record
-        except Conflict:
-            failed, current = current, await read()
-            if current == failed:
-                raise
-    return None
+            with closing(await run(partial(self.env.disk.open, staging.path, "create"))) as file:
+                async with self.fetcher.open_uncached(reference, file) as download:
+                    await download.wait_durable()
+                if signed.manifest.is_content_addressed:
+                    await run(partial(verify_digest, file, signed.manifest))
+                return await run(partial(file.read_at, 0, signed.manifest.size))
+        finally:
+            with trio.CancelScope(shield=True):
+                await run(staging.discard)
 
+    async def parse_index(self, document: bytes) -> Index:
+        """Call `decode_index`, in a worker thread if that may take long."""
+        if len(document) <= MAX_INLINE_DECODE_BYTES:
+            return decode_index(document)
+        return await self.env.workers.run(partial(decode_index, document))
 
-async def renew_members(services: NodeContext, document: bytes) -> int:
-    """Keep sweeps from deleting the members of the index `document`, before it is published.
+    async def read_index(self, query: TaskQuery, *, local: bool = False) -> Index:
+        return await self.parse_index(await self.read_document(query, local=local))
 
-    Returns the total size of the content that the index lists. Raises `MissingMember`.
-    """
-    index = await parse_index(services, document)
+    async def list_members(self, index: Index, *, local: bool = False) -> list[str]:
+        """Return the members of an index and of all indexes that it lists, each once.
 
-    async def renew(digest: str) -> int:
-        record = await renew_member(services, digest)
-        if record is None or record.manifest is None:
-            raise MissingMember(digest)
-        if is_takeover(services.policy.trust, services.node_id, record.manifest):
-            await _take_over_member(services, record.manifest)
-        return record.manifest.manifest.size
+        A member that does not exist lists nothing.
+        """
+        members: dict[str, None] = {}
+        pending, visited = [index], set[str]()
+        while pending:
+            index = pending.pop()
+            members |= dict.fromkeys((*index.leaves, *index.children))
+            for digest in index.children:
+                if digest not in visited:
+                    visited.add(digest)
+                    if (child := await self._find_nested_index(digest, local=local)) is not None:
+                        pending.append(child)
+        return list(members)
 
-    members = await list_members(services, index)
-    sizes = await map_concurrent(members, renew, limit=MAX_CONCURRENT_MEMBERS)
-    # An earlier push may have stored the index itself under its digest.
-    await renew_member(services, compute_sha256_cid(document))
-    return sum(sizes)
+    async def _find_nested_index(self, digest: str, *, local: bool) -> Index | None:
+        """Read an index, or return None if it is certain that there is no such index."""
+        try:
+            reference, _ = await self.resolver.resolve(TaskQuery(digest), local=local)
+        except TaskNotFound:
+            return None
+        try:
+            return await self.read_index(select_blob(reference.signed), local=local)
+        except InvalidIndex:
+            return None
 
+    async def list_current_members(
+        self, signed: SignedManifest, *, local: bool = False
+    ) -> list[str]:
+        """Return the members that make up the content of a task. A file or directory has none."""
+        if signed.manifest.kind != "index":
+            return []
+        index = await self.read_index(select_blob(signed), local=local)
+        return await self.list_members(index, local=local)
 
-async def _take_over_member(services: NodeContext, signed: SignedManifest) -> None:
-    """Become the publisher of a peer's member, which the peer could otherwise delete.
+    async def list_dependencies(self, signed: SignedManifest) -> list[str]:
+        """Return every task that an index keeps from being swept, including its own digest."""
+        if signed.manifest.kind != "index":
+            return []
+        document = await self.read_document(select_blob(signed))
+        index = await self.parse_index(document)
+        return [compute_sha256_cid(document), *await self.list_members(index)]
 
-    A client does not upload a member that exists, so we verify and sign the stored one.
-    """
-    reference, _ = await services.resolver.resolve(select_blob(signed))
-    await services.fetcher.fetch_blob(reference, needs_digest=True)
-    item = Publication(
-        manifest=replace(signed.manifest, patches=()), content=signed, condition=IfAbsentOrSame()
-    )
-    await publish(services, [item], ProgressTracker())
-    if item.error is not None:
-        raise item.error
+    async def renew_member(self, digest: str) -> TaskRecord | None:
+        """Keep a task for an index, and return its record, or None if it does not exist.
 
+        The record always gets a new version, so a sweep that is already running cannot delete it.
+        """
+        records, task_id = self.records, derive_task_id(digest, "")
+        read = partial(records.read_manifest, task_id, timeout_s=LOOKUP_TIMEOUT_S)
+        current = await read()
+        while current is not None:
+            renewed = renew_manifest(current, None, 1, self.identity, "indexed", force=True)
+            try:
+                return await records.renew(renewed, LOOKUP_TIMEOUT_S)
+            except QuorumLost:
+                # We cannot renew without a quorum, but no sweep can delete without one either.
+                return (await records.read(task_id, timeout_s=LOOKUP_TIMEOUT_S)).record
+            except Conflict:
+                failed, current = current, await read()
+                if current == failed:
+                    raise
+        return None
 
-async def retain_members(services: NodeContext, reference: Reference) -> int:
-    """Download the members of an index, which then stay for as long as it is pinned or followed.
+    async def renew_members(self, document: bytes) -> int:
+        """Keep sweeps from deleting the members of the index `document`, before it is published.
 
-    Returns the number of bytes that came from other nodes.
-    """
-    if reference.signed.manifest.kind != "index":
-        return 0
+        Returns the total size of the content that the index lists. Raises `MissingMember`.
+        """
+        index = await self.parse_index(document)
 
-    async def fetch(digest: str) -> int:
-        member, inline = await services.resolver.resolve(TaskQuery(digest), fetch_inline=True)
-        download = await services.fetcher.fetch_blob(member)
-        return member.size if inline else sum(download.bytes_by_source.values())
+        async def renew(digest: str) -> int:
+            record = await self.renew_member(digest)
+            if record is None or record.manifest is None:
+                raise MissingMember(digest)
+            if is_takeover(self.trust, self.members.node_id, record.manifest):
+                await self._take_over_member(record.manifest)
+            return record.manifest.manifest.size
 
-    members = await _register_members(services, reference, local=False)
-    return sum(await map_concurrent(members, fetch, limit=MAX_CONCURRENT_MEMBERS))
+        members = await self.list_members(index)
+        sizes = await map_concurrent(members, renew, limit=MAX_CONCURRENT_MEMBERS)
+        # An earlier push may have stored the index itself under its digest.
+        await self.renew_member(compute_sha256_cid(document))
+        return sum(sizes)
 
+    async def _take_over_member(self, signed: SignedManifest) -> None:
+        """Become the publisher of a peer's member, which the peer could otherwise delete.
 
-async def load_retained_members(services: NodeContext) -> None:
-    """Find the members of the pinned and followed indexes after a restart."""
-    for item in services.store.catalog.iter_current():
-        is_kept = item.is_pinned or services.reconciler.is_followed(item)
-        if is_kept and item.signed.manifest.kind == "index":
-            with suppress(GossipcacheError):
-                await _register_members(services, item, local=True)
+        A client does not upload a member that exists, so we verify and sign the stored one.
+        """
+        reference, _ = await self.resolver.resolve(select_blob(signed))
+        await self.fetcher.fetch_blob(reference, needs_digest=True)
+        item = Publication(
+            manifest=replace(signed.manifest, patches=()),
+            content=signed,
+            condition=IfAbsentOrSame(),
+        )
+        await self.publisher.publish([item], ProgressTracker())
+        if item.error is not None:
+            raise item.error
 
+    async def retain_members(self, reference: Reference) -> int:
+        """Download the members of an index, which then stay while it is pinned or followed.
 
-async def _register_members(
-    services: NodeContext, reference: Reference, *, local: bool
-) -> list[str]:
-    members = await list_current_members(services, reference.signed, local=local)
-    task_ids = frozenset(derive_task_id(digest, "") for digest in members)
-    services.evictor.index_members[reference.task_id] = task_ids
-    return members
+        Returns the number of bytes that came from other nodes.
+        """
+        if reference.signed.manifest.kind != "index":
+            return 0
+
+        async def fetch(digest: str) -> int:
+            member, inline = await self.resolver.resolve(TaskQuery(digest), fetch_inline=True)
+            download = await self.fetcher.fetch_blob(member)
+            return member.size if inline else sum(download.bytes_by_source.values())
+
+        members = await self._register_members(reference, local=False)
+        return sum(await map_concurrent(members, fetch, limit=MAX_CONCURRENT_MEMBERS))
+
+    async def load_retained_members(self) -> None:
+        """Find the members of the pinned and followed indexes after a restart."""
+        for item in self.catalog.iter_current():
+            is_kept = item.is_pinned or self.reconciler.is_followed(item)
+            if is_kept and item.signed.manifest.kind == "index":
+                with suppress(GossipcacheError):
+                    await self._register_members(item, local=True)
+
+    async def _register_members(self, reference: Reference, *, local: bool) -> list[str]:
+        members = await self.list_current_members(reference.signed, local=local)
+        task_ids = frozenset(derive_task_id(digest, "") for digest in members)
+        self.evictor.index_members[reference.task_id] = task_ids
+        return members
 
 
 def select_blob(signed: SignedManifest) -> TaskQuery:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import AsyncIterator
 from contextlib import ExitStack, asynccontextmanager, closing
+from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -12,15 +13,19 @@ import trio
 from msgspec.structs import replace
 
 from gossipcache.errors import GossipcacheError
-from gossipcache.node.content.patch_policy import is_patch_faster
-from gossipcache.node.content.publish import Publication
-from gossipcache.node.context import NodeContext
+from gossipcache.model.config import TransferConfig
+from gossipcache.node.content.patch_policy import PatchPolicy, is_patch_faster
+from gossipcache.node.content.publisher import Publication
 from gossipcache.node.progress import ProgressTracker
 from gossipcache.protocol.manifest import Manifest, Patch, SignedManifest, limit_patches
 from gossipcache.protocol.messages.records import IfAbsent, IfAbsentOrSame
+from gossipcache.system.env import Env
 from gossipcache.system.filesystem import DiskFile
+from gossipcache.system.metrics import Metrics
+from gossipcache.transfer.limits import TransferLimits
+from gossipcache.transfer.store.catalog import Catalog
 from gossipcache.transfer.store.files import Staging
-from gossipcache.transfer.store.store import NewBlob
+from gossipcache.transfer.store.store import NewBlob, Store
 
 if TYPE_CHECKING:
     from gossipcache.transfer.patch.encoder import LeafEncoder, PatchPlan
@@ -32,118 +37,128 @@ BATCH_LEAVES = 32
 _log = logging.getLogger(__name__)
 
 
-@asynccontextmanager
-async def attach_patch(
-    services: NodeContext, item: Publication, tracker: ProgressTracker
-) -> AsyncIterator[None]:
-    """Give `item` a patch from the task's cached version, staged until the end of the block.
+@dataclass
+class PatchCreator:
+    """Encodes the difference between the cached version of a task and a new one."""
 
-    Nothing happens if no other node would gain from a patch, or if it cannot be created.
-    """
-    store, new = services.store, item.content
-    base = store.catalog.find_current(item.task_id)
-    if (
-        not services.config.transfer.patches
-        or isinstance(item.condition, IfAbsentOrSame | IfAbsent)
-        or not isinstance(new, NewBlob)
-        or new.info.leaf_count < MIN_PATCHED_LEAVES
-        or not new.info.can_be_patched
-        or base is None
-        or base.blob_id == new.info.blob_id
-        or not store.catalog.has_complete_blob(base.blob_id)
-    ):
-        yield
-        return
-    staging = store.stage()
-    try:
-        try:
-            with store.protect(base.blob_id), ExitStack() as files:
-                item.patch = await _create_patch(
-                    services, base.signed, item.manifest, new, staging, files, tracker
-                )
-        except* (GossipcacheError, OSError, ValueError) as errors:
-            fields = {"task": item.task_id, "cause": str(errors.exceptions[0])}
-            _log.info("cannot create a patch", extra={"fields": fields})
-        if item.patch is not None:
-            patch = Patch(base.blob_id, item.patch.info.size, item.patch.info.root)
-            patches = limit_patches((patch, *base.signed.manifest.patches), new.info)
-            item.manifest = replace(item.manifest, patches=patches)
-        yield
-    finally:
-        with trio.CancelScope(shield=True):
-            await services.env.workers.run(staging.discard)
+    env: Env
+    config: TransferConfig
+    metrics: Metrics
+    store: Store
+    catalog: Catalog
+    limits: TransferLimits
+    patch_policy: PatchPolicy
 
+    @asynccontextmanager
+    async def attach_patch(
+        self, item: Publication, tracker: ProgressTracker
+    ) -> AsyncIterator[None]:
+        """Give `item` a patch from the task's cached version, staged until the end of the block.
 
-async def _create_patch(
-    services: NodeContext,
-    base: SignedManifest,
-    manifest: Manifest,
-    new: NewBlob,
-    staging: Staging,
-    files: ExitStack,
-    tracker: ProgressTracker,
-) -> NewBlob | None:
-    rate = await services.patch_policy.poll_slowest_rate(base)
-    if rate is None or not is_patch_faster(rate, manifest.size, 0):
-        return None
-    store, run = services.store, services.env.workers.run
-
-    def plan_patch() -> tuple[PatchPlan, list[LeafEncoder]] | None:
-        from gossipcache.transfer.patch.encoder import LeafEncoder, PatchPlan, VersionContent
-
-        assert isinstance(new.content, Staging)
-        base_tree, base_file = store.open_with_tree(base.blob_id)
-        files.enter_context(closing(base_file))
-        new_file = files.enter_context(closing(new.content.open(manifest.size)))
-        plan = PatchPlan(
-            VersionContent.load(base.manifest, base_tree, base_file),
-            VersionContent.load(manifest, new.tree, new_file),
-        )
-        if not plan.changed_leaves:
-            return None  # Downloads copy equal leaves anyway.
-        sample = LeafEncoder(plan, base_file, new_file).take_sample()
-        count = services.limits.thread_count
-        if not sample.is_similar or not is_patch_faster(
-            rate, plan.changed_bytes, sample.patch_bytes, encode_s=sample.encode_s / count
+        Nothing happens if no other node would gain from a patch, or if it cannot be created.
+        """
+        store, new = self.store, item.content
+        base = self.catalog.find_current(item.task_id)
+        if (
+            not self.config.patches
+            or isinstance(item.condition, IfAbsentOrSame | IfAbsent)
+            or not isinstance(new, NewBlob)
+            or new.info.leaf_count < MIN_PATCHED_LEAVES
+            or not new.info.can_be_patched
+            or base is None
+            or base.blob_id == new.info.blob_id
+            or not self.catalog.has_complete_blob(base.blob_id)
         ):
+            yield
+            return
+        staging = store.stage()
+        try:
+            try:
+                with store.protect(base.blob_id), ExitStack() as files:
+                    item.patch = await self._create_patch(
+                        base.signed, item.manifest, new, staging, files, tracker
+                    )
+            except* (GossipcacheError, OSError, ValueError) as errors:
+                fields = {"task": item.task_id, "cause": str(errors.exceptions[0])}
+                _log.info("cannot create a patch", extra={"fields": fields})
+            if item.patch is not None:
+                patch = Patch(base.blob_id, item.patch.info.size, item.patch.info.root)
+                patches = limit_patches((patch, *base.signed.manifest.patches), new.info)
+                item.manifest = replace(item.manifest, patches=patches)
+            yield
+        finally:
+            with trio.CancelScope(shield=True):
+                await self.env.workers.run(staging.discard)
+
+    async def _create_patch(
+        self,
+        base: SignedManifest,
+        manifest: Manifest,
+        new: NewBlob,
+        staging: Staging,
+        files: ExitStack,
+        tracker: ProgressTracker,
+    ) -> NewBlob | None:
+        rate = await self.patch_policy.poll_slowest_rate(base)
+        if rate is None or not is_patch_faster(rate, manifest.size, 0):
             return None
-        return plan, [LeafEncoder(plan, base_file, new_file) for _ in range(count)]
+        store, run = self.store, self.env.workers.run
 
-    if (planned := await run(plan_patch)) is None:
-        return None
-    file = await run(partial(services.env.disk.open, staging.path, "create"))
-    files.enter_context(closing(file))
-    return await _write_patch(services, *planned, staging, file, tracker)
+        def plan_patch() -> tuple[PatchPlan, list[LeafEncoder]] | None:
+            from gossipcache.transfer.patch.encoder import LeafEncoder, PatchPlan, VersionContent
 
-
-async def _write_patch(
-    services: NodeContext,
-    plan: PatchPlan,
-    encoders: list[LeafEncoder],
-    staging: Staging,
-    file: DiskFile,
-    tracker: ProgressTracker,
-) -> NewBlob:
-    from gossipcache.transfer.patch.writer import PatchWriter
-
-    run, lock = services.env.workers.run, trio.Lock()
-    writer = PatchWriter(plan, file, staging.reserve)
-
-    async def encode(encoder: LeafEncoder, leaves: list[int]) -> None:
-        for start in range(0, len(leaves), BATCH_LEAVES):
-            records = await run(
-                partial(encoder.encode_leaves, leaves[start : start + BATCH_LEAVES])
+            assert isinstance(new.content, Staging)
+            base_tree, base_file = store.open_with_tree(base.blob_id)
+            files.enter_context(closing(base_file))
+            new_file = files.enter_context(closing(new.content.open(manifest.size)))
+            plan = PatchPlan(
+                VersionContent.load(base.manifest, base_tree, base_file),
+                VersionContent.load(manifest, new.tree, new_file),
             )
-            async with lock:
-                await run(partial(writer.add_records, records))
-            tracker.done_bytes += sum(map(plan.target.leaf_length, records))
+            if not plan.changed_leaves:
+                return None  # Downloads copy equal leaves anyway.
+            sample = LeafEncoder(plan, base_file, new_file).take_sample()
+            count = self.limits.thread_count
+            if not sample.is_similar or not is_patch_faster(
+                rate, plan.changed_bytes, sample.patch_bytes, encode_s=sample.encode_s / count
+            ):
+                return None
+            return plan, [LeafEncoder(plan, base_file, new_file) for _ in range(count)]
 
-    tracker.start_phase("patch", plan.changed_bytes)
-    share = -(-len(plan.changed_leaves) // len(encoders))
-    async with trio.open_nursery() as nursery:
-        for number, encoder in enumerate(encoders):
-            leaves = plan.changed_leaves[number * share : (number + 1) * share]
-            nursery.start_soon(encode, encoder, leaves)
-    info, tree = await run(writer.finish)
-    services.metrics.patches_created.inc()
-    return NewBlob(info, tree, staging)
+        if (planned := await run(plan_patch)) is None:
+            return None
+        file = await run(partial(self.env.disk.open, staging.path, "create"))
+        files.enter_context(closing(file))
+        return await self._write_patch(*planned, staging, file, tracker)
+
+    async def _write_patch(
+        self,
+        plan: PatchPlan,
+        encoders: list[LeafEncoder],
+        staging: Staging,
+        file: DiskFile,
+        tracker: ProgressTracker,
+    ) -> NewBlob:
+        from gossipcache.transfer.patch.writer import PatchWriter
+
+        run, lock = self.env.workers.run, trio.Lock()
+        writer = PatchWriter(plan, file, staging.reserve)
+
+        async def encode(encoder: LeafEncoder, leaves: list[int]) -> None:
+            for start in range(0, len(leaves), BATCH_LEAVES):
+                records = await run(
+                    partial(encoder.encode_leaves, leaves[start : start + BATCH_LEAVES])
+                )
+                async with lock:
+                    await run(partial(writer.add_records, records))
+                tracker.done_bytes += sum(map(plan.target.leaf_length, records))
+
+        tracker.start_phase("patch", plan.changed_bytes)
+        share = -(-len(plan.changed_leaves) // len(encoders))
+        async with trio.open_nursery() as nursery:
+            for number, encoder in enumerate(encoders):
+                leaves = plan.changed_leaves[number * share : (number + 1) * share]
+                nursery.start_soon(encode, encoder, leaves)
+        info, tree = await run(writer.finish)
+        self.metrics.patches_created.inc()
+        return NewBlob(info, tree, staging)

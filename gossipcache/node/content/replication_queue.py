@@ -14,6 +14,8 @@ from functools import partial
 import trio
 from msgspec.structs import replace
 
+from gossipcache.auth.trust import TrustStore
+from gossipcache.dht.records.client import RecordClient
 from gossipcache.dht.records.reads import Confirmed, ReachableRead, require_reachable
 from gossipcache.errors import (
     Busy,
@@ -27,14 +29,19 @@ from gossipcache.errors import (
     TimedOut,
     normalize_error,
 )
+from gossipcache.model.config import TransferConfig
 from gossipcache.model.ids import NodeId, TaskId
 from gossipcache.model.timeouts import BULK_RPC_TIMEOUT_S, RECORD_TIMEOUT_S, RPC_TIMEOUT_S
-from gossipcache.net.interface import Peer
-from gossipcache.node.commands.sweep import retry_after_sweep
-from gossipcache.node.content.inline_fetch import is_inline_size
-from gossipcache.node.content.reconciler import create_reference
+from gossipcache.net.interface import Peer, RpcTransport
+from gossipcache.node.content.confirmations import CopyConfirmer
+from gossipcache.node.content.evictor import Evictor
+from gossipcache.node.content.fetcher import Fetcher
+from gossipcache.node.content.inline_fetch import InlineFetcher, is_inline_size
+from gossipcache.node.content.reconciler import Reconciler, create_reference
 from gossipcache.node.content.replicator import LINKED_COPY_CAUSE, POLL_INTERVAL_S
-from gossipcache.node.context import NodeContext
+from gossipcache.node.content.stalls import StallHandler
+from gossipcache.node.content.sweeper import Sweeper
+from gossipcache.node.members import Members
 from gossipcache.node.progress import ProgressTracker
 from gossipcache.protocol.manifest import SignedManifest, verify_manifest
 from gossipcache.protocol.messages.replication import (
@@ -46,7 +53,10 @@ from gossipcache.protocol.messages.replication import (
     ReplicateResponse,
     ReplicationMode,
 )
+from gossipcache.schedule.client import SchedulerClient
 from gossipcache.system.concurrency import for_each_concurrent, supervise
+from gossipcache.system.metrics import Metrics
+from gossipcache.transfer.store.catalog import Catalog
 from gossipcache.transfer.store.rows import Reference
 
 WORKER_COUNT = 4
@@ -82,11 +92,27 @@ class _Job:
     error: GossipcacheError | None = None
 
 
+@dataclass
 class ReplicationQueue:
     """The handlers for copy requests, and the workers that serve requesters in turn."""
 
-    def __init__(self, services: NodeContext) -> None:
-        self._services = services
+    config: TransferConfig
+    metrics: Metrics
+    transport: RpcTransport
+    members: Members
+    trust: TrustStore
+    records: RecordClient
+    announcer: SchedulerClient
+    catalog: Catalog
+    reconciler: Reconciler
+    confirmer: CopyConfirmer
+    stalls: StallHandler
+    inline: InlineFetcher
+    evictor: Evictor
+    fetcher: Fetcher
+    sweeper: Sweeper
+
+    def __post_init__(self) -> None:
         self._jobs: dict[bytes, _Job] = {}
         """The queued and running jobs, by manifest hash."""
         self._queues: dict[NodeId, deque[_Job]] = {}
@@ -95,12 +121,12 @@ class ReplicationQueue:
         self._done_bytes = 0
         """The progress of all jobs, as of the last request."""
         self._progressed_at = trio.current_time()
-        services.transport.register_handler(ReplicateRequest, self._handle_replicate)
-        services.transport.register_handler(ReconcileRequest, self._handle_reconcile)
+        self.transport.register_handler(ReplicateRequest, self._handle_replicate)
+        self.transport.register_handler(ReconcileRequest, self._handle_reconcile)
 
     async def run(self) -> None:
         """Make copies until cancelled."""
-        metrics = self._services.metrics
+        metrics = self.metrics
         async with trio.open_nursery() as nursery:
             for _ in range(WORKER_COUNT):
                 nursery.start_soon(supervise, metrics, "replication worker", self._run_worker)
@@ -108,26 +134,26 @@ class ReplicationQueue:
     # Requests
 
     async def _handle_reconcile(self, peer: Peer, request: ReconcileRequest) -> ReconcileResponse:
-        services, reconciler = self._services, self._services.reconciler
+        reconciler = self.reconciler
         task_ids = [TaskId(task_id) for task_id in request.task_ids]
         for task_id in task_ids if request.ends_publish else ():
             reconciler.release(task_id, peer.node_id)
-        held = [task_id for task_id in task_ids if services.store.catalog.get_references(task_id)]
+        held = [task_id for task_id in task_ids if self.catalog.get_references(task_id)]
         reconciler.schedule(held, RECORD_TIMEOUT_S)  # In case this request is cancelled or fails.
         if held:
             for read in (await reconciler.apply_and_replay(held, RECORD_TIMEOUT_S)).values():
                 require_reachable(read)
-        await services.announcer.flush_all(held, ANNOUNCE_TIMEOUT_S)
+        await self.announcer.flush_all(held, ANNOUNCE_TIMEOUT_S)
         return ReconcileResponse()
 
     async def _handle_replicate(self, peer: Peer, request: ReplicateRequest) -> ReplicateResponse:
-        services, mode = self._services, request.mode
+        mode = request.mode
         manifests = [
-            verify_manifest(item, services.cluster.cluster_id) for item in request.manifests
+            verify_manifest(item, self.trust.cluster.cluster_id) for item in request.manifests
         ]
         known = [self._jobs.get(signed.hash) for signed in manifests]
         new_ids = [item.task_id for item, job in zip(manifests, known, strict=True) if job is None]
-        reads = await services.reconciler.apply_and_replay(new_ids, BULK_RPC_TIMEOUT_S)
+        reads = await self.reconciler.apply_and_replay(new_ids, BULK_RPC_TIMEOUT_S)
         reached = {task_id: require_reachable(read) for task_id, read in reads.items()}
         jobs: list[_Job] = []
         stored: list[_Job] = []
@@ -146,7 +172,7 @@ class ReplicationQueue:
             elif job.mode == "push" and mode == "copy":
                 job.mode = mode
             if job.reference.is_pending and job.requester == peer.node_id and job.error is None:
-                services.reconciler.hold(signed, peer.node_id)
+                self.reconciler.hold(signed, peer.node_id)
             jobs.append(job)
         await self._add_references(stored)
         with trio.move_on_after(POLL_INTERVAL_S if request.wait else 0):
@@ -173,9 +199,9 @@ class ReplicationQueue:
 
     def _admit(self, job: _Job, read: ReachableRead) -> bool:
         """Return whether a job needs a worker, or raise the reason for refusing it."""
-        services, requested = self._services, job.reference.signed
-        catalog = services.store.catalog
-        live = services.records.get_live_manifest(read.record)
+        requested = job.reference.signed
+        catalog = self.catalog
+        live = self.records.get_live_manifest(read.record)
         version = read.record.version if read.record and isinstance(read, Confirmed) else 0
         if job.mode in ("pending", "link"):
             job.disproves = self._authorize_unpublished(job, live)
@@ -188,7 +214,7 @@ class ReplicationQueue:
         blob = catalog.find_blob(requested.blob_id)
         is_stored = blob is not None and blob.state == "complete"
         is_new = not catalog.is_referenced(requested.blob_id, requested.task_id)
-        if services.confirmer.is_draining:
+        if self.confirmer.is_draining:
             raise NotPermitted("the node is being drained")
         # A second name would make the store copy the user's file.
         stays_linked = blob is not None and blob.is_borrowed and not is_new
@@ -210,12 +236,12 @@ class ReplicationQueue:
         A peer can publish a manifest whose cid is a digest that its content does not have. Since
         any peer can lie, only a scheduler that has verified the genuine content may replace it.
         """
-        services, signed = self._services, job.reference.signed
+        signed = job.reference.signed
         if signed.publisher != job.requester:
             raise NotPermitted("only its signer may request a copy of an unpublished entry")
-        if services.reconciler.count_holds(job.requester) >= MAX_JOBS_PER_NODE:
+        if self.reconciler.count_holds(job.requester) >= MAX_JOBS_PER_NODE:
             raise Busy("too many copies are pending on this node")
-        manifest, trust = signed.manifest, services.policy.trust
+        manifest, trust = signed.manifest, self.trust
         if not trust.is_admitted(signed.publisher):
             raise NotReady("it does not know this node yet")
         if not trust.may_write(signed.publisher, manifest.cid, None):
@@ -231,49 +257,49 @@ class ReplicationQueue:
 
     def _may_dispute(self, signed: SignedManifest, live: SignedManifest) -> bool:
         """Return whether `signed` replaces `live` if its content turns out to have the digest."""
-        services, trust = self._services, self._services.policy.trust
+        trust = self.trust
         # With another leaf size, even the genuine content would have another root.
-        is_comparable = signed.manifest.leaf_size == services.config.transfer.leaf_size_bytes
+        is_comparable = signed.manifest.leaf_size == self.config.leaf_size_bytes
         is_newer = signed.manifest.generation > live.manifest.generation
-        if not (trust.is_trusted(services.node_id) and is_comparable and is_newer):
+        if not (trust.is_trusted(self.members.node_id) and is_comparable and is_newer):
             return False
         if trust.is_trusted(signed.publisher):
             return True
         # The winner becomes the publisher, and can then delete the name.
         if not trust.is_distrusted(live.publisher):
             return False
-        blob = services.store.catalog.find_blob(live.blob_id)
+        blob = self.catalog.find_blob(live.blob_id)
         return blob is None or live.manifest.digest not in blob.digests
 
     def _may_evict_for(self, job: _Job) -> bool:
         """Return whether a trusted member wants the copy."""
-        is_trusted = self._services.members.is_trusted
+        is_trusted = self.members.is_trusted
         if job.mode == "push":
             return is_trusted(job.requester)
         # The requester may only be passing on the number of copies that the publisher chose.
         return is_trusted(job.requester) and is_trusted(job.reference.signed.publisher)
 
     async def _check_free_space(self, size_bytes: int) -> None:
-        if not await self._services.evictor.has_space_for(size_bytes):
+        if not await self.evictor.has_space_for(size_bytes):
             raise NoSpace("the cache is full, and nothing is evicted for an untrusted member")
 
     async def _add_references(self, jobs: Sequence[_Job]) -> None:
         """Finish the jobs whose blobs are already stored."""
-        catalog = self._services.store.catalog
+        catalog = self.catalog
         # After `cp` or `mv` on another node, what we imported must stay under its new name too.
         blob_ids = dict.fromkeys(job.reference.blob_id for job in jobs)
         imported = set(filter(catalog.is_imported, blob_ids))
         new = []
         for job in jobs:
             # A peer could otherwise keep it here for good, by giving it a name of its own.
-            is_trusted = self._services.members.is_trusted(job.reference.signed.publisher)
+            is_trusted = self.members.is_trusted(job.reference.signed.publisher)
             if is_trusted and job.reference.blob_id in imported:
                 job.reference = replace(job.reference, is_imported=True)
             has_flags = job.reference.is_pending or job.reference.is_imported
             if has_flags or not catalog.is_referenced(job.reference.blob_id, job.reference.task_id):
                 new.append(job)
         if new:
-            errors = await self._services.fetcher.store_references([job.reference for job in new])
+            errors = await self.fetcher.store_references([job.reference for job in new])
             for position, error in errors.items():
                 _finish(new[position], error)
         for job in jobs:
@@ -316,55 +342,52 @@ class ReplicationQueue:
                 raise
 
     async def _fetch_inline(self, jobs: Sequence[_Job]) -> None:
-        services = self._services
         total_bytes = sum(job.reference.size for job in jobs)
         may_evict = all(map(self._may_evict_for, jobs))
         if not may_evict:
             await self._check_free_space(total_bytes)
         references = [job.reference for job in jobs]
-        contents = await services.inline.fetch_from_node(jobs[0].requester, references)
+        contents = await self.inline.fetch_from_node(jobs[0].requester, references)
         if fetched := [job for job in jobs if job.reference.blob_id in contents]:
             if may_evict:
                 is_wanted = all(job.mode != "push" for job in jobs)
-                await services.evictor.evict_for(total_bytes, is_wanted=is_wanted)
+                await self.evictor.evict_for(total_bytes, is_wanted=is_wanted)
             blobs = [content.blob for content in contents.values()]
-            errors = await services.fetcher.store_references(
-                [job.reference for job in fetched], blobs
-            )
+            errors = await self.fetcher.store_references([job.reference for job in fetched], blobs)
             for position, job in enumerate(fetched):
                 if position not in errors:
                     self._finish_job(job, None)
 
     async def _download(self, job: _Job) -> None:
-        services, reference = self._services, job.reference
+        reference = job.reference
         try:
             with trio.move_on_after(job.time_slice_s) as time_slice:
                 may_evict = self._may_evict_for(job)
-                if not may_evict and services.store.catalog.find_blob(reference.blob_id) is None:
+                if not may_evict and self.catalog.find_blob(reference.blob_id) is None:
                     await self._check_free_space(reference.size)
                 source = job.requester if reference.is_pending else None
                 is_wanted = job.mode != "push"
                 fetch = partial(
-                    services.fetcher.fetch_blob,
+                    self.fetcher.fetch_blob,
                     reference,
                     tracker=job.tracker,
                     may_evict=may_evict,
                     is_wanted=is_wanted,
                     source=source,
                 )
-                with services.stalls.forbid_relay(reference.blob_id):
+                with self.stalls.forbid_relay(reference.blob_id):
                     if may_evict and is_wanted:
-                        await retry_after_sweep(services, fetch)
+                        await self.sweeper.retry_after_sweep(fetch)
                     else:
                         await fetch()
                 if job.disproves is not None:
-                    await services.records.replay(
+                    await self.records.replay(
                         reference.signed, RECORD_TIMEOUT_S, disproves=job.disproves
                     )
                 # A download that ran for another caller has not made the reference pending.
                 await self._add_references([job])
         except (GossipcacheError, OSError) as error:
-            services.metrics.replication_failures.inc()
+            self.metrics.replication_failures.inc()
             self._finish_job(job, normalize_error(error))
             return
         if time_slice.cancelled_caught:
@@ -378,7 +401,7 @@ class ReplicationQueue:
         self._progressed_at = trio.current_time()
         _finish(job, error)
         if job.reference.is_pending:  # Its hold may have ended before the reference was stored.
-            self._services.reconciler.schedule([job.reference.task_id], RPC_TIMEOUT_S)
+            self.reconciler.schedule([job.reference.task_id], RPC_TIMEOUT_S)
 
 
 def _can_fetch_inline(job: _Job) -> bool:

@@ -34,7 +34,6 @@ from gossipcache.errors import (
 from gossipcache.model.ids import CLAIM_PREFIX, NodeId, derive_task_id
 from gossipcache.model.results import ImportResult
 from gossipcache.model.timeouts import LOOKUP_TIMEOUT_S
-from gossipcache.node.commands.delete import delete_manifest
 from gossipcache.node.commands.import_ import import_bytes
 from gossipcache.node.context import Flight, NodeContext
 from gossipcache.protocol.manifest import SignedManifest
@@ -224,6 +223,6 @@ class _ClaimChain:
                         replace(name, consistent=True), LOOKUP_TIMEOUT_S
                     )
                     if claim.manifest.metadata == metadata:
-                        await delete_manifest(services, claim, DeleteRequest(name))
+                        await services.deleter.delete_manifest(claim, DeleteRequest(name))
                     return
                 await trio.sleep(RELEASE_RETRY_DELAY_S)

@@ -155,6 +155,11 @@ class Catalog:
         groups = map(self.get_references, self.list_task_ids())
         return (item for references in groups for item in references if item.is_current)
 
+    def list_unexpired(self, now_s: float) -> list[Reference]:
+        """Return each task's newest current reference, unless it has expired."""
+        newest = filter(None, map(self.find_current, self.list_task_ids()))
+        return [item for item in newest if not item.is_expired(now_s)]
+
     @property
     def has_expiring_tasks(self) -> bool:
         return bool(self._expiring_tasks)

@@ -228,7 +228,11 @@ def check_download_sources(
 async def _list_complete_tasks(node: SimNode) -> list[Reference]:
     catalog = node.services.store.catalog
     return [
-        item for item in node.services.list_unexpired() if catalog.has_complete_blob(item.blob_id)
+        item
+        for item in node.services.store.catalog.list_unexpired(
+            node.services.records.clock.confirmed_time()
+        )
+        if catalog.has_complete_blob(item.blob_id)
     ]
 
 

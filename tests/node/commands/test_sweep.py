@@ -13,8 +13,8 @@ import trio
 from gossipcache.errors import Busy, NoSpace, NotFound, NotPermitted
 from gossipcache.gateway import objects
 from gossipcache.model.config import Role
-from gossipcache.node.commands import sweep
-from gossipcache.node.content.indexes import MissingMember, renew_member, renew_members
+from gossipcache.node.content import sweeper
+from gossipcache.node.content.indexes import MissingMember
 from gossipcache.node.node import Node
 from gossipcache.node.warnings import collect_warnings
 from gossipcache.protocol.index import compute_sha256_cid
@@ -30,7 +30,7 @@ PEER: frozenset[Role] = frozenset(["peer"])
 
 @pytest.fixture(autouse=True)
 def short_grace_period(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sweep, "GRACE_PERIOD_S", GRACE_S)
+    monkeypatch.setattr(sweeper, "GRACE_PERIOD_S", GRACE_S)
 
 
 async def put(
@@ -56,7 +56,7 @@ def encode_image(*contents: bytes) -> bytes:
 
 
 async def publish(node: Node, cid: str, document: bytes, delay_s: float = 0.0) -> None:
-    size = await renew_members(node.services, document)
+    size = await node.services.indexes.renew_members(document)
     await trio.sleep(delay_s)
     request = ImportRequest(None, cid, replace=True, indexed_size=size)
     await node.import_file(request, BytesFile(document))
@@ -69,7 +69,7 @@ async def put_image(world: SimCluster, on: str, cid: str, *contents: bytes) -> l
 
 
 async def run_sweep(world: SimCluster, on: str = "n0") -> int:
-    return len(await world.run_on_node(on, lambda node: sweep.sweep(node.services)))
+    return len(await world.run_on_node(on, lambda node: node.services.sweeper.sweep()))
 
 
 async def list_members(world: SimCluster) -> set[str]:
@@ -134,7 +134,7 @@ def test_gc_warns_when_sweep_fails() -> None:
 def test_import_sweeps_only_old_members_when_store_is_full(way: str) -> None:
     async def reuse(node: Node) -> None:
         if way == "renewal":
-            await renew_member(node.services, compute_sha256_cid(b"a" * size))
+            await node.services.indexes.renew_member(compute_sha256_cid(b"a" * size))
         else:
             await make_object_store(node).put_member(b"a" * size)
 
@@ -156,16 +156,19 @@ def test_import_sweeps_only_old_members_when_store_is_full(way: str) -> None:
 def test_upload_fails_when_sweep_deletes_member_before_its_renewal(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    async def sweep_then_renew(services: Any, digest: str) -> object:
-        assert await sweep.delete_member(services, digest)
-        return await renew_member(services, digest)
-
     async def test(world: SimCluster) -> None:
         await put_member(world, "n1", b"layer")
+        services = world.node("n1").services
+        renew_member = services.indexes.renew_member
+
+        async def sweep_then_renew(digest: str) -> object:
+            assert await services.sweeper.delete_member(digest)
+            return await renew_member(digest)
+
+        monkeypatch.setattr(services.indexes, "renew_member", sweep_then_renew)
         with pytest.raises(Busy):
             await world.run_on_node("n1", lambda node: make_object_store(node).put_member(b"layer"))
 
-    monkeypatch.setattr(objects, "renew_member", sweep_then_renew)
     run_in_cluster(test)
 
 
@@ -207,15 +210,15 @@ def test_sweep_keeps_members_when_index_appears_after_its_listing(
             kept = await put_image(world, "n1", "old", b"weights")
             work = partial(Node.copy, request=CopyRequest(TaskQuery("old"), "new", move=True))
         await trio.sleep(2 * GRACE_S)
-        list_tasks, pending = sweep._list_tasks, [work]
+        list_tasks, pending = sweeper.Sweeper._list_tasks, [work]
 
-        async def list_then_publish(services: Any, prefix: str, is_wanted: Any) -> object:
-            found = await list_tasks(services, prefix, is_wanted)
+        async def list_then_publish(self: Any, prefix: str, is_wanted: Any) -> object:
+            found = await list_tasks(self, prefix, is_wanted)
             if not prefix and pending:
                 await world.run_on_node("n1", pending.pop())
             return found
 
-        monkeypatch.setattr(sweep, "_list_tasks", list_then_publish)
+        monkeypatch.setattr(sweeper.Sweeper, "_list_tasks", list_then_publish)
         assert await run_sweep(world) == 0
         assert not pending
         assert await list_members(world) == set(kept)
@@ -256,7 +259,7 @@ def test_sweep_aborts_when_listing_is_incomplete() -> None:
 def test_unreadable_index_blocks_sweep_for_limited_time_only_if_from_peer(
     monkeypatch: pytest.MonkeyPatch, is_peer: bool
 ) -> None:
-    monkeypatch.setattr(sweep, "MAX_BLOCKED_S", 60.0)
+    monkeypatch.setattr(sweeper, "MAX_BLOCKED_S", 60.0)
 
     async def test(world: SimCluster) -> None:
         publisher = await start_peer(world) if is_peer else "n2"
@@ -266,7 +269,7 @@ def test_unreadable_index_blocks_sweep_for_limited_time_only_if_from_peer(
         await trio.sleep(2 * GRACE_S)
         assert isinstance(await result_or_error(partial(run_sweep, world)), Busy)
         assert await list_members(world) == {*own, abandoned}
-        await trio.sleep(sweep.MAX_BLOCKED_S)
+        await trio.sleep(sweeper.MAX_BLOCKED_S)
         await result_or_error(partial(run_sweep, world))
         assert await list_members(world) == ({*own} if is_peer else {*own, abandoned})
 
@@ -315,14 +318,14 @@ def test_sweep_ignores_malformed_index() -> None:
 def test_periodic_sweep_runs_only_when_cluster_has_members(
     monkeypatch: pytest.MonkeyPatch, has_members: bool
 ) -> None:
-    monkeypatch.setattr(sweep, "FIRST_SWEEP_DELAY_S", 3 * GRACE_S)
-    list_tasks, prefixes = sweep._list_tasks, []
+    monkeypatch.setattr(sweeper, "FIRST_SWEEP_DELAY_S", 3 * GRACE_S)
+    list_tasks, prefixes = sweeper.Sweeper._list_tasks, []
 
-    async def record_listing(services: Any, prefix: str, is_wanted: Any) -> object:
+    async def record_listing(self: Any, prefix: str, is_wanted: Any) -> object:
         prefixes.append(prefix)
-        return await list_tasks(services, prefix, is_wanted)
+        return await list_tasks(self, prefix, is_wanted)
 
-    monkeypatch.setattr(sweep, "_list_tasks", record_listing)
+    monkeypatch.setattr(sweeper.Sweeper, "_list_tasks", record_listing)
 
     async def test(world: SimCluster) -> None:
         await put(world, "n1", b"content", retention="indexed" if has_members else "keep")

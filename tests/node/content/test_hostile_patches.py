@@ -15,10 +15,10 @@ from msgspec.structs import replace
 from gossipcache.errors import TaskNotFound
 from gossipcache.model.ids import BlobId, derive_task_id
 from gossipcache.net.interface import Peer
-from gossipcache.node.commands import import_
+from gossipcache.node.content.patch_creation import PatchCreator
 from gossipcache.node.content.patch_fetch import STALL_TIMEOUT_S
 from gossipcache.node.content.patch_policy import PatchPolicy
-from gossipcache.node.content.publish import Publication
+from gossipcache.node.content.publisher import Publication
 from gossipcache.node.content.reconciler import PENDING_TTL_S
 from gossipcache.protocol.blob import PATCH_LEAVES_PER_LEAF
 from gossipcache.protocol.manifest import MAX_PATCHES, Patch, sign_manifest
@@ -80,7 +80,7 @@ async def publish(
     """Publish a version with the given bases and patches, newest first, on the attacker."""
 
     @asynccontextmanager
-    async def attach(_services: object, item: Publication, _tracker: object) -> AsyncIterator[None]:
+    async def attach(_creator: object, item: Publication, _tracker: object) -> AsyncIterator[None]:
         item.content = blob = make_blob(content, leaf_size)
         listed = tuple(describe_patch(*pair) for pair in patches)
         item.manifest = replace(
@@ -88,7 +88,7 @@ async def publish(
         )
         yield
 
-    with mock.patch.object(import_, "attach_patch", attach):
+    with mock.patch.object(PatchCreator, "attach_patch", attach):
         await world.import_content(ATTACKER, cid, 0, content=content, replace=True, **options)
     views = get_current(world, ATTACKER, cid).signed.patch_views
     references = [Reference.create(view, "patch", 0) for view in views if not is_withheld]
@@ -307,14 +307,14 @@ def test_export_falls_back_when_only_holder_of_patch_trickles() -> None:
 )
 def test_import_succeeds_when_base_is_hostile(fields: dict[str, object]) -> None:
     @asynccontextmanager
-    async def attach(_services: object, item: Publication, _tracker: object) -> AsyncIterator[None]:
+    async def attach(_creator: object, item: Publication, _tracker: object) -> AsyncIterator[None]:
         item.manifest = replace(item.manifest, **fields)
         item.content = blob = make_blob(OLD, item.manifest.leaf_size)
         item.manifest = replace(item.manifest, root=blob.info.root)
         yield
 
     async def test(world: SimCluster) -> None:
-        with mock.patch.object(import_, "attach_patch", attach):
+        with mock.patch.object(PatchCreator, "attach_patch", attach):
             await world.import_content(ATTACKER, "model", 0, content=OLD, copies=3)
         await world.import_content(HONEST, "model", 0, content=NEW, replace=True)
         await check_export(world)

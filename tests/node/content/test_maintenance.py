@@ -13,7 +13,6 @@ from gossipcache.errors import TaskNotFound, TimedOut
 from gossipcache.model.config import StoreConfig
 from gossipcache.model.ids import derive_task_id
 from gossipcache.node.content import confirmations
-from gossipcache.node.content.maintenance import _repair
 from tests.node.content.helpers import (
     export_content,
     flip_bit,
@@ -165,9 +164,12 @@ def test_repair_succeeds_on_retry_after_write_error() -> None:
         flip_bit(world, "n1", "report", PIECE_BYTES + 5)
         assert node.services.store.verify(stored.blob_id) == (1,)
         disk.fail_next("write", errno.EIO)
-        assert await world.run_on_node("n1", lambda node: _repair(node.services, stored))
+        assert await world.run_on_node("n1", lambda node: node.services.maintenance._repair(stored))
         assert not node.list_tasks()[0].complete
-        assert await world.run_on_node("n1", lambda node: _repair(node.services, stored)) is None
+        assert (
+            await world.run_on_node("n1", lambda node: node.services.maintenance._repair(stored))
+            is None
+        )
         assert node.list_tasks()[0].complete
 
     run_in_cluster(test)

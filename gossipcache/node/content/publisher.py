@@ -20,11 +20,13 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import AsyncExitStack, contextmanager
 from dataclasses import dataclass, field
 from functools import partial
+from weakref import WeakValueDictionary
 
 import trio
 from msgspec.structs import replace
 
-from gossipcache.dht.records.client import ManifestWrite
+from gossipcache.auth.trust import TrustStore
+from gossipcache.dht.records.client import ManifestWrite, RecordClient
 from gossipcache.dht.records.mutations import TaskRecord, check_condition, is_takeover
 from gossipcache.dht.records.proposer import make_quorum_lost_error
 from gossipcache.dht.records.reads import Confirmed, Degraded, ReachableRead, require_reachable
@@ -42,9 +44,17 @@ from gossipcache.model.ids import BlobId, NodeId, TaskId, format_task_name
 from gossipcache.model.results import ImportResult
 from gossipcache.model.timeouts import RPC_RETRY_INTERVAL_S, RPC_TIMEOUT_S
 from gossipcache.model.warnings import PROVISIONAL_WRITE_WARNING, STALE_READ_WARNING
-from gossipcache.node.content.reconciler import PENDING_TTL_S
-from gossipcache.node.content.replicator import CopyGoal, CopyProgressCallback, track_copies
-from gossipcache.node.context import NodeContext
+from gossipcache.node.audit import AuditLog
+from gossipcache.node.content.evictor import Evictor
+from gossipcache.node.content.reconciler import PENDING_TTL_S, Reconciler
+from gossipcache.node.content.replay import Replayer
+from gossipcache.node.content.replicator import (
+    CopyGoal,
+    CopyProgressCallback,
+    Replicator,
+    track_copies,
+)
+from gossipcache.node.members import Members
 from gossipcache.node.progress import ProgressTracker
 from gossipcache.protocol.manifest import (
     Manifest,
@@ -63,10 +73,13 @@ from gossipcache.protocol.messages.records import (
     Unconditional,
     WriteCondition,
 )
-from gossipcache.schedule.client import make_announce_timeout_error
+from gossipcache.protocol.signing import Identity
+from gossipcache.schedule.client import SchedulerClient, make_announce_timeout_error
 from gossipcache.system.concurrency import for_each_concurrent, result_or_error
+from gossipcache.system.env import Env
+from gossipcache.transfer.store.catalog import Catalog
 from gossipcache.transfer.store.rows import Reference
-from gossipcache.transfer.store.store import NewBlob
+from gossipcache.transfer.store.store import NewBlob, Store
 
 PUBLISH_TIMEOUT_S = 30.0
 ANNOUNCE_TIMEOUT_S = 5.0
@@ -144,98 +157,118 @@ def build_condition(replace: bool, if_digest: str | None, if_version: int | None
     return Unconditional() if replace else IfAbsentOrSame()
 
 
-def check_publishable(
-    services: NodeContext, new: Manifest, live: SignedManifest | None, condition: WriteCondition
-) -> bool:
-    """Return whether `new` differs from `live`. Raises `Conflict` or `NotPermitted`."""
-    name = format_task_name(new.cid, new.tag)
-    try:
-        is_change = check_condition(condition, live, new)
-    except Conflict:
-        if live is None:
-            assert isinstance(condition, IfDigest | IfVersion)
-            expected = condition.digest if isinstance(condition, IfDigest) else condition.version
+@dataclass
+class Publisher:
+    """Writes names, and has their content copied."""
+
+    env: Env
+    identity: Identity
+    members: Members
+    audit: AuditLog
+    trust: TrustStore
+    records: RecordClient
+    announcer: SchedulerClient
+    store: Store
+    catalog: Catalog
+    replayer: Replayer
+    reconciler: Reconciler
+    replicator: Replicator
+    evictor: Evictor
+
+    def __post_init__(self) -> None:
+        self._locks = WeakValueDictionary[TaskId, trio.Lock]()
+
+    def check_publishable(
+        self, new: Manifest, live: SignedManifest | None, condition: WriteCondition
+    ) -> bool:
+        """Return whether `new` differs from `live`. Raises `Conflict` or `NotPermitted`."""
+        name = format_task_name(new.cid, new.tag)
+        try:
+            is_change = check_condition(condition, live, new)
+        except Conflict:
+            if live is None:
+                assert isinstance(condition, IfDigest | IfVersion)
+                expected = (
+                    condition.digest if isinstance(condition, IfDigest) else condition.version
+                )
+                raise Conflict(
+                    f"cannot replace {name}: expected {expected}, but it does not exist"
+                ) from None
             raise Conflict(
-                f"cannot replace {name}: expected {expected}, but it does not exist"
+                f"{name} already exists with content {live.manifest.digest}, published by"
+                f" {self.members.get_name(live.publisher)}",
+                "use --replace to replace it" if isinstance(condition, IfAbsentOrSame) else None,
             ) from None
-        raise Conflict(
-            f"{name} already exists with content {live.manifest.digest}, published by"
-            f" {services.members.get_name(live.publisher)}",
-            "use --replace to replace it" if isinstance(condition, IfAbsentOrSame) else None,
-        ) from None
-    if live is None:
-        services.members.check_write_permission(new, None, "create")
-    elif is_change:
-        services.members.check_write_permission(live.manifest, live.publisher, "replace")
-    return is_change
+        if live is None:
+            self.members.check_write_permission(new, None, "create")
+        elif is_change:
+            self.members.check_write_permission(live.manifest, live.publisher, "replace")
+        return is_change
 
+    def get_lock(self, task_id: TaskId) -> trio.Lock:
+        """Return the lock that serializes publishing a task on this node."""
+        return self._locks.setdefault(task_id, trio.Lock())
 
-async def publish(
-    services: NodeContext, publications: Sequence[Publication], tracker: ProgressTracker
-) -> None:
-    """Write each name, in order, and return once other nodes can find the new content.
+    async def publish(self, publications: Sequence[Publication], tracker: ProgressTracker) -> None:
+        """Write each name, in order, and return once other nodes can find the new content.
 
-    A failure is stored in `Publication.error`. Call `complete_copies` next.
-    """
-    while publications:
-        first = {item.task_id: item for item in reversed(publications)}
-        batch = [item for item in publications if first[item.task_id] is item]
-        publications = [item for item in publications if first[item.task_id] is not item]
-        await _PublishBatch(services, batch, tracker).run()
+        A failure is stored in `Publication.error`. Call `complete_copies` next.
+        """
+        while publications:
+            first = {item.task_id: item for item in reversed(publications)}
+            batch = [item for item in publications if first[item.task_id] is item]
+            publications = [item for item in publications if first[item.task_id] is not item]
+            await _PublishBatch(self, batch, tracker).run()
 
+    async def complete_copies(
+        self, publications: Sequence[Publication], tracker: ProgressTracker
+    ) -> None:
+        """Create the remaining copies of successful publications, as far as nodes take them."""
+        unfinished = [item for item in publications if not item.error and item.goal.missing_count]
+        if present := {item.task_id: item.goal for item in unfinished if item.is_redundant}:
+            copies = await self.announcer.find_copies(list(present), RPC_TIMEOUT_S)
+            for task_id, holders in copies.items():
+                present[task_id].preferred = holders
+        for wait in (False, True):
+            goals = [item.goal for item in unfinished if item.no_wait != wait]
+            await self.replicator.ensure_copies(
+                goals, wait=wait, on_progress=_track_goals(tracker, goals)
+            )
 
-async def complete_copies(
-    services: NodeContext, publications: Sequence[Publication], tracker: ProgressTracker
-) -> None:
-    """Create the remaining copies of the successful publications, as far as nodes can take them."""
-    unfinished = [item for item in publications if not item.error and item.goal.missing_count]
-    if present := {item.task_id: item.goal for item in unfinished if item.is_redundant}:
-        copies = await services.announcer.find_copies(list(present), RPC_TIMEOUT_S)
-        for task_id, holders in copies.items():
-            present[task_id].preferred = holders
-    for wait in (False, True):
-        goals = [item.goal for item in unfinished if item.no_wait != wait]
-        await services.replicator.ensure_copies(
-            goals, wait=wait, on_progress=_track_goals(tracker, goals)
+    def build_result(self, publication: Publication, started_at: float) -> ImportResult:
+        """Describe a successful publication that began at the Trio time `started_at`."""
+        goal = publication.goal
+        manifest, warnings = goal.signed.manifest, []
+        if publication.is_degraded:
+            warnings.append(
+                STALE_READ_WARNING if publication.is_redundant else PROVISIONAL_WRITE_WARNING
+            )
+        if goal.missing_count and not goal.is_obsolete:
+            warnings.append(
+                f"only {len(goal.counted_holders)} of {goal.count} copies were created"
+                f" ({self.replicator.explain_shortage(goal)}); the rest will be added"
+                " when more trusted machines are available"
+            )
+        complete = set(goal.counted_holders)
+        if publication.no_wait:  # The other nodes have only accepted the request.
+            complete &= {self.members.node_id, *goal.preferred}
+        return ImportResult(
+            cid=manifest.cid,
+            tag=manifest.tag,
+            task_id=manifest.task_id.hex(),
+            size=manifest.reported_size,
+            digest=manifest.digest,
+            piece_size=manifest.piece_size,
+            pieces=manifest.piece_count,
+            publisher=goal.signed.publisher.hex(),
+            record_copies=0 if publication.is_degraded else self.records.write_quorum,
+            already_present=publication.is_redundant,
+            seconds=trio.current_time() - started_at,
+            warnings=tuple(warnings),
+            expires_at=manifest.expires_at,
+            copies=len(complete),
+            version=manifest.generation,
         )
-
-
-def build_result(
-    services: NodeContext, publication: Publication, started_at: float
-) -> ImportResult:
-    """Describe a successful publication that began at the Trio time `started_at`."""
-    goal = publication.goal
-    manifest, warnings = goal.signed.manifest, []
-    if publication.is_degraded:
-        warnings.append(
-            STALE_READ_WARNING if publication.is_redundant else PROVISIONAL_WRITE_WARNING
-        )
-    if goal.missing_count and not goal.is_obsolete:
-        warnings.append(
-            f"only {len(goal.counted_holders)} of {goal.count} copies were created"
-            f" ({services.replicator.explain_shortage(goal)}); the rest will be added"
-            " when more trusted machines are available"
-        )
-    complete = set(goal.counted_holders)
-    if publication.no_wait:  # The other nodes have only accepted the request.
-        complete &= {services.node_id, *goal.preferred}
-    return ImportResult(
-        cid=manifest.cid,
-        tag=manifest.tag,
-        task_id=manifest.task_id.hex(),
-        size=manifest.reported_size,
-        digest=manifest.digest,
-        piece_size=manifest.piece_size,
-        pieces=manifest.piece_count,
-        publisher=goal.signed.publisher.hex(),
-        record_copies=0 if publication.is_degraded else services.records.write_quorum,
-        already_present=publication.is_redundant,
-        seconds=trio.current_time() - started_at,
-        warnings=tuple(warnings),
-        expires_at=manifest.expires_at,
-        copies=len(complete),
-        version=manifest.generation,
-    )
 
 
 def _track_goals(
@@ -264,11 +297,11 @@ def _is_disputed(live: Manifest, new: Manifest) -> bool:
 
 
 def _make_forgery_error(
-    services: NodeContext, forged: SignedManifest, cause: str = ""
+    members: Members, forged: SignedManifest, cause: str = ""
 ) -> IntegrityError:
     return IntegrityError(
         f"cannot import {forged.manifest.cid!r}: the existing entry has the same digest but"
-        f" different data ({services.members.get_name(forged.publisher)} published a forged"
+        f" different data ({members.get_name(forged.publisher)} published a forged"
         f" manifest{cause})",
         f"run 'gossipcache cluster revoke {forged.publisher.hex()}' on a scheduler, then delete"
         " the entry and import it again",
@@ -288,9 +321,9 @@ class _PublishBatch:
     """The steps of publishing distinct tasks. Each step skips those that have failed."""
 
     def __init__(
-        self, services: NodeContext, items: Sequence[Publication], tracker: ProgressTracker
+        self, publisher: Publisher, items: Sequence[Publication], tracker: ProgressTracker
     ) -> None:
-        self._services = services
+        self._publisher = publisher
         self._items = items
         self._tracker = tracker
         self._changed_blobs: dict[BlobId, None] = {}
@@ -302,10 +335,10 @@ class _PublishBatch:
         return [item for item in self._items if item.error is None]
 
     async def run(self) -> None:
-        services = self._services
+        publisher = self._publisher
         async with AsyncExitStack() as locks:
             for task_id in sorted(item.task_id for item in self._items):  # Prevents deadlocks.
-                await locks.enter_async_context(services.publish_lock(task_id))
+                await locks.enter_async_context(publisher.get_lock(task_id))
             try:
                 with _record_failure(self._items):
                     await self._check_and_sign()
@@ -319,7 +352,7 @@ class _PublishBatch:
                         limit=MAX_CONCURRENT_RENEWALS,
                     )
             except BaseException:
-                services.reconciler.schedule(item.task_id for item in self._held)
+                publisher.reconciler.schedule(item.task_id for item in self._held)
                 raise
             finally:
                 self._release_holds()
@@ -327,30 +360,32 @@ class _PublishBatch:
         for item in self._active:
             is_replace = item.replaced is not None and not item.is_redundant
             action = "replace" if is_replace and item.action == "import" else item.action
-            services.audit.log_task_event(action, item.goal.signed.manifest)
+            publisher.audit.log_task_event(action, item.goal.signed.manifest)
         held = {
-            item.task_id: item for item in self._active if services.node_id in item.goal.holders
+            item.task_id: item
+            for item in self._active
+            if publisher.members.node_id in item.goal.holders
         }
-        for task_id in await services.announcer.flush_all(held, PUBLISH_TIMEOUT_S):
-            if services.store.catalog.find_current(task_id) is not None:
+        for task_id in await publisher.announcer.flush_all(held, PUBLISH_TIMEOUT_S):
+            if publisher.catalog.find_current(task_id) is not None:
                 held[task_id].error = make_announce_timeout_error()
 
     # Step 1
 
     async def _check_and_sign(self) -> None:
-        services = self._services
+        publisher = self._publisher
         await self._reconcile_records()
         unsigned: dict[Publication, Manifest] = {}
         for item in self._active:
             with _record_failure([item]):
-                item.replaced = live = services.records.get_live_manifest(item.read.record)
+                item.replaced = live = publisher.records.get_live_manifest(item.read.record)
                 item.manifest = self._complete_manifest(item, live)
                 if not item.is_forged:
                     is_plain = isinstance(item.condition, IfAbsentOrSame)
                     if live and is_plain and _is_disputed(live.manifest, item.manifest):
-                        raise _make_forgery_error(services, live)
-                    item.is_redundant = not check_publishable(
-                        services, item.manifest, live, item.condition
+                        raise _make_forgery_error(publisher.members, live)
+                    item.is_redundant = not publisher.check_publishable(
+                        item.manifest, live, item.condition
                     )
                 if live is not None and item.is_redundant:
                     self._take_over_if_untrusted(item, live)
@@ -358,20 +393,20 @@ class _PublishBatch:
                     item.goal = CopyGoal(live, item.manifest.copies)
                 else:
                     unsigned[item] = item.manifest
-        manifests = sign_manifests(list(unsigned.values()), services.identity)
+        manifests = sign_manifests(list(unsigned.values()), publisher.identity)
         for item, signed in zip(unsigned, manifests, strict=True):
             item.goal = CopyGoal(signed, item.manifest.copies)
 
     def _take_over_if_untrusted(self, item: Publication, live: SignedManifest) -> None:
         """Sign the content of a peer as our own, and keep the guarantees that it has."""
-        if is_takeover(self._services.policy.trust, self._services.node_id, live):
+        if is_takeover(self._publisher.trust, self._publisher.members.node_id, live):
             old = live.manifest
             item.manifest = raise_guarantees(item.manifest, old.expires_at, 1, old.retention)
             item.is_redundant = False
 
     async def _reconcile_records(self) -> None:
         task_ids = [item.task_id for item in self._items]
-        reads = await self._services.reconciler.apply_and_replay(task_ids, PUBLISH_TIMEOUT_S)
+        reads = await self._publisher.reconciler.apply_and_replay(task_ids, PUBLISH_TIMEOUT_S)
         for item in self._items:
             with _record_failure([item]):
                 item.read = require_reachable(reads[item.task_id])
@@ -379,9 +414,9 @@ class _PublishBatch:
                     raise make_quorum_lost_error()
 
     def _complete_manifest(self, item: Publication, live: SignedManifest | None) -> Manifest:
-        records, template = self._services.records, item.manifest
+        records, template = self._publisher.records, item.manifest
         now_s = records.clock.upper_bound()
-        deleted = self._services.store.catalog.get_deleted_generation(item.task_id)
+        deleted = self._publisher.catalog.get_deleted_generation(item.task_id)
         manifest = replace(
             template,
             generation=records.next_version(max(deleted, item.record_version)),
@@ -400,10 +435,10 @@ class _PublishBatch:
     # Step 2
 
     async def _store_locally(self) -> None:
-        services, catalog = self._services, self._services.store.catalog
+        publisher, catalog = self._publisher, self._publisher.catalog
         self._held = self._active
         for item in self._held:
-            services.reconciler.hold(item.goal.signed, services.node_id, math.inf)
+            publisher.reconciler.hold(item.goal.signed, publisher.members.node_id, math.inf)
         local = [
             item
             for item in self._held
@@ -422,20 +457,20 @@ class _PublishBatch:
     async def _commit(self, items: Sequence[Publication]) -> None:
         if not items:
             return
-        services, catalog = self._services, self._services.store.catalog
+        publisher, catalog = self._publisher, self._publisher.catalog
         blobs = [item.content for item in items if isinstance(item.content, NewBlob)]
         # A staged file has its space already, but may have used up part of `min_free`.
         unwritten = {
             new.info.blob_id: new.info.size for new in blobs if isinstance(new.content, bytes)
         }
         needed_bytes = sum(size for key, size in unwritten.items() if not catalog.find_blob(key))
-        await services.evictor.evict_for(needed_bytes, is_wanted=bool(needed_bytes))
+        await publisher.evictor.evict_for(needed_bytes, is_wanted=bool(needed_bytes))
         for blob_id in (item.goal.signed.blob_id for item in items):
             if blob_id in catalog.incomplete_blobs or catalog.is_borrowed(blob_id):
                 self._changed_blobs[blob_id] = None
         references = [
             replace(
-                Reference.create(item.goal.signed, "unpublished", 0, services.records.epoch),
+                Reference.create(item.goal.signed, "unpublished", 0, publisher.records.epoch),
                 is_pending=True,
                 is_pinned=item.pin,
                 is_imported=self._is_imported(item.content),
@@ -447,20 +482,22 @@ class _PublishBatch:
                 references.append(Reference.create(view, "patch", 0))
                 blobs.append(item.patch)
         with _record_failure(items):
-            errors = await services.env.workers.run(
-                partial(services.store.commit, references, blobs)
+            errors = await publisher.env.workers.run(
+                partial(publisher.store.commit, references, blobs)
             )
             for position, item in enumerate(items):
                 if position not in errors:
                     is_linked = catalog.is_borrowed(item.goal.signed.blob_id)
-                    services.replicator.add_holder(item.goal, services.node_id, is_linked=is_linked)
+                    publisher.replicator.add_holder(
+                        item.goal, publisher.members.node_id, is_linked=is_linked
+                    )
                 elif isinstance(item.content, NewBlob):
                     item.error = errors[position]
 
     def _is_imported(self, content: NewBlob | SignedManifest) -> bool:
         if isinstance(content, NewBlob):
             return True
-        source = self._services.store.catalog.find_reference(content.task_id, content.blob_id)
+        source = self._publisher.catalog.find_reference(content.task_id, content.blob_id)
         return source is not None and source.is_imported
 
     async def _store_remotely(self) -> None:
@@ -470,41 +507,41 @@ class _PublishBatch:
                     await self._link_on_holders(item, item.content)
         # Otherwise our death right after step 3 would leave the name without any content.
         backups = {
-            item: CopyGoal(item.goal.signed, 2, [self._services.node_id])
+            item: CopyGoal(item.goal.signed, 2, [self._publisher.members.node_id])
             for item in self._active
             if item.replaced and item.goal.count > 1 and isinstance(item.content, NewBlob)
             if not (item.is_redundant or item.no_wait or item.is_forged or item.is_degraded)
         }
         goals, started_at = list(backups.values()), trio.current_time()
         on_progress = _track_goals(self._tracker, goals)
-        await self._services.replicator.ensure_copies(goals, "pending", on_progress=on_progress)
+        await self._publisher.replicator.ensure_copies(goals, "pending", on_progress=on_progress)
         if trio.current_time() > started_at + PENDING_TTL_S - PUBLISH_TIMEOUT_S:
             for goal in goals:  # Those that completed early need a new deadline.
                 goal.preferred, goal.holders = goal.holders[1:], goal.holders[:1]
-            await self._services.replicator.ensure_copies(goals, "pending")
+            await self._publisher.replicator.ensure_copies(goals, "pending")
         for item, goal in backups.items():
             item.goal.holders, item.goal.failures = goal.holders, goal.failures
 
     async def _link_on_holders(self, item: Publication, source: SignedManifest) -> None:
-        services, goal = self._services, item.goal
+        publisher, goal = self._publisher, item.goal
         if goal.missing_count:
-            found = await services.announcer.find_holders(
+            found = await publisher.announcer.find_holders(
                 source.task_id, RPC_TIMEOUT_S, source.blob_id
             )
             goal.preferred = [holder.node_id for holder in found.online if holder.complete]
-            if item.action == "move" and services.policy.trust.is_trusted(source.publisher):
+            if item.action == "move" and publisher.trust.is_trusted(source.publisher):
                 # The copies under the old name will go, and those of peers are only a cache.
-                goal.preferred = list(filter(services.members.is_trusted, goal.preferred))
+                goal.preferred = list(filter(publisher.members.is_trusted, goal.preferred))
             # One slow holder must not outlast the pending references of the others.
             with trio.move_on_after(PENDING_TTL_S - PUBLISH_TIMEOUT_S):
                 # A name that has this blob already may have no copy left after a `mv`.
-                await services.replicator.ensure_copies(
+                await publisher.replicator.ensure_copies(
                     [goal], "copy" if item.is_redundant else "link"
                 )
         if not goal.holders:
             name = format_task_name(source.manifest.cid, source.manifest.tag)
             cause = (
-                services.replicator.explain_shortage(goal)
+                publisher.replicator.explain_shortage(goal)
                 if goal.failures
                 else "no online node has it"
             )
@@ -516,7 +553,7 @@ class _PublishBatch:
     # Step 3
 
     async def _write_records(self) -> None:
-        services = self._services
+        publisher = self._publisher
         for item in self._active:
             if item.replaced and item.is_forged:
                 item.is_in_doubt = True
@@ -531,7 +568,7 @@ class _PublishBatch:
 
         def sign_for_version(item: Publication, version: int) -> SignedManifest:
             manifest = replace(item.manifest, generation=version)
-            item.goal.signed = sign_manifest(manifest, services.identity)
+            item.goal.signed = sign_manifest(manifest, publisher.identity)
             return item.goal.signed
 
         writes = [
@@ -545,13 +582,13 @@ class _PublishBatch:
         ]
         for item in items:
             item.is_in_doubt = True
-        outcomes = await services.records.publish(writes, PUBLISH_TIMEOUT_S)
+        outcomes = await publisher.records.publish(writes, PUBLISH_TIMEOUT_S)
         for item, outcome in zip(items, outcomes, strict=True):
             item.is_in_doubt = isinstance(outcome, TimedOut)
             if isinstance(outcome, QuorumLost) and item.may_be_provisional:
                 # If an earlier attempt took effect, the replay will find it in the history.
                 item.is_in_doubt, item.read = False, _build_provisional_record(item)
-                item.goal.holders = [services.node_id]
+                item.goal.holders = [publisher.members.node_id]
             elif isinstance(outcome, GossipcacheError):
                 item.error = outcome
             elif outcome.is_written:
@@ -560,7 +597,7 @@ class _PublishBatch:
                 self._adopt_record(item, Confirmed(outcome.record))
 
     async def _write_provisionally(self) -> None:
-        reconciler = self._services.reconciler
+        reconciler = self._publisher.reconciler
         items = [item for item in self._active if item.is_degraded and not item.is_redundant]
         if not items:
             return
@@ -570,7 +607,7 @@ class _PublishBatch:
         unknown = {item.task_id: item for item in items}
         with trio.move_on_after(ANNOUNCE_TIMEOUT_S):
             while True:
-                for task_id in await self._services.replayer.offer(unknown):
+                for task_id in await self._publisher.replayer.offer(unknown):
                     unknown.pop(task_id, None)
                 # If the quorum has returned, offers are refused, and this replays the writes.
                 for task_id, read in (await reconciler.apply_and_replay(list(unknown))).items():
@@ -592,22 +629,24 @@ class _PublishBatch:
 
     async def _replace_forged_manifest(self, item: Publication, forged: SignedManifest) -> None:
         """Have a scheduler download our content, verify its digest and correct the record."""
-        services, cause = self._services, ""
-        for node in services.members.get_record_replicas(item.task_id):
-            failures = await services.replicator.request_copies(node, [item.goal.signed], "pending")
+        publisher, cause = self._publisher, ""
+        for node in publisher.members.get_record_replicas(item.task_id):
+            failures = await publisher.replicator.request_copies(
+                node, [item.goal.signed], "pending"
+            )
             cause = "".join(f"; {error.message}" for error in failures.values())
             if not failures and node not in item.goal.holders:
-                services.replicator.add_holder(item.goal, node)
-            read = await services.records.read(item.task_id, timeout_s=PUBLISH_TIMEOUT_S)
+                publisher.replicator.add_holder(item.goal, node)
+            read = await publisher.records.read(item.task_id, timeout_s=PUBLISH_TIMEOUT_S)
             current = None if read.record is None else read.record.manifest
             if current is not None and current.manifest.is_equivalent(item.manifest):
                 self._adopt_record(item, read)
                 return
-        raise _make_forgery_error(services, forged, cause)
+        raise _make_forgery_error(publisher.members, forged, cause)
 
     async def _renew(self, item: Publication) -> None:
         """Raise the guarantees of content that was already published to those requested."""
-        services, wanted = self._services, item.manifest
+        publisher, wanted = self._publisher, item.manifest
         # A move always changes the record, or else opposite moves would delete both names.
         is_move = item.action == "move"
         with _record_failure([item]):
@@ -617,18 +656,18 @@ class _PublishBatch:
                     current,
                     wanted.expires_at,
                     wanted.copies,
-                    services.identity,
+                    publisher.identity,
                     wanted.retention,
                     force=is_move,
                 )
                 if renewed is current or self._is_renewal_dispensable(item):
                     return
-                services.members.check_write_permission(wanted, current.publisher, "extend")
+                publisher.members.check_write_permission(wanted, current.publisher, "extend")
                 try:
-                    record = await services.records.renew(renewed, PUBLISH_TIMEOUT_S)
+                    record = await publisher.records.renew(renewed, PUBLISH_TIMEOUT_S)
                 except Conflict:
                     # If another renewal came first, ours has to include it.
-                    latest = await services.records.read_manifest(
+                    latest = await publisher.records.read_manifest(
                         item.task_id, timeout_s=PUBLISH_TIMEOUT_S
                     )
                     if not latest or latest.hash != current.hash or latest == current:
@@ -642,8 +681,8 @@ class _PublishBatch:
 
     def _is_renewal_dispensable(self, item: Publication) -> bool:
         """Return whether a peer can do without a renewal of another member's digest name."""
-        services, current, wanted = self._services, item.goal.signed, item.manifest
-        if services.policy.trust.may_write(services.node_id, wanted.cid, current.publisher):
+        publisher, current, wanted = self._publisher, item.goal.signed, item.manifest
+        if publisher.trust.may_write(publisher.members.node_id, wanted.cid, current.publisher):
             return False
         if wanted.retention == "cache":
             return True  # It could be evicted at any time anyway.
@@ -653,7 +692,7 @@ class _PublishBatch:
     # Step 4
 
     def _release_holds(self) -> None:
-        reconciler, node_id = self._services.reconciler, self._services.node_id
+        reconciler, node_id = self._publisher.reconciler, self._publisher.members.node_id
         for item in self._held:
             if item.is_in_doubt:
                 reconciler.hold(item.goal.signed, node_id)
@@ -661,21 +700,21 @@ class _PublishBatch:
                 reconciler.release(item.task_id, node_id, item.goal.signed.blob_id)
 
     async def _reconcile(self) -> None:
-        services = self._services
+        publisher = self._publisher
         decided = [item for item in self._held if not item.is_in_doubt]
-        await services.reconciler.apply({item.task_id: item.read for item in decided})
-        services.reconciler.announce([item.task_id for item in decided])
+        await publisher.reconciler.apply({item.task_id: item.read for item in decided})
+        publisher.reconciler.announce([item.task_id for item in decided])
         for blob_id in self._changed_blobs:
-            services.reconciler.announce_blob(blob_id)
-        services.reconciler.schedule(item.task_id for item in self._held if item.is_in_doubt)
+            publisher.reconciler.announce_blob(blob_id)
+        publisher.reconciler.schedule(item.task_id for item in self._held if item.is_in_doubt)
         by_node: dict[NodeId, list[TaskId]] = {}
         for item in decided:
             for node in item.goal.holders:
-                if node != services.node_id:
+                if node != publisher.members.node_id:
                     by_node.setdefault(node, []).append(item.task_id)
         async with trio.open_nursery() as nursery:
             for node, task_ids in by_node.items():
                 request = partial(
-                    services.replicator.request_reconcile, node, task_ids, ends_publish=True
+                    publisher.replicator.request_reconcile, node, task_ids, ends_publish=True
                 )
                 nursery.start_soon(result_or_error, request)

@@ -1,0 +1,261 @@
+"""Delete a name: write a cluster-wide tombstone, or drop only the local copy."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+
+import trio
+from msgspec.structs import replace
+
+from gossipcache.auth.trust import TrustStore
+from gossipcache.dht.membership.member import INCARNATION_COUNTER_BITS
+from gossipcache.dht.membership.service import MembershipService
+from gossipcache.dht.records.client import RecordClient
+from gossipcache.dht.records.mutations import TaskRecord
+from gossipcache.dht.records.reads import Confirmed, select_reachable
+from gossipcache.errors import (
+    GossipcacheError,
+    IntegrityError,
+    NodeUnreachable,
+    NotPermitted,
+    TimedOut,
+)
+from gossipcache.model.ids import BlobId, NodeId, TaskId
+from gossipcache.model.results import DeletedCopy, DeleteResult
+from gossipcache.model.timeouts import RECORD_TIMEOUT_S, RPC_RETRY_INTERVAL_S, RPC_TIMEOUT_S
+from gossipcache.node.audit import AuditLog
+from gossipcache.node.content.availability import AvailabilityChecker
+from gossipcache.node.content.confirmations import CopyConfirmer
+from gossipcache.node.content.reconciler import Reconciler
+from gossipcache.node.content.replicator import Replicator
+from gossipcache.node.content.resolver import Resolver
+from gossipcache.node.members import Members
+from gossipcache.protocol.manifest import SignedManifest, SignedTombstone, sign_tombstone
+from gossipcache.protocol.signing import Identity
+from gossipcache.requests import DeleteRequest
+from gossipcache.schedule.client import SchedulerClient
+from gossipcache.system.env import Env
+from gossipcache.transfer.store.catalog import Catalog
+from gossipcache.transfer.store.rows import Reference, RemovalReason
+from gossipcache.transfer.store.store import Store
+
+TOMBSTONE_CHECK_DELAYS_S = (2.0, 3.0, 5.0)
+MAX_TOMBSTONES_CHECKED = 10_000
+"""Only this many of the most recent deletions are checked against the records."""
+
+
+@dataclass
+class Deleter:
+    """Deletes names and local copies, and restores lost tombstones."""
+
+    env: Env
+    identity: Identity
+    membership: MembershipService
+    members: Members
+    audit: AuditLog
+    trust: TrustStore
+    records: RecordClient
+    announcer: SchedulerClient
+    store: Store
+    catalog: Catalog
+    reconciler: Reconciler
+    replicator: Replicator
+    confirmer: CopyConfirmer
+    availability: AvailabilityChecker
+    resolver: Resolver
+
+    async def delete(self, request: DeleteRequest) -> DeleteResult:
+        """Delete a name with all its versions, and wait for its holders or for the timeout.
+
+        Raises:
+            TaskNotFound: The task does not exist.
+            NotPermitted: This node may not delete it.
+            Conflict: It was replaced in the meantime, or the record is not at `record_version`.
+            QuorumLost: Its record is degraded.
+            TimedOut: The tombstone could not be made durable in time.
+        """
+        if request.local:
+            return await self._delete_local_copy(request)
+        deadline = trio.current_time() + request.timeout_s
+        signed = await self.resolver.read_manifest(
+            replace(request.task, consistent=True), request.timeout_s
+        )
+        remaining_s = max(0.0, deadline - trio.current_time())
+        return await self.delete_manifest(signed, replace(request, timeout_s=remaining_s))
+
+    async def delete_manifest(self, signed: SignedManifest, request: DeleteRequest) -> DeleteResult:
+        """Delete a task like `delete`, provided that `signed` is still its current manifest."""
+        deadline = trio.current_time() + request.timeout_s
+        self.members.check_write_permission(signed.manifest, signed.publisher, "delete")
+        holders, offline = await self._find_holders_and_offline_copies(signed)
+        tombstone = self._create_tombstone(signed)
+        record_copies = await self.records.delete(
+            tombstone, max(0.0, deadline - trio.current_time()), request.record_version
+        )
+        self.audit.log_task_event("delete", signed.manifest)
+        await self.env.workers.run(partial(self.store.add_deletions, [tombstone]))
+        version = self.catalog.get_known_version(signed.task_id)
+        version = max(version, signed.manifest.generation)
+        record = TaskRecord(None, tombstone, version, (), epoch=self.records.epoch)
+        await self.reconciler.apply({signed.task_id: Confirmed(record)})
+        others = [holder for holder in holders if holder != self.members.node_id]
+        failures = await self._notify_holders(signed.task_id, others, deadline)
+        online = [self._describe_deleted_copy(node, failures.get(node, "")) for node in holders]
+        return _build_delete_result((*online, *offline), record_copies)
+
+    def _create_tombstone(self, signed: SignedManifest) -> SignedTombstone:
+        return sign_tombstone(signed, self.identity, deleted_at=int(self.records.clock.now()))
+
+    def _describe_deleted_copy(self, node: NodeId, failure: str = "") -> DeletedCopy:
+        member, down_since = self.membership.get_member(node), self.membership.down_since(node)
+        if failure and down_since is not None:
+            failure = self.members.format_offline_since(down_since)
+        return DeletedCopy(
+            node=node.hex(),
+            name=self.members.get_name(node),
+            address="" if member is None else str(member.address),
+            dropped=not failure,
+            cause=failure,
+        )
+
+    async def _find_holders_and_offline_copies(
+        self, task: SignedManifest
+    ) -> tuple[list[NodeId], list[DeletedCopy]]:
+        """Return the live holders of a task, and the copies on offline nodes."""
+        found = await self.announcer.find_holders(task.task_id, RPC_TIMEOUT_S)
+        # Query live holders first, so that one that dies in between appears in at least one
+        # response.
+        known = await self.availability.query_replicas(task.manifest.cid, task.manifest.tag)
+        holders = [holder.node_id for holder in found.online]
+        if self.members.node_id not in holders and self.catalog.get_references(task.task_id):
+            holders.append(self.members.node_id)  # The local copy has not been announced yet.
+        offline = {
+            node: self._describe_deleted_copy(node, "offline")
+            for node in found.offline
+            if not self.membership.is_forgotten(node)
+        }
+        now = self.env.wall_time()
+        for copy in known.offline:
+            node = NodeId(copy.node_id)
+            if not self.membership.is_alive(node):
+                since = self.members.format_offline_since(now - copy.offline_ms / 1000)
+                offline[node] = DeletedCopy(node.hex(), copy.name, copy.address, False, since)
+            elif node not in holders:
+                holders.append(node)  # It has just come back online.
+        return holders, [copy for node, copy in offline.items() if node not in holders]
+
+    async def _notify_holders(
+        self, task_id: TaskId, holders: list[NodeId], deadline: float
+    ) -> dict[NodeId, str]:
+        """Ask the holders to delete their copies, and return the cause of each failure."""
+        failures = dict.fromkeys(holders, "is not responding")
+
+        async def request_drop(holder: NodeId) -> None:
+            while self.membership.is_alive(holder):
+                timeout_s = max(0.1, deadline - trio.current_time())
+                try:
+                    await self.replicator.request_reconcile(holder, [task_id], timeout_s=timeout_s)
+                except GossipcacheError as error:
+                    if isinstance(error, NodeUnreachable):
+                        failures[holder] = "is unreachable"
+                    elif not isinstance(error, TimedOut):
+                        failures[holder] = error.message
+                    await trio.sleep(RPC_RETRY_INTERVAL_S)
+                else:
+                    del failures[holder]
+                    return
+
+        with trio.move_on_at(deadline):
+            async with trio.open_nursery() as nursery:
+                for holder in holders:
+                    nursery.start_soon(request_drop, holder)
+        return failures
+
+    async def tombstone_repair_loop(self) -> None:
+        """Restore tombstones that all record replicas have lost, until cancelled.
+
+        That happens when their disks fail together or are restored from an old image. Each node
+        remembers its deletions and checks the records whenever a scheduler starts. It checks
+        several times, because a stale holder may restore the old record after the first check.
+        """
+        version, seen = self.membership.version, self._get_scheduler_start_times()
+        while True:
+            version = await self.membership.wait_for_change(version)
+            before, seen = seen, self._get_scheduler_start_times()
+            if seen - before:
+                for delay_s in TOMBSTONE_CHECK_DELAYS_S:
+                    await trio.sleep(delay_s)
+                    await self._restore_lost_tombstones()
+
+    def _get_scheduler_start_times(self) -> frozenset[tuple[NodeId, int]]:
+        """Return the live schedulers with their start times, so that restarts can be detected."""
+        members = self.membership.members()
+        return frozenset(
+            (member.node_id, member.incarnation >> INCARNATION_COUNTER_BITS)
+            for member in members
+            if member.is_live and member.is_scheduler
+        )
+
+    async def _restore_lost_tombstones(self) -> None:
+        catalog, is_trusted = self.catalog, self.trust.is_trusted(self.members.node_id)
+        latest = catalog.list_deleted_tasks()[-MAX_TOMBSTONES_CHECKED:]
+        reads = await self.records.read_many(latest)
+        for task_id, read in select_reachable(reads).items():
+            current = None if read.record is None else read.record.manifest
+            if current is None or current.manifest.generation > catalog.get_deleted_generation(
+                task_id
+            ):
+                continue
+            tombstone = await self.env.workers.run(
+                partial(self.store.read_tombstone, task_id, self.trust.cluster.cluster_id)
+            )
+            if tombstone is None or tombstone.manifest.hash != current.hash:
+                if current.publisher != self.members.node_id and not is_trusted:
+                    continue
+                tombstone = self._create_tombstone(current)
+            with suppress(GossipcacheError):
+                await self.records.delete(tombstone, timeout_s=RECORD_TIMEOUT_S)
+
+    async def _delete_local_copy(self, request: DeleteRequest) -> DeleteResult:
+        current = self.resolver.get_local(request.task)
+        task_id = current.task_id
+
+        def plan_removal(item: Reference) -> Reference | RemovalReason:
+            # A concurrent import may have added a newer version, which the user has not named.
+            return item if item.is_pending or item.generation > current.generation else "deleted"
+
+        async def drop(_blob_ids: list[BlobId]) -> None:
+            await self.reconciler.update([task_id], plan_removal)
+
+        is_intact = partial(_is_intact, self.store, self.catalog, current.blob_id)
+        needs_confirmation = not request.force and await self.env.workers.run(is_intact)
+        required_counts = {current: 1 if needs_confirmation else 0}
+        if await self.confirmer.drop_when_confirmed(required_counts, drop, wait=True):
+            raise NotPermitted(
+                f"cannot delete {request.task.cid!r} locally: it is the last complete copy that the"
+                " cluster can rely on",
+                "copy it to another trusted machine with 'gossipcache push', or pass --force",
+            )
+        self.audit.log_task_event("delete local copy", current.signed.manifest)
+        with suppress(TimedOut):
+            await self.announcer.flush(task_id, RPC_TIMEOUT_S)
+        return _build_delete_result(
+            (self._describe_deleted_copy(self.members.node_id),), record_copies=0
+        )
+
+
+def _build_delete_result(copies: tuple[DeletedCopy, ...], record_copies: int) -> DeleteResult:
+    copies = tuple(sorted(copies, key=lambda copy: (not copy.dropped, copy.name, copy.node)))
+    return DeleteResult(record_copies=record_copies, copies=copies)
+
+
+def _is_intact(store: Store, catalog: Catalog, blob_id: BlobId) -> bool:
+    """Return whether our copy is complete. One that was touched from outside is verified first."""
+    with store.protect(blob_id):
+        try:
+            store.open(blob_id).close()
+        except (IntegrityError, OSError):
+            store.verify(blob_id)
+        return catalog.has_complete_blob(blob_id)
