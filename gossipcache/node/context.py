@@ -2,22 +2,29 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
-from weakref import WeakValueDictionary
-
-import trio
+from dataclasses import dataclass
 
 from gossipcache.auth.trust import ClusterIdentity
 from gossipcache.dht.membership.service import MembershipService
 from gossipcache.dht.records.client import RecordClient
 from gossipcache.dht.records.server import RecordServer
 from gossipcache.model.config import NodeConfig
-from gossipcache.model.ids import NodeId, TaskId
+from gossipcache.model.ids import NodeId
 from gossipcache.net.interface import RpcTransport
 from gossipcache.node.audit import AuditLog
 from gossipcache.node.cluster.forget import ForgetService
 from gossipcache.node.cluster.health_checks import HealthChecker
 from gossipcache.node.cluster.policy_sync import PolicyService
+from gossipcache.node.commands.copy import Copier
+from gossipcache.node.commands.drain import Drainer
+from gossipcache.node.commands.export import Exporter
+from gossipcache.node.commands.follow import SubscriptionManager
+from gossipcache.node.commands.import_ import Importer
+from gossipcache.node.commands.once import OnceRunner
+from gossipcache.node.commands.push import Pusher
+from gossipcache.node.commands.read import ReaderFactory
+from gossipcache.node.commands.single_flight import SingleFlight
+from gossipcache.node.commands.stat import Inspector
 from gossipcache.node.content.availability import AvailabilityChecker
 from gossipcache.node.content.batcher import Batcher
 from gossipcache.node.content.confirmations import CopyConfirmer
@@ -33,7 +40,6 @@ from gossipcache.node.content.patch_creation import PatchCreator
 from gossipcache.node.content.patch_fetch import PatchFetcher
 from gossipcache.node.content.patch_policy import PatchPolicy
 from gossipcache.node.content.publisher import Publisher
-from gossipcache.node.content.read_cache import ReadCache
 from gossipcache.node.content.reconciler import Reconciler
 from gossipcache.node.content.replay import Replayer
 from gossipcache.node.content.replication_queue import ReplicationQueue
@@ -49,17 +55,8 @@ from gossipcache.system.concurrency import BackgroundTasks
 from gossipcache.system.env import Env
 from gossipcache.system.metrics import Metrics
 from gossipcache.transfer.download.manager import DownloadManager
-from gossipcache.transfer.files.tar import VirtualTar
 from gossipcache.transfer.limits import TransferLimits
 from gossipcache.transfer.store.store import Store
-
-
-@dataclass
-class Flight:
-    """The local callers that want a name to be created; see `content.single_flight`."""
-
-    lock: trio.Lock = field(default_factory=trio.Lock)
-    claimant: NodeId | None = None
 
 
 @dataclass
@@ -108,14 +105,16 @@ class NodeContext:
     sweeper: Sweeper
     maintenance: StoreMaintainer
     replication_queue: ReplicationQueue
-    batch_lock: trio.Lock = field(default_factory=trio.Lock)
-    """Serializes batches of small files, because concurrent ones would contend for the GIL."""
-    archive_cache: dict[bytes, VirtualTar] = field(default_factory=dict)
-    """An LRU cache of directory archives, keyed by manifest hash. See `TaskReader.open`."""
-    read_cache: ReadCache = field(default_factory=ReadCache)
-    version_polls: dict[TaskId, trio.Event] = field(default_factory=dict)
-    """Long polls for a new version that are in flight. The event is set when the poll ends."""
-    flights: WeakValueDictionary[TaskId, Flight] = field(default_factory=WeakValueDictionary)
+    importer: Importer
+    single_flight: SingleFlight
+    readers: ReaderFactory
+    exporter: Exporter
+    inspector: Inspector
+    once: OnceRunner
+    copier: Copier
+    pusher: Pusher
+    drainer: Drainer
+    subscriptions: SubscriptionManager
 
     @property
     def node_id(self) -> NodeId:

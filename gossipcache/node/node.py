@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
 from contextlib import contextmanager
-from functools import partial, wraps
+from functools import partial
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
 import trio
@@ -29,10 +29,7 @@ from gossipcache.model.results import (
     PushResult,
 )
 from gossipcache.net.tls import TlsSecurity
-from gossipcache.node.commands import drain, export, import_, once, push, read
-from gossipcache.node.commands import stat as stat_commands
-from gossipcache.node.commands.copy import copy as copy_task
-from gossipcache.node.commands.copy import rollback as roll_back_task
+from gossipcache.node.commands import export, import_
 from gossipcache.node.commands.export_selection import export_selection
 from gossipcache.node.commands.follow import SubscriptionManager
 from gossipcache.node.context import NodeContext
@@ -49,29 +46,6 @@ from gossipcache.transfer.store.recovery import open_store
 
 P = ParamSpec("P")
 R = TypeVar("R")
-
-
-def _bind(command: Callable[Concatenate[NodeContext, P], R]) -> Callable[Concatenate[Node, P], R]:
-    """Turn a command into a method that passes it the node's services."""
-
-    @wraps(command)
-    def method(self: Node, /, *args: P.args, **options: P.kwargs) -> R:
-        return command(self.services, *args, **options)
-
-    return method
-
-
-def _bind_timed(
-    label: str, command: Callable[Concatenate[NodeContext, P], Awaitable[R]]
-) -> Callable[Concatenate[Node, P], Coroutine[Any, Any, R]]:
-    """Turn a command into a method that also records its duration and result under `label`."""
-
-    @wraps(command)
-    async def method(self: Node, /, *args: P.args, **options: P.kwargs) -> R:
-        with time_command(self.metrics, label):
-            return await command(self.services, *args, **options)
-
-    return method
 
 
 def _delegate(
@@ -193,25 +167,29 @@ class Node:
     @property
     def subscriptions(self) -> SubscriptionManager:
         """The service that implements `follow`. Available only while the node is running."""
-        return self._get_running().subscriptions
+        return self.services.subscriptions
 
     # Commands
 
-    import_bytes = _bind_timed("import", import_.import_bytes)
-    rollback = _bind_timed("rollback", roll_back_task)
+    import_bytes = _delegate_timed("import", lambda running: running.services.importer.import_bytes)
+    rollback = _delegate_timed("rollback", lambda running: running.services.copier.rollback)
     delete = _delegate_timed("delete", lambda running: running.services.deleter.delete)
-    stat = _bind_timed("stat", stat_commands.stat)
-    history = _bind_timed("history", stat_commands.history)
-    list_cluster_tasks = _bind_timed("list", stat_commands.list_cluster_tasks)
+    stat = _delegate_timed("stat", lambda running: running.services.inspector.stat)
+    history = _delegate_timed("history", lambda running: running.services.inspector.history)
+    list_cluster_tasks = _delegate_timed(
+        "list", lambda running: running.services.inspector.list_cluster_tasks
+    )
     resolve = _delegate(lambda running: running.services.resolver.resolve_for_later_read)
-    create_once = _bind(once.create_once)
-    open_reader = _bind(read.open_reader)
-    wait_for_version = _bind(stat_commands.wait_for_version)
-    diagnose_availability = _bind(stat_commands.diagnose_availability)
-    list_transfers = _bind(stat_commands.list_transfers)
-    list_changes = _bind(stat_commands.list_changes)
-    drain_before_stop = _bind(drain.drain_before_stop)
-    find_unreplicated = _bind(drain.find_unreplicated)
+    create_once = _delegate(lambda running: running.services.once.create_once)
+    open_reader = _delegate(lambda running: running.services.readers.open_reader)
+    wait_for_version = _delegate(lambda running: running.services.inspector.wait_for_version)
+    diagnose_availability = _delegate(
+        lambda running: running.services.inspector.diagnose_availability
+    )
+    list_transfers = _delegate(lambda running: running.services.inspector.list_transfers)
+    list_changes = _delegate(lambda running: running.services.inspector.list_changes)
+    drain_before_stop = _delegate(lambda running: running.services.drainer.drain_before_stop)
+    find_unreplicated = _delegate(lambda running: running.services.drainer.find_unreplicated)
     list_tasks = _delegate(lambda running: running.services.maintenance.list_tasks)
     look_up_stored_tasks = _delegate(lambda running: running.services.maintenance.look_up)
     pin = _delegate(lambda running: running.services.maintenance.pin)
@@ -233,8 +211,7 @@ class Node:
         """
         with time_command(self.metrics, "import"):
             work = partial(
-                import_.import_file,
-                self.services,
+                self.services.importer.import_file,
                 request,
                 source,
                 finalize=finalize,
@@ -252,7 +229,7 @@ class Node:
     ) -> None:
         """Import a batch of small files, calling `on_outcome(index, result)` for each one."""
         started_at = trio.current_time()
-        outcomes = await import_.import_files(self.services, requests, contents)
+        outcomes = await self.services.importer.import_files(requests, contents)
         for number, outcome in enumerate(outcomes):
             record_command_metrics(self.metrics, "import", started_at, outcome)
             on_outcome(number, outcome)
@@ -260,7 +237,7 @@ class Node:
     async def copy(self, request: CopyRequest) -> ImportResult:
         """Publish existing content under another name, without transferring it."""
         with time_command(self.metrics, "move" if request.move else "copy"):
-            return await copy_task(self.services, request)
+            return await self.services.copier.copy(request)
 
     async def open_export(
         self,
@@ -274,8 +251,17 @@ class Node:
         If the store has no space, the content is written to `fallback_file` instead.
         """
         services = self.services
-        command = export_selection if request.path_filter.has_patterns else export.open_export
-        work = partial(command, services, request, fallback_file)
+        if request.path_filter.has_patterns:
+            work = partial(
+                export_selection,
+                services.env,
+                services.members,
+                services.readers,
+                request,
+                fallback_file,
+            )
+        else:
+            work = partial(services.exporter.open_export, request, fallback_file)
         with (
             time_command(self.metrics, "export"),
             services.export_failures.record(request.task),
@@ -290,7 +276,7 @@ class Node:
     ) -> dict[int, export.InlineExport]:
         """Return the content of those tasks that are small enough to send inline, by index."""
         started_at = trio.current_time()
-        found = await export.export_inline(self.services, requests)
+        found = await self.services.exporter.export_inline(requests)
         for _ in found:
             record_command_metrics(self.metrics, "export", started_at)
         return found
@@ -300,14 +286,14 @@ class Node:
     ) -> PushResult:
         """Copy a task to the nodes that the request selects."""
         with time_command(self.metrics, "push"):
-            return await run_with_progress(progress, partial(push.push, self.services, request))
+            return await run_with_progress(progress, partial(self.services.pusher.push, request))
 
     async def drain(
         self, progress: ProgressCallback | None = None, *, force: bool = False, leave: bool = False
     ) -> DrainResult:
         """Copy this node's tasks to other nodes as needed, so that this node can stop safely."""
         return await run_with_progress(
-            progress, partial(drain.drain, self.services, force=force, leave=leave)
+            progress, partial(self.services.drainer.drain, force=force, leave=leave)
         )
 
     def limits(self) -> LimitsInfo:

@@ -35,8 +35,16 @@ from gossipcache.node.cluster.policy_sync import PolicyService
 from gossipcache.node.cluster.recovery import RecoveryService
 from gossipcache.node.cluster.standby import RoleSelector
 from gossipcache.node.cluster.status import StatusReporter
+from gossipcache.node.commands.copy import Copier
+from gossipcache.node.commands.drain import Drainer
+from gossipcache.node.commands.export import Exporter
 from gossipcache.node.commands.follow import SubscriptionManager
-from gossipcache.node.commands.import_ import import_files
+from gossipcache.node.commands.import_ import Importer
+from gossipcache.node.commands.once import OnceRunner
+from gossipcache.node.commands.push import Pusher
+from gossipcache.node.commands.read import ReaderFactory
+from gossipcache.node.commands.single_flight import SingleFlight
+from gossipcache.node.commands.stat import Inspector
 from gossipcache.node.content.availability import AvailabilityChecker
 from gossipcache.node.content.batcher import Batcher
 from gossipcache.node.content.confirmations import CopyConfirmer
@@ -267,6 +275,7 @@ class NodeServices:
         membership, records = self._membership, self._records
         members = Members(env, identity.node_id, membership, trust, transport)
         batcher = Batcher(background)
+        export_failures = ExportFailures(env)
         audit = AuditLog(config.name)
         catalog = store.catalog
         health = HealthChecker(env, trust, transport, membership, members)
@@ -458,7 +467,98 @@ class NodeServices:
             fetcher,
             sweeper,
         )
+        importer = Importer(
+            env,
+            config.transfer,
+            trust,
+            records,
+            store,
+            batcher,
+            spools,
+            evictor,
+            publisher,
+            patch_creator,
+            sweeper,
+        )
+        single_flight = SingleFlight(
+            env, membership, members, trust, records, background, resolver, deleter, importer
+        )
+        readers = ReaderFactory(
+            env, metrics, members, export_failures, store, catalog, evictor, fetcher, resolver
+        )
+        exporter = Exporter(
+            env, members, records, store, catalog, batcher, inline, fetcher, resolver
+        )
+        inspector = Inspector(
+            env,
+            transport,
+            membership,
+            members,
+            export_failures,
+            records,
+            announcer,
+            catalog,
+            availability,
+            resolver,
+        )
+        once = OnceRunner(
+            membership, members, catalog, availability, resolver, single_flight, inspector
+        )
+        copier = Copier(
+            members,
+            records,
+            announcer,
+            catalog,
+            replicator,
+            availability,
+            evictor,
+            fetcher,
+            resolver,
+            publisher,
+            indexes,
+            deleter,
+        )
+        pusher = Pusher(membership, members, audit, replicator, resolver, indexes)
+        drainer = Drainer(
+            env,
+            membership,
+            members,
+            forgetter,
+            trust,
+            records,
+            record_server,
+            announcer,
+            catalog,
+            reconciler,
+            replicator,
+            confirmer,
+        )
+        subscriptions = SubscriptionManager(
+            env,
+            config,
+            metrics,
+            records,
+            announcer,
+            store,
+            catalog,
+            reconciler,
+            background,
+            confirmer,
+            fetcher,
+            indexes,
+            inspector,
+        )
         self.services = NodeContext(
+            subscriptions=subscriptions,
+            drainer=drainer,
+            pusher=pusher,
+            copier=copier,
+            once=once,
+            inspector=inspector,
+            exporter=exporter,
+            readers=readers,
+            single_flight=single_flight,
+            importer=importer,
             replication_queue=replication_queue,
             maintenance=maintenance,
             sweeper=sweeper,
@@ -489,7 +589,7 @@ class NodeServices:
             audit=audit,
             health=health,
             forgetter=forgetter,
-            export_failures=ExportFailures(env),
+            export_failures=export_failures,
             policy=policy,
             records=self._records,
             record_server=record_server,
@@ -504,7 +604,13 @@ class NodeServices:
         )
         self.admin = ClusterAdmin(env, policy, membership, members, audit)
         self.enrollment = EnrollmentServer(
-            env, policy, membership, members, records, audit, partial(import_files, self.services)
+            env,
+            policy,
+            membership,
+            members,
+            records,
+            audit,
+            partial(self.services.importer.import_files),
         )
         self.recovery = RecoveryService(
             env,
@@ -548,7 +654,6 @@ class NodeServices:
         self._ring_join_attempted = trio.Event()
         self._set_roles(self._role_selector.choose_roles())
         self._register_handlers()
-        self.subscriptions = SubscriptionManager(self.services)
         self._last_live_members: dict[NodeId, Member] = {}
         """The live members as of the last iteration of `_watch_membership`."""
 
@@ -588,7 +693,7 @@ class NodeServices:
                 services.store.catalog,
                 services.records,
             )
-            await self.subscriptions.load_subscriptions()
+            await services.subscriptions.load_subscriptions()
             await services.indexes.load_retained_members()
             interrupted = services.reconciler.resume_publishes()
             services.reconciler.announce(services.store.catalog.list_task_ids())
@@ -616,7 +721,7 @@ class NodeServices:
             ):
                 nursery.start_soon(supervise, metrics, description, method)
             nursery.start_soon(services.replication_queue.run)
-            self.subscriptions.start()
+            services.subscriptions.start()
             nursery.start_soon(self._policy.run)
             task_status.started()
 

@@ -33,7 +33,7 @@ from gossipcache.errors import (
 from gossipcache.home.directory import Home
 from gossipcache.httpd.body import BODY_BUFFER_BYTES
 from gossipcache.model.results import Progress, ProgressCallback
-from gossipcache.node.content.read_cache import MAX_BUFFER_BYTES
+from gossipcache.node.commands.read_cache import MAX_BUFFER_BYTES
 from gossipcache.node.node import Node
 from gossipcache.requests import (
     DeleteRequest,

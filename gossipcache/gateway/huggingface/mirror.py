@@ -36,7 +36,6 @@ from gossipcache.gateway.mirror.sender import FileSender
 from gossipcache.gateway.objects import MAX_RESPONSE_DELAY_S
 from gossipcache.httpd.connection import Headers
 from gossipcache.httpd.exchange import Exchange
-from gossipcache.node.content.single_flight import run_once
 from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.system.concurrency import SharedJobs
 
@@ -144,7 +143,10 @@ class HubMirror:
 
             fetch = partial(self._fetch_revision, origin, repository, revision, token)
             job = partial(
-                run_once, self._context.node.services, build_mirror_name(key), find, fetch
+                self._context.node.services.single_flight.run_once,
+                build_mirror_name(key),
+                find,
+                fetch,
             )
             commit = await self._lookups.start((*key, token), job).wait()
         else:

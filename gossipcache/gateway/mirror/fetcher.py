@@ -20,7 +20,6 @@ from gossipcache.gateway.mirror.metrics import ByteSource, MirrorMetrics
 from gossipcache.gateway.mirror.names import MirrorKey, find_entry
 from gossipcache.gateway.objects import CACHE_TTL_S
 from gossipcache.node.content.indexes import select_blob
-from gossipcache.node.content.single_flight import run_once
 from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.requests import ImportRequest
 from gossipcache.system.concurrency import Future, SharedJobs
@@ -85,7 +84,9 @@ class FileFetcher:
             return FetchResult(await self._import(file), "origin")
 
         limiter = self._limiter if file.is_spooled else None
-        return await run_once(self._context.node.services, file.name, find, create, limiter=limiter)
+        return await self._context.node.services.single_flight.run_once(
+            file.name, find, create, limiter=limiter
+        )
 
     async def _find_available_copy(self, file: MirroredFile) -> SignedManifest | None:
         """Return the file's manifest if its first byte can be read."""

@@ -40,7 +40,6 @@ from gossipcache.gateway.objects import (
 from gossipcache.httpd.connection import Headers
 from gossipcache.httpd.exchange import Exchange
 from gossipcache.httpd.ranges import send_content
-from gossipcache.node.content.single_flight import find_claimant
 from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.system.concurrency import Future, run_with_background, unwrap_single_error
 from gossipcache.system.filesystem import Buffer
@@ -179,7 +178,7 @@ class _RangeCopier:
 
         async def read() -> tuple[bytes, ByteSource]:
             while True:
-                node = find_claimant(services, file.name)
+                node = services.single_flight.find_claimant(file.name)
                 if node is None or not members.is_trusted(node):
                     await trio.sleep(CLAIMANT_POLL_INTERVAL_S)
                     continue

@@ -5,159 +5,181 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator
 from contextlib import contextmanager
+from dataclasses import dataclass
 from functools import partial
 
 import trio
 from msgspec.structs import replace
 
+from gossipcache.dht.records.client import RecordClient
 from gossipcache.errors import Conflict, TimedOut, UsageError
 from gossipcache.model.ids import derive_task_id, format_task_name
 from gossipcache.model.results import ImportResult
 from gossipcache.model.timeouts import LOOKUP_TIMEOUT_S, RPC_TIMEOUT_S
-from gossipcache.node.content.availability import format_history_hint, not_found_error
-from gossipcache.node.content.indexes import select_blob
-from gossipcache.node.content.publisher import (
-    Publication,
-    build_condition,
+from gossipcache.node.content.availability import (
+    AvailabilityChecker,
+    format_history_hint,
+    not_found_error,
 )
-from gossipcache.node.content.replicator import CopyGoal
-from gossipcache.node.context import NodeContext
+from gossipcache.node.content.deleter import Deleter
+from gossipcache.node.content.evictor import Evictor
+from gossipcache.node.content.fetcher import Fetcher
+from gossipcache.node.content.indexes import IndexService, select_blob
+from gossipcache.node.content.publisher import Publication, Publisher, build_condition
+from gossipcache.node.content.replicator import CopyGoal, Replicator
+from gossipcache.node.content.resolver import Resolver
+from gossipcache.node.members import Members
 from gossipcache.node.progress import ProgressTracker
 from gossipcache.protocol.manifest import SignedManifest, is_digest_cid
 from gossipcache.protocol.messages.records import IfVersion
 from gossipcache.requests import CopyRequest, DeleteRequest, TaskQuery
+from gossipcache.schedule.client import SchedulerClient
+from gossipcache.transfer.store.catalog import Catalog
 
 
-async def copy(services: NodeContext, request: CopyRequest) -> ImportResult:
-    """Give content another name, and with `request.move` delete the old one.
+@dataclass
+class Copier:
+    """Points names at content that the cluster already has."""
 
-    Raises:
-        TaskNotFound: The source does not exist.
-        NodeUnreachable: No online node has its content.
-        Conflict: The destination has other content, or the source of a move was replaced.
-        IntegrityError: The destination is a digest that the source only claims to have.
-        NotPermitted, UsageError, TimedOut
-    """
-    action, query = "move" if request.move else "copy", request.task
-    target = request.destination
-    task_id = derive_task_id(target.cid, target.tag)
-    with _fail_after(request.timeout_s, action, query):
-        source = await services.resolver.read_manifest(
-            replace(query, consistent=True), LOOKUP_TIMEOUT_S
-        )
-        old, record = source.manifest, services.records.get_cached(source.task_id)
-        if is_digest_cid(target.cid) and target.cid != old.digest:
-            raise UsageError(
-                f"cannot {action} to {target.cid}: the content's digest is {old.digest}"
+    members: Members
+    records: RecordClient
+    announcer: SchedulerClient
+    catalog: Catalog
+    replicator: Replicator
+    availability: AvailabilityChecker
+    evictor: Evictor
+    fetcher: Fetcher
+    resolver: Resolver
+    publisher: Publisher
+    indexes: IndexService
+    deleter: Deleter
+
+    async def copy(self, request: CopyRequest) -> ImportResult:
+        """Give content another name, and with `request.move` delete the old one.
+
+        Raises:
+            TaskNotFound: The source does not exist.
+            NodeUnreachable: No online node has its content.
+            Conflict: The destination has other content, or the source of a move was replaced.
+            IntegrityError: The destination is a digest that the source only claims to have.
+            NotPermitted, UsageError, TimedOut
+        """
+        action, query = "move" if request.move else "copy", request.task
+        target = request.destination
+        task_id = derive_task_id(target.cid, target.tag)
+        with _fail_after(request.timeout_s, action, query):
+            source = await self.resolver.read_manifest(
+                replace(query, consistent=True), LOOKUP_TIMEOUT_S
             )
-        if is_digest_cid(target.cid):
-            # The source's digest is only a claim, and we are about to sign it.
-            reference, _ = await services.resolver.resolve(select_blob(source))
-            await services.fetcher.fetch_blob(reference, needs_digest=True)
-        if request.move:
-            if task_id == source.task_id or query.version is not None:
+            old, record = source.manifest, self.records.get_cached(source.task_id)
+            if is_digest_cid(target.cid) and target.cid != old.digest:
                 raise UsageError(
-                    f"cannot move {format_task_name(query.cid, query.tag)}: a move needs its"
-                    " current version and a different name"
+                    f"cannot {action} to {target.cid}: the content's digest is {old.digest}"
                 )
-            services.members.check_write_permission(source.manifest, source.publisher, "move")
-        metadata = request.metadata
-        manifest = replace(
-            old,
-            task_id=task_id,
-            cid=target.cid,
-            tag=target.tag,
-            patches=(),  # They are stored and announced under the source's name.
-            metadata=old.metadata if metadata is None else tuple(sorted(metadata)),
-            expires_at=old.expires_at if request.move else None,
-            retention=old.retention if request.move and old.retention == "cache" else "keep",
+            if is_digest_cid(target.cid):
+                # The source's digest is only a claim, and we are about to sign it.
+                reference, _ = await self.resolver.resolve(select_blob(source))
+                await self.fetcher.fetch_blob(reference, needs_digest=True)
+            if request.move:
+                if task_id == source.task_id or query.version is not None:
+                    raise UsageError(
+                        f"cannot move {format_task_name(query.cid, query.tag)}: a move needs its"
+                        " current version and a different name"
+                    )
+                self.members.check_write_permission(source.manifest, source.publisher, "move")
+            metadata = request.metadata
+            manifest = replace(
+                old,
+                task_id=task_id,
+                cid=target.cid,
+                tag=target.tag,
+                patches=(),  # They are stored and announced under the source's name.
+                metadata=old.metadata if metadata is None else tuple(sorted(metadata)),
+                expires_at=old.expires_at if request.move else None,
+                retention=old.retention if request.move and old.retention == "cache" else "keep",
+            )
+            local = self.catalog.find_reference(source.task_id, source.blob_id)
+            item = Publication(
+                manifest=manifest,
+                content=source,
+                condition=build_condition(request.replace, request.if_digest, request.if_version),
+                pin=request.move and local is not None and local.is_pinned,
+                action=action,
+            )
+            result = await self._publish_existing(item)
+            await self._add_name_to_holders(source, item.goal)
+            if request.move:
+                if members := self.evictor.index_members.get(source.task_id):
+                    self.evictor.index_members[task_id] = members  # The pin has moved too.
+                # A concurrent move to the source changes its version, even if the content is equal.
+                version = None if record is None else record.version
+                deletion = DeleteRequest(query, record_version=version)
+                try:
+                    await self.deleter.delete_manifest(source, deletion)
+                except Conflict as error:
+                    raise Conflict(
+                        f"copied to {format_task_name(target.cid, target.tag)}, but did not delete"
+                        f" {format_task_name(query.cid, query.tag)}: it was replaced in the"
+                        " meantime"
+                    ) from error
+            return result
+
+    async def rollback(self, query: TaskQuery, timeout_s: float | None = None) -> ImportResult:
+        """Make a task's previous content current again. A second rollback undoes the first.
+
+        Raises:
+            TaskNotFound: The task does not exist, or has no previous version.
+            NodeUnreachable: No online node has that version any more.
+            Conflict: The task was replaced in the meantime, or is not at `query.version`.
+            NotPermitted, TimedOut
+        """
+        with _fail_after(timeout_s, "roll back", query):
+            read = await self.resolver.read_record(
+                replace(query, consistent=True), LOOKUP_TIMEOUT_S
+            )
+            record = read.record
+            if record is None or record.manifest is None:
+                raise await self.availability.explain_not_found(query, read)
+            if (previous := record.get_live_previous(self.records.clock.now())) is None:
+                raise not_found_error(
+                    query, "it has no previous version", format_history_hint(query)
+                )
+            expected = (
+                record.generation if query.version is None else record.get_generation(query.version)
+            )
+            item = Publication(
+                manifest=previous.manifest,
+                content=previous,
+                condition=IfVersion(expected),
+                action="rollback",
+            )
+            return await self._publish_existing(item)
+
+    async def _publish_existing(self, item: Publication) -> ImportResult:
+        started_at, tracker = trio.current_time(), ProgressTracker()
+        if isinstance(item.content, SignedManifest) and item.manifest.kind == "index":
+            document = await self.indexes.read_document(select_blob(item.content))
+            await self.indexes.renew_members(document)
+        await self.publisher.publish([item], tracker)
+        if item.error is not None:
+            raise item.error
+        await self.publisher.complete_copies([item], tracker)
+        return self.publisher.build_result(item, started_at)
+
+    async def _add_name_to_holders(self, source: SignedManifest, goal: CopyGoal) -> None:
+        """Have the online holders of the source keep their copies under the new name.
+
+        Otherwise deleting the source would free all but the wanted copies, which may be corrupt or
+        faked. Verifying those instead would mean reading all their content.
+        """
+        found = await self.announcer.find_holders(source.task_id, RPC_TIMEOUT_S, source.blob_id)
+        request = partial(
+            self.replicator.request_copies, manifests=[goal.signed], mode="push", wait=False
         )
-        local = services.store.catalog.find_reference(source.task_id, source.blob_id)
-        item = Publication(
-            manifest=manifest,
-            content=source,
-            condition=build_condition(request.replace, request.if_digest, request.if_version),
-            pin=request.move and local is not None and local.is_pinned,
-            action=action,
-        )
-        result = await _publish_existing(services, item)
-        await _add_name_to_holders(services, source, item.goal)
-        if request.move:
-            if members := services.evictor.index_members.get(source.task_id):
-                services.evictor.index_members[task_id] = members  # The pin has moved too.
-            # A concurrent move to the source changes its version, even if the content is equal.
-            version = None if record is None else record.version
-            deletion = DeleteRequest(query, record_version=version)
-            try:
-                await services.deleter.delete_manifest(source, deletion)
-            except Conflict as error:
-                raise Conflict(
-                    f"copied to {format_task_name(target.cid, target.tag)}, but did not delete"
-                    f" {format_task_name(query.cid, query.tag)}: it was replaced in the meantime"
-                ) from error
-        return result
-
-
-async def rollback(
-    services: NodeContext, query: TaskQuery, timeout_s: float | None = None
-) -> ImportResult:
-    """Make a task's previous content current again. A second rollback undoes the first.
-
-    Raises:
-        TaskNotFound: The task does not exist, or has no previous version.
-        NodeUnreachable: No online node has that version any more.
-        Conflict: The task was replaced in the meantime, or is not at `query.version`.
-        NotPermitted, TimedOut
-    """
-    with _fail_after(timeout_s, "roll back", query):
-        read = await services.resolver.read_record(
-            replace(query, consistent=True), LOOKUP_TIMEOUT_S
-        )
-        record = read.record
-        if record is None or record.manifest is None:
-            raise await services.availability.explain_not_found(query, read)
-        if (previous := record.get_live_previous(services.records.clock.now())) is None:
-            raise not_found_error(query, "it has no previous version", format_history_hint(query))
-        expected = (
-            record.generation if query.version is None else record.get_generation(query.version)
-        )
-        item = Publication(
-            manifest=previous.manifest,
-            content=previous,
-            condition=IfVersion(expected),
-            action="rollback",
-        )
-        return await _publish_existing(services, item)
-
-
-async def _publish_existing(services: NodeContext, item: Publication) -> ImportResult:
-    started_at, tracker = trio.current_time(), ProgressTracker()
-    if isinstance(item.content, SignedManifest) and item.manifest.kind == "index":
-        document = await services.indexes.read_document(select_blob(item.content))
-        await services.indexes.renew_members(document)
-    await services.publisher.publish([item], tracker)
-    if item.error is not None:
-        raise item.error
-    await services.publisher.complete_copies([item], tracker)
-    return services.publisher.build_result(item, started_at)
-
-
-async def _add_name_to_holders(
-    services: NodeContext, source: SignedManifest, goal: CopyGoal
-) -> None:
-    """Have the online holders of the source keep their copies under the new name.
-
-    Otherwise deleting the source would free all but the wanted copies, which may be corrupt or
-    faked. Verifying those instead would mean reading all their content.
-    """
-    found = await services.announcer.find_holders(source.task_id, RPC_TIMEOUT_S, source.blob_id)
-    request = partial(
-        services.replicator.request_copies, manifests=[goal.signed], mode="push", wait=False
-    )
-    async with trio.open_nursery() as nursery:
-        for holder in found.online:
-            if holder.complete and holder.node_id not in (services.node_id, *goal.holders):
-                nursery.start_soon(request, holder.node_id)
+        async with trio.open_nursery() as nursery:
+            for holder in found.online:
+                if holder.complete and holder.node_id not in (self.members.node_id, *goal.holders):
+                    nursery.start_soon(request, holder.node_id)
 
 
 @contextmanager

@@ -6,22 +6,32 @@ import logging
 import shlex
 from collections.abc import Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 
 import trio
 
+from gossipcache.auth.trust import TrustStore
+from gossipcache.dht.membership.service import MembershipService
+from gossipcache.dht.records.client import RecordClient
+from gossipcache.dht.records.server import RecordServer
 from gossipcache.dht.ring import RECORD_REPLICAS
 from gossipcache.errors import Busy, GossipcacheError, NoSpace, NotPermitted, QuorumLost
 from gossipcache.model.ids import NodeId, TaskId, format_task_name
 from gossipcache.model.results import DrainResult, UnreplicatedTask, UnreplicatedTasks
 from gossipcache.model.timeouts import RPC_TIMEOUT_S
 from gossipcache.model.units import MAX_NAMES_IN_MESSAGE, format_truncated_list
-from gossipcache.node.content.confirmations import CopyCheck
-from gossipcache.node.content.replicator import CopyGoal
-from gossipcache.node.context import NodeContext
+from gossipcache.node.cluster.forget import ForgetService
+from gossipcache.node.content.confirmations import CopyCheck, CopyConfirmer
+from gossipcache.node.content.reconciler import Reconciler
+from gossipcache.node.content.replicator import CopyGoal, Replicator
+from gossipcache.node.members import Members
 from gossipcache.node.progress import ProgressTracker
 from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.protocol.messages.records import split_into_messages
+from gossipcache.schedule.client import SchedulerClient
 from gossipcache.system.concurrency import for_each_concurrent
+from gossipcache.system.env import Env
+from gossipcache.transfer.store.catalog import Catalog
 from gossipcache.transfer.store.rows import Reference
 
 MAX_CONCURRENT_BATCHES = 4
@@ -37,131 +47,193 @@ UNREPLICATED_CHECK_TIMEOUT_S = 2.0
 _log = logging.getLogger(__name__)
 
 
-async def drain(
-    services: NodeContext, tracker: ProgressTracker, *, force: bool = False, leave: bool = False
-) -> DrainResult:
-    """Replicate this node's tasks to other nodes, so that it can leave without losing data.
+@dataclass
+class Drainer:
+    """Hands off the copies and records of this node."""
 
-    Each task gets its configured number of copies. If fewer trusted machines stay, it gets one on
-    each of them, and the result has a warning.
+    env: Env
+    membership: MembershipService
+    members: Members
+    forgetter: ForgetService
+    trust: TrustStore
+    records: RecordClient
+    record_server: RecordServer
+    announcer: SchedulerClient
+    catalog: Catalog
+    reconciler: Reconciler
+    replicator: Replicator
+    confirmer: CopyConfirmer
 
-    On success, the cluster no longer counts this node's copies and the node accepts no new ones;
-    the caller should then stop it. On failure or cancellation, the node carries on as before.
+    async def drain(
+        self, tracker: ProgressTracker, *, force: bool = False, leave: bool = False
+    ) -> DrainResult:
+        """Replicate this node's tasks to other nodes, so that it can leave without losing data.
 
-    Args:
-        services: The node.
-        tracker: Receives the progress.
-        force: Whether to succeed even if no scheduler can take over the records.
-        leave: Whether the other members should forget this node once it has stopped.
+        Each task gets its configured number of copies. If fewer trusted machines stay, it gets one
+        on each of them, and the result has a warning.
 
-    Raises:
-        NoSpace: No other node can accept some tasks. The message names them.
-        NotPermitted: Other members would be left without a scheduler.
-        QuorumLost: The ring cannot do without this scheduler while others are offline.
-        Busy: A drain is already in progress.
-    """
-    try:
-        services.confirmer.drain_lock.acquire_nowait()
-    except trio.WouldBlock:
-        raise Busy("a drain is already in progress") from None
-    work = _DrainOperation(services, tracker)
-    try:
-        ignored = (NotPermitted, QuorumLost) if force else ()
-        with suppress(*ignored):
-            _check_successor(services)
-        result = await work.run()
-        with suppress(*ignored):
-            await _hand_off_records(services)
-        if leave:
-            await services.forgetter.broadcast([services.node_id])
-        return result
-    except BaseException:
-        services.confirmer.drain_lock.release()
-        services.reconciler.announce(list(work.released))
-        raise
+        On success, the cluster no longer counts this node's copies and the node accepts no new
+        ones; the caller should then stop it. On failure or cancellation, the node carries on as
+        before.
 
+        Args:
+            tracker: Receives the progress.
+            force: Whether to succeed even if no scheduler can take over the records.
+            leave: Whether the other members should forget this node once it has stopped.
 
-async def drain_before_stop(services: NodeContext, timeout_s: float) -> None:
-    """Hand off this node's records and last copies, in case it does not return after it stops.
-
-    Unlike `drain`, this leaves our copies announced, so that the others wait for a restart before
-    they replace them. The node stops regardless of the result, so failures are only logged.
-    """
-    work = _DrainOperation(services, ProgressTracker(), may_return=True)
-    with trio.move_on_after(timeout_s):
-        await services.confirmer.drain_lock.acquire()
-        # Start the records immediately, because we may be killed before the copies are complete.
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(_leave_ring_before_stop, services)
-            with suppress(GossipcacheError):
-                await work.run()
+        Raises:
+            NoSpace: No other node can accept some tasks. The message names them.
+            NotPermitted: Other members would be left without a scheduler.
+            QuorumLost: The ring cannot do without this scheduler while others are offline.
+            Busy: A drain is already in progress.
+        """
         try:
-            result = await work.run()  # Retry, and include what was imported meanwhile.
-        except GossipcacheError as error:
-            _log.warning("cannot drain: %s", error.message)
-        else:
-            fields = {"copied": result.copied, "copied_bytes": result.copied_bytes}
-            _log.info("drained", extra={"fields": fields})
-        return
-    _log.warning("cannot drain: timed out after %g s", timeout_s)
+            self.confirmer.drain_lock.acquire_nowait()
+        except trio.WouldBlock:
+            raise Busy("a drain is already in progress") from None
+        work = _DrainOperation(self, tracker)
+        try:
+            ignored = (NotPermitted, QuorumLost) if force else ()
+            with suppress(*ignored):
+                self._check_successor()
+            result = await work.run()
+            with suppress(*ignored):
+                await self._hand_off_records()
+            if leave:
+                await self.forgetter.broadcast([self.members.node_id])
+            return result
+        except BaseException:
+            self.confirmer.drain_lock.release()
+            self.reconciler.announce(list(work.released))
+            raise
 
+    async def drain_before_stop(self, timeout_s: float) -> None:
+        """Hand off this node's records and last copies, in case it does not return after it stops.
 
-async def _leave_ring_before_stop(services: NodeContext) -> None:
-    """Leave the ring, waiting for a node on standby to take over if no scheduler can."""
-    membership, trust = services.membership, services.policy.trust
-    # Leave even if we are not on the ring yet, or it could add us while we copy files.
-    while membership.me.is_scheduler:
-        if len(membership.schedulers()) > 1 and await _try_leave_ring(services):
-            membership.mark_inactive()  # Without records, we cannot list any holders.
+        Unlike `drain`, this leaves our copies announced, so that the others wait for a restart
+        before they replace them. The node stops regardless of the result, so failures are only
+        logged.
+        """
+        work = _DrainOperation(self, ProgressTracker(), may_return=True)
+        with trio.move_on_after(timeout_s):
+            await self.confirmer.drain_lock.acquire()
+            # Start the records immediately, because we may be killed before the copies are
+            # complete.
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(self._leave_ring_before_stop)
+                with suppress(GossipcacheError):
+                    await work.run()
+            try:
+                result = await work.run()  # Retry, and include what was imported meanwhile.
+            except GossipcacheError as error:
+                _log.warning("cannot drain: %s", error.message)
+            else:
+                fields = {"copied": result.copied, "copied_bytes": result.copied_bytes}
+                _log.info("drained", extra={"fields": fields})
             return
-        if not any(
-            member.is_live and not member.is_scheduler and trust.is_trusted(member.node_id)
-            for member in membership.members()
-        ):
-            _log.warning("cannot hand off the records: no other scheduler can take them")
-            return
-        # If all schedulers are stopping, one has to stay until the standbys miss the others.
-        if all(services.node_id <= node for node in membership.ring().members):
-            await trio.sleep(HANDOFF_RETRY_DELAY_S)
+        _log.warning("cannot drain: timed out after %g s", timeout_s)
 
+    async def _leave_ring_before_stop(self) -> None:
+        """Leave the ring, waiting for a node on standby to take over if no scheduler can."""
+        membership, trust = self.membership, self.trust
+        # Leave even if we are not on the ring yet, or it could add us while we copy files.
+        while membership.me.is_scheduler:
+            if len(membership.schedulers()) > 1 and await self._try_leave_ring():
+                membership.mark_inactive()  # Without records, we cannot list any holders.
+                return
+            if not any(
+                member.is_live and not member.is_scheduler and trust.is_trusted(member.node_id)
+                for member in membership.members()
+            ):
+                _log.warning("cannot hand off the records: no other scheduler can take them")
+                return
+            # If all schedulers are stopping, one has to stay until the standbys miss the others.
+            if all(self.members.node_id <= node for node in membership.ring().members):
+                await trio.sleep(HANDOFF_RETRY_DELAY_S)
 
-def _check_successor(services: NodeContext) -> bool:
-    """Return whether other members depend on our records. Raises if nobody can take them over."""
-    membership = services.membership
-    others = [member for member in membership.members() if member.node_id != services.node_id]
-    # An offline peer needs a scheduler when it returns; an offline scheduler does not.
-    has_dependents = any(m.is_live or (m.is_dead and not m.is_scheduler) for m in others)
-    if not (membership.me.is_scheduler and has_dependents):
-        return False
-    if membership.schedulers() == [services.node_id]:
-        raise _make_last_scheduler_error()
-    if services.record_server.is_degraded or len(membership.schedulers()) < RECORD_REPLICAS:
-        _check_no_offline_member(services)
-    return True
-
-
-async def _hand_off_records(services: NodeContext) -> None:
-    """Wait until the ring no longer needs this scheduler, or else it would count as crashed."""
-    if _check_successor(services) and not await _try_leave_ring(services):
-        _check_no_offline_member(services)
-        raise _make_last_scheduler_error()  # The others are draining too.
-
-
-async def _try_leave_ring(services: NodeContext) -> bool:
-    record_count = services.record_server.record_count
-    with trio.move_on_after(HANDOFF_TIMEOUT_S + record_count / MIN_HANDOFF_RECORDS_PER_S):
-        await services.record_server.leave_ring()
+    def _check_successor(self) -> bool:
+        """Return whether others depend on our records. Raises if nobody can take them over."""
+        membership = self.membership
+        others = [
+            member for member in membership.members() if member.node_id != self.members.node_id
+        ]
+        # An offline peer needs a scheduler when it returns; an offline scheduler does not.
+        has_dependents = any(m.is_live or (m.is_dead and not m.is_scheduler) for m in others)
+        if not (membership.me.is_scheduler and has_dependents):
+            return False
+        if membership.schedulers() == [self.members.node_id]:
+            raise _make_last_scheduler_error()
+        if self.record_server.is_degraded or len(membership.schedulers()) < RECORD_REPLICAS:
+            self._check_no_offline_member()
         return True
-    return False
 
+    async def _hand_off_records(self) -> None:
+        """Wait until the ring no longer needs this scheduler, or else it would count as crashed."""
+        if self._check_successor() and not await self._try_leave_ring():
+            self._check_no_offline_member()
+            raise _make_last_scheduler_error()  # The others are draining too.
 
-def _check_no_offline_member(services: NodeContext) -> None:
-    if names := list(map(services.members.get_name, services.record_server.list_offline_members())):
-        raise QuorumLost(
-            "cannot drain this scheduler: the records need it for a quorum while others are"
-            f" offline ({', '.join(names)})",
-            f"start them, or run 'gossipcache cluster forget {shlex.join(names)}'",
+    async def _try_leave_ring(self) -> bool:
+        record_count = self.record_server.record_count
+        with trio.move_on_after(HANDOFF_TIMEOUT_S + record_count / MIN_HANDOFF_RECORDS_PER_S):
+            await self.record_server.leave_ring()
+            return True
+        return False
+
+    def _check_no_offline_member(self) -> None:
+        if names := list(map(self.members.get_name, self.record_server.list_offline_members())):
+            raise QuorumLost(
+                "cannot drain this scheduler: the records need it for a quorum while others are"
+                f" offline ({', '.join(names)})",
+                f"start them, or run 'gossipcache cluster forget {shlex.join(names)}'",
+            )
+
+    def _count_staying_machines(self, draining: Sequence[NodeId]) -> int:
+        """Return how many other machines could take a copy."""
+        trusted = filter(self.trust.is_trusted, self.replicator.list_storage_nodes())
+        return self.confirmer.count_machines(node for node in trusted if node not in draining)
+
+    def _explain_failure(self, goal: CopyGoal) -> str:
+        if goal.missing_count:
+            return self.replicator.explain_shortage(goal)
+        return "the other holders did not confirm their copies"
+
+    async def find_unreplicated(self) -> UnreplicatedTasks:
+        """Find the tasks that have no complete copy on another live node, and cannot be rebuilt.
+
+        If this node is the only member, no tasks are reported.
+        """
+        catalog = self.catalog
+        references = (
+            self.catalog.list_unexpired(self.records.clock.confirmed_time())
+            if self.replicator.list_storage_nodes()
+            else []
         )
+        references = [
+            item
+            for item in references
+            if catalog.has_complete_blob(item.blob_id) and item.retention != "cache"
+        ]
+        found: list[UnreplicatedTask] = []
+        checked_count = 0
+
+        async def check(batch: list[Reference]) -> None:
+            nonlocal checked_count
+            copies = await self.announcer.find_copies(
+                [item.task_id for item in batch], RPC_TIMEOUT_S
+            )
+            checked_count += len(copies)
+            for item in batch:
+                if copies.get(item.task_id) in ([], [self.members.node_id]):
+                    manifest = item.signed.manifest
+                    found.append(UnreplicatedTask(manifest.cid, manifest.tag, manifest.size))
+
+        with trio.move_on_after(UNREPLICATED_CHECK_TIMEOUT_S):
+            await for_each_concurrent(
+                split_into_messages(references), check, limit=MAX_CONCURRENT_BATCHES
+            )
+        found.sort(key=lambda task: (task.cid, task.tag))
+        return UnreplicatedTasks(tuple(found), len(references) - checked_count)
 
 
 def _make_last_scheduler_error() -> NotPermitted:
@@ -179,9 +251,9 @@ class _DrainOperation:
     """
 
     def __init__(
-        self, services: NodeContext, tracker: ProgressTracker, *, may_return: bool = False
+        self, drainer: Drainer, tracker: ProgressTracker, *, may_return: bool = False
     ) -> None:
-        self._services = services
+        self._drainer = drainer
         self._may_return = may_return
         self._tracker = tracker
         self.released: dict[TaskId, int] = {}
@@ -194,7 +266,7 @@ class _DrainOperation:
         """The display names of the tasks that are left with fewer copies than they should have."""
 
     async def run(self) -> DrainResult:
-        catalog = self._services.store.catalog
+        catalog = self._drainer.catalog
         self._tracker.start_phase("draining", 0)
         self._failures.clear()
         # An import can add or replace a task during a pass.
@@ -209,7 +281,7 @@ class _DrainOperation:
             await for_each_concurrent(batches, self._hand_off, limit=MAX_CONCURRENT_BATCHES)
             if self._failures:
                 raise _make_no_destination_error(self._failures)
-            await self._services.announcer.flush_all(self.released, ANNOUNCE_FLUSH_TIMEOUT_S)
+            await self._drainer.announcer.flush_all(self.released, ANNOUNCE_FLUSH_TIMEOUT_S)
         copied_bytes = sum(self._copied_bytes.values())
         return DrainResult(
             len(self.released), len(self._copied_bytes), copied_bytes, self._list_warnings()
@@ -223,20 +295,20 @@ class _DrainOperation:
 
     async def _hand_off(self, references: Sequence[Reference]) -> None:
         """Copy tasks to other machines until enough of them confirm their copies."""
-        services, causes = self._services, dict[TaskId, str]()
+        drainer, causes = self._drainer, dict[TaskId, str]()
         for attempt in range(MAX_ATTEMPTS):
             if attempt:
-                await trio.sleep(services.env.rng.uniform(*RETRY_DELAY_RANGE_S))
+                await trio.sleep(drainer.env.rng.uniform(*RETRY_DELAY_RANGE_S))
             references = await self._filter_current(references)
             goals = await self._replicate(references)
             checks = list(map(self._create_check, references, goals))
-            await services.confirmer.ask_holders(checks)
+            await drainer.confirmer.ask_holders(checks)
             references = []
             for check, goal in zip(checks, goals, strict=True):
                 if self._try_release(check):
                     continue
                 references.append(check.reference)
-                causes[check.reference.task_id] = _explain_failure(services, goal)
+                causes[check.reference.task_id] = drainer._explain_failure(goal)
             if not references:
                 return
         for item in await self._filter_current(references):
@@ -246,36 +318,36 @@ class _DrainOperation:
         # A node that has refused a copy is asked too, because it may be draining.
         nodes = dict.fromkeys((*goal.holders, *goal.preferred, *goal.failures))
         return CopyCheck(
-            reference, goal.count, self._services.confirmer.select_holders(reference, nodes)
+            reference, goal.count, self._drainer.confirmer.select_holders(reference, nodes)
         )
 
     def _try_release(self, check: CopyCheck) -> bool:
         """Give up our copy if enough machines have confirmed theirs, and return whether we did."""
-        services, reference = self._services, check.reference
-        if not services.confirmer.is_confirmed(check):
-            staying_count = _count_staying_machines(services, check.list_nodes("draining"))
-            if services.confirmer.count_machines(check.list_nodes("confirmed")) < max(
+        drainer, reference = self._drainer, check.reference
+        if not drainer.confirmer.is_confirmed(check):
+            staying_count = drainer._count_staying_machines(check.list_nodes("draining"))
+            if drainer.confirmer.count_machines(check.list_nodes("confirmed")) < max(
                 1, staying_count
             ):
                 return False
             self._under_replicated.add(_format_name(reference))
         if not self._may_return:
-            services.announcer.withdraw(reference.task_id)
+            drainer.announcer.withdraw(reference.task_id)
         self.released[reference.task_id] = reference.generation
-        self._record_progress(services.node_id, reference.signed, reference.size)
+        self._record_progress(drainer.members.node_id, reference.signed, reference.size)
         return True
 
     async def _filter_current(self, references: Sequence[Reference]) -> list[Reference]:
         """Drop the references that the records show to be replaced, deleted or expired."""
-        await self._services.reconciler.apply_and_replay([item.task_id for item in references])
-        catalog = self._services.store.catalog
+        await self._drainer.reconciler.apply_and_replay([item.task_id for item in references])
+        catalog = self._drainer.catalog
         latest = ((item, catalog.find_current(item.task_id)) for item in references)
         return [new for old, new in latest if new is not None and new.generation == old.generation]
 
     async def _replicate(self, references: Sequence[Reference]) -> list[CopyGoal]:
-        services = self._services
+        drainer = self._drainer
         task_ids = [item.task_id for item in references]
-        known = await services.announcer.find_copies(task_ids, RPC_TIMEOUT_S)
+        known = await drainer.announcer.find_copies(task_ids, RPC_TIMEOUT_S)
         goals = [
             CopyGoal(
                 item.signed,
@@ -285,7 +357,7 @@ class _DrainOperation:
             )
             for item in references
         ]
-        await services.replicator.ensure_copies(goals, on_progress=self._record_progress)
+        await drainer.replicator.ensure_copies(goals, on_progress=self._record_progress)
         for item, goal in zip(references, goals, strict=True):
             if any(node not in goal.preferred for node in goal.holders):
                 self._copied_bytes[item.task_id] = item.size
@@ -295,18 +367,6 @@ class _DrainOperation:
         before = self._done_bytes.get(signed.task_id, 0)
         self._done_bytes[signed.task_id] = max(before, done_bytes)
         self._tracker.done_bytes += max(0, done_bytes - before)
-
-
-def _count_staying_machines(services: NodeContext, draining: Sequence[NodeId]) -> int:
-    """Return how many other machines could take a copy."""
-    trusted = filter(services.policy.trust.is_trusted, services.replicator.list_storage_nodes())
-    return services.confirmer.count_machines(node for node in trusted if node not in draining)
-
-
-def _explain_failure(services: NodeContext, goal: CopyGoal) -> str:
-    if goal.missing_count:
-        return services.replicator.explain_shortage(goal)
-    return "the other holders did not confirm their copies"
 
 
 def _format_name(reference: Reference) -> str:
@@ -322,41 +382,3 @@ def _make_no_destination_error(failures: dict[str, str]) -> NoSpace:
         "add a trusted machine or free up space on one, then try again; to stop without"
         " draining, run 'gossipcache node stop'",
     )
-
-
-async def find_unreplicated(services: NodeContext) -> UnreplicatedTasks:
-    """Find the tasks that have no complete copy on any other live node, and cannot be recreated.
-
-    If this node is the only member, no tasks are reported.
-    """
-    catalog = services.store.catalog
-    references = (
-        services.store.catalog.list_unexpired(services.records.clock.confirmed_time())
-        if services.replicator.list_storage_nodes()
-        else []
-    )
-    references = [
-        item
-        for item in references
-        if catalog.has_complete_blob(item.blob_id) and item.retention != "cache"
-    ]
-    found: list[UnreplicatedTask] = []
-    checked_count = 0
-
-    async def check(batch: list[Reference]) -> None:
-        nonlocal checked_count
-        copies = await services.announcer.find_copies(
-            [item.task_id for item in batch], RPC_TIMEOUT_S
-        )
-        checked_count += len(copies)
-        for item in batch:
-            if copies.get(item.task_id) in ([], [services.node_id]):
-                manifest = item.signed.manifest
-                found.append(UnreplicatedTask(manifest.cid, manifest.tag, manifest.size))
-
-    with trio.move_on_after(UNREPLICATED_CHECK_TIMEOUT_S):
-        await for_each_concurrent(
-            split_into_messages(references), check, limit=MAX_CONCURRENT_BATCHES
-        )
-    found.sort(key=lambda task: (task.cid, task.tag))
-    return UnreplicatedTasks(tuple(found), len(references) - checked_count)

@@ -15,22 +15,25 @@ from functools import partial
 import trio
 from msgspec.structs import replace
 
+from gossipcache.dht.records.client import RecordClient
 from gossipcache.errors import IntegrityError, NoSpace, TimedOut
 from gossipcache.model.ids import NodeId, derive_task_id
 from gossipcache.model.results import FetchResult
 from gossipcache.model.units import format_size
-from gossipcache.node.content.fetcher import (
-    requires_digest,
-)
-from gossipcache.node.content.inline_fetch import InlineContent
-from gossipcache.node.context import NodeContext
+from gossipcache.node.content.batcher import Batcher
+from gossipcache.node.content.fetcher import Fetcher, requires_digest
+from gossipcache.node.content.inline_fetch import InlineContent, InlineFetcher
+from gossipcache.node.content.resolver import Resolver
+from gossipcache.node.members import Members
 from gossipcache.node.progress import ProgressTracker, run_cancellable_in_thread
 from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.requests import MAX_BATCHED_FILE_BYTES, FetchRequest
+from gossipcache.system.env import Env
 from gossipcache.system.filesystem import BytesFile, DiskFile
 from gossipcache.transfer.download.progress import DownloadResult
 from gossipcache.transfer.files.listing import read_listing
 from gossipcache.transfer.files.materialize import map_segments
+from gossipcache.transfer.store.catalog import Catalog
 from gossipcache.transfer.store.integrity import verify_all_pieces, verify_digest
 from gossipcache.transfer.store.rows import Reference
 from gossipcache.transfer.store.store import Store
@@ -50,215 +53,247 @@ class ExportHandle:
     """Set if the content is not verified yet. Raises `IntegrityError` if it is corrupt."""
 
 
-async def open_export(
-    services: NodeContext,
-    request: FetchRequest,
-    fallback_file: DiskFile | None,
-    tracker: ProgressTracker,
-) -> ExportHandle:
-    """Fetch a task if necessary, and open it.
+@dataclass
+class Exporter:
+    """Provides content for exports, one at a time or in batches of small files."""
 
-    `fallback_file` is an empty file that receives the content if the store has no space for it.
-    Raises `TaskNotFound`, `NodeUnreachable`, `IntegrityError`, `NoSpace` or `TimedOut`.
-    """
+    env: Env
+    members: Members
+    records: RecordClient
+    store: Store
+    catalog: Catalog
+    batcher: Batcher
+    inline: InlineFetcher
+    fetcher: Fetcher
+    resolver: Resolver
 
-    async def export(reference: Reference, inline: InlineContent | None) -> ExportHandle:
-        signed = reference.signed
-        if inline is not None and not request.link:
-            return ExportHandle(BytesFile(inline.data), _describe_inline(services, signed, inline))
-        try:
-            return await _fetch_and_open(services, request, reference, tracker)
-        except NoSpace:
-            if fallback_file is None:
-                raise
-            download = await _download_uncached(
-                services, request, reference, fallback_file, tracker
+    async def open_export(
+        self, request: FetchRequest, fallback_file: DiskFile | None, tracker: ProgressTracker
+    ) -> ExportHandle:
+        """Fetch a task if necessary, and open it.
+
+        `fallback_file` is an empty file that receives the content if the store has no space for it.
+        Raises `TaskNotFound`, `NodeUnreachable`, `IntegrityError`, `NoSpace` or `TimedOut`.
+        """
+
+        async def export(reference: Reference, inline: InlineContent | None) -> ExportHandle:
+            signed = reference.signed
+            if inline is not None and not request.link:
+                return ExportHandle(BytesFile(inline.data), self._describe_inline(signed, inline))
+            try:
+                return await self._fetch_and_open(request, reference, tracker)
+            except NoSpace:
+                if fallback_file is None:
+                    raise
+                download = await self._download_uncached(request, reference, fallback_file, tracker)
+                return ExportHandle(fallback_file, self._build_result(signed, download))
+
+        query, timeout_s = request.task, request.timeout_s
+        with trio.move_on_after(timeout_s or math.inf):
+            return await self.resolver.read_with_failover(
+                query, export, local=request.local, timeout_s=timeout_s
             )
-            return ExportHandle(fallback_file, _build_result(services, signed, download))
-
-    query, timeout_s = request.task, request.timeout_s
-    with trio.move_on_after(timeout_s or math.inf):
-        return await services.resolver.read_with_failover(
-            query, export, local=request.local, timeout_s=timeout_s
+        cause = f" while waiting for {tracker.waits_for}" if tracker.waits_for else ""
+        has_pieces = self.catalog.find_current(derive_task_id(query.cid, query.tag))
+        raise TimedOut(
+            f"cannot export {query.cid!r}: timed out after {timeout_s:g} s{cause}",
+            "try again to resume the download" if has_pieces else None,
         )
-    cause = f" while waiting for {tracker.waits_for}" if tracker.waits_for else ""
-    has_pieces = services.store.catalog.find_current(derive_task_id(query.cid, query.tag))
-    raise TimedOut(
-        f"cannot export {query.cid!r}: timed out after {timeout_s:g} s{cause}",
-        "try again to resume the download" if has_pieces else None,
-    )
 
+    async def export_inline(self, requests: Sequence[FetchRequest]) -> dict[int, InlineExport]:
+        """Return the content of small files, by position.
 
-async def export_inline(
-    services: NodeContext, requests: Sequence[FetchRequest]
-) -> dict[int, InlineExport]:
-    """Return the content of small files, by position.
+        Whatever needs a download, a file descriptor, a warning or an error is left to
+        `open_export`.
+        """
+        catalog = self.catalog
+        plain = {
+            n: item.task
+            for n, item in enumerate(requests)
+            if not (item.local or item.link or item.timeout_s)
+        }
+        resolutions = await self.resolver.resolve_many(list(plain.values()), fetch_inline=True)
+        found: dict[int, InlineExport] = {}
+        cached: dict[int, Reference] = {}
+        for number, resolution in zip(plain, resolutions, strict=True):
+            reference, inline = resolution.reference, resolution.inline
+            if reference is None or resolution.is_stale or reference.size > MAX_BATCHED_FILE_BYTES:
+                continue
+            signed, blob = reference.signed, catalog.find_blob(reference.blob_id)
+            if signed.manifest.kind != "file":
+                continue
+            if inline is not None:
+                found[number] = inline.data, self._describe_inline(signed, inline)
+            elif blob is not None and blob.is_complete:
+                is_verified = signed.manifest.digest in blob.digests
+                if is_verified or not requires_digest(resolution.query, signed):
+                    cached[number] = reference
+        new = [
+            item
+            for item in cached.values()
+            if not catalog.is_referenced(item.blob_id, item.task_id)
+        ]
+        if new:
+            with suppress(NoSpace):
+                await self.fetcher.store_references(new)
+        if cached:
+            async with self.batcher.worker_lock:
+                contents = await self.env.workers.run(
+                    partial(self.inline.read_small_blobs, cached.values())
+                )
+            for number, item in cached.items():
+                if (data := contents.get(item.blob_id)) is not None:
+                    download = DownloadResult({}, item.size)
+                    found[number] = data, self._build_result(item.signed, download)
+                    catalog.touch(item.blob_id, self.records.clock.confirmed_time())
+        return found
 
-    Whatever needs a download, a file descriptor, a warning or an error is left to `open_export`.
-    """
-    catalog = services.store.catalog
-    plain = {
-        n: item.task
-        for n, item in enumerate(requests)
-        if not (item.local or item.link or item.timeout_s)
-    }
-    resolutions = await services.resolver.resolve_many(list(plain.values()), fetch_inline=True)
-    found: dict[int, InlineExport] = {}
-    cached: dict[int, Reference] = {}
-    for number, resolution in zip(plain, resolutions, strict=True):
-        reference, inline = resolution.reference, resolution.inline
-        if reference is None or resolution.is_stale or reference.size > MAX_BATCHED_FILE_BYTES:
-            continue
-        signed, blob = reference.signed, catalog.find_blob(reference.blob_id)
-        if signed.manifest.kind != "file":
-            continue
-        if inline is not None:
-            found[number] = inline.data, _describe_inline(services, signed, inline)
-        elif blob is not None and blob.is_complete:
-            is_verified = signed.manifest.digest in blob.digests
-            if is_verified or not requires_digest(resolution.query, signed):
-                cached[number] = reference
-    new = [
-        item for item in cached.values() if not catalog.is_referenced(item.blob_id, item.task_id)
-    ]
-    if new:
-        with suppress(NoSpace):
-            await services.fetcher.store_references(new)
-    if cached:
-        async with services.batch_lock:
-            contents = await services.env.workers.run(
-                partial(services.inline.read_small_blobs, cached.values())
+    def _describe_inline(self, signed: SignedManifest, inline: InlineContent) -> FetchResult:
+        is_cached = self.catalog.has_complete_blob(signed.blob_id)
+        download = DownloadResult({inline.source: len(inline.data)}, 0, is_cached=is_cached)
+        return self._build_result(signed, download)
+
+    def _build_result(self, signed: SignedManifest, download: DownloadResult) -> FetchResult:
+        manifest = signed.manifest
+        return FetchResult(
+            size=manifest.size,
+            resumed_bytes=download.resumed_bytes,
+            digest=manifest.digest,
+            sources=self.members.describe_download_sources(download.bytes_by_source),
+            warnings=() if download.is_cached else (NOT_CACHED_WARNING,),
+            listing_size=manifest.listing_size,
+            leaf_size=manifest.leaf_size,
+            executable=manifest.executable,
+            times=manifest.times,
+            version=manifest.generation,
+            blob_id=signed.blob_id.hex(),
+            network_bytes=sum(download.bytes_by_source.values()),
+        )
+
+    async def _fetch_and_open(
+        self, request: FetchRequest, reference: Reference, tracker: ProgressTracker
+    ) -> ExportHandle:
+        """Store a blob and open it, repairing any pieces that turn out to be corrupt."""
+        catalog, blob_id = self.catalog, reference.blob_id
+        received: Counter[NodeId] = Counter()
+        device = None if request.link or request.sync else request.output_device
+
+        async def fetch_and_open() -> ExportHandle:
+            if not catalog.has_complete_blob(blob_id):
+                tracker.start_phase("export", reference.size)
+            fetch = partial(
+                self.fetcher.fetch_blob,
+                reference,
+                tracker=tracker,
+                needs_digest=request.task.digest is not None,
             )
-        for number, item in cached.items():
-            if (data := contents.get(item.blob_id)) is not None:
-                download = DownloadResult({}, item.size)
-                found[number] = data, _build_result(services, item.signed, download)
-                catalog.touch(item.blob_id, services.records.clock.confirmed_time())
-    return found
+            download = await fetch(needs_sync=request.sync, output_device=device)
+            movable = self.store.claim_movable_files(blob_id) if device is not None else {}
+            if not movable and self.store.is_detached(blob_id):
+                await fetch(
+                    needs_sync=True
+                )  # Another export has the files, so wait for our own copy.
+            needs_check = download.resumed_bytes > 0  # Other pieces were verified as they arrived.
+            received.update(download.bytes_by_source)
+            download = DownloadResult(received, max(0, reference.size - received.total()))
+            result = self._build_result(reference.signed, download)
+            result = replace(
+                result, movable_paths=tuple((at, str(path)) for at, path in movable.items())
+            )
+            return await self._open_blob(request, reference.signed, result, tracker, needs_check)
 
-
-def _describe_inline(
-    services: NodeContext, signed: SignedManifest, inline: InlineContent
-) -> FetchResult:
-    is_cached = services.store.catalog.has_complete_blob(signed.blob_id)
-    download = DownloadResult({inline.source: len(inline.data)}, 0, is_cached=is_cached)
-    return _build_result(services, signed, download)
-
-
-def _build_result(
-    services: NodeContext, signed: SignedManifest, download: DownloadResult
-) -> FetchResult:
-    manifest = signed.manifest
-    return FetchResult(
-        size=manifest.size,
-        resumed_bytes=download.resumed_bytes,
-        digest=manifest.digest,
-        sources=services.members.describe_download_sources(download.bytes_by_source),
-        warnings=() if download.is_cached else (NOT_CACHED_WARNING,),
-        listing_size=manifest.listing_size,
-        leaf_size=manifest.leaf_size,
-        executable=manifest.executable,
-        times=manifest.times,
-        version=manifest.generation,
-        blob_id=signed.blob_id.hex(),
-        network_bytes=sum(download.bytes_by_source.values()),
-    )
-
-
-async def _fetch_and_open(
-    services: NodeContext, request: FetchRequest, reference: Reference, tracker: ProgressTracker
-) -> ExportHandle:
-    """Get a blob into the store and open it, repairing any pieces that turn out to be corrupt."""
-    catalog, blob_id = services.store.catalog, reference.blob_id
-    received: Counter[NodeId] = Counter()
-    device = None if request.link or request.sync else request.output_device
-
-    async def fetch_and_open() -> ExportHandle:
-        if not catalog.has_complete_blob(blob_id):
-            tracker.start_phase("export", reference.size)
-        fetch = partial(
-            services.fetcher.fetch_blob,
-            reference,
-            tracker=tracker,
-            needs_digest=request.task.digest is not None,
-        )
-        download = await fetch(needs_sync=request.sync, output_device=device)
-        movable = services.store.claim_movable_files(blob_id) if device is not None else {}
-        if not movable and services.store.is_detached(blob_id):
-            await fetch(needs_sync=True)  # Another export has the files, so wait for our own copy.
-        needs_check = download.resumed_bytes > 0  # Other pieces were verified as they arrived.
-        received.update(download.bytes_by_source)
-        download = DownloadResult(received, max(0, reference.size - received.total()))
-        result = _build_result(services, reference.signed, download)
-        result = replace(
-            result, movable_paths=tuple((at, str(path)) for at, path in movable.items())
-        )
-        return await _open_blob(services, request, reference.signed, result, tracker, needs_check)
-
-    with services.store.protect(blob_id):
-        try:
+        with self.store.protect(blob_id):
+            try:
+                return await fetch_and_open()
+            except IntegrityError:
+                blob = catalog.find_blob(blob_id)
+                if request.local or blob is None:
+                    raise
+                if blob.state == "partial":
+                    is_repairable = blob.has_lost_pieces
+                else:
+                    corrupt = await self.fetcher.drop_corrupt_pieces(blob_id)
+                    is_repairable = bool(corrupt) or blob.state == "suspect"
+                if not is_repairable:
+                    raise
             return await fetch_and_open()
-        except IntegrityError:
-            blob = catalog.find_blob(blob_id)
-            if request.local or blob is None:
-                raise
-            if blob.state == "partial":
-                is_repairable = blob.has_lost_pieces
-            else:
-                corrupt = await services.fetcher.drop_corrupt_pieces(blob_id)
-                is_repairable = bool(corrupt) or blob.state == "suspect"
-            if not is_repairable:
-                raise
-        return await fetch_and_open()
 
-
-async def _open_blob(
-    services: NodeContext,
-    request: FetchRequest,
-    signed: SignedManifest,
-    result: FetchResult,
-    tracker: ProgressTracker,
-    needs_check: bool,
-) -> ExportHandle:
-    """Open a complete, protected blob. With `needs_check`, verify it through the returned file."""
-    store, manifest, blob_id = services.store, signed.manifest, signed.blob_id
-    is_deferred = (
-        needs_check and request.defer_verification and manifest.kind == "file" and not request.link
-    )
-    if needs_check and not is_deferred:
-        tracker.start_phase("verify", manifest.size)
-
-    def open_blob(progress: Callable[[int], None]) -> ExportHandle:
-        if store.catalog.get_blob(blob_id).is_packed:
-            # The client gets a copy, because we cannot tell when it closes a descriptor.
-            return ExportHandle(BytesFile(store.read_small(blob_id)), result)
-        file = store.open_complete(blob_id)
-        cleanup.callback(file.close)
-        mtime_ns = file.stat().mtime_ns  # This also opens all segments while the blob is protected.
-        opened = replace(result, segments=tuple(map_segments(file)), verified_mtime_ns=mtime_ns)
-        if needs_check:
-            tree, new_worker = store.load_tree(blob_id), services.env.workers.serial_worker
-            verify = partial(verify_all_pieces, file, manifest.blob, tree, new_worker)
-            if is_deferred:
-                verify_later = partial(run_cancellable_in_thread, services.env, verify)
-                return ExportHandle(file, replace(opened, is_verified=False), verify_later)
-            verify(progress)
-        if request.link and manifest.kind == "tree":
-            offsets = tuple(_prepare_segment_links(store, signed, file, request.umask))
-            opened = replace(opened, may_link=bool(offsets), linkable_offsets=offsets)
-        elif request.link:
-            with suppress(NoSpace, OSError):  # The client makes a copy instead.
-                mode = _get_link_mode(manifest.executable, request.umask)
-                store.prepare_link(blob_id, file, mode)
-                opened = replace(opened, may_link=True)
-        return ExportHandle(file, opened)
-
-    with ExitStack() as cleanup:
-        handle = await run_cancellable_in_thread(
-            services.env, open_blob, tracker if needs_check else None
+    async def _open_blob(
+        self,
+        request: FetchRequest,
+        signed: SignedManifest,
+        result: FetchResult,
+        tracker: ProgressTracker,
+        needs_check: bool,
+    ) -> ExportHandle:
+        """Open a complete, protected blob. With `needs_check`, verify it through that file."""
+        store, manifest, blob_id = self.store, signed.manifest, signed.blob_id
+        is_deferred = (
+            needs_check
+            and request.defer_verification
+            and manifest.kind == "file"
+            and not request.link
         )
-        cleanup.pop_all()
-    return handle
+        if needs_check and not is_deferred:
+            tracker.start_phase("verify", manifest.size)
+
+        def open_blob(progress: Callable[[int], None]) -> ExportHandle:
+            if self.catalog.get_blob(blob_id).is_packed:
+                # The client gets a copy, because we cannot tell when it closes a descriptor.
+                return ExportHandle(BytesFile(store.read_small(blob_id)), result)
+            file = store.open_complete(blob_id)
+            cleanup.callback(file.close)
+            mtime_ns = (
+                file.stat().mtime_ns
+            )  # This also opens all segments while the blob is protected.
+            opened = replace(result, segments=tuple(map_segments(file)), verified_mtime_ns=mtime_ns)
+            if needs_check:
+                tree, new_worker = store.load_tree(blob_id), self.env.workers.serial_worker
+                verify = partial(verify_all_pieces, file, manifest.blob, tree, new_worker)
+                if is_deferred:
+                    verify_later = partial(run_cancellable_in_thread, self.env, verify)
+                    return ExportHandle(file, replace(opened, is_verified=False), verify_later)
+                verify(progress)
+            if request.link and manifest.kind == "tree":
+                offsets = tuple(_prepare_segment_links(store, signed, file, request.umask))
+                opened = replace(opened, may_link=bool(offsets), linkable_offsets=offsets)
+            elif request.link:
+                with suppress(NoSpace, OSError):  # The client makes a copy instead.
+                    mode = _get_link_mode(manifest.executable, request.umask)
+                    store.prepare_link(blob_id, file, mode)
+                    opened = replace(opened, may_link=True)
+            return ExportHandle(file, opened)
+
+        with ExitStack() as cleanup:
+            handle = await run_cancellable_in_thread(
+                self.env, open_blob, tracker if needs_check else None
+            )
+            cleanup.pop_all()
+        return handle
+
+    async def _download_uncached(
+        self, request: FetchRequest, reference: Reference, file: DiskFile, tracker: ProgressTracker
+    ) -> DownloadResult:
+        signed = reference.signed
+        manifest, run = signed.manifest, self.env.workers.run
+
+        def allocate() -> None:
+            file.truncate(0)  # An earlier version of the task may have been started.
+            file.allocate(manifest.size)
+
+        try:
+            await run(allocate)
+        except NoSpace as error:
+            raise NoSpace(
+                f"cannot export {format_size(manifest.size)}: not enough space in the cache or on"
+                " the destination disk",
+                "free up space, or export to another disk",
+            ) from error
+        async with self.fetcher.open_uncached(reference, file, tracker) as download:
+            result = await download.wait_durable()
+        if requires_digest(request.task, signed):
+            await run(partial(verify_digest, file, manifest))
+        return result
 
 
 def _prepare_segment_links(
@@ -279,32 +314,3 @@ def _prepare_segment_links(
 
 def _get_link_mode(is_executable: bool, umask: int) -> int:
     return (0o555 if is_executable else 0o444) & ~umask | 0o400
-
-
-async def _download_uncached(
-    services: NodeContext,
-    request: FetchRequest,
-    reference: Reference,
-    file: DiskFile,
-    tracker: ProgressTracker,
-) -> DownloadResult:
-    signed = reference.signed
-    manifest, run = signed.manifest, services.env.workers.run
-
-    def allocate() -> None:
-        file.truncate(0)  # An earlier version of the task may have been started.
-        file.allocate(manifest.size)
-
-    try:
-        await run(allocate)
-    except NoSpace as error:
-        raise NoSpace(
-            f"cannot export {format_size(manifest.size)}: not enough space in the cache or on the"
-            " destination disk",
-            "free up space, or export to another disk",
-        ) from error
-    async with services.fetcher.open_uncached(reference, file, tracker) as download:
-        result = await download.wait_durable()
-    if requires_digest(request.task, signed):
-        await run(partial(verify_digest, file, manifest))
-    return result

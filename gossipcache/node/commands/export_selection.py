@@ -14,11 +14,12 @@ from gossipcache.errors import NotFound, UsageError
 from gossipcache.model.path_filter import PathFilter
 from gossipcache.model.results import FetchResult
 from gossipcache.node.commands.export import ExportHandle
-from gossipcache.node.commands.read import TaskReader, open_reader
+from gossipcache.node.commands.read import ReaderFactory, TaskReader
 from gossipcache.node.content.availability import format_name_arguments
-from gossipcache.node.context import NodeContext
+from gossipcache.node.members import Members
 from gossipcache.node.progress import ProgressTracker
 from gossipcache.requests import FetchRequest
+from gossipcache.system.env import Env
 from gossipcache.system.filesystem import DiskFile, decode_path
 from gossipcache.transfer.files.listing import FileEntry, Listing, TreeEntry, encode_listing
 from gossipcache.transfer.files.mtimes import pack_mtimes, unpack_mtimes
@@ -27,7 +28,12 @@ WRITE_BUFFER_BYTES = 4 * 2**20
 
 
 async def export_selection(
-    services: NodeContext, request: FetchRequest, file: DiskFile | None, tracker: ProgressTracker
+    env: Env,
+    members: Members,
+    readers: ReaderFactory,
+    request: FetchRequest,
+    file: DiskFile | None,
+    tracker: ProgressTracker,
 ) -> ExportHandle:
     """Write the files that `request` selects to the empty `file`.
 
@@ -35,14 +41,9 @@ async def export_selection(
     """
     if file is None:
         raise UsageError("cannot select files: no file descriptor was passed to write them to")
-    query, run = request.task, services.env.workers.run
-    async with open_reader(
-        services,
-        query,
-        prefetch=False,
-        may_evict=False,
-        local=request.local,
-        timeout_s=request.timeout_s,
+    query, run = request.task, env.workers.run
+    async with readers.open_reader(
+        query, prefetch=False, may_evict=False, local=request.local, timeout_s=request.timeout_s
     ) as reader:
         manifest = reader.signed.manifest
         request.path_filter.check_applicable(repr(query.cid), is_directory=reader.kind == "tree")
@@ -57,13 +58,13 @@ async def export_selection(
         header = await run(partial(encode_listing, listing))
         await run(partial(file.write_at, 0, header))
         tracker.start_phase("export", listing.content_size)
-        await _copy_files(services, reader, listing, file, len(header), tracker)
+        await _copy_files(env, reader, listing, file, len(header), tracker)
     size, sources = len(header) + listing.content_size, reader.tracker.bytes_by_source
     result = FetchResult(
         size=size,
         resumed_bytes=max(0, size - sources.total()),
         digest=manifest.digest,
-        sources=services.members.describe_download_sources(sources),
+        sources=members.describe_download_sources(sources),
         listing_size=len(header),
         times=times,
         version=manifest.generation,
@@ -87,7 +88,7 @@ def _select_entries(
 
 
 async def _copy_files(
-    services: NodeContext,
+    env: Env,
     reader: TaskReader,
     listing: Listing,
     file: DiskFile,
@@ -103,7 +104,7 @@ async def _copy_files(
                 tracker.done_bytes += len(chunk)
                 tracker.sources = reader.tracker.sources
                 if len(buffer) >= WRITE_BUFFER_BYTES:
-                    await services.env.workers.run(partial(file.write_at, offset, buffer))
+                    await env.workers.run(partial(file.write_at, offset, buffer))
                     offset, buffer = offset + len(buffer), bytearray()
                     await reader.discard_read_data()
-    await services.env.workers.run(partial(file.write_at, offset, buffer))
+    await env.workers.run(partial(file.write_at, offset, buffer))

@@ -18,6 +18,7 @@ from functools import partial
 
 import trio
 
+from gossipcache.dht.records.client import RecordClient
 from gossipcache.dht.records.reads import require_reachable
 from gossipcache.errors import (
     Busy,
@@ -27,16 +28,24 @@ from gossipcache.errors import (
     TaskNotFound,
     normalize_error,
 )
+from gossipcache.model.config import NodeConfig
 from gossipcache.model.ids import TaskId, derive_task_id, format_task_name
 from gossipcache.model.results import FollowedTask
-from gossipcache.node.commands.stat import wait_for_version
-from gossipcache.node.content.reconciler import create_reference
-from gossipcache.node.context import NodeContext
+from gossipcache.node.commands.stat import Inspector
+from gossipcache.node.content.confirmations import CopyConfirmer
+from gossipcache.node.content.fetcher import Fetcher
+from gossipcache.node.content.indexes import IndexService
+from gossipcache.node.content.reconciler import Reconciler, create_reference
 from gossipcache.requests import TaskQuery
-from gossipcache.system.concurrency import supervise
+from gossipcache.schedule.client import SchedulerClient
+from gossipcache.system.concurrency import BackgroundTasks, supervise
+from gossipcache.system.env import Env
 from gossipcache.system.filesystem import write_file_atomically
+from gossipcache.system.metrics import Metrics
 from gossipcache.transfer.download.progress import DownloadResult
+from gossipcache.transfer.store.catalog import Catalog
 from gossipcache.transfer.store.rows import Reference
+from gossipcache.transfer.store.store import Store
 
 FOLLOWED_TASKS_FILE_NAME = "followed.json"
 MAX_FOLLOWED_TASKS = 1000
@@ -72,19 +81,33 @@ class _Subscription:
         return derive_task_id(self.cid, self.tag)
 
 
+@dataclass
 class SubscriptionManager:
     """The service that keeps followed tasks up to date. The list persists across restarts."""
 
-    def __init__(self, services: NodeContext) -> None:
-        self._services = services
-        self._path = services.config.home / FOLLOWED_TASKS_FILE_NAME
+    env: Env
+    config: NodeConfig
+    metrics: Metrics
+    records: RecordClient
+    announcer: SchedulerClient
+    store: Store
+    catalog: Catalog
+    reconciler: Reconciler
+    background: BackgroundTasks
+    confirmer: CopyConfirmer
+    fetcher: Fetcher
+    indexes: IndexService
+    inspector: Inspector
+
+    def __post_init__(self) -> None:
+        self._path = self.config.home / FOLLOWED_TASKS_FILE_NAME
         self._subscriptions: dict[TaskId, _Subscription] = {}
         self._lock = trio.Lock()
 
     async def load_subscriptions(self) -> None:
         """Load the saved list of followed tasks. A corrupt file is logged and ignored."""
         try:
-            self._add_subscriptions(await self._services.env.workers.run(self._read_state_file))
+            self._add_subscriptions(await self.env.workers.run(self._read_state_file))
         except (OSError, ValueError, KeyError, TypeError) as error:
             _log.warning("cannot load the list of followed files from %s: %s", self._path, error)
 
@@ -128,7 +151,7 @@ class SubscriptionManager:
                 entry for key, entry in self._subscriptions.items() if key != task_id
             )
             self._subscriptions.pop(task_id).scope.cancel()
-            self._services.reconciler.followed_tasks.discard(task_id)
+            self.reconciler.followed_tasks.discard(task_id)
 
     def list_subscriptions(self) -> tuple[FollowedTask, ...]:
         """Return the followed tasks, sorted by cid and tag."""
@@ -136,7 +159,7 @@ class SubscriptionManager:
         return tuple(sorted(found, key=lambda entry: (entry.cid, entry.tag)))
 
     def _describe_subscription(self, entry: _Subscription) -> FollowedTask:
-        references = self._services.store.catalog.get_references(entry.task_id)
+        references = self.catalog.get_references(entry.task_id)
         if entry.state == "complete" and not references:
             return FollowedTask(entry.cid, entry.tag, "waiting", "")  # It was deleted a moment ago.
         return FollowedTask(
@@ -153,10 +176,10 @@ class SubscriptionManager:
 
     def _add_subscriptions(self, added: Iterable[_Subscription]) -> None:
         self._subscriptions |= {entry.task_id: entry for entry in added}
-        self._services.reconciler.followed_tasks.update(self._subscriptions)
+        self.reconciler.followed_tasks.update(self._subscriptions)
 
     def _read_state_file(self) -> list[_Subscription]:
-        disk = self._services.env.disk
+        disk = self.env.disk
         if disk.stat(self._path) is None:
             return []
         with closing(disk.open(self._path, "read")) as file:
@@ -166,18 +189,18 @@ class SubscriptionManager:
     async def _write_state_file(self, tasks: Iterable[_Subscription]) -> None:
         names = [{"cid": entry.cid, "tag": entry.tag} for entry in tasks]
         data = json.dumps({"tasks": names}, indent=1).encode() + b"\n"
-        env = self._services.env
+        env = self.env
         await env.workers.run(partial(write_file_atomically, env.disk, self._path, data))
 
     # Updates
 
     def _start_subscription(self, entry: _Subscription) -> None:
-        self._services.background.start_soon("following a task", self._run_subscription, entry)
+        self.background.start_soon("following a task", self._run_subscription, entry)
 
     async def _run_subscription(self, entry: _Subscription) -> None:
         with entry.scope:
             loop = partial(self._sync_loop, entry)
-            await supervise(self._services.metrics, "following a task", loop)
+            await supervise(self.metrics, "following a task", loop)
 
     async def _sync_loop(self, entry: _Subscription) -> None:
         task, backoff_s = TaskQuery(entry.cid, entry.tag), INITIAL_BACKOFF_S
@@ -188,14 +211,13 @@ class SubscriptionManager:
             except (GossipcacheError, OSError) as error:
                 entry.state, entry.cause = "missing", normalize_error(error).message
                 backoff_s, wait_s = min(2 * backoff_s, MAX_BACKOFF_S), backoff_s
-            await wait_for_version(self._services, task, entry.version, wait_s)
+            await self.inspector.wait_for_version(task, entry.version, wait_s)
 
     async def _fetch_latest_version(self, entry: _Subscription) -> None:
-        services = self._services
-        reads = await services.reconciler.apply_and_replay([entry.task_id], RECONCILE_TIMEOUT_S)
+        reads = await self.reconciler.apply_and_replay([entry.task_id], RECONCILE_TIMEOUT_S)
         read = require_reachable(reads[entry.task_id])
         record = read.record
-        current = services.records.get_live_manifest(record)
+        current = self.records.get_live_manifest(record)
         entry.version = 0 if record is None else record.version
         digest = "" if current is None else current.manifest.digest
         if digest != entry.digest:
@@ -204,31 +226,31 @@ class SubscriptionManager:
         entry.state, entry.cause = "waiting" if current is None else "fetching", ""
         if current is None:
             return
-        is_cached = services.store.catalog.has_complete_blob(current.blob_id)
-        if services.confirmer.is_draining and not is_cached:
+        is_cached = self.catalog.has_complete_blob(current.blob_id)
+        if self.confirmer.is_draining and not is_cached:
             raise Busy("the node is being drained")
         reference = create_reference(current, read)
         download = await self._fetch_or_displace(reference)
         entry.network_bytes += sum(download.bytes_by_source.values())
-        entry.network_bytes += await services.indexes.retain_members(reference)
-        await services.announcer.flush_all([entry.task_id], ANNOUNCE_TIMEOUT_S)
+        entry.network_bytes += await self.indexes.retain_members(reference)
+        await self.announcer.flush_all([entry.task_id], ANNOUNCE_TIMEOUT_S)
         entry.state = "complete"
 
     async def _fetch_or_displace(self, reference: Reference) -> DownloadResult:
         """Download a version, dropping the older ones first if that is the only way it fits."""
-        services, store = self._services, self._services.store
+        store = self.store
         try:
-            return await services.fetcher.fetch_blob(reference)
+            return await self.fetcher.fetch_blob(reference)
         except NoSpace:
             older = [
                 item
-                for item in store.catalog.get_references(reference.task_id)
+                for item in self.catalog.get_references(reference.task_id)
                 if not (item.is_current or item.is_pending)
             ]
             excess_bytes = store.quota.get_excess_bytes(reference.size)
             if not older or excess_bytes > sum(item.size for item in older):
                 raise
-            await services.reconciler.update(
+            await self.reconciler.update(
                 [reference.task_id], lambda item: "superseded" if item in older else item
             )
-            return await services.fetcher.fetch_blob(reference)
+            return await self.fetcher.fetch_blob(reference)

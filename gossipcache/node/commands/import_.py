@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager, nullcontext, suppress
+from dataclasses import dataclass
 from functools import partial
 from pathlib import PurePath
 from typing import TypeVar
@@ -12,21 +13,30 @@ from typing import TypeVar
 import trio
 from msgspec.structs import replace
 
+from gossipcache.auth.trust import TrustStore
+from gossipcache.dht.records.client import RecordClient
 from gossipcache.errors import GossipcacheError, IntegrityError, NoSpace, TimedOut
+from gossipcache.model.config import TransferConfig
 from gossipcache.model.ids import TaskId, derive_task_id, format_task_name
 from gossipcache.model.results import ImportResult
 from gossipcache.model.warnings import PROVISIONAL_WRITE_WARNING, STALE_READ_WARNING
 from gossipcache.node.audit import current_caller
+from gossipcache.node.content.batcher import Batcher
+from gossipcache.node.content.evictor import Evictor
+from gossipcache.node.content.patch_creation import PatchCreator
 from gossipcache.node.content.publisher import (
     PUBLISH_TIMEOUT_S,
     Publication,
+    Publisher,
     build_condition,
 )
-from gossipcache.node.context import NodeContext
+from gossipcache.node.content.spool import SpoolRegistry
+from gossipcache.node.content.sweeper import Sweeper
 from gossipcache.node.progress import ProgressTracker, run_cancellable_in_thread
 from gossipcache.node.warnings import warn
 from gossipcache.protocol.manifest import Manifest, is_digest_cid
 from gossipcache.requests import MAX_BATCHED_FILE_BYTES, ImportRequest
+from gossipcache.system.env import Env
 from gossipcache.system.filesystem import Buffer, BytesFile, DiskFile
 from gossipcache.transfer.files.ingest import (
     IngestResult,
@@ -36,7 +46,7 @@ from gossipcache.transfer.files.ingest import (
 )
 from gossipcache.transfer.files.ingest_tree import TreeStreamIngester
 from gossipcache.transfer.store.files import Staging
-from gossipcache.transfer.store.store import NewBlob
+from gossipcache.transfer.store.store import NewBlob, Store
 
 EARLY_CHECK_THRESHOLD_BYTES = 16 * 2**20
 """A larger file is checked for a conflict before it is copied, because copying takes longer."""
@@ -46,119 +56,275 @@ Source = DiskFile | AsyncIterator[Buffer] | bytes
 """Content that is given as bytes must be small, because it is hashed on the event loop."""
 
 
-async def import_file(
-    services: NodeContext,
-    request: ImportRequest,
-    source: Source,
-    tracker: ProgressTracker,
-    finalize: Callable[[], ImportRequest] | None = None,
-    spool_key: TaskId | None = None,
-) -> ImportResult:
-    """Import an open file, a stream or bytes, and return once it has its copies and can be found.
+@dataclass
+class Importer:
+    """Imports files, directories, streams and batches of small files."""
 
-    `finalize` supplies the request to publish, for options that depend on the content. With
-    `spool_key`, a stream can be read while it arrives; see `content.spool`.
+    env: Env
+    config: TransferConfig
+    trust: TrustStore
+    records: RecordClient
+    store: Store
+    batcher: Batcher
+    spools: SpoolRegistry
+    evictor: Evictor
+    publisher: Publisher
+    patch_creator: PatchCreator
+    sweeper: Sweeper
 
-    Raises:
-        IntegrityError: The cid is a digest that the content does not have.
-        Conflict: The name has other content, which the request does not allow replacing.
-        NotPermitted: This node may not write the name.
-        SourceChanged, NoSpace, UsageError, TimedOut
-    """
-    if request.cid is not None:
-        derive_task_id(request.cid, request.tag)  # Reject an invalid name before copying.
-    started_at, published = trio.current_time(), None
-    with trio.move_on_after(request.timeout_s or math.inf):
-        tracker.start_phase("import", 0)
-        async with _ingest(services, request, source, tracker, spool_key) as (ingested, content):
-            final_request = request if finalize is None else finalize()
-            item = _prepare(services, final_request, ingested, content)
-            async with services.patch_creator.attach_patch(item, tracker):
-                await _publish(services, [item], tracker)
-        is_committed = isinstance(content, Staging) and content.is_committed
-        method = ingested.method if is_committed else "copy"
-        if item.error is not None:
-            raise item.error
-        published = item.manifest
-        await services.publisher.complete_copies([item], tracker)
-        return _report_warnings(
-            replace(services.publisher.build_result(item, started_at), method=method)
-        )
-    if published is None:
+    async def import_file(
+        self,
+        request: ImportRequest,
+        source: Source,
+        tracker: ProgressTracker,
+        finalize: Callable[[], ImportRequest] | None = None,
+        spool_key: TaskId | None = None,
+    ) -> ImportResult:
+        """Import a file, a stream or bytes, and return once it has its copies and can be found.
+
+        `finalize` supplies the request to publish, for options that depend on the content. With
+        `spool_key`, a stream can be read while it arrives; see `content.spool`.
+
+        Raises:
+            IntegrityError: The cid is a digest that the content does not have.
+            Conflict: The name has other content, which the request does not allow replacing.
+            NotPermitted: This node may not write the name.
+            SourceChanged, NoSpace, UsageError, TimedOut
+        """
+        if request.cid is not None:
+            derive_task_id(request.cid, request.tag)  # Reject an invalid name before copying.
+        started_at, published = trio.current_time(), None
+        with trio.move_on_after(request.timeout_s or math.inf):
+            tracker.start_phase("import", 0)
+            async with self._ingest(request, source, tracker, spool_key) as (ingested, content):
+                final_request = request if finalize is None else finalize()
+                item = self._prepare(final_request, ingested, content)
+                async with self.patch_creator.attach_patch(item, tracker):
+                    await self._publish([item], tracker)
+            is_committed = isinstance(content, Staging) and content.is_committed
+            method = ingested.method if is_committed else "copy"
+            if item.error is not None:
+                raise item.error
+            published = item.manifest
+            await self.publisher.complete_copies([item], tracker)
+            return _report_warnings(
+                replace(self.publisher.build_result(item, started_at), method=method)
+            )
+        if published is None:
+            raise TimedOut(
+                f"cannot import {request.path or 'the stream'}: timed out after"
+                f" {request.timeout_s:g} s"
+            )
         raise TimedOut(
-            f"cannot import {request.path or 'the stream'}: timed out after {request.timeout_s:g} s"
+            f"imported {format_task_name(published.cid, published.tag)}, but timed out after"
+            f" {request.timeout_s:g} s waiting for {published.copies} copies",
+            "replication continues in the background; run 'gossipcache ls --all' to check on it",
         )
-    raise TimedOut(
-        f"imported {format_task_name(published.cid, published.tag)}, but timed out after"
-        f" {request.timeout_s:g} s waiting for {published.copies} copies",
-        "replication continues in the background; run 'gossipcache ls --all' to check on it",
-    )
 
+    async def import_bytes(self, request: ImportRequest, data: bytes) -> ImportResult:
+        """Import content that is in memory. Small content is batched with concurrent imports."""
+        if len(data) > MAX_BATCHED_FILE_BYTES or request.timeout_s is not None:
+            return await self.import_file(request, BytesFile(data), ProgressTracker())
 
-async def import_bytes(services: NodeContext, request: ImportRequest, data: bytes) -> ImportResult:
-    """Import content that is in memory. Small content is batched with concurrent imports."""
-    if len(data) > MAX_BATCHED_FILE_BYTES or request.timeout_s is not None:
-        return await import_file(services, request, BytesFile(data), ProgressTracker())
+        async def import_batch(
+            items: list[tuple[ImportRequest, bytes]],
+        ) -> list[ImportResult | GossipcacheError]:
+            requests, contents = zip(*items, strict=True)
+            return await self.import_files(requests, contents)
 
-    async def import_batch(
-        items: list[tuple[ImportRequest, bytes]],
+        # The audit log attributes a whole batch to one caller.
+        key = ("import", current_caller.get())
+        outcome = await self.batcher.submit(key, import_batch, (request, data))
+        if isinstance(outcome, GossipcacheError):
+            raise outcome
+        return _report_warnings(outcome)
+
+    async def import_files(
+        self, requests: Sequence[ImportRequest], contents: Sequence[bytes]
     ) -> list[ImportResult | GossipcacheError]:
-        requests, contents = zip(*items, strict=True)
-        return await import_files(services, requests, contents)
+        """Import small files that are in memory, and return the outcome of each.
 
-    # The audit log attributes a whole batch to one caller.
-    key = ("import", current_caller.get())
-    outcome = await services.batcher.submit(key, import_batch, (request, data))
-    if isinstance(outcome, GossipcacheError):
-        raise outcome
-    return _report_warnings(outcome)
+        Each gets the same guarantees as with `import_file`, but they share syncs and messages.
+        """
+        started_at = trio.current_time()
 
+        def prepare(request: ImportRequest, data: bytes) -> Publication | GossipcacheError:
+            try:
+                return self._prepare(request, self._hash_bytes(request, data), data)
+            except GossipcacheError as error:
+                return error
 
-async def import_files(
-    services: NodeContext, requests: Sequence[ImportRequest], contents: Sequence[bytes]
-) -> list[ImportResult | GossipcacheError]:
-    """Import small files that are in memory, and return the outcome of each.
+        async with self.batcher.worker_lock:
+            prepared = await self.env.workers.run(lambda: list(map(prepare, requests, contents)))
+        items = [item for item in prepared if isinstance(item, Publication)]
+        await self._publish(items, ProgressTracker())
+        await self.publisher.complete_copies(items, ProgressTracker())
+        return [
+            item.error or self.publisher.build_result(item, started_at)
+            if isinstance(item, Publication)
+            else item
+            for item in prepared
+        ]
 
-    Each gets the same guarantees as with `import_file`, but they share syncs and messages.
-    """
-    started_at = trio.current_time()
+    async def _publish(self, items: Sequence[Publication], tracker: ProgressTracker) -> None:
+        """Publish `items`, and give those that find no space a second chance after a sweep."""
+        await self.publisher.publish(items, tracker)
+        refused = [item for item in items if isinstance(item.error, NoSpace)]
+        if refused and await self.sweeper.sweep_for_space():
+            for item in refused:
+                item.error = None
+            await self.publisher.publish(refused, tracker)
 
-    def prepare(request: ImportRequest, data: bytes) -> Publication | GossipcacheError:
+    async def _retry_with_space(self, write: Callable[[], Awaitable[R]]) -> R:
+        """Run a step that stages content. If the store is full, evict, and if need be sweep."""
+        return await self.sweeper.retry_after_sweep(
+            partial(self.evictor.retry_after_eviction, write)
+        )
+
+    def _prepare(
+        self, request: ImportRequest, ingested: IngestResult, content: bytes | Staging
+    ) -> Publication:
+        cid = ingested.digest if request.cid is None else request.cid
+        if is_digest_cid(cid) and cid != ingested.digest:
+            raise IntegrityError(
+                f"digest mismatch: expected {cid}, found {ingested.digest}",
+                "omit -i to name the file after its digest",
+            )
+        is_tree, info = ingested.listing_digest is not None, ingested.info
+        manifest = Manifest(
+            cluster_id=self.trust.cluster.cluster_id,
+            task_id=derive_task_id(cid, request.tag),
+            cid=cid,
+            tag=request.tag,
+            generation=1,
+            kind="tree" if is_tree else "file" if request.indexed_size is None else "index",
+            size=info.size,
+            listing_size=ingested.listing_size,
+            segments=ingested.segments,
+            leaf_size=info.leaf_size,
+            root=info.root,
+            digest=ingested.digest,
+            created_at=0,
+            copies=request.min_copies,
+            executable=request.executable,
+            times=request.times,
+            metadata=tuple(sorted(request.metadata)),
+            retention=request.retention,
+            indexed_size=request.indexed_size or 0,
+        )
+        return Publication(
+            manifest=manifest,
+            content=NewBlob(info, ingested.tree, content, (ingested.digest,), ingested.link),
+            condition=build_condition(request.replace, request.if_digest, request.if_version),
+            copies=request.copies,
+            ttl_s=request.ttl_s,
+            pin=request.pin,
+            no_wait=request.no_wait,
+        )
+
+    async def _check_early(self, request: ImportRequest, size: int) -> None:
+        """Raise `Conflict` or `NotPermitted` if the size alone shows that the import will fail."""
+        if request.cid is None or is_digest_cid(request.cid):  # The existing entry may be forged.
+            return
+        with suppress(TimedOut):
+            task_id = derive_task_id(request.cid, request.tag)
+            live = await self.records.read_manifest(task_id, timeout_s=PUBLISH_TIMEOUT_S)
+            if live is not None and live.manifest.size != size:
+                condition = build_condition(request.replace, request.if_digest, request.if_version)
+                self.publisher.check_publishable(replace(live.manifest, size=size), live, condition)
+
+    @asynccontextmanager
+    async def _ingest(
+        self,
+        request: ImportRequest,
+        source: Source,
+        tracker: ProgressTracker,
+        spool_key: TaskId | None,
+    ) -> AsyncIterator[tuple[IngestResult, bytes | Staging]]:
+        """Hash `source`, staging it for the duration of the block unless it is in memory."""
+        if isinstance(source, bytes):
+            tracker.total_bytes = tracker.done_bytes = len(source)
+            yield self._hash_bytes(request, source), source
+            return
+        staging = self.store.stage()
         try:
-            return _prepare(services, request, _hash_bytes(services, request, data), data)
-        except GossipcacheError as error:
-            return error
+            if isinstance(source, AsyncIterator):
+                yield (
+                    await self._ingest_stream(request, staging, source, tracker, spool_key),
+                    staging,
+                )
+            else:
+                yield await self._ingest_file(request, staging, source, tracker), staging
+        finally:
+            with trio.CancelScope(shield=True):
+                await self.env.workers.run(staging.discard)
 
-    async with services.batch_lock:
-        prepared = await services.env.workers.run(lambda: list(map(prepare, requests, contents)))
-    items = [item for item in prepared if isinstance(item, Publication)]
-    await _publish(services, items, ProgressTracker())
-    await services.publisher.complete_copies(items, ProgressTracker())
-    return [
-        item.error or services.publisher.build_result(item, started_at)
-        if isinstance(item, Publication)
-        else item
-        for item in prepared
-    ]
+    def _hash_bytes(self, request: ImportRequest, data: bytes) -> IngestResult:
+        leaf_size = self.config.leaf_size_bytes
+        return hash_in_memory(data, leaf_size=leaf_size, want_sha256=_needs_sha256(request))
 
+    async def _ingest_file(
+        self, request: ImportRequest, staging: Staging, source: DiskFile, tracker: ProgressTracker
+    ) -> IngestResult:
+        tracker.total_bytes = size = await self.env.workers.run(source.size)
+        if size > EARLY_CHECK_THRESHOLD_BYTES:
+            await self._check_early(request, size)
 
-async def _publish(
-    services: NodeContext, items: Sequence[Publication], tracker: ProgressTracker
-) -> None:
-    """Publish `items`, and give those that find no space a second chance after a sweep."""
-    await services.publisher.publish(items, tracker)
-    refused = [item for item in items if isinstance(item.error, NoSpace)]
-    if refused and await services.sweeper.sweep_for_space():
-        for item in refused:
-            item.error = None
-        await services.publisher.publish(refused, tracker)
+        def ingest(progress: Callable[[int], None]) -> IngestResult:
+            return ingest_file(
+                self.env.disk,
+                staging,
+                source,
+                request.path or PurePath("the file"),
+                leaf_size=self.config.leaf_size_bytes,
+                link=request.link,
+                want_sha256=_needs_sha256(request),
+                new_worker=self.env.workers.serial_worker,
+                progress=progress,
+            )
 
+        run_ingest = partial(run_cancellable_in_thread, self.env, ingest, tracker)
+        return await self._retry_with_space(run_ingest)
 
-async def _retry_with_space(services: NodeContext, write: Callable[[], Awaitable[R]]) -> R:
-    """Run a step that stages content. If the store is full, evict, and if need be sweep."""
-    return await services.sweeper.retry_after_sweep(
-        partial(services.evictor.retry_after_eviction, write)
-    )
+    async def _ingest_stream(
+        self,
+        request: ImportRequest,
+        staging: Staging,
+        stream: AsyncIterator[Buffer],
+        tracker: ProgressTracker,
+        spool_key: TaskId | None,
+    ) -> IngestResult:
+        run, disk = self.env.workers.run, self.env.disk
+        leaf_size = self.config.leaf_size_bytes
+
+        def create_ingester() -> StreamIngester | TreeStreamIngester:
+            if request.is_tree:
+                return TreeStreamIngester(staging, leaf_size=leaf_size)
+            return StreamIngester(
+                disk, staging, want_sha256=_needs_sha256(request), leaf_size=leaf_size
+            )
+
+        ingester = await run(create_ingester)
+
+        async def feed(chunk: Buffer) -> None:
+            if isinstance(ingester, StreamIngester):
+                await run(partial(ingester.feed, chunk))
+            else:  # A few bytes can stand for a hole that takes minutes to hash.
+                await run_cancellable_in_thread(self.env, partial(ingester.feed, chunk))
+
+        try:
+            async with (
+                nullcontext() if spool_key is None else self.spools.open(spool_key, staging.path)
+            ) as spool:
+                async for chunk in stream:
+                    await self._retry_with_space(partial(feed, chunk))
+                    tracker.done_bytes += len(chunk)
+                    if spool is not None:
+                        spool.extend(len(chunk))
+            return await run(ingester.finish)
+        finally:
+            with trio.CancelScope(shield=True):
+                await run(ingester.close)
 
 
 def _report_warnings(result: ImportResult) -> ImportResult:
@@ -171,158 +337,3 @@ def _report_warnings(result: ImportResult) -> ImportResult:
 
 def _needs_sha256(request: ImportRequest) -> bool:
     return request.cid is None or request.cid.startswith("sha256:")
-
-
-def _prepare(
-    services: NodeContext, request: ImportRequest, ingested: IngestResult, content: bytes | Staging
-) -> Publication:
-    cid = ingested.digest if request.cid is None else request.cid
-    if is_digest_cid(cid) and cid != ingested.digest:
-        raise IntegrityError(
-            f"digest mismatch: expected {cid}, found {ingested.digest}",
-            "omit -i to name the file after its digest",
-        )
-    is_tree, info = ingested.listing_digest is not None, ingested.info
-    manifest = Manifest(
-        cluster_id=services.cluster.cluster_id,
-        task_id=derive_task_id(cid, request.tag),
-        cid=cid,
-        tag=request.tag,
-        generation=1,
-        kind="tree" if is_tree else "file" if request.indexed_size is None else "index",
-        size=info.size,
-        listing_size=ingested.listing_size,
-        segments=ingested.segments,
-        leaf_size=info.leaf_size,
-        root=info.root,
-        digest=ingested.digest,
-        created_at=0,
-        copies=request.min_copies,
-        executable=request.executable,
-        times=request.times,
-        metadata=tuple(sorted(request.metadata)),
-        retention=request.retention,
-        indexed_size=request.indexed_size or 0,
-    )
-    return Publication(
-        manifest=manifest,
-        content=NewBlob(info, ingested.tree, content, (ingested.digest,), ingested.link),
-        condition=build_condition(request.replace, request.if_digest, request.if_version),
-        copies=request.copies,
-        ttl_s=request.ttl_s,
-        pin=request.pin,
-        no_wait=request.no_wait,
-    )
-
-
-async def _check_early(services: NodeContext, request: ImportRequest, size: int) -> None:
-    """Raise `Conflict` or `NotPermitted` if the size alone shows that the import will fail."""
-    if request.cid is None or is_digest_cid(request.cid):  # The existing entry may be forged.
-        return
-    with suppress(TimedOut):
-        task_id = derive_task_id(request.cid, request.tag)
-        live = await services.records.read_manifest(task_id, timeout_s=PUBLISH_TIMEOUT_S)
-        if live is not None and live.manifest.size != size:
-            condition = build_condition(request.replace, request.if_digest, request.if_version)
-            services.publisher.check_publishable(replace(live.manifest, size=size), live, condition)
-
-
-@asynccontextmanager
-async def _ingest(
-    services: NodeContext,
-    request: ImportRequest,
-    source: Source,
-    tracker: ProgressTracker,
-    spool_key: TaskId | None,
-) -> AsyncIterator[tuple[IngestResult, bytes | Staging]]:
-    """Hash `source`, staging it for the duration of the block unless it is in memory."""
-    if isinstance(source, bytes):
-        tracker.total_bytes = tracker.done_bytes = len(source)
-        yield _hash_bytes(services, request, source), source
-        return
-    staging = services.store.stage()
-    try:
-        if isinstance(source, AsyncIterator):
-            yield (
-                await _ingest_stream(services, request, staging, source, tracker, spool_key),
-                staging,
-            )
-        else:
-            yield await _ingest_file(services, request, staging, source, tracker), staging
-    finally:
-        with trio.CancelScope(shield=True):
-            await services.env.workers.run(staging.discard)
-
-
-def _hash_bytes(services: NodeContext, request: ImportRequest, data: bytes) -> IngestResult:
-    leaf_size = services.config.transfer.leaf_size_bytes
-    return hash_in_memory(data, leaf_size=leaf_size, want_sha256=_needs_sha256(request))
-
-
-async def _ingest_file(
-    services: NodeContext,
-    request: ImportRequest,
-    staging: Staging,
-    source: DiskFile,
-    tracker: ProgressTracker,
-) -> IngestResult:
-    tracker.total_bytes = size = await services.env.workers.run(source.size)
-    if size > EARLY_CHECK_THRESHOLD_BYTES:
-        await _check_early(services, request, size)
-
-    def ingest(progress: Callable[[int], None]) -> IngestResult:
-        return ingest_file(
-            services.env.disk,
-            staging,
-            source,
-            request.path or PurePath("the file"),
-            leaf_size=services.config.transfer.leaf_size_bytes,
-            link=request.link,
-            want_sha256=_needs_sha256(request),
-            new_worker=services.env.workers.serial_worker,
-            progress=progress,
-        )
-
-    run_ingest = partial(run_cancellable_in_thread, services.env, ingest, tracker)
-    return await _retry_with_space(services, run_ingest)
-
-
-async def _ingest_stream(
-    services: NodeContext,
-    request: ImportRequest,
-    staging: Staging,
-    stream: AsyncIterator[Buffer],
-    tracker: ProgressTracker,
-    spool_key: TaskId | None,
-) -> IngestResult:
-    run, disk = services.env.workers.run, services.env.disk
-    leaf_size = services.config.transfer.leaf_size_bytes
-
-    def create_ingester() -> StreamIngester | TreeStreamIngester:
-        if request.is_tree:
-            return TreeStreamIngester(staging, leaf_size=leaf_size)
-        return StreamIngester(
-            disk, staging, want_sha256=_needs_sha256(request), leaf_size=leaf_size
-        )
-
-    ingester = await run(create_ingester)
-
-    async def feed(chunk: Buffer) -> None:
-        if isinstance(ingester, StreamIngester):
-            await run(partial(ingester.feed, chunk))
-        else:  # A few bytes can stand for a hole that takes minutes to hash.
-            await run_cancellable_in_thread(services.env, partial(ingester.feed, chunk))
-
-    try:
-        async with (
-            nullcontext() if spool_key is None else services.spools.open(spool_key, staging.path)
-        ) as spool:
-            async for chunk in stream:
-                await _retry_with_space(services, partial(feed, chunk))
-                tracker.done_bytes += len(chunk)
-                if spool is not None:
-                    spool.extend(len(chunk))
-        return await run(ingester.finish)
-    finally:
-        with trio.CancelScope(shield=True):
-            await run(ingester.close)

@@ -5,18 +5,22 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import partial
 
 import trio
 
 from gossipcache.dht.membership.member import Member
+from gossipcache.dht.membership.service import MembershipService
 from gossipcache.errors import GossipcacheError, TimedOut, UsageError
 from gossipcache.model.ids import NodeId, selector_matches_node
 from gossipcache.model.results import PushedCopy, PushResult
 from gossipcache.model.timeouts import LOOKUP_TIMEOUT_S
-from gossipcache.node.content.indexes import MAX_CONCURRENT_MEMBERS
-from gossipcache.node.content.replicator import track_copies
-from gossipcache.node.context import NodeContext
+from gossipcache.node.audit import AuditLog
+from gossipcache.node.content.indexes import MAX_CONCURRENT_MEMBERS, IndexService
+from gossipcache.node.content.replicator import Replicator, track_copies
+from gossipcache.node.content.resolver import Resolver
+from gossipcache.node.members import Members
 from gossipcache.node.progress import ProgressTracker
 from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.requests import PushRequest, TaskQuery
@@ -27,77 +31,87 @@ MAX_PUSH_ATTEMPTS = 3
 LIST_MEMBERS_HINT = "run 'gossipcache members' to list node names, addresses, zones and ids"
 
 
-async def push(services: NodeContext, request: PushRequest, tracker: ProgressTracker) -> PushResult:
-    """Copy a task to each target, and wait until every copy is durable or has failed.
+@dataclass
+class Pusher:
+    """Has the selected nodes download a task, along with the members of an index."""
 
-    Copies that are still incomplete after `request.timeout_s` are reported as missing.
+    membership: MembershipService
+    members: Members
+    audit: AuditLog
+    replicator: Replicator
+    resolver: Resolver
+    indexes: IndexService
 
-    Raises:
-        UsageError: A target matches no node.
-        TaskNotFound: The task does not exist.
-        TimedOut: The task's schedulers did not respond.
-    """
-    started = trio.current_time()
-    nodes = resolve_targets(services.membership.members(), request.to)
-    deadline = started + (request.timeout_s or math.inf)
-    timeout_s = min(LOOKUP_TIMEOUT_S, request.timeout_s or LOOKUP_TIMEOUT_S)
-    read = partial(services.resolver.read_manifest, timeout_s=timeout_s)
-    latest = await read(request.task)
-    for _ in range(MAX_PUSH_ATTEMPTS):
-        signed = latest
-        members = [
-            TaskQuery(digest) for digest in await services.indexes.list_current_members(signed)
+    async def push(self, request: PushRequest, tracker: ProgressTracker) -> PushResult:
+        """Copy a task to each target, and wait until every copy is durable or has failed.
+
+        Copies that are still incomplete after `request.timeout_s` are reported as missing.
+
+        Raises:
+            UsageError: A target matches no node.
+            TaskNotFound: The task does not exist.
+            TimedOut: The task's schedulers did not respond.
+        """
+        started = trio.current_time()
+        nodes = resolve_targets(self.membership.members(), request.to)
+        deadline = started + (request.timeout_s or math.inf)
+        timeout_s = min(LOOKUP_TIMEOUT_S, request.timeout_s or LOOKUP_TIMEOUT_S)
+        read = partial(self.resolver.read_manifest, timeout_s=timeout_s)
+        latest = await read(request.task)
+        for _ in range(MAX_PUSH_ATTEMPTS):
+            signed = latest
+            members = [
+                TaskQuery(digest) for digest in await self.indexes.list_current_members(signed)
+            ]
+            tasks = [*await map_concurrent(members, read, limit=MAX_CONCURRENT_MEMBERS), signed]
+            failures = await self._push_manifests(tasks, nodes, request.no_wait, deadline, tracker)
+            with trio.move_on_at(deadline), suppress(TimedOut):
+                latest = await read(request.task)
+            if latest.hash == signed.hash:
+                break
+        state = "fetching" if request.no_wait else "complete"
+        copies = [
+            PushedCopy(node.hex(), self.members.get_name(node), "missing", failures[node].message)
+            if node in failures
+            else PushedCopy(node.hex(), self.members.get_name(node), state)
+            for node in nodes
         ]
-        tasks = [*await map_concurrent(members, read, limit=MAX_CONCURRENT_MEMBERS), signed]
-        failures = await _push_manifests(services, tasks, nodes, request.no_wait, deadline, tracker)
-        with trio.move_on_at(deadline), suppress(TimedOut):
-            latest = await read(request.task)
-        if latest.hash == signed.hash:
-            break
-    state = "fetching" if request.no_wait else "complete"
-    copies = [
-        PushedCopy(node.hex(), services.members.get_name(node), "missing", failures[node].message)
-        if node in failures
-        else PushedCopy(node.hex(), services.members.get_name(node), state)
-        for node in nodes
-    ]
-    manifest = signed.manifest
-    services.audit.log_task_event("push", manifest, to=",".join(request.to), missing=len(failures))
-    return PushResult(
-        cid=manifest.cid,
-        tag=manifest.tag,
-        size=manifest.reported_size,
-        digest=manifest.digest,
-        seconds=trio.current_time() - started,
-        copies=tuple(sorted(copies, key=lambda copy: (copy.name, copy.node))),
-    )
+        manifest = signed.manifest
+        self.audit.log_task_event("push", manifest, to=",".join(request.to), missing=len(failures))
+        return PushResult(
+            cid=manifest.cid,
+            tag=manifest.tag,
+            size=manifest.reported_size,
+            digest=manifest.digest,
+            seconds=trio.current_time() - started,
+            copies=tuple(sorted(copies, key=lambda copy: (copy.name, copy.node))),
+        )
 
+    async def _push_manifests(
+        self,
+        tasks: list[SignedManifest],
+        nodes: list[NodeId],
+        no_wait: bool,
+        deadline: float,
+        tracker: ProgressTracker,
+    ) -> dict[NodeId, GossipcacheError]:
+        failures: dict[NodeId, GossipcacheError] = {}
+        timeout_s = max(0.0, deadline - trio.current_time())
+        on_progress = track_copies(tracker, sum(item.manifest.size for item in tasks) * len(nodes))
 
-async def _push_manifests(
-    services: NodeContext,
-    tasks: list[SignedManifest],
-    nodes: list[NodeId],
-    no_wait: bool,
-    deadline: float,
-    tracker: ProgressTracker,
-) -> dict[NodeId, GossipcacheError]:
-    failures: dict[NodeId, GossipcacheError] = {}
-    timeout_s = max(0.0, deadline - trio.current_time())
-    on_progress = track_copies(tracker, sum(item.manifest.size for item in tasks) * len(nodes))
+        async def push_to(node: NodeId) -> None:
+            with trio.move_on_at(deadline):
+                errors = await self.replicator.request_copies(
+                    node, tasks, "push", wait=not no_wait, on_progress=on_progress
+                )
+                failures.update((node, error) for error in errors.values())
+                return
+            failures[node] = TimedOut(f"its copy is still incomplete after {timeout_s:.3g} s")
 
-    async def push_to(node: NodeId) -> None:
-        with trio.move_on_at(deadline):
-            errors = await services.replicator.request_copies(
-                node, tasks, "push", wait=not no_wait, on_progress=on_progress
-            )
-            failures.update((node, error) for error in errors.values())
-            return
-        failures[node] = TimedOut(f"its copy is still incomplete after {timeout_s:.3g} s")
-
-    async with trio.open_nursery() as nursery:
-        for node in nodes:
-            nursery.start_soon(push_to, node)
-    return failures
+        async with trio.open_nursery() as nursery:
+            for node in nodes:
+                nursery.start_soon(push_to, node)
+        return failures
 
 
 def resolve_targets(members: Iterable[Member], names: Iterable[str]) -> list[NodeId]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable
 from contextlib import AsyncExitStack, aclosing, asynccontextmanager
+from dataclasses import dataclass
 from functools import partial
 from typing import Literal
 
@@ -21,21 +22,27 @@ from gossipcache.errors import (
 )
 from gossipcache.model.ids import format_task_name
 from gossipcache.model.results import DirectoryFile, DownloadSource
-from gossipcache.node.content.fetcher import (
-    requires_digest,
-)
+from gossipcache.node.commands.read_cache import ReadCache
+from gossipcache.node.content.evictor import Evictor
+from gossipcache.node.content.export_failures import ExportFailures
+from gossipcache.node.content.fetcher import Fetcher, requires_digest
 from gossipcache.node.content.inline_fetch import InlineContent
-from gossipcache.node.context import NodeContext
+from gossipcache.node.content.resolver import Resolver
+from gossipcache.node.members import Members
 from gossipcache.node.progress import MIN_REPORTED_STALL_S, ProgressTracker
 from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.requests import TaskQuery
+from gossipcache.system.env import Env
 from gossipcache.system.filesystem import Buffer, DiskFile, decode_path
+from gossipcache.system.metrics import Metrics
 from gossipcache.transfer.download.manager import DOWNLOAD_LINGER_S, DownloadHandle
 from gossipcache.transfer.files.listing import FileEntry, TreeEntry, verify_listing
 from gossipcache.transfer.files.tar import TaskByteRange, VirtualTar
 from gossipcache.transfer.merkle import DigestTree
+from gossipcache.transfer.store.catalog import Catalog
 from gossipcache.transfer.store.integrity import read_leaves
 from gossipcache.transfer.store.rows import Blob, Reference
+from gossipcache.transfer.store.store import Store
 
 MAX_INLINE_HASH_BYTES = 2**20
 """Hashing more than this at a time would stall the event loop."""
@@ -59,10 +66,10 @@ class TaskReader:
     _verifies_leaves = True
 
     def __init__(
-        self, services: NodeContext, query: TaskQuery, signed: SignedManifest, started_at: float
+        self, factory: ReaderFactory, query: TaskQuery, signed: SignedManifest, started_at: float
     ) -> None:
         self.signed = signed
-        self._services = services
+        self._factory = factory
         self._manifest = signed.manifest
         self._needs_digest = requires_digest(query, signed)
         self._was_current = False
@@ -73,7 +80,7 @@ class TaskReader:
         self._archive: VirtualTar | None = None
         self._archive_member: TaskByteRange | None = None
         """The selected file, when reading a single file from a directory."""
-        self._tree = services.read_cache.find_tree(signed.blob_id)
+        self._tree = factory.read_cache.find_tree(signed.blob_id)
         self._file: DiskFile | None = None
         self._blob: Blob | None = None
         """The blob's row at the time when `_file` was opened."""
@@ -119,7 +126,7 @@ class TaskReader:
         """List the files in a directory, sorted by path. The list is empty for a single file."""
         if self._archive is None:
             return ()
-        return await self._services.env.workers.run(partial(_list_files, self._archive))
+        return await self._factory.env.workers.run(partial(_list_files, self._archive))
 
     async def get_download_sources(self) -> tuple[DownloadSource, ...]:
         """Return the nodes that served the content. Call this after the read completes.
@@ -129,7 +136,7 @@ class TaskReader:
         if self._download is None or self._archive_member is not None:
             return ()
         result = await self._download.wait_written()
-        return self._services.members.describe_download_sources(result.bytes_by_source)
+        return self._factory.members.describe_download_sources(result.bytes_by_source)
 
     async def wait_complete(self) -> None:
         """Wait until all content is stored.
@@ -140,7 +147,7 @@ class TaskReader:
             self._download.fetch_remaining()
             await self._download.wait_written()
         if self._needs_digest:
-            await self._services.fetcher.verify_digest(self.signed)
+            await self._factory.fetcher.verify_digest(self.signed)
             self._needs_digest = False
 
     async def read(self, offset: int, count: int) -> bytes:
@@ -166,7 +173,7 @@ class TaskReader:
     def _record_time_to_first_byte(self) -> None:
         if self._started_at is not None:
             elapsed_s, self._started_at = trio.current_time() - self._started_at, None
-            self._services.metrics.first_byte_seconds.observe(elapsed_s)
+            self._factory.metrics.first_byte_seconds.observe(elapsed_s)
 
     def _split_range(self, start: int, stop: int) -> Iterable[bytes | TaskByteRange]:
         if start >= stop:
@@ -176,7 +183,7 @@ class TaskReader:
         return [(self._archive_member or TaskByteRange(0, self.size)).subrange(start, stop)]
 
     def _can_stream(self, part: TaskByteRange) -> bool:
-        return part.file is None and self._services.members.is_trusted(self.signed.publisher)
+        return part.file is None and self._factory.members.is_trusted(self.signed.publisher)
 
     async def _verify_enclosing_file(self, part: TaskByteRange) -> None:
         file = part.file or part
@@ -193,7 +200,7 @@ class TaskReader:
         async with aclosing(self._iter_content(part.offset, part.end)) as chunks:
             async for chunk in chunks:
                 if part.digest is not None and len(chunk) > MAX_INLINE_HASH_BYTES:
-                    await self._services.env.workers.run(partial(hasher.update, chunk))
+                    await self._factory.env.workers.run(partial(hasher.update, chunk))
                 elif part.digest is not None:
                     hasher.update(chunk)
                 remaining_bytes -= len(chunk)
@@ -225,25 +232,25 @@ class TaskReader:
 
     async def _buffer_cached_leaf(self, leaf: int) -> None:
         """Buffer one leaf, which is read and verified only if it is not in the read cache."""
-        cache, blob_id = self._services.read_cache, self.signed.blob_id
+        cache, blob_id = self._factory.read_cache, self.signed.blob_id
         data = cache.find_leaf(blob_id, leaf)
         if data is None:
             read = partial(self._read_leaves, range(leaf, leaf + 1))
-            data = await self._services.env.workers.run(read)
+            data = await self._factory.env.workers.run(read)
             if self._verifies_leaves:
                 cache.add_leaf(blob_id, leaf, data)
         self._buffer, self._buffer_offset = memoryview(data), leaf * self._manifest.leaf_size
 
     async def _buffer_leaves(self, start: int, stop: int) -> None:
         """Verify and buffer the first leaves of a range, as far as they have been downloaded."""
-        cache, leaf_size = self._services.read_cache, self._manifest.leaf_size
+        cache, leaf_size = self._factory.read_cache, self._manifest.leaf_size
         if not self.is_cached:
             piece_size = self._manifest.piece_size
             stop = min(stop, (start // piece_size + 1) * piece_size)
         leaves = range(start // leaf_size, -(-stop // leaf_size))
-        size = cache.reserve_buffer(self, len(leaves) * leaf_size, self._services.env.cpu_count)
+        size = cache.reserve_buffer(self, len(leaves) * leaf_size, self._factory.env.cpu_count)
         leaves = leaves[: max(1, size // leaf_size)]
-        data = await self._services.env.workers.run(partial(self._read_leaves, leaves))
+        data = await self._factory.env.workers.run(partial(self._read_leaves, leaves))
         self._buffer, self._buffer_offset = memoryview(data), leaves.start * leaf_size
 
     async def _wait_for_data(self, offset: int, stop: int) -> None:
@@ -253,7 +260,7 @@ class TaskReader:
             try:
                 await self._download.wait_for_piece(offset // size)
             except NodeUnreachable as error:
-                catalog = self._services.store.catalog
+                catalog = self._factory.catalog
                 stored = catalog.find_reference(self.signed.task_id, self.signed.blob_id)
                 if self._was_current and stored is not None and not stored.is_current:
                     name = format_task_name(self._manifest.cid, self._manifest.tag)
@@ -269,17 +276,17 @@ class TaskReader:
         return read_leaves(file, self._manifest.blob, tree, leaves)
 
     def _open_content(self) -> tuple[DiskFile, DigestTree]:
-        store, blob_id = self._services.store, self.signed.blob_id
+        store, blob_id = self._factory.store, self.signed.blob_id
         if (
             self._file
             and self._blob
             and self._download
-            and self._blob.location != store.catalog.get_blob(blob_id).location
+            and self._blob.location != self._factory.catalog.get_blob(blob_id).location
         ):
             self._file.close()  # An import has completed the blob, in a new file.
             self._file = None
         if self._file is None or self._tree is None:
-            self._blob = store.catalog.get_blob(blob_id)
+            self._blob = self._factory.catalog.get_blob(blob_id)
             if self._tree is None:
                 self._tree, self._file = store.open_with_tree(blob_id)
             else:
@@ -299,7 +306,7 @@ class TaskReader:
             self._buffer, self._needs_digest = memoryview(inline.data), False
             return
         self._download = await stack.enter_async_context(
-            self._services.fetcher.open_blob(
+            self._factory.fetcher.open_blob(
                 reference,
                 tracker=self.tracker,
                 needs_digest=self._needs_digest,
@@ -308,15 +315,15 @@ class TaskReader:
             )
         )
         stack.push_async_callback(self._close)
-        stack.callback(self._services.read_cache.release_buffer, self)
+        stack.callback(self._factory.read_cache.release_buffer, self)
         if self._download is None:
-            await self._services.env.workers.run(self._open_content)
+            await self._factory.env.workers.run(self._open_content)
         else:
             # Until our caller sees this version, another can still take its place. But a longer
             # wait would keep the caller from reporting a stall.
             with trio.move_on_after(MIN_REPORTED_STALL_S):
                 await self._download.wait_started()
-        blob = self._services.store.catalog.find_blob(reference.blob_id)
+        blob = self._factory.catalog.find_blob(reference.blob_id)
         if blob is not None and self._manifest.digest in blob.digests:
             self._needs_digest = False
         if self._manifest.kind == "tree":
@@ -326,10 +333,10 @@ class TaskReader:
 
     async def _load_archive(self, size: int) -> VirtualTar:
         """Parse the listing. It is cached, because clients read an archive in many requests."""
-        cache, key = self._services.archive_cache, self.signed.hash
+        cache, key = self._factory.archive_cache, self.signed.hash
         if (archive := cache.pop(key, None)) is None:
             data = b"".join([chunk async for chunk in self._iter_content(0, size)])
-            archive = await self._services.env.workers.run(partial(self._build_archive, data))
+            archive = await self._factory.env.workers.run(partial(self._build_archive, data))
         cache[key] = archive
         while (
             len(cache) > 1
@@ -355,10 +362,10 @@ class TaskReader:
 
     async def _close(self) -> None:
         if self._tree is not None and self._tree.leaf_count > 1:
-            self._services.read_cache.add_tree(self.signed.blob_id, self._tree)
+            self._factory.read_cache.add_tree(self.signed.blob_id, self._tree)
         if self._file is not None:
             with trio.CancelScope(shield=True):
-                await self._services.env.workers.run(self._file.close)
+                await self._factory.env.workers.run(self._file.close)
 
 
 class _UncachedReader(TaskReader):
@@ -374,19 +381,19 @@ class _UncachedReader(TaskReader):
         inline: InlineContent | None,
         prefetch: bool,
     ) -> None:
-        services, staging = self._services, self._services.store.stage()
-        run = services.env.workers.run
+        factory, staging = self._factory, self._factory.store.stage()
+        run = factory.env.workers.run
 
         async def clean_up(work: Callable[[], None]) -> None:
             with trio.CancelScope(shield=True):
                 await run(work)
 
-        stack.callback(self._services.read_cache.release_buffer, self)
+        stack.callback(self._factory.read_cache.release_buffer, self)
         stack.push_async_callback(clean_up, staging.discard)
         self._scratch = await run(partial(staging.create, reference.size, ()))
         stack.push_async_callback(clean_up, self._scratch.close)
         self._download = await stack.enter_async_context(
-            services.fetcher.open_uncached(reference, self._scratch, self.tracker, fetch_all=False)
+            factory.fetcher.open_uncached(reference, self._scratch, self.tracker, fetch_all=False)
         )
         with trio.move_on_after(MIN_REPORTED_STALL_S):
             await self._download.wait_started()
@@ -399,7 +406,7 @@ class _UncachedReader(TaskReader):
 
     async def discard_read_data(self) -> None:
         if (stop := self._buffer_offset) > 0:
-            await self._services.env.workers.run(partial(self._scratch.punch_hole, 0, stop))
+            await self._factory.env.workers.run(partial(self._scratch.punch_hole, 0, stop))
 
 
 def _list_files(archive: VirtualTar) -> tuple[DirectoryFile, ...]:
@@ -412,54 +419,77 @@ def _list_files(archive: VirtualTar) -> tuple[DirectoryFile, ...]:
     return tuple(files)
 
 
-@asynccontextmanager
-async def open_reader(
-    services: NodeContext,
-    query: TaskQuery,
-    *,
-    path: str | None = None,
-    prefetch: bool = True,
-    may_evict: bool = True,
-    local: bool = False,
-    timeout_s: float | None = None,
-) -> AsyncIterator[TaskReader]:
-    """Open a task for reading, downloading missing pieces into the store as needed.
+@dataclass
+class ReaderFactory:
+    """Opens readers, and holds what they share."""
 
-    `path` selects a single file in a directory. With `prefetch`, pieces that are not read are
-    downloaded too. The store reserves space for a whole directory, so without `may_evict`, one that
-    does not fit bypasses it, and other downloads of it wait for the block. `timeout_s` covers the
-    whole block. Raises the same errors as `export`.
-    """
-    started_at = trio.current_time()
+    env: Env
+    metrics: Metrics
+    members: Members
+    export_failures: ExportFailures
+    store: Store
+    catalog: Catalog
+    evictor: Evictor
+    fetcher: Fetcher
+    resolver: Resolver
 
-    async def should_bypass_store(reference: Reference) -> bool:
-        if may_evict or services.store.catalog.find_blob(reference.blob_id) is not None:
-            return False
-        return not await services.evictor.has_space_for(reference.size)
+    def __post_init__(self) -> None:
+        self.read_cache = ReadCache()
+        self.archive_cache: dict[bytes, VirtualTar] = {}
+        """An LRU cache of directory archives, keyed by manifest hash."""
 
-    async def open_version(reference: Reference, inline: InlineContent | None) -> TaskReader:
-        signed = reference.signed
-        if signed.manifest.kind == "tree" and not inline and await should_bypass_store(reference):
-            reader: TaskReader = _UncachedReader(services, query, signed, started_at)
-        elif path is None or signed.manifest.kind == "tree":
-            reader = TaskReader(services, query, signed, started_at)
-        else:
-            raise UsageError(
-                f"cannot read {path!r}: {query.cid!r} is not a directory", "omit the path"
-            )
-        async with AsyncExitStack() as attempt:
-            await reader.open(attempt, reference, inline, prefetch)
-            stack.push_async_exit(attempt.pop_all())
-        return reader
+    @asynccontextmanager
+    async def open_reader(
+        self,
+        query: TaskQuery,
+        *,
+        path: str | None = None,
+        prefetch: bool = True,
+        may_evict: bool = True,
+        local: bool = False,
+        timeout_s: float | None = None,
+    ) -> AsyncIterator[TaskReader]:
+        """Open a task for reading, downloading missing pieces into the store as needed.
 
-    with services.export_failures.record(query):
-        with trio.move_on_after(timeout_s or math.inf) as scope:
-            async with AsyncExitStack() as stack:
-                reader = await services.resolver.read_with_failover(
-                    query, open_version, local=local, timeout_s=timeout_s
+        `path` selects a single file in a directory. With `prefetch`, pieces that are not read are
+        downloaded too. The store reserves space for a whole directory, so without `may_evict`, one
+        that does not fit bypasses it, and other downloads of it wait for the block. `timeout_s`
+        covers the whole block. Raises the same errors as `export`.
+        """
+        started_at = trio.current_time()
+
+        async def should_bypass_store(reference: Reference) -> bool:
+            if may_evict or self.catalog.find_blob(reference.blob_id) is not None:
+                return False
+            return not await self.evictor.has_space_for(reference.size)
+
+        async def open_version(reference: Reference, inline: InlineContent | None) -> TaskReader:
+            signed = reference.signed
+            if (
+                signed.manifest.kind == "tree"
+                and not inline
+                and await should_bypass_store(reference)
+            ):
+                reader: TaskReader = _UncachedReader(self, query, signed, started_at)
+            elif path is None or signed.manifest.kind == "tree":
+                reader = TaskReader(self, query, signed, started_at)
+            else:
+                raise UsageError(
+                    f"cannot read {path!r}: {query.cid!r} is not a directory", "omit the path"
                 )
-                if path is not None:
-                    reader.select_file(path)
-                yield reader
-        if scope.cancelled_caught:
-            raise TimedOut(f"cannot read {query.cid!r}: timed out after {timeout_s:g} s")
+            async with AsyncExitStack() as attempt:
+                await reader.open(attempt, reference, inline, prefetch)
+                stack.push_async_exit(attempt.pop_all())
+            return reader
+
+        with self.export_failures.record(query):
+            with trio.move_on_after(timeout_s or math.inf) as scope:
+                async with AsyncExitStack() as stack:
+                    reader = await self.resolver.read_with_failover(
+                        query, open_version, local=local, timeout_s=timeout_s
+                    )
+                    if path is not None:
+                        reader.select_file(path)
+                    yield reader
+            if scope.cancelled_caught:
+                raise TimedOut(f"cannot read {query.cid!r}: timed out after {timeout_s:g} s")

@@ -5,10 +5,13 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import suppress
+from dataclasses import dataclass
 from typing import TypeVar
 
 import trio
 
+from gossipcache.dht.membership.service import MembershipService
+from gossipcache.dht.records.client import RecordClient
 from gossipcache.dht.records.mutations import TaskRecord
 from gossipcache.errors import GossipcacheError, NodeUnreachable, TimedOut
 from gossipcache.model.ids import NodeId, TaskId, derive_task_id
@@ -36,13 +39,17 @@ from gossipcache.model.timeouts import (
     RPC_TIMEOUT_S,
 )
 from gossipcache.model.warnings import STALE_READ_WARNING
+from gossipcache.net.interface import RpcTransport
 from gossipcache.node.content.availability import (
     ANNOUNCE_DELAY_S,
+    AvailabilityChecker,
     UnavailableCopy,
     get_fault_cause,
     make_unavailable_error,
 )
-from gossipcache.node.context import NodeContext
+from gossipcache.node.content.export_failures import ExportFailures
+from gossipcache.node.content.resolver import Resolver
+from gossipcache.node.members import Members
 from gossipcache.node.warnings import collect_warnings, warn
 from gossipcache.protocol.codec import Message
 from gossipcache.protocol.manifest import SignedManifest
@@ -55,9 +62,11 @@ from gossipcache.protocol.messages.diagnostics import (
 )
 from gossipcache.protocol.messages.records import ListedTask, RecordRevision, TaskName
 from gossipcache.requests import TaskQuery
-from gossipcache.schedule.client import HolderInfo, HolderLookup
+from gossipcache.schedule.client import HolderInfo, HolderLookup, SchedulerClient
 from gossipcache.system.concurrency import map_concurrent, run_with_background
+from gossipcache.system.env import Env
 from gossipcache.transfer.download.progress import FaultCause, ParentFault
+from gossipcache.transfer.store.catalog import Catalog
 
 STAT_TIMEOUT_S = 10.0
 MAX_PROBED_HOLDERS = 8
@@ -70,261 +79,412 @@ MAX_LISTED_CHANGES = 200
 R = TypeVar("R", bound=Message)
 
 
-async def stat(
-    services: NodeContext,
-    query: TaskQuery,
-    *,
-    local: bool = False,
-    timeout_s: float = STAT_TIMEOUT_S,
-) -> StatResult:
-    """Describe a task and its holders. With `local`, consult only this node's store.
+@dataclass
+class Inspector:
+    """Describes tasks and the activity of the cluster, without changing either."""
 
-    Raises `TaskNotFound` if the task does not exist, and an availability error if some of its
-    pieces have no reachable holder.
+    env: Env
+    transport: RpcTransport
+    membership: MembershipService
+    members: Members
+    export_failures: ExportFailures
+    records: RecordClient
+    announcer: SchedulerClient
+    catalog: Catalog
+    availability: AvailabilityChecker
+    resolver: Resolver
 
-    An empty list of holders can be transient: a new record replica knows none until they announce
-    themselves, and a publisher announces its copy just after writing the record. So we retry unless
-    the membership is stable and the record is not recent, or a replica knows of offline holders.
-    """
-    task_id = derive_task_id(query.cid, query.tag)
-    if local:
-        with collect_warnings() as warnings:
-            reference, _ = await services.resolver.resolve(query, local=True)
-        return build_stat_result(services, reference.signed, (), warnings=tuple(warnings))
-    deadline = trio.current_time() + timeout_s
-    while True:
-        with collect_warnings() as warnings:
-            found = await _find_manifest_and_holders(services, query, timeout_s)
-        signed, holders, unreachable = found
-        if holders.has_all_pieces or signed.manifest.size == 0:
-            break
-        may_change = (
-            _is_record_recent(services, task_id)
-            or not services.availability.are_announcements_stable()
+    def __post_init__(self) -> None:
+        self._version_polls: dict[TaskId, trio.Event] = {}
+        """Long polls for a new version that are in flight. The event is set when the poll ends."""
+
+    async def stat(
+        self, query: TaskQuery, *, local: bool = False, timeout_s: float = STAT_TIMEOUT_S
+    ) -> StatResult:
+        """Describe a task and its holders. With `local`, consult only this node's store.
+
+        Raises `TaskNotFound` if the task does not exist, and an availability error if some of its
+        pieces have no reachable holder.
+
+        An empty list of holders can be transient: a new record replica knows none until they
+        announce themselves, and a publisher announces its copy just after writing the record. So we
+        retry unless the membership is stable and the record is not recent, or a replica knows of
+        offline holders.
+        """
+        task_id = derive_task_id(query.cid, query.tag)
+        if local:
+            with collect_warnings() as warnings:
+                reference, _ = await self.resolver.resolve(query, local=True)
+            return self._build_stat_result(reference.signed, (), warnings=tuple(warnings))
+        deadline = trio.current_time() + timeout_s
+        while True:
+            with collect_warnings() as warnings:
+                found = await self._find_manifest_and_holders(query, timeout_s)
+            signed, holders, unreachable = found
+            if holders.has_all_pieces or signed.manifest.size == 0:
+                break
+            may_change = (
+                self._is_record_recent(task_id) or not self.availability.are_announcements_stable()
+            )
+            if not may_change or trio.current_time() >= deadline:
+                lost = await self.availability.list_unavailable_copies(signed, holders.online)
+                raise make_unavailable_error(query.cid, query.tag, lost)
+            await trio.sleep(RPC_RETRY_INTERVAL_S)
+        return self._build_stat_result(signed, holders.online, unreachable, tuple(warnings))
+
+    def _is_record_recent(self, task_id: TaskId) -> bool:
+        """Return whether the record is so new that its holder may not have announced itself yet."""
+        return self.records.get_cached_age_s(task_id) < ANNOUNCE_DELAY_S
+
+    async def _find_manifest_and_holders(
+        self, query: TaskQuery, timeout_s: float
+    ) -> tuple[SignedManifest, HolderLookup, frozenset[NodeId]]:
+        """Look up a task's manifest and holders concurrently, and probe the holders.
+
+        If no holder is reachable, this fails without waiting for the record, because the record's
+        replicas may be down too and electing new ones takes several seconds.
+        """
+        task_id = derive_task_id(query.cid, query.tag)
+        record_deadline = trio.current_time() + RECORD_GRACE_PERIOD_S
+        manifest: SignedManifest | None = None
+        holders: HolderLookup | None = None
+        faults: tuple[ParentFault, ...] = ()
+        lost: list[UnavailableCopy] = []
+        manifest_found, holders_checked = trio.Event(), trio.Event()
+
+        async def find_holders() -> None:
+            nonlocal holders, faults, lost
+            with suppress(GossipcacheError):
+                holders = await self.announcer.find_holders(task_id, timeout_s)
+                faults = await self._probe_holders(holders.online)
+                if not holders.online:
+                    lost = await self.availability.list_offline_copies(query.cid, query.tag)
+                elif len(faults) == len(holders.online):
+                    lost = self.availability.describe_faults(faults)
+                if lost:
+                    with trio.move_on_at(record_deadline):
+                        await manifest_found.wait()
+                    is_awaited = (
+                        not holders.online
+                        and manifest_found.is_set()
+                        and self._is_record_recent(task_id)
+                    )
+                    if not (is_awaited or self._is_cached_locally(query, manifest)):
+                        scope.cancel()
+            holders_checked.set()
+
+        async def find() -> SignedManifest:
+            nonlocal manifest
+            manifest = await self.resolver.read_manifest(query, timeout_s)
+            manifest_found.set()
+            if not holders_checked.is_set():
+                await holders_checked.wait()
+            return manifest
+
+        with trio.CancelScope() as scope:
+            current = await run_with_background(find_holders, find)
+            if holders is None:
+                # The record replicas that we queried may have failed and been replaced by now.
+                holders = await self.announcer.find_holders(task_id, timeout_s)
+            return current, holders, frozenset(fault.parent for fault in faults)
+        raise make_unavailable_error(query.cid, query.tag, lost)
+
+    def _is_cached_locally(self, query: TaskQuery, signed: SignedManifest | None) -> bool:
+        """Return whether we have the content of `signed`, or if that is unknown, of the name."""
+        known = signed or self.resolver.find_local(query)
+        if known is None:
+            return False
+        return self.catalog.has_complete_blob(known.blob_id) or (
+            signed is not None and signed.manifest.size == 0
         )
-        if not may_change or trio.current_time() >= deadline:
-            lost = await services.availability.list_unavailable_copies(signed, holders.online)
-            raise make_unavailable_error(query.cid, query.tag, lost)
-        await trio.sleep(RPC_RETRY_INTERVAL_S)
-    return build_stat_result(services, signed, holders.online, unreachable, tuple(warnings))
 
+    async def _probe_holders(self, holders: tuple[HolderInfo, ...]) -> tuple[ParentFault, ...]:
+        """Probe the first few holders, and return those that are unreachable.
 
-def _is_record_recent(services: NodeContext, task_id: TaskId) -> bool:
-    """Return whether the record is so new that its holder may not have announced itself yet."""
-    return services.records.get_cached_age_s(task_id) < ANNOUNCE_DELAY_S
+        A holder may be behind a firewall, or may have died without the cluster noticing yet.
+        Holders that responded recently are skipped. After the first response, the others get only
+        `SLOW_PROBE_GRACE_PERIOD_S` more.
+        """
+        others = [info.node_id for info in holders if info.node_id != self.members.node_id]
+        candidates = others[:MAX_PROBED_HOLDERS]
+        probed = [node for node in candidates if not self.transport.is_reachable(node)]
+        if not probed:
+            return ()
+        faults: dict[NodeId, FaultCause] = dict.fromkeys(probed, "silent")
 
-
-async def _find_manifest_and_holders(
-    services: NodeContext, query: TaskQuery, timeout_s: float
-) -> tuple[SignedManifest, HolderLookup, frozenset[NodeId]]:
-    """Look up a task's manifest and holders concurrently, and probe the holders.
-
-    If no holder is reachable, this fails without waiting for the record, because the record's
-    replicas may be down too and electing new ones takes several seconds.
-    """
-    task_id = derive_task_id(query.cid, query.tag)
-    record_deadline = trio.current_time() + RECORD_GRACE_PERIOD_S
-    manifest: SignedManifest | None = None
-    holders: HolderLookup | None = None
-    faults: tuple[ParentFault, ...] = ()
-    lost: list[UnavailableCopy] = []
-    manifest_found, holders_checked = trio.Event(), trio.Event()
-
-    async def find_holders() -> None:
-        nonlocal holders, faults, lost
-        with suppress(GossipcacheError):
-            holders = await services.announcer.find_holders(task_id, timeout_s)
-            faults = await _probe_holders(services, holders.online)
-            if not holders.online:
-                lost = await services.availability.list_offline_copies(query.cid, query.tag)
-            elif len(faults) == len(holders.online):
-                lost = services.availability.describe_faults(faults)
-            if lost:
-                with trio.move_on_at(record_deadline):
-                    await manifest_found.wait()
-                is_awaited = (
-                    not holders.online
-                    and manifest_found.is_set()
-                    and _is_record_recent(services, task_id)
-                )
-                if not (is_awaited or _is_cached_locally(services, query, manifest)):
-                    scope.cancel()
-        holders_checked.set()
-
-    async def find() -> SignedManifest:
-        nonlocal manifest
-        manifest = await services.resolver.read_manifest(query, timeout_s)
-        manifest_found.set()
-        if not holders_checked.is_set():
-            await holders_checked.wait()
-        return manifest
-
-    with trio.CancelScope() as scope:
-        current = await run_with_background(find_holders, find)
-        if holders is None:
-            # The record replicas that we queried may have failed and been replaced by now.
-            holders = await services.announcer.find_holders(task_id, timeout_s)
-        return current, holders, frozenset(fault.parent for fault in faults)
-    raise make_unavailable_error(query.cid, query.tag, lost)
-
-
-def _is_cached_locally(
-    services: NodeContext, query: TaskQuery, signed: SignedManifest | None
-) -> bool:
-    """Return whether this node has the content of `signed`, or if that is unknown, of the name."""
-    known = signed or services.resolver.find_local(query)
-    if known is None:
-        return False
-    return services.store.catalog.has_complete_blob(known.blob_id) or (
-        signed is not None and signed.manifest.size == 0
-    )
-
-
-async def _probe_holders(
-    services: NodeContext, holders: tuple[HolderInfo, ...]
-) -> tuple[ParentFault, ...]:
-    """Probe the first few holders, and return those that are unreachable.
-
-    A holder may be behind a firewall, or may have died without the cluster noticing yet. Holders
-    that responded recently are skipped. After the first response, the others get only
-    `SLOW_PROBE_GRACE_PERIOD_S` more.
-    """
-    others = [info.node_id for info in holders if info.node_id != services.node_id]
-    candidates = others[:MAX_PROBED_HOLDERS]
-    probed = [node for node in candidates if not services.transport.is_reachable(node)]
-    if not probed:
-        return ()
-    faults: dict[NodeId, FaultCause] = dict.fromkeys(probed, "silent")
-
-    async def probe(node: NodeId) -> None:
-        cause = get_fault_cause(await services.availability.probe_node(node))
-        if cause is None:
-            del faults[node]
-            shorten_deadline()
-        else:
-            faults[node] = cause
-
-    def shorten_deadline() -> None:
-        scope = nursery.cancel_scope
-        scope.deadline = min(scope.deadline, trio.current_time() + SLOW_PROBE_GRACE_PERIOD_S)
-
-    async with trio.open_nursery() as nursery:
-        nursery.cancel_scope.deadline = trio.current_time() + PROBE_TIMEOUT_S
-        if len(probed) < len(candidates):
-            shorten_deadline()
-        for node in probed:
-            nursery.start_soon(probe, node)
-    now = trio.current_time()
-    return tuple(ParentFault(node, cause, now) for node, cause in faults.items())
-
-
-def build_stat_result(
-    services: NodeContext,
-    signed: SignedManifest,
-    holders: tuple[HolderInfo, ...],
-    unreachable: frozenset[NodeId] = frozenset(),
-    warnings: tuple[str, ...] = (),
-) -> StatResult:
-    """Build the result of `stat`. `unreachable` lists the holders that failed the probe."""
-    manifest = signed.manifest
-    replicas = services.members.get_record_replicas(signed.task_id)
-    names = {node: services.members.get_name(node) for node in (signed.publisher, *replicas)}
-    ambiguous = {name for name, count in Counter(names.values()).items() if count > 1}
-    complete = [holder for holder in holders if holder.complete]
-    if len(complete) == 1:
-        warnings += ("only one node has a complete copy",)
-    return StatResult(
-        cid=manifest.cid,
-        tag=manifest.tag,
-        task_id=signed.task_id.hex(),
-        size=manifest.reported_size,
-        digest=manifest.digest,
-        version=manifest.generation,
-        piece_size=manifest.piece_size,
-        pieces=manifest.piece_count,
-        kind=manifest.kind,
-        publisher=signed.publisher.hex(),
-        owner=replicas[0].hex() if replicas else None,
-        replicas=tuple(node.hex() for node in replicas[1:]),
-        holders=tuple(_describe_holder(services, holder, unreachable) for holder in holders),
-        local=_describe_local_copy(services, signed),
-        expires_at=manifest.expires_at,
-        warnings=warnings,
-        names={node.hex(): name for node, name in names.items() if name not in ambiguous},
-    )
-
-
-def _describe_local_copy(services: NodeContext, signed: SignedManifest) -> LocalCopy:
-    catalog = services.store.catalog
-    reference = catalog.find_reference(signed.task_id, signed.blob_id)
-    if reference is None:
-        return LocalCopy(present=False, complete=False, pinned=False)
-    is_complete = catalog.has_complete_blob(signed.blob_id)
-    return LocalCopy(present=True, complete=is_complete, pinned=reference.is_pinned)
-
-
-def _describe_holder(
-    services: NodeContext, holder: HolderInfo, unreachable: frozenset[NodeId]
-) -> HolderStatus:
-    member = services.membership.get_member(holder.node_id)
-    return HolderStatus(
-        node=holder.node_id.hex(),
-        name=services.members.get_name(holder.node_id),
-        address=str(member.address) if member is not None and member.address else "",
-        pieces=holder.pieces,
-        complete=holder.complete,
-        reachable=holder.node_id not in unreachable,
-    )
-
-
-async def history(
-    services: NodeContext, query: TaskQuery, timeout_s: float = STAT_TIMEOUT_S
-) -> HistoryResult:
-    """Return the recent versions of a task. Raises `TaskNotFound` if it has no record."""
-    read = await services.resolver.read_record(query, timeout_s)
-    if read.record is None:
-        raise await services.availability.explain_not_found(query, read)
-    versions = tuple(_describe_version(services, revision) for revision in read.record.history)
-    return HistoryResult(query.cid, query.tag, versions)
-
-
-async def wait_for_version(
-    services: NodeContext, query: TaskQuery, after: int = 0, timeout_s: float = LONG_POLL_TIMEOUT_S
-) -> WatchResult:
-    """Wait for a task's content to change after version `after`, and return the new version.
-
-    A deletion alone is not a change, but importing the same content again after one is. Concurrent
-    callers for the same task share a single long poll.
-    """
-    task_id = derive_task_id(query.cid, query.tag)
-    with trio.move_on_after(timeout_s):
-        record = services.records.get_cached(task_id)
-        if record is None or record.version != after:
-            record = await _try_read_record(services, task_id)
-        while record is None or not _has_new_content(record, after):
-            known = 0 if record is None else record.version
-            if (poll_done := services.version_polls.get(task_id)) is not None:
-                await poll_done.wait()
+        async def probe(node: NodeId) -> None:
+            cause = get_fault_cause(await self.availability.probe_node(node))
+            if cause is None:
+                del faults[node]
+                shorten_deadline()
             else:
-                services.version_polls[task_id] = poll_done = trio.Event()
-                try:
-                    await services.records.wait_for_update(task_id, known)
-                    later = await _try_read_record(services, task_id)
-                    if later is None or later.version <= known:
-                        await trio.sleep(RPC_RETRY_INTERVAL_S)
-                finally:
-                    del services.version_polls[task_id]
-                    poll_done.set()
-            record = services.records.get_cached(task_id)
-        return WatchResult(query.cid, query.tag, _describe_version(services, record.history[-1]))
-    return WatchResult(query.cid, query.tag, None)
+                faults[node] = cause
 
+        def shorten_deadline() -> None:
+            scope = nursery.cancel_scope
+            scope.deadline = min(scope.deadline, trio.current_time() + SLOW_PROBE_GRACE_PERIOD_S)
 
-async def _try_read_record(services: NodeContext, task_id: TaskId) -> TaskRecord | None:
-    """Read a task's record. Return None if it is missing or the schedulers time out."""
-    with suppress(TimedOut):
-        return (await services.records.read(task_id, timeout_s=RECORD_TIMEOUT_S)).record
-    return None
+        async with trio.open_nursery() as nursery:
+            nursery.cancel_scope.deadline = trio.current_time() + PROBE_TIMEOUT_S
+            if len(probed) < len(candidates):
+                shorten_deadline()
+            for node in probed:
+                nursery.start_soon(probe, node)
+        now = trio.current_time()
+        return tuple(ParentFault(node, cause, now) for node, cause in faults.items())
+
+    def _build_stat_result(
+        self,
+        signed: SignedManifest,
+        holders: tuple[HolderInfo, ...],
+        unreachable: frozenset[NodeId] = frozenset(),
+        warnings: tuple[str, ...] = (),
+    ) -> StatResult:
+        """Build the result of `stat`. `unreachable` lists the holders that failed the probe."""
+        manifest = signed.manifest
+        replicas = self.members.get_record_replicas(signed.task_id)
+        names = {node: self.members.get_name(node) for node in (signed.publisher, *replicas)}
+        ambiguous = {name for name, count in Counter(names.values()).items() if count > 1}
+        complete = [holder for holder in holders if holder.complete]
+        if len(complete) == 1:
+            warnings += ("only one node has a complete copy",)
+        return StatResult(
+            cid=manifest.cid,
+            tag=manifest.tag,
+            task_id=signed.task_id.hex(),
+            size=manifest.reported_size,
+            digest=manifest.digest,
+            version=manifest.generation,
+            piece_size=manifest.piece_size,
+            pieces=manifest.piece_count,
+            kind=manifest.kind,
+            publisher=signed.publisher.hex(),
+            owner=replicas[0].hex() if replicas else None,
+            replicas=tuple(node.hex() for node in replicas[1:]),
+            holders=tuple(self._describe_holder(holder, unreachable) for holder in holders),
+            local=self._describe_local_copy(signed),
+            expires_at=manifest.expires_at,
+            warnings=warnings,
+            names={node.hex(): name for node, name in names.items() if name not in ambiguous},
+        )
+
+    def _describe_local_copy(self, signed: SignedManifest) -> LocalCopy:
+        catalog = self.catalog
+        reference = catalog.find_reference(signed.task_id, signed.blob_id)
+        if reference is None:
+            return LocalCopy(present=False, complete=False, pinned=False)
+        is_complete = catalog.has_complete_blob(signed.blob_id)
+        return LocalCopy(present=True, complete=is_complete, pinned=reference.is_pinned)
+
+    def _describe_holder(self, holder: HolderInfo, unreachable: frozenset[NodeId]) -> HolderStatus:
+        member = self.membership.get_member(holder.node_id)
+        return HolderStatus(
+            node=holder.node_id.hex(),
+            name=self.members.get_name(holder.node_id),
+            address=str(member.address) if member is not None and member.address else "",
+            pieces=holder.pieces,
+            complete=holder.complete,
+            reachable=holder.node_id not in unreachable,
+        )
+
+    async def history(self, query: TaskQuery, timeout_s: float = STAT_TIMEOUT_S) -> HistoryResult:
+        """Return the recent versions of a task. Raises `TaskNotFound` if it has no record."""
+        read = await self.resolver.read_record(query, timeout_s)
+        if read.record is None:
+            raise await self.availability.explain_not_found(query, read)
+        versions = tuple(self._describe_version(revision) for revision in read.record.history)
+        return HistoryResult(query.cid, query.tag, versions)
+
+    async def wait_for_version(
+        self, query: TaskQuery, after: int = 0, timeout_s: float = LONG_POLL_TIMEOUT_S
+    ) -> WatchResult:
+        """Wait for a task's content to change after version `after`, and return the new version.
+
+        A deletion alone is not a change, but importing the same content again after one is.
+        Concurrent callers for the same task share a single long poll.
+        """
+        task_id = derive_task_id(query.cid, query.tag)
+        with trio.move_on_after(timeout_s):
+            record = self.records.get_cached(task_id)
+            if record is None or record.version != after:
+                record = await self._try_read_record(task_id)
+            while record is None or not _has_new_content(record, after):
+                known = 0 if record is None else record.version
+                if (poll_done := self._version_polls.get(task_id)) is not None:
+                    await poll_done.wait()
+                else:
+                    self._version_polls[task_id] = poll_done = trio.Event()
+                    try:
+                        await self.records.wait_for_update(task_id, known)
+                        later = await self._try_read_record(task_id)
+                        if later is None or later.version <= known:
+                            await trio.sleep(RPC_RETRY_INTERVAL_S)
+                    finally:
+                        del self._version_polls[task_id]
+                        poll_done.set()
+                record = self.records.get_cached(task_id)
+            return WatchResult(query.cid, query.tag, self._describe_version(record.history[-1]))
+        return WatchResult(query.cid, query.tag, None)
+
+    async def _try_read_record(self, task_id: TaskId) -> TaskRecord | None:
+        """Read a task's record. Return None if it is missing or the schedulers time out."""
+        with suppress(TimedOut):
+            return (await self.records.read(task_id, timeout_s=RECORD_TIMEOUT_S)).record
+        return None
+
+    def _describe_version(self, revision: RecordRevision) -> TaskVersion:
+        return TaskVersion(
+            version=revision.version,
+            at=revision.at_s,
+            publisher=revision.publisher.hex(),
+            name=self.members.get_name(NodeId(revision.publisher)),
+            digest=revision.digest,
+        )
+
+    async def list_cluster_tasks(
+        self, prefix: str = "", after: tuple[str, str] | None = None
+    ) -> ClusterTasks:
+        """Return one page of the tasks whose cid starts with `prefix`, after a cid and tag."""
+        page = await self.records.list_tasks(prefix, None if after is None else TaskName(*after))
+        if page.is_degraded:
+            warn(STALE_READ_WARNING)
+        return ClusterTasks(
+            tasks=tuple(self._describe_task(task) for task in page.tasks),
+            silent=tuple(self._describe_node(node) for node in page.unresponsive),
+            next=None if page.until is None else (page.until.cid, page.until.tag),
+            degraded=page.is_degraded,
+        )
+
+    def _describe_task(self, task: ListedTask) -> ClusterTask:
+        return ClusterTask(
+            cid=task.name.cid,
+            tag=task.name.tag,
+            task_id=derive_task_id(task.name.cid, task.name.tag).hex(),
+            size=task.size,
+            copies=task.copies,
+            holders=tuple(self._describe_node(node) for node in task.holders),
+            created_at=task.created_at,
+            publisher=self._describe_node(task.publisher),
+            version=task.version,
+            kind=task.kind,
+            digest=task.digest,
+            etag=task.etag,
+            retention=task.retention,
+        )
+
+    def _describe_node(self, node: bytes) -> NamedNode:
+        return NamedNode(node.hex(), self.members.get_name(NodeId(node)))
+
+    # Cluster activity. Each scheduler knows only part of it, so we query all of them.
+
+    async def list_transfers(self) -> ClusterTransfers:
+        """List the downloads in progress. Raises `TimedOut` if no scheduler responds."""
+        responses, silent = await self._query_schedulers(
+            ListTransfersRequest(), ListTransfersResponse
+        )
+        found = {
+            (transfer.name, transfer.node): transfer
+            for response in responses
+            for transfer in response.transfers
+        }
+        rows = [
+            TransferInfo(
+                cid=transfer.name.cid,
+                tag=transfer.name.tag,
+                size=transfer.size,
+                node=self._describe_node(transfer.node),
+                sources=tuple(self._describe_node(parent) for parent in transfer.parents),
+                pieces_present=transfer.pieces,
+                pieces=transfer.piece_count,
+            )
+            for _, transfer in sorted(found.items())
+        ]
+        return ClusterTransfers(tuple(rows), silent)
+
+    async def list_changes(self) -> ClusterChanges:
+        """List recent imports, replacements and deletions, newest first."""
+        responses, silent = await self._query_schedulers(ListChangesRequest(), ListChangesResponse)
+        latest: dict[TaskName, ChangedTask] = {}
+        for task in (task for response in responses for task in response.tasks if task.history):
+            known = latest.setdefault(task.name, task)
+            if task.history[-1].version > known.history[-1].version:
+                latest[task.name] = task
+        found = [change for task in latest.values() for change in self._iter_changes(task)]
+        found.sort(key=lambda change: change.version, reverse=True)
+        return ClusterChanges(tuple(found[:MAX_LISTED_CHANGES]), silent)
+
+    def _iter_changes(self, task: ChangedTask) -> Iterator[ChangeEvent]:
+        digest = ""
+        for revision in task.history:
+            before, digest = digest, revision.digest
+            if before == digest:
+                continue  # Only the TTL or the number of copies changed.
+            yield ChangeEvent(
+                cid=task.name.cid,
+                tag=task.name.tag,
+                version=revision.version,
+                at=revision.at_s,
+                node=self._describe_node(revision.publisher),
+                action="replaced" if before and digest else "published" if digest else "deleted",
+                digest=digest,
+            )
+
+    async def _query_schedulers(
+        self, request: Message, response_type: type[R]
+    ) -> tuple[list[R], tuple[NamedNode, ...]]:
+        """Send `request` to every scheduler, and return the responses and the silent schedulers."""
+        schedulers = self.membership.schedulers()
+        responses = await self.members.request_all(
+            schedulers, request, response_type, RPC_TIMEOUT_S
+        )
+        if not responses:
+            raise TimedOut(
+                "no scheduler responded",
+                "run 'gossipcache members' to check the schedulers, then try again",
+            )
+        silent = tuple(self._describe_node(node) for node in schedulers if node not in responses)
+        return list(responses.values()), silent
+
+    # Diagnosis
+
+    async def diagnose_availability(self, query: TaskQuery) -> TaskDiagnosis:
+        """Probe the schedulers and holders of a task, to explain why it is or is not available."""
+        task_id = derive_task_id(query.cid, query.tag)
+        known = await self.availability.query_replicas(query.cid, query.tag)
+        now = self.env.wall_time()
+        offline = {
+            NodeId(copy.node_id): ProbedNode(
+                copy.node_id.hex(),
+                copy.name,
+                copy.address,
+                self.members.format_offline_since(now - copy.offline_ms / 1000),
+            )
+            for copy in known.offline
+            if not self.membership.is_alive(NodeId(copy.node_id))
+        }
+        try:
+            found = await self.announcer.find_holders(task_id, RPC_TIMEOUT_S)
+            live = [holder.node_id for holder in found.online if holder.node_id not in offline]
+        except NodeUnreachable:
+            live = []
+        replicas = list(self.members.get_record_replicas(task_id))
+
+        async def probe(node: NodeId) -> ProbedNode:
+            member = self.membership.get_member(node)
+            error = await self.availability.probe_node(node, force_dial=False)
+            failure = "" if error is None else error.message
+            address = "" if member is None else str(member.address)
+            return ProbedNode(node.hex(), self.members.get_name(node), address, failure)
+
+        nodes = list(dict.fromkeys((*replicas, *live)))
+        results = dict(
+            zip(nodes, await map_concurrent(nodes, probe, limit=len(nodes)), strict=True)
+        )
+        return TaskDiagnosis(
+            schedulers=tuple(results[node] for node in replicas),
+            holders=(*(results[node] for node in live), *offline.values()),
+            failed_export=self.export_failures.get(task_id),
+        )
 
 
 def _has_new_content(record: TaskRecord, after: int) -> bool:
@@ -332,166 +492,3 @@ def _has_new_content(record: TaskRecord, after: int) -> bool:
         return False
     seen = next((revision.digest for revision in record.history if revision.version == after), None)
     return any(revision.digest != seen for revision in record.history if revision.version > after)
-
-
-def _describe_version(services: NodeContext, revision: RecordRevision) -> TaskVersion:
-    return TaskVersion(
-        version=revision.version,
-        at=revision.at_s,
-        publisher=revision.publisher.hex(),
-        name=services.members.get_name(NodeId(revision.publisher)),
-        digest=revision.digest,
-    )
-
-
-async def list_cluster_tasks(
-    services: NodeContext, prefix: str = "", after: tuple[str, str] | None = None
-) -> ClusterTasks:
-    """Return one page of the tasks whose cid starts with `prefix`, after the given cid and tag."""
-    page = await services.records.list_tasks(prefix, None if after is None else TaskName(*after))
-    if page.is_degraded:
-        warn(STALE_READ_WARNING)
-    return ClusterTasks(
-        tasks=tuple(_describe_task(services, task) for task in page.tasks),
-        silent=tuple(_describe_node(services, node) for node in page.unresponsive),
-        next=None if page.until is None else (page.until.cid, page.until.tag),
-        degraded=page.is_degraded,
-    )
-
-
-def _describe_task(services: NodeContext, task: ListedTask) -> ClusterTask:
-    return ClusterTask(
-        cid=task.name.cid,
-        tag=task.name.tag,
-        task_id=derive_task_id(task.name.cid, task.name.tag).hex(),
-        size=task.size,
-        copies=task.copies,
-        holders=tuple(_describe_node(services, node) for node in task.holders),
-        created_at=task.created_at,
-        publisher=_describe_node(services, task.publisher),
-        version=task.version,
-        kind=task.kind,
-        digest=task.digest,
-        etag=task.etag,
-        retention=task.retention,
-    )
-
-
-def _describe_node(services: NodeContext, node: bytes) -> NamedNode:
-    return NamedNode(node.hex(), services.members.get_name(NodeId(node)))
-
-
-# Cluster activity. Each scheduler knows only part of it, so we query all of them.
-
-
-async def list_transfers(services: NodeContext) -> ClusterTransfers:
-    """List the downloads in progress. Raises `TimedOut` if no scheduler responds."""
-    responses, silent = await _query_schedulers(
-        services, ListTransfersRequest(), ListTransfersResponse
-    )
-    found = {
-        (transfer.name, transfer.node): transfer
-        for response in responses
-        for transfer in response.transfers
-    }
-    rows = [
-        TransferInfo(
-            cid=transfer.name.cid,
-            tag=transfer.name.tag,
-            size=transfer.size,
-            node=_describe_node(services, transfer.node),
-            sources=tuple(_describe_node(services, parent) for parent in transfer.parents),
-            pieces_present=transfer.pieces,
-            pieces=transfer.piece_count,
-        )
-        for _, transfer in sorted(found.items())
-    ]
-    return ClusterTransfers(tuple(rows), silent)
-
-
-async def list_changes(services: NodeContext) -> ClusterChanges:
-    """List recent imports, replacements and deletions, newest first."""
-    responses, silent = await _query_schedulers(services, ListChangesRequest(), ListChangesResponse)
-    latest: dict[TaskName, ChangedTask] = {}
-    for task in (task for response in responses for task in response.tasks if task.history):
-        known = latest.setdefault(task.name, task)
-        if task.history[-1].version > known.history[-1].version:
-            latest[task.name] = task
-    found = [change for task in latest.values() for change in _iter_changes(services, task)]
-    found.sort(key=lambda change: change.version, reverse=True)
-    return ClusterChanges(tuple(found[:MAX_LISTED_CHANGES]), silent)
-
-
-def _iter_changes(services: NodeContext, task: ChangedTask) -> Iterator[ChangeEvent]:
-    digest = ""
-    for revision in task.history:
-        before, digest = digest, revision.digest
-        if before == digest:
-            continue  # Only the TTL or the number of copies changed.
-        yield ChangeEvent(
-            cid=task.name.cid,
-            tag=task.name.tag,
-            version=revision.version,
-            at=revision.at_s,
-            node=_describe_node(services, revision.publisher),
-            action="replaced" if before and digest else "published" if digest else "deleted",
-            digest=digest,
-        )
-
-
-async def _query_schedulers(
-    services: NodeContext, request: Message, response_type: type[R]
-) -> tuple[list[R], tuple[NamedNode, ...]]:
-    """Send `request` to every scheduler, and return the responses and the silent schedulers."""
-    schedulers = services.membership.schedulers()
-    responses = await services.members.request_all(
-        schedulers, request, response_type, RPC_TIMEOUT_S
-    )
-    if not responses:
-        raise TimedOut(
-            "no scheduler responded",
-            "run 'gossipcache members' to check the schedulers, then try again",
-        )
-    silent = tuple(_describe_node(services, node) for node in schedulers if node not in responses)
-    return list(responses.values()), silent
-
-
-# Diagnosis
-
-
-async def diagnose_availability(services: NodeContext, query: TaskQuery) -> TaskDiagnosis:
-    """Probe the schedulers and holders of a task, to explain why it is or is not available."""
-    task_id = derive_task_id(query.cid, query.tag)
-    known = await services.availability.query_replicas(query.cid, query.tag)
-    now = services.env.wall_time()
-    offline = {
-        NodeId(copy.node_id): ProbedNode(
-            copy.node_id.hex(),
-            copy.name,
-            copy.address,
-            services.members.format_offline_since(now - copy.offline_ms / 1000),
-        )
-        for copy in known.offline
-        if not services.membership.is_alive(NodeId(copy.node_id))
-    }
-    try:
-        found = await services.announcer.find_holders(task_id, RPC_TIMEOUT_S)
-        live = [holder.node_id for holder in found.online if holder.node_id not in offline]
-    except NodeUnreachable:
-        live = []
-    replicas = list(services.members.get_record_replicas(task_id))
-
-    async def probe(node: NodeId) -> ProbedNode:
-        member = services.membership.get_member(node)
-        error = await services.availability.probe_node(node, force_dial=False)
-        failure = "" if error is None else error.message
-        address = "" if member is None else str(member.address)
-        return ProbedNode(node.hex(), services.members.get_name(node), address, failure)
-
-    nodes = list(dict.fromkeys((*replicas, *live)))
-    results = dict(zip(nodes, await map_concurrent(nodes, probe, limit=len(nodes)), strict=True))
-    return TaskDiagnosis(
-        schedulers=tuple(results[node] for node in replicas),
-        holders=(*(results[node] for node in live), *offline.values()),
-        failed_export=services.export_failures.get(task_id),
-    )

@@ -38,6 +38,8 @@ class Batcher:
 
     def __init__(self, background: BackgroundTasks) -> None:
         self._background = background
+        self.worker_lock = trio.Lock()
+        """Serializes the work of batches in threads, where they would contend for the GIL."""
         self._latest: dict[Hashable, _Batch[Any, Any]] = {}
 
     async def submit(

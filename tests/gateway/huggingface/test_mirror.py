@@ -31,7 +31,7 @@ from gossipcache.httpd.connection import Headers
 from gossipcache.httpd.exchange import Exchange, HttpRequest
 from gossipcache.model.config import ALL_ROLES, GatewayConfig, Role
 from gossipcache.model.ids import Address
-from gossipcache.node.content.single_flight import PROCESS_KEY, build_claim_name, get_process_id
+from gossipcache.node.commands.single_flight import PROCESS_KEY, build_claim_name, get_process_id
 from gossipcache.requests import ImportRequest, TaskQuery
 from gossipcache.system.filesystem import BytesFile
 from sim.cluster.client import SimNode

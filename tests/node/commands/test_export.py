@@ -148,7 +148,7 @@ def test_reader_closes_files_and_bounds_archive_cache(
             async with node.open_reader(query(imported.cid), path="file") as reader:
                 assert await reader.read(0, SIZE) == name.encode() * SIZE
             open_files.add(machine.disk.open_files)
-            assert len(node.services.archive_cache) == 1
+            assert len(node.services.readers.archive_cache) == 1
         assert len(open_files) == 1
 
     run_in_cluster(test, nodes=1)

@@ -13,8 +13,7 @@ import pytest
 
 from gossipcache import open_node
 from gossipcache.errors import IntegrityError
-from gossipcache.node.commands import read
-from gossipcache.node.content import read_cache
+from gossipcache.node.commands import read, read_cache
 from gossipcache.transfer.store.integrity import read_leaves
 from tests.node.harness import PIECE_BYTES, SimCluster, query, run_in_cluster
 

@@ -474,7 +474,12 @@ def test_selection_bypasses_store_when_directory_does_not_fit(
         with closing(node.services.env.disk.open(DATA_DIR / "selection", "create")) as file:
             result = (
                 await export_selection.export_selection(
-                    node.services, request, file, ProgressTracker()
+                    node.services.env,
+                    node.services.members,
+                    node.services.readers,
+                    request,
+                    file,
+                    ProgressTracker(),
                 )
             ).result
             assert (

@@ -11,13 +11,18 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from dataclasses import dataclass, field
 from functools import partial
 from typing import NamedTuple, TypeVar
+from weakref import WeakValueDictionary
 
 import trio
 from msgspec.structs import replace
 
+from gossipcache.auth.trust import TrustStore
 from gossipcache.dht.membership.member import INCARNATION_COUNTER_BITS, Member
+from gossipcache.dht.membership.service import MembershipService
+from gossipcache.dht.records.client import RecordClient
 from gossipcache.dht.records.reads import Degraded
 from gossipcache.errors import (
     Busy,
@@ -31,14 +36,17 @@ from gossipcache.errors import (
     QuorumLost,
     TimedOut,
 )
-from gossipcache.model.ids import CLAIM_PREFIX, NodeId, derive_task_id
+from gossipcache.model.ids import CLAIM_PREFIX, NodeId, TaskId, derive_task_id
 from gossipcache.model.results import ImportResult
 from gossipcache.model.timeouts import LOOKUP_TIMEOUT_S
-from gossipcache.node.commands.import_ import import_bytes
-from gossipcache.node.context import Flight, NodeContext
+from gossipcache.node.commands.import_ import Importer
+from gossipcache.node.content.deleter import Deleter
+from gossipcache.node.content.resolver import Resolver
+from gossipcache.node.members import Members
 from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.requests import DeleteRequest, ImportRequest, Metadata, TaskQuery
-from gossipcache.system.concurrency import Future
+from gossipcache.system.concurrency import BackgroundTasks, Future
+from gossipcache.system.env import Env
 
 CLAIM_TTL_S = 7 * 86_400.0
 PROCESS_KEY = "process"
@@ -55,56 +63,81 @@ RELEASE_RETRY_DELAY_S = 1.0
 T = TypeVar("T")
 
 
-async def run_once(
-    services: NodeContext,
-    name: TaskQuery,
-    find: Callable[[], Awaitable[T | None]],
-    create: Callable[[], Awaitable[T]],
-    *,
-    limiter: trio.CapacityLimiter | None = None,
-) -> T:
-    """Return what `find` finds. While it finds nothing, one caller in the cluster runs `create`.
+@dataclass
+class _Flight:
+    """The local callers that want a name to be created."""
 
-    If `create` fails or is cancelled, only its caller is affected, and the next one tries.
-
-    Args:
-        name: The task that `create` publishes. Nodes that may not write it are never waited for.
-        limiter: Is held while `create` runs, so that a busy node leaves the job to others.
-    """
-    flight = services.flights.setdefault(derive_task_id(name.cid, name.tag), Flight())
-    claims, lost_races = _ClaimChain(services, name), 0
-    async with flight.lock:
-        while (found := await find()) is None:
-            slot = await claims.find_last()
-            if slot is not None and slot.claimant is not None:
-                flight.claimant = slot.claimant
-                lost_races = 0
-                await claims.wait_for_change(slot)
-                continue
-            async with AsyncExitStack() as stack:
-                if limiter is not None:
-                    await trio.sleep(CLAIM_DELAY_PER_JOB_S * limiter.borrowed_tokens)
-                    await stack.enter_async_context(limiter)
-                try:
-                    if slot is not None:
-                        await stack.enter_async_context(claims.hold(slot))
-                except Conflict:
-                    # A peer could keep winning with claims that we do not honor.
-                    lost_races += 1
-                    if lost_races < MAX_LOST_RACES:
-                        continue
-                except (NoSpace, NotPermitted, QuorumLost):
-                    pass
-                flight.claimant = services.node_id
-                # Another node may have finished the job in the meantime.
-                return await create() if (found := await find()) is None else found
-    return found
+    lock: trio.Lock = field(default_factory=trio.Lock)
+    claimant: NodeId | None = None
 
 
-def find_claimant(services: NodeContext, name: TaskQuery) -> NodeId | None:
-    """Return the node that was last seen creating `name`, if a local caller is waiting for it."""
-    flight = services.flights.get(derive_task_id(name.cid, name.tag))
-    return None if flight is None else flight.claimant
+@dataclass
+class SingleFlight:
+    """Chooses the one caller in the cluster that creates a name."""
+
+    env: Env
+    membership: MembershipService
+    members: Members
+    trust: TrustStore
+    records: RecordClient
+    background: BackgroundTasks
+    resolver: Resolver
+    deleter: Deleter
+    importer: Importer
+
+    def __post_init__(self) -> None:
+        self._flights = WeakValueDictionary[TaskId, _Flight]()
+
+    async def run_once(
+        self,
+        name: TaskQuery,
+        find: Callable[[], Awaitable[T | None]],
+        create: Callable[[], Awaitable[T]],
+        *,
+        limiter: trio.CapacityLimiter | None = None,
+    ) -> T:
+        """Return what `find` finds. If that is nothing, one caller in the cluster runs `create`.
+
+        If `create` fails or is cancelled, only its caller is affected, and the next one tries.
+
+        Args:
+            name: The task that `create` publishes. Nodes that may not write it are never waited
+                for.
+            limiter: Is held while `create` runs, so that a busy node leaves the job to others.
+        """
+        flight = self._flights.setdefault(derive_task_id(name.cid, name.tag), _Flight())
+        claims, lost_races = _ClaimChain(self, name), 0
+        async with flight.lock:
+            while (found := await find()) is None:
+                slot = await claims.find_last()
+                if slot is not None and slot.claimant is not None:
+                    flight.claimant = slot.claimant
+                    lost_races = 0
+                    await claims.wait_for_change(slot)
+                    continue
+                async with AsyncExitStack() as stack:
+                    if limiter is not None:
+                        await trio.sleep(CLAIM_DELAY_PER_JOB_S * limiter.borrowed_tokens)
+                        await stack.enter_async_context(limiter)
+                    try:
+                        if slot is not None:
+                            await stack.enter_async_context(claims.hold(slot))
+                    except Conflict:
+                        # A peer could keep winning with claims that we do not honor.
+                        lost_races += 1
+                        if lost_races < MAX_LOST_RACES:
+                            continue
+                    except (NoSpace, NotPermitted, QuorumLost):
+                        pass
+                    flight.claimant = self.members.node_id
+                    # Another node may have finished the job in the meantime.
+                    return await create() if (found := await find()) is None else found
+        return found
+
+    def find_claimant(self, name: TaskQuery) -> NodeId | None:
+        """Return the node that was last seen creating `name`, if a local caller awaits it."""
+        flight = self._flights.get(derive_task_id(name.cid, name.tag))
+        return None if flight is None else flight.claimant
 
 
 def build_claim_name(name: TaskQuery) -> TaskQuery:
@@ -131,25 +164,25 @@ class _ClaimSlot(NamedTuple):
 class _ClaimChain:
     """One caller's view of the claims on a name."""
 
-    def __init__(self, services: NodeContext, name: TaskQuery) -> None:
-        self._services = services
+    def __init__(self, owner: SingleFlight, name: TaskQuery) -> None:
+        self._owner = owner
         self._name = name
         self._suspect_since: dict[bytes, float] = {}
 
     async def find_last(self) -> _ClaimSlot | None:
         """Skip the abandoned claims. Return None if there are too many, or there is no quorum."""
-        services, name = self._services, build_claim_name(self._name)
+        owner, name = self._owner, build_claim_name(self._name)
         for _ in range(MAX_ABANDONED_CLAIMS):
             task_id = derive_task_id(name.cid, name.tag)
-            read = await services.records.read(task_id, timeout_s=LOOKUP_TIMEOUT_S)
+            read = await owner.records.read(task_id, timeout_s=LOOKUP_TIMEOUT_S)
             if isinstance(read, Degraded):
                 return None
             record = read.record
             slot = _ClaimSlot(name, 0 if record is None else record.version)
-            if (claim := services.records.get_live_manifest(record)) is None:
+            if (claim := owner.records.get_live_manifest(record)) is None:
                 return slot
             if self._is_honored(claim):
-                is_own = claim.publisher == services.node_id
+                is_own = claim.publisher == owner.members.node_id
                 return (
                     slot._replace(leftover=claim)
                     if is_own
@@ -159,11 +192,11 @@ class _ClaimChain:
         return None
 
     def _is_honored(self, claim: SignedManifest) -> bool:
-        services, node = self._services, claim.publisher
-        is_own = node == services.node_id
-        if not (is_own or services.policy.trust.may_write(node, self._name.cid, None)):
+        owner, node = self._owner, claim.publisher
+        is_own = node == owner.members.node_id
+        if not (is_own or owner.trust.may_write(node, self._name.cid, None)):
             return False
-        if (member := services.membership.get_member(node)) is not None:
+        if (member := owner.membership.get_member(node)) is not None:
             claimed = dict(claim.manifest.metadata).get(PROCESS_KEY, "")
             process_id = int(claimed) if claimed.isdecimal() else 0
             if not member.is_live or get_process_id(member) > process_id:
@@ -178,15 +211,15 @@ class _ClaimChain:
         """Wait until a claim may have been released, or for `POLL_INTERVAL_S`."""
         task_id = derive_task_id(slot.name.cid, slot.name.tag)
         with trio.move_on_after(POLL_INTERVAL_S):
-            await self._services.records.wait_for_update(task_id, slot.record_version)
+            await self._owner.records.wait_for_update(task_id, slot.record_version)
 
     @asynccontextmanager
     async def hold(self, slot: _ClaimSlot) -> AsyncIterator[None]:
         """Hold a claim for the block. Raises `Conflict` if another node was faster."""
-        services, leftover = self._services, slot.leftover
+        owner, leftover = self._owner, slot.leftover
         metadata = (
-            ("nonce", services.env.entropy(8).hex()),  # Tells this claim from our later ones.
-            (PROCESS_KEY, str(get_process_id(services.membership.me))),
+            ("nonce", owner.env.entropy(8).hex()),  # Tells this claim from our later ones.
+            (PROCESS_KEY, str(get_process_id(owner.membership.me))),
         )
         request = ImportRequest(
             None,
@@ -202,11 +235,11 @@ class _ClaimChain:
 
         # A write may take effect although it timed out or its caller was cancelled.
         async def acquire_and_release() -> None:
-            await acquired.run(partial(import_bytes, services, request, b""))
+            await acquired.run(partial(owner.importer.import_bytes, request, b""))
             await finished.wait()
             await self._release(slot.name, metadata)
 
-        services.background.start_soon("a claim", acquire_and_release)
+        owner.background.start_soon("a claim", acquire_and_release)
         try:
             await acquired.wait()
             yield
@@ -215,14 +248,14 @@ class _ClaimChain:
 
     async def _release(self, name: TaskQuery, metadata: Metadata) -> None:
         """Delete the claim with this metadata, retrying until the schedulers respond."""
-        services = self._services
+        owner = self._owner
         with suppress(GossipcacheError):
             while True:
                 with suppress(Busy, NodeUnreachable, NotReady, TimedOut):
-                    claim = await services.resolver.read_manifest(
+                    claim = await owner.resolver.read_manifest(
                         replace(name, consistent=True), LOOKUP_TIMEOUT_S
                     )
                     if claim.manifest.metadata == metadata:
-                        await services.deleter.delete_manifest(claim, DeleteRequest(name))
+                        await owner.deleter.delete_manifest(claim, DeleteRequest(name))
                     return
                 await trio.sleep(RELEASE_RETRY_DELAY_S)
