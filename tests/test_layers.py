@@ -160,6 +160,15 @@ def test_imports_go_down_layers() -> None:
     assert not upward
 
 
+def test_node_services_do_not_import_their_callers() -> None:
+    for module in load_modules():
+        imports = find_internal_imports(module)
+        if is_within(module, "node.content"):
+            assert not any(is_within(name, "node.commands") for name in imports), module
+        if is_within(module, "node.content", "node.commands", "node.cluster"):
+            assert not imports & {"node.node", "node.wiring"}, module
+
+
 def test_imports_have_no_cycles() -> None:
     graph = {module: find_internal_imports(module) for module in load_modules()}
     TopologicalSorter(graph).prepare()

@@ -32,7 +32,6 @@ from gossipcache.net.tls import TlsSecurity
 from gossipcache.node.commands import export, import_
 from gossipcache.node.commands.export_selection import export_selection
 from gossipcache.node.commands.follow import SubscriptionManager
-from gossipcache.node.context import NodeContext
 from gossipcache.node.progress import run_with_progress
 from gossipcache.node.warnings import collect_warnings
 from gossipcache.node.wiring import NodeServices, SecurityFactory
@@ -54,7 +53,7 @@ def _delegate(
     """Turn a method of a service into one of the node. The services exist only while it runs."""
 
     def method(self: Node, /, *args: P.args, **options: P.kwargs) -> R:
-        return get_method(self._get_running())(*args, **options)
+        return get_method(self.services)(*args, **options)
 
     return method
 
@@ -66,7 +65,7 @@ def _delegate_timed(
 
     async def method(self: Node, /, *args: P.args, **options: P.kwargs) -> R:
         with time_command(self.metrics, label):
-            return await get_method(self._get_running())(*args, **options)
+            return await get_method(self.services)(*args, **options)
 
     return method
 
@@ -138,7 +137,7 @@ class Node:
 
     def _get_scheduler_time(self) -> float:
         running = self._running  # Worker threads call this, so it may change.
-        return self._env.wall_time() if running is None else running.services.records.clock.now()
+        return self._env.wall_time() if running is None else running.records.clock.now()
 
     @property
     def address(self) -> Address | None:
@@ -147,22 +146,19 @@ class Node:
         This is None unless the node is running, and always None on a standalone node.
         """
         running = self._running
-        return None if running is None else running.services.membership.resolve(self.node_id)
+        return None if running is None else running.membership.resolve(self.node_id)
 
     async def leave(self) -> None:
         """Notify the other members that this node is leaving. Do nothing if it is not running."""
         if self._running is not None:
             await self.services.membership.leave()
 
-    def _get_running(self) -> NodeServices:
+    @property
+    def services(self) -> NodeServices:
+        """The node's services. Available only while it is running."""
         if self._running is None:
             raise RuntimeError("node is not running")
         return self._running
-
-    @property
-    def services(self) -> NodeContext:
-        """The node's services. Available only while it is running."""
-        return self._get_running().services
 
     @property
     def subscriptions(self) -> SubscriptionManager:
@@ -171,30 +167,28 @@ class Node:
 
     # Commands
 
-    import_bytes = _delegate_timed("import", lambda running: running.services.importer.import_bytes)
-    rollback = _delegate_timed("rollback", lambda running: running.services.copier.rollback)
-    delete = _delegate_timed("delete", lambda running: running.services.deleter.delete)
-    stat = _delegate_timed("stat", lambda running: running.services.inspector.stat)
-    history = _delegate_timed("history", lambda running: running.services.inspector.history)
+    import_bytes = _delegate_timed("import", lambda services: services.importer.import_bytes)
+    rollback = _delegate_timed("rollback", lambda services: services.copier.rollback)
+    delete = _delegate_timed("delete", lambda services: services.deleter.delete)
+    stat = _delegate_timed("stat", lambda services: services.inspector.stat)
+    history = _delegate_timed("history", lambda services: services.inspector.history)
     list_cluster_tasks = _delegate_timed(
-        "list", lambda running: running.services.inspector.list_cluster_tasks
+        "list", lambda services: services.inspector.list_cluster_tasks
     )
-    resolve = _delegate(lambda running: running.services.resolver.resolve_for_later_read)
-    create_once = _delegate(lambda running: running.services.once.create_once)
-    open_reader = _delegate(lambda running: running.services.readers.open_reader)
-    wait_for_version = _delegate(lambda running: running.services.inspector.wait_for_version)
-    diagnose_availability = _delegate(
-        lambda running: running.services.inspector.diagnose_availability
-    )
-    list_transfers = _delegate(lambda running: running.services.inspector.list_transfers)
-    list_changes = _delegate(lambda running: running.services.inspector.list_changes)
-    drain_before_stop = _delegate(lambda running: running.services.drainer.drain_before_stop)
-    find_unreplicated = _delegate(lambda running: running.services.drainer.find_unreplicated)
-    list_tasks = _delegate(lambda running: running.services.maintenance.list_tasks)
-    look_up_stored_tasks = _delegate(lambda running: running.services.maintenance.look_up)
-    pin = _delegate(lambda running: running.services.maintenance.pin)
-    verify = _delegate(lambda running: running.services.maintenance.verify)
-    gc = _delegate(lambda running: running.services.sweeper.sweep_and_collect_garbage)
+    resolve = _delegate(lambda services: services.resolver.resolve_for_later_read)
+    create_once = _delegate(lambda services: services.once.create_once)
+    open_reader = _delegate(lambda services: services.readers.open_reader)
+    wait_for_version = _delegate(lambda services: services.inspector.wait_for_version)
+    diagnose_availability = _delegate(lambda services: services.inspector.diagnose_availability)
+    list_transfers = _delegate(lambda services: services.inspector.list_transfers)
+    list_changes = _delegate(lambda services: services.inspector.list_changes)
+    drain_before_stop = _delegate(lambda services: services.drainer.drain_before_stop)
+    find_unreplicated = _delegate(lambda services: services.drainer.find_unreplicated)
+    list_tasks = _delegate(lambda services: services.maintenance.list_tasks)
+    look_up_stored_tasks = _delegate(lambda services: services.maintenance.look_up)
+    pin = _delegate(lambda services: services.maintenance.pin)
+    verify = _delegate(lambda services: services.maintenance.verify)
+    gc = _delegate(lambda services: services.sweeper.sweep_and_collect_garbage)
 
     async def import_file(
         self,
@@ -308,25 +302,25 @@ class Node:
 
     # Cluster policy
 
-    cluster_policy = _delegate(lambda running: running.admin.describe_policy)
-    change_cluster_policy = _delegate(lambda running: running.admin.change_policy)
-    create_invite = _delegate(lambda running: running.admin.create_invite)
-    revoke = _delegate(lambda running: running.admin.revoke)
-    forget = _delegate(lambda running: running.services.forgetter.forget)
-    recover = _delegate(lambda running: running.recovery.recover)
+    cluster_policy = _delegate(lambda services: services.admin.describe_policy)
+    change_cluster_policy = _delegate(lambda services: services.admin.change_policy)
+    create_invite = _delegate(lambda services: services.admin.create_invite)
+    revoke = _delegate(lambda services: services.admin.revoke)
+    forget = _delegate(lambda services: services.forgetter.forget)
+    recover = _delegate(lambda services: services.recovery.recover)
 
     # Status
 
-    status = _delegate(lambda running: running.status.describe_node)
-    members = _delegate(lambda running: running.status.list_members)
-    wait_for_members = _delegate(lambda running: running.status.wait_for_members)
-    describe_ring = _delegate(lambda running: running.status.describe_ring)
-    list_problems = _delegate(lambda running: running.status.list_problems)
-    collect_metrics = _delegate(lambda running: running.status.collect_metrics)
-    collect_overview = _delegate(lambda running: running.status_poller.collect)
-    measure_clock_offsets = _delegate(lambda running: running.services.health.measure_clock_skews)
-    check_paths = _delegate(lambda running: running.services.health.check_paths)
-    check_reachability = _delegate(lambda running: running.services.health.check_reachability)
+    status = _delegate(lambda services: services.status.describe_node)
+    members = _delegate(lambda services: services.status.list_members)
+    wait_for_members = _delegate(lambda services: services.status.wait_for_members)
+    describe_ring = _delegate(lambda services: services.status.describe_ring)
+    list_problems = _delegate(lambda services: services.status.list_problems)
+    collect_metrics = _delegate(lambda services: services.status.collect_metrics)
+    collect_overview = _delegate(lambda services: services.status_poller.collect)
+    measure_clock_offsets = _delegate(lambda services: services.health.measure_clock_skews)
+    check_paths = _delegate(lambda services: services.health.check_paths)
+    check_reachability = _delegate(lambda services: services.health.check_reachability)
 
     async def wait_for_join(self, timeout_s: float) -> bool:
         """Return whether this node's attempt to join the cluster finishes within `timeout_s`."""

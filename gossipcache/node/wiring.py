@@ -71,7 +71,6 @@ from gossipcache.node.content.resolver import Resolver
 from gossipcache.node.content.spool import SpoolRegistry
 from gossipcache.node.content.stalls import StallHandler
 from gossipcache.node.content.sweeper import Sweeper
-from gossipcache.node.context import NodeContext
 from gossipcache.node.members import Members
 from gossipcache.protocol.messages.diagnostics import StatusRequest
 from gossipcache.protocol.messages.enrollment import ReadmitRequest, RecoveryDatagram
@@ -105,7 +104,13 @@ DUPLICATE_KEY_POLL_INTERVAL_S = 1.0
 
 
 class NodeServices:
-    """The container that creates a node's services, starts them in order and supervises them."""
+    """The container that creates a node's services, starts them in order and supervises them.
+
+    It is never passed to a service.
+    """
+
+    records: RecordClient
+    reconciler: Reconciler
 
     def __init__(
         self,
@@ -117,10 +122,16 @@ class NodeServices:
         metrics: Metrics,
         store: Store,
     ) -> None:
-        self._config = config
+        self.env = env
+        self.config = config
+        self.identity = identity
+        self.node_id = identity.node_id
+        self.metrics = metrics
+        self.store = store
+        self.catalog = catalog = store.catalog
         self._is_first_join = False
         trust = load_trust_store(credentials)
-        cluster = trust.cluster
+        self.cluster = cluster = trust.cluster
         self._security = security = make_security(env, identity, credentials, trust)
         rate_limiter = PerSourceRateLimiter()
         pool = ConnectionManager(
@@ -138,9 +149,9 @@ class NodeServices:
             frozenset(config.roles),
             config.listen or Address("localhost", 0),
         )
-        transport = LoopbackTransport(pool, me)
+        self.transport = transport = LoopbackTransport(pool, me)
         self._pool = pool
-        self._policy = policy = PolicyService(
+        self.policy = policy = PolicyService(
             env,
             trust,
             credentials,
@@ -151,7 +162,7 @@ class NodeServices:
             on_change=self._on_policy_changed,
             on_credentials=self._on_credentials_changed,
         )
-        self._membership = MembershipService(
+        self.membership = membership = MembershipService(
             env,
             config,
             identity,
@@ -163,40 +174,40 @@ class NodeServices:
             policy.sync_policy_with,
             rate_limiter,
         )
-        pool.members = self._membership
+        pool.members = membership
         self._member_snapshot = MemberSnapshot(
             env, config.home / SNAPSHOT_FILE_NAME, cluster.cluster_id
         )
 
         def list_restarting() -> set[NodeId]:
             period_s = config.store.repair_grace_period_s
-            nodes = self._membership.list_recently_down(
+            nodes = membership.list_recently_down(
                 period_s, min(period_s, config.store.crash_grace_period_s)
             )
             return {
                 node
                 for node in nodes
-                if not (self._membership.is_forgotten(node) or trust.is_node_revoked(node))
+                if not (membership.is_forgotten(node) or trust.is_node_revoked(node))
             }
 
-        self._record_server = record_server = RecordServer(
+        self.record_server = record_server = RecordServer(
             env,
             identity.node_id,
             cluster.cluster_id,
             transport,
             metrics,
             RecordDependencies(
-                is_alive=self._membership.is_alive,
-                schedulers=self._membership.schedulers,
+                is_alive=membership.is_alive,
+                schedulers=membership.schedulers,
                 is_sole_scheduler=self._is_sole_scheduler,
                 is_forgotten=lambda node: (
-                    self._membership.is_forgotten(node) or trust.is_distrusted(node)
+                    membership.is_forgotten(node) or trust.is_distrusted(node)
                 ),
                 may_found_ring=self._may_found_ring,
                 is_first_join=lambda: self._is_first_join,
                 on_reset=lambda: self._scheduler.reset(),
                 get_epoch_floor=lambda: max(
-                    self._records.epoch, get_epoch_floor(trust.recovery_count)
+                    self.records.epoch, get_epoch_floor(trust.recovery_count)
                 ),
                 permissions=trust,
                 get_holders=lambda task_id, blob_id: self._scheduler.list_copies(
@@ -211,8 +222,8 @@ class NodeServices:
         )
         if "scheduler" in config.roles:
             record_server.register_handlers()
-        self._records: RecordClient = RecordClient(
-            env, config.records, identity.node_id, transport, self._membership, trust, record_server
+        self.records = records = RecordClient(
+            env, config.records, identity.node_id, transport, membership, trust, record_server
         )
         self._scheduler = SchedulerServer(
             env,
@@ -220,27 +231,27 @@ class NodeServices:
             cluster.cluster_id,
             transport,
             metrics,
-            record_of=self._record_server.get_record,
-            ring=self._membership.ring,
-            is_alive=self._membership.is_alive,
-            zone_of=self._membership.zone_of,
+            record_of=record_server.get_record,
+            ring=membership.ring,
+            is_alive=membership.is_alive,
+            zone_of=membership.zone_of,
             list_restarting=list_restarting,
             repair_grace_period_s=config.store.repair_grace_period_s,
-            iter_trusted_machines=self._membership.iter_trusted_machines,
+            iter_trusted_machines=membership.iter_trusted_machines,
         )
-        replayer = Replayer(env, cluster.cluster_id, store, self._records)
-        announcer = SchedulerClient(
+        replayer = Replayer(env, cluster.cluster_id, store, records)
+        self.announcer = announcer = SchedulerClient(
             env,
             identity,
             cluster.cluster_id,
             transport,
             metrics,
-            ring=self._membership.ring,
-            is_alive=self._membership.is_alive,
-            on_changed=lambda task_ids: reconciler.schedule(task_ids),
+            ring=membership.ring,
+            is_alive=membership.is_alive,
+            on_changed=lambda task_ids: self.reconciler.schedule(task_ids),
             on_unknown=replayer.on_unknown,
         )
-        limits = TransferLimits(config.transfer, env.cpu_count)
+        self.limits = limits = TransferLimits(config.transfer, env.cpu_count)
         downloader = Downloader(
             env,
             config.transfer,
@@ -256,37 +267,41 @@ class NodeServices:
             metrics,
             downloader.live_pieces,
             limits,
-            self._records.clock.confirmed_time,
+            records.clock.confirmed_time,
         )
         transport.register_channel_handler(server.serve)
-        downloads = DownloadManager(
-            downloader, announcer.open_session, lambda blob_id: reconciler.announce_blob(blob_id)
+        self.downloads = downloads = DownloadManager(
+            downloader,
+            announcer.open_session,
+            lambda blob_id: self.reconciler.announce_blob(blob_id),
         )
-        reconciler: Reconciler = Reconciler(
+        self.reconciler = reconciler = Reconciler(
             env,
             store,
-            self._records,
+            records,
             replayer,
             announcer,
             metrics,
             downloads.on_references_changed,
         )
-        background = BackgroundTasks(metrics)
-        membership, records = self._membership, self._records
-        members = Members(env, identity.node_id, membership, trust, transport)
+        self.background = background = BackgroundTasks(metrics)
+        self.members = members = Members(env, identity.node_id, membership, trust, transport)
         batcher = Batcher(background)
-        export_failures = ExportFailures(env)
-        audit = AuditLog(config.name)
-        catalog = store.catalog
-        health = HealthChecker(env, trust, transport, membership, members)
-        forgetter = ForgetService(
+        self.export_failures = export_failures = ExportFailures(env)
+        self.audit = audit = AuditLog(config.name)
+        self.health = health = HealthChecker(env, trust, transport, membership, members)
+        self.forgetter = forgetter = ForgetService(
             trust, membership, members, records, record_server, audit, reconciler.confirm_references
         )
-        replicator = Replicator(metrics, transport, membership, members, trust, announcer, catalog)
-        confirmer = CopyConfirmer(
+
+        # The services of `content`. Each is given only those above it.
+        self.replicator = replicator = Replicator(
+            metrics, transport, membership, members, trust, announcer, catalog
+        )
+        self.confirmer = confirmer = CopyConfirmer(
             env, transport, membership, members, trust, announcer, store, catalog
         )
-        availability = AvailabilityChecker(
+        self.availability = availability = AvailabilityChecker(
             env,
             transport,
             membership,
@@ -309,7 +324,7 @@ class NodeServices:
             replicator,
             availability,
         )
-        spools = SpoolRegistry(env, metrics, transport, members, limits)
+        self.spools = spools = SpoolRegistry(env, metrics, transport, members, limits)
         inline = InlineFetcher(
             env,
             metrics,
@@ -322,7 +337,7 @@ class NodeServices:
             limits,
             self._scheduler.sample_holders,
         )
-        evictor = Evictor(
+        self.evictor = evictor = Evictor(
             env, config.store, records, announcer, store, catalog, reconciler, confirmer
         )
         patch_policy = PatchPolicy(
@@ -348,7 +363,7 @@ class NodeServices:
             evictor,
             patch_policy,
         )
-        fetcher = Fetcher(
+        self.fetcher = fetcher = Fetcher(
             env,
             members,
             records,
@@ -360,7 +375,7 @@ class NodeServices:
             evictor,
             patch_fetcher,
         )
-        resolver = Resolver(
+        self.resolver = resolver = Resolver(
             config.records,
             membership,
             records,
@@ -391,7 +406,7 @@ class NodeServices:
         patch_creator = PatchCreator(
             env, config.transfer, metrics, store, catalog, limits, patch_policy
         )
-        conflicts = ConflictKeeper(
+        self.conflicts = conflicts = ConflictKeeper(
             env,
             metrics,
             transport,
@@ -403,7 +418,7 @@ class NodeServices:
             reconciler,
             publisher,
         )
-        indexes = IndexService(
+        self.indexes = indexes = IndexService(
             env,
             identity,
             members,
@@ -417,7 +432,7 @@ class NodeServices:
             resolver,
             publisher,
         )
-        deleter = Deleter(
+        self.deleter = deleter = Deleter(
             env,
             identity,
             membership,
@@ -434,10 +449,10 @@ class NodeServices:
             availability,
             resolver,
         )
-        sweeper = Sweeper(
+        self.sweeper = sweeper = Sweeper(
             membership, trust, records, record_server, catalog, evictor, indexes, deleter
         )
-        maintenance = StoreMaintainer(
+        self.maintenance = StoreMaintainer(
             env,
             config.store,
             metrics,
@@ -450,7 +465,7 @@ class NodeServices:
             resolver,
             indexes,
         )
-        replication_queue = ReplicationQueue(
+        self.replication_queue = ReplicationQueue(
             config.transfer,
             metrics,
             transport,
@@ -467,7 +482,9 @@ class NodeServices:
             fetcher,
             sweeper,
         )
-        importer = Importer(
+
+        # The services of `commands`
+        self.importer = importer = Importer(
             env,
             config.transfer,
             trust,
@@ -480,16 +497,16 @@ class NodeServices:
             patch_creator,
             sweeper,
         )
-        single_flight = SingleFlight(
+        self.single_flight = single_flight = SingleFlight(
             env, membership, members, trust, records, background, resolver, deleter, importer
         )
-        readers = ReaderFactory(
+        self.readers = ReaderFactory(
             env, metrics, members, export_failures, store, catalog, evictor, fetcher, resolver
         )
-        exporter = Exporter(
+        self.exporter = Exporter(
             env, members, records, store, catalog, batcher, inline, fetcher, resolver
         )
-        inspector = Inspector(
+        self.inspector = inspector = Inspector(
             env,
             transport,
             membership,
@@ -501,10 +518,10 @@ class NodeServices:
             availability,
             resolver,
         )
-        once = OnceRunner(
+        self.once = OnceRunner(
             membership, members, catalog, availability, resolver, single_flight, inspector
         )
-        copier = Copier(
+        self.copier = Copier(
             members,
             records,
             announcer,
@@ -518,8 +535,8 @@ class NodeServices:
             indexes,
             deleter,
         )
-        pusher = Pusher(membership, members, audit, replicator, resolver, indexes)
-        drainer = Drainer(
+        self.pusher = Pusher(membership, members, audit, replicator, resolver, indexes)
+        self.drainer = Drainer(
             env,
             membership,
             members,
@@ -533,7 +550,7 @@ class NodeServices:
             replicator,
             confirmer,
         )
-        subscriptions = SubscriptionManager(
+        self.subscriptions = SubscriptionManager(
             env,
             config,
             metrics,
@@ -548,60 +565,8 @@ class NodeServices:
             indexes,
             inspector,
         )
-        self.services = NodeContext(
-            subscriptions=subscriptions,
-            drainer=drainer,
-            pusher=pusher,
-            copier=copier,
-            once=once,
-            inspector=inspector,
-            exporter=exporter,
-            readers=readers,
-            single_flight=single_flight,
-            importer=importer,
-            replication_queue=replication_queue,
-            maintenance=maintenance,
-            sweeper=sweeper,
-            deleter=deleter,
-            indexes=indexes,
-            conflicts=conflicts,
-            patch_creator=patch_creator,
-            publisher=publisher,
-            resolver=resolver,
-            fetcher=fetcher,
-            patch_fetcher=patch_fetcher,
-            patch_policy=patch_policy,
-            evictor=evictor,
-            inline=inline,
-            spools=spools,
-            stalls=stalls,
-            availability=availability,
-            confirmer=confirmer,
-            replicator=replicator,
-            env=env,
-            config=config,
-            identity=identity,
-            cluster=cluster,
-            metrics=metrics,
-            transport=transport,
-            membership=self._membership,
-            members=members,
-            audit=audit,
-            health=health,
-            forgetter=forgetter,
-            export_failures=export_failures,
-            policy=policy,
-            records=self._records,
-            record_server=record_server,
-            announcer=announcer,
-            store=store,
-            downloads=downloads,
-            replayer=replayer,
-            reconciler=reconciler,
-            background=background,
-            batcher=batcher,
-            limits=limits,
-        )
+
+        # The services of `cluster`
         self.admin = ClusterAdmin(env, policy, membership, members, audit)
         self.enrollment = EnrollmentServer(
             env,
@@ -610,7 +575,7 @@ class NodeServices:
             members,
             records,
             audit,
-            partial(self.services.importer.import_files),
+            importer.import_files,
         )
         self.recovery = RecoveryService(
             env,
@@ -637,7 +602,7 @@ class NodeServices:
             store,
             downloads,
             limits,
-            partial(self.services.conflicts.list_recent),
+            conflicts.list_recent,
         )
         self.status_poller = StatusPoller(
             env, transport, membership, records, background, self.status
@@ -648,143 +613,136 @@ class NodeServices:
             membership,
             members,
             record_server,
-            lambda: self.services.confirmer.is_draining,
+            lambda: confirmer.is_draining,
         )
         self._credentials_changed = Wakeup()
         self._ring_join_attempted = trio.Event()
         self._set_roles(self._role_selector.choose_roles())
-        self._register_handlers()
+        transport.register_handler(ForgetRequest, forgetter.handle_request)
+        transport.register_handler(ReadmitRequest, self.recovery.handle_readmit_request)
+        transport.register_handler(StatusRequest, self.status.handle_status_request)
+        membership.register_datagram_handler(RecoveryDatagram, policy.handle_update)
         self._last_live_members: dict[NodeId, Member] = {}
         """The live members as of the last iteration of `_watch_membership`."""
-
-    def _register_handlers(self) -> None:
-        services = self.services
-        register = services.transport.register_handler
-        register(ForgetRequest, services.forgetter.handle_request)
-        register(ReadmitRequest, self.recovery.handle_readmit_request)
-        register(StatusRequest, self.status.handle_status_request)
-        self._membership.register_datagram_handler(RecoveryDatagram, self._policy.handle_update)
 
     async def run(self, port: BoundPort | None, task_status: trio.TaskStatus[None]) -> None:
         """Start all services and background loops, and run them until cancelled.
 
         Calls `task_status.started()` when the node is ready to accept commands.
         """
-        services = self.services
-        await services.env.workers.run(
-            partial(services.store.catalog.forget_foreign_deletions, services.cluster.cluster_id)
+        await self.env.workers.run(
+            partial(self.catalog.forget_foreign_deletions, self.cluster.cluster_id)
         )
         async with trio.open_nursery() as nursery:
             await self.start_networking(nursery, port)
-            await nursery.start(services.announcer.run)
-            await nursery.start(services.downloads.run)
-            await nursery.start(services.background.run)
-            metrics = services.metrics
+            await nursery.start(self.announcer.run)
+            await nursery.start(self.downloads.run)
+            await nursery.start(self.background.run)
+            metrics = self.metrics
             self._last_live_members = self._get_live_members()
             nursery.start_soon(supervise, metrics, "membership watcher", self._watch_membership)
             nursery.start_soon(self._serve_roles)
-            if self._membership.joined.is_set():
+            if self.membership.joined.is_set():
                 await self._ring_join_attempted.wait()
             migrated = await migrate_local_tasks(
-                services.env,
-                services.identity,
-                services.cluster.cluster_id,
-                services.store,
-                services.store.catalog,
-                services.records,
+                self.env,
+                self.identity,
+                self.cluster.cluster_id,
+                self.store,
+                self.catalog,
+                self.records,
             )
-            await services.subscriptions.load_subscriptions()
-            await services.indexes.load_retained_members()
-            interrupted = services.reconciler.resume_publishes()
-            services.reconciler.announce(services.store.catalog.list_task_ids())
-            nursery.start_soon(services.reconciler.run)
+            await self.subscriptions.load_subscriptions()
+            await self.indexes.load_retained_members()
+            interrupted = self.reconciler.resume_publishes()
+            self.reconciler.announce(self.catalog.list_task_ids())
+            nursery.start_soon(self.reconciler.run)
             if interrupted:
                 # Wait briefly, so that local users see their tasks as soon as the node is ready.
                 with log_errors(metrics, "import recovery"):
-                    await services.reconciler.apply_and_replay(interrupted, STARTUP_RECOVERY_WAIT_S)
+                    await self.reconciler.apply_and_replay(interrupted, STARTUP_RECOVERY_WAIT_S)
             if migrated:
                 # Wait briefly, so that `join` can report the names that were taken.
                 with (
                     trio.move_on_after(STARTUP_MIGRATION_WAIT_S),
                     log_errors(metrics, "publishing migrated tasks"),
                 ):
-                    await services.reconciler.apply_and_replay(migrated)
-                    await services.conflicts.keep_conflicts()
-            for description, method in (
-                ("conflict loop", services.conflicts.run),
-                ("tombstone repair loop", services.deleter.tombstone_repair_loop),
-                ("sweep loop", services.sweeper.run),
-                ("store cleanup loop", services.maintenance.cleanup_loop),
-                ("garbage collection loop", services.maintenance.gc_loop),
-                ("scrub loop", services.maintenance.scrub_loop),
-                ("copy repair loop", services.replicator.repair_loop),
+                    await self.reconciler.apply_and_replay(migrated)
+                    await self.conflicts.keep_conflicts()
+            for description, loop in (
+                ("conflict loop", self.conflicts.run),
+                ("tombstone repair loop", self.deleter.tombstone_repair_loop),
+                ("sweep loop", self.sweeper.run),
+                ("store cleanup loop", self.maintenance.cleanup_loop),
+                ("garbage collection loop", self.maintenance.gc_loop),
+                ("scrub loop", self.maintenance.scrub_loop),
+                ("copy repair loop", self.replicator.repair_loop),
             ):
-                nursery.start_soon(supervise, metrics, description, method)
-            nursery.start_soon(services.replication_queue.run)
-            services.subscriptions.start()
-            nursery.start_soon(self._policy.run)
+                nursery.start_soon(supervise, metrics, description, loop)
+            nursery.start_soon(self.replication_queue.run)
+            self.subscriptions.start()
+            nursery.start_soon(self.policy.run)
             task_status.started()
 
     async def start_networking(self, nursery: trio.Nursery, port: BoundPort | None) -> None:
         """Start the connection manager and the membership protocol in `nursery`."""
-        services = self.services
         await nursery.start(self._pool.serve, port)
         datagrams = None if port is None else port.datagrams
         last_members = () if datagrams is None else await self._member_snapshot.load()
         # Joining a real cluster changes the cluster ID, and with it the record journal.
-        is_loopback = not services.cluster.requires_admission
-        self._is_first_join = is_loopback and bool(self._config.join) and not last_members
+        is_loopback = not self.cluster.requires_admission
+        self._is_first_join = is_loopback and bool(self.config.join) and not last_members
         address: Address | None = None
         alternates: tuple[str, ...] = ()
         if port is not None:
             saved = (address for member in last_members[:1] for address in member.addresses[:1])
-            remote_hosts = [address.host for address in (*self._config.join[:1], *saved)]
+            remote_hosts = [address.host for address in (*self.config.join[:1], *saved)]
             address, alternates = self._choose_addresses(port, remote_hosts, port.address.host)
-        await nursery.start(self._membership.run, datagrams, address, last_members, alternates)
+        await nursery.start(self.membership.run, datagrams, address, last_members, alternates)
         if port is not None:
-            loop = partial(self._member_snapshot.save_loop, self._membership)
-            metrics = services.metrics
+            loop = partial(self._member_snapshot.save_loop, self.membership)
+            metrics = self.metrics
             nursery.start_soon(supervise, metrics, "member snapshot loop", loop)
-            if self._config.advertise is None:
+            if self.config.advertise is None:
                 watch = partial(self._watch_addresses, port)
                 nursery.start_soon(supervise, metrics, "address watcher", watch)
 
     # Callbacks that connect the services
 
     def _is_sole_scheduler(self) -> bool:
-        members = self._membership.members()
+        members = self.membership.members()
         count = sum(
             member.is_scheduler and (member.is_live or member.is_dead) for member in members
         )
-        return count == 1 and self._membership.joined.is_set()
+        return count == 1 and self.membership.joined.is_set()
 
     def _may_found_ring(self) -> bool:
-        members = self._membership.members()
+        members = self.membership.members()
         is_missing = any(member.is_scheduler and not member.is_live for member in members)
-        has_joined = self._membership.joined.is_set() and not self._membership.is_discovering
+        has_joined = self.membership.joined.is_set() and not self.membership.is_discovering
         return has_joined and not is_missing
 
     def _list_other_live_members(self) -> list[NodeId]:
-        return [node for node in self._get_live_members() if node != self.services.node_id]
+        return [node for node in self._get_live_members() if node != self.node_id]
 
     def _on_policy_changed(self) -> None:
-        self._membership.reauthorize_members()
+        self.membership.reauthorize_members()
         self._pool.close_unauthorized()
 
     def _on_credentials_changed(self, credentials: Credentials) -> None:
-        if credentials.admission != self._membership.me.admission:
-            if credentials.is_trusted and not self._policy.trust.is_trusted(self.services.node_id):
+        if credentials.admission != self.membership.me.admission:
+            if credentials.is_trusted and not self.policy.trust.is_trusted(self.node_id):
                 self._pool.on_promoted()
             self._security.update_credentials(credentials)
-            self._membership.update_admission(credentials.admission)
+            self.membership.update_admission(credentials.admission)
         self._credentials_changed.notify()
 
     def _choose_addresses(
         self, port: BoundPort, remote_hosts: Iterable[str], current: str
     ) -> tuple[Address, tuple[str, ...]]:
         """Return the primary address and the alternate hosts to announce."""
-        if self._config.advertise is not None:
-            return self._config.advertise, ()
+        if self.config.advertise is not None:
+            return self.config.advertise, ()
         host, *alternates = port.list_hosts(remote_hosts, current)[:MAX_MEMBER_ADDRESSES]
         return Address(host, port.address.port), tuple(alternates)
 
@@ -792,46 +750,45 @@ class NodeServices:
         """Notify the other members when this machine's addresses change."""
         while True:
             await trio.sleep(ADDRESS_POLL_INTERVAL_S)
-            old = [address.host for address in self._membership.me.addresses]
-            nodes = [
-                node for node in self._membership.schedulers() if node != self.services.node_id
-            ]
+            old = [address.host for address in self.membership.me.addresses]
+            nodes = [node for node in self.membership.schedulers() if node != self.node_id]
             nodes = nodes or self._list_other_live_members()
             remote_hosts = filter(None, map(self._pool.get_remote_host, nodes))
             address, alternates = self._choose_addresses(
                 port, islice(remote_hosts, MAX_ROUTE_LOOKUPS), old[0]
             )
-            if (new := [address.host, *alternates]) != old:
+            new = [address.host, *alternates]
+            if new != old:
                 _log.warning("addresses changed from %s to %s", ", ".join(old), ", ".join(new))
                 for host in old:
                     if host not in new:
                         self._pool.on_local_address_lost(host)
-                self._membership.update_address(address, alternates)
+                self.membership.update_address(address, alternates)
 
     async def _watch_membership(self) -> None:
         """Notify the other services of ring changes and of members that fail or move."""
         while True:
-            seen = self._membership.version
+            seen = self.membership.version
             before = self._last_live_members
             self._last_live_members = self._get_live_members()
-            self._records.on_members_changed()
-            self._record_server.trigger_reconfiguration()
-            self.services.announcer.on_ring_change()
+            self.records.on_members_changed()
+            self.record_server.trigger_reconfiguration()
+            self.announcer.on_ring_change()
             for node, old in before.items():
-                if (new := self._last_live_members.get(node)) is None:
+                new = self._last_live_members.get(node)
+                if new is None:
                     self._scheduler.on_member_down(node)
                 elif new is not old:
                     hosts = [address.host for address in new.addresses]
                     if old.address.host not in hosts:
                         self._pool.on_peer_address_changed(node, hosts)
-            await self._membership.wait_for_change(seen)
+            await self.membership.wait_for_change(seen)
 
     def _get_live_members(self) -> dict[NodeId, Member]:
-        return {member.node_id: member for member in self._membership.members() if member.is_live}
+        return {member.node_id: member for member in self.membership.members() if member.is_live}
 
     async def _serve_roles(self) -> None:
         """Act as a scheduler or as a peer, and switch whenever the credentials say so."""
-        services = self.services
         while True:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._serve_current_roles)
@@ -840,28 +797,26 @@ class NodeServices:
                 nursery.cancel_scope.cancel()
             self._set_roles(self._role_selector.choose_roles())
             is_promoted = "scheduler" in self._roles
-            services.audit.log_event(
+            self.audit.log_event(
                 "promoted to scheduler" if is_promoted else "scheduler stepped down"
             )
 
     def _set_roles(self, roles: frozenset[str]) -> None:
         self._roles = roles
-        self._record_server.set_active("scheduler" in roles)
+        self.record_server.set_active("scheduler" in roles)
         self._scheduler.reset()
-        self._membership.set_roles(roles)
+        self.membership.set_roles(roles)
 
     async def _serve_current_roles(self) -> None:
-        services, is_scheduler = self.services, "scheduler" in self._roles
+        is_scheduler = "scheduler" in self._roles
         async with trio.open_nursery() as nursery:
             if is_scheduler:
                 await nursery.start(self._scheduler.run)
-            if is_scheduler and services.cluster.requires_admission:
-                keepalive = partial(
-                    keepalive_loop, services.transport, self._membership, services.node_id
-                )
-                auto_forget = services.forgetter.auto_forget_loop
-                nursery.start_soon(supervise, services.metrics, "keepalive loop", keepalive)
-                nursery.start_soon(supervise, services.metrics, "forget loop", auto_forget)
+            if is_scheduler and self.cluster.requires_admission:
+                keepalive = partial(keepalive_loop, self.transport, self.membership, self.node_id)
+                auto_forget = self.forgetter.auto_forget_loop
+                nursery.start_soon(supervise, self.metrics, "keepalive loop", keepalive)
+                nursery.start_soon(supervise, self.metrics, "forget loop", auto_forget)
             await self._join_ring(nursery)
             self._ring_join_attempted.set()
             await self._role_selector.toggle_standby()
@@ -874,25 +829,25 @@ class NodeServices:
         cannot tell the two apart.
         """
         with trio.move_on_after(INITIAL_SYNC_TIMEOUT_S):
-            await self._membership.join_attempted.wait()
-        while self._membership.has_duplicate_key:
+            await self.membership.join_attempted.wait()
+        while self.membership.has_duplicate_key:
             with trio.move_on_after(DUPLICATE_KEY_POLL_INTERVAL_S):
-                await self._membership.joined.wait()
+                await self.membership.joined.wait()
         attempted = trio.Event()
 
         async def run_records() -> None:
             try:
-                if self._record_server.is_active:
-                    await self._record_server.run()
+                if self.record_server.is_active:
+                    await self.record_server.run()
             finally:
                 attempted.set()  # Serve what we can, even if the records are unreadable.
 
         async def activate() -> None:
-            await self._record_server.wait_synced()
-            self._membership.mark_active()
+            await self.record_server.wait_synced()
+            self.membership.mark_active()
             attempted.set()
 
         run_supervised = partial(supervise, fatal=(UnsupportedVersion,))
-        nursery.start_soon(run_supervised, self.services.metrics, "record server", run_records)
+        nursery.start_soon(run_supervised, self.metrics, "record server", run_records)
         nursery.start_soon(activate)
         await attempted.wait()

@@ -16,5 +16,5 @@ class MembershipOnlyServices(NodeServices):
         async with trio.open_nursery() as nursery:
             await self.start_networking(nursery, port)
             task_status.started()
-            await self._membership.join_attempted.wait()
-            self._membership.mark_active()
+            await self.membership.join_attempted.wait()
+            self.membership.mark_active()

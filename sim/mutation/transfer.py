@@ -73,7 +73,7 @@ TRANSFER_MUTANTS = (
         name="new-holder-not-announced",
         breaks="a node that downloaded a task is never chosen as a parent",
         module="gossipcache.node.wiring",
-        old="lambda blob_id: reconciler.announce_blob(blob_id)",
+        old="lambda blob_id: self.reconciler.announce_blob(blob_id)",
         new="lambda _blob_id: None",
         scenarios=("two-parents",),
     ),

@@ -14,8 +14,8 @@ from gossipcache.gateway.objects import ObjectStore
 from gossipcache.gateway.paths import PathResolver
 from gossipcache.model.ids import TaskId
 from gossipcache.model.results import ClusterTask, ClusterTasks, NamedNode
-from gossipcache.node.context import NodeContext
 from gossipcache.node.node import Node
+from gossipcache.node.wiring import NodeServices
 
 
 class ListingNode(Node):
@@ -36,11 +36,11 @@ class ListingNode(Node):
         return ClusterTasks(tasks, self._silent, left[0] if len(left) > 1 else None)
 
     @property
-    def services(self) -> NodeContext:
+    def services(self) -> NodeServices:
         async def read_many(task_ids: list[TaskId]) -> dict[TaskId, Confirmed]:
             return dict.fromkeys(task_ids, Confirmed(None))
 
-        return cast(NodeContext, Mock(records=Mock(read_many=read_many)))
+        return cast(NodeServices, Mock(records=Mock(read_many=read_many)))
 
 
 def make_resolver(*cids: str, silent: tuple[str, ...] = ()) -> PathResolver:

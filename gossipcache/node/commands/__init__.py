@@ -1,4 +1,5 @@
 """The node's side of each user command, one module per command.
 
-`node.Node` calls these functions with its `NodeContext`. Start with `import_` and `export`.
+Start with `import_` and `export`. These services build on those in `content`, which is also where
+`delete` (`deleter`) and `gc`, `pin` and `verify` (`sweeper`, `maintenance`) are implemented.
 """

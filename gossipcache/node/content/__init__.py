@@ -1,11 +1,16 @@
-"""Publishing, fetching, replicating and evicting the content that a node stores.
+"""The services that publish, fetch, replicate and evict the content that a node stores.
 
-Start with `reconciler`, which keeps local references in line with the records. `publish` is the one
-path that writes a name, and `resolver` and `fetcher` read it, with `inline_fetch` as a shortcut for
-small files and `availability` to explain failures. `replicator` asks other nodes for copies, and
-`replication_queue` makes them. `evictor` frees space once `confirmations` shows that it is safe.
-`batcher` combines concurrent small imports and lookups. `single_flight` lets one caller in the
-cluster create a name, and `spool` lets the others read it while it is being imported.
-`patch_creation` and `patch_fetch` send only what has changed, where `patch_policy` expects a gain.
-`conflicts` keeps writes that lost their name in a partition, and `stalls` rescues downloads.
+Start with `reconciler`, which keeps local references in line with the records. Each line below
+uses only those after it:
+
+    maintenance, replication_queue  Look after the store. Make the copies that others ask for.
+    sweeper, deleter                Delete unused members of indexes. Delete names.
+    indexes, conflicts              Read indexes. Keep writes that lost their name in a partition.
+    patch_creation, publisher       Encode what has changed. Write a name.
+    resolver, fetcher               Read a name. Get its blob.
+    patch_fetch, patch_policy       Download only what has changed, if that is faster.
+    evictor, confirmations          Free space, once other holders confirm that it is safe.
+    inline_fetch, spool             Transfer small files, and imports that are still arriving.
+    stalls, availability            Rescue or abort stalled downloads. Explain failures.
+    replicator                      Ask other nodes for copies.
 """

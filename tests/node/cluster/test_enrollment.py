@@ -176,7 +176,7 @@ async def use_invite(world: SimCluster, number: int) -> object:
     """Take one of an invite's three uses for joining node `number`, and return any error."""
     claims, node = InviteClaims(b"12345", InviteRole.PEER, max_uses=3), NodeId(bytes([number]) * 16)
     name = world.running_names()[number % len(world.running_names())]
-    record_use = world.node(name)._get_running().enrollment.record_invite_use
+    record_use = world.node(name).services.enrollment.record_invite_use
     return await world.run_on_node(
         name, lambda _: result_or_error(partial(record_use, claims, node))
     )
