@@ -201,6 +201,8 @@ class Deleter:
     async def _restore_lost_tombstones(self) -> None:
         catalog, is_trusted = self.catalog, self.trust.is_trusted(self.members.node_id)
         latest = catalog.list_deleted_tasks()[-MAX_TOMBSTONES_CHECKED:]
+        if not latest:
+            return
         reads = await self.records.read_many(latest)
         for task_id, read in select_reachable(reads).items():
             current = None if read.record is None else read.record.manifest
