@@ -97,6 +97,7 @@ def test_install_puts_command_on_path(tmp_path: Path) -> None:
     assert output[-1] == f"{source}/.venv/bin/gossipcache"
 
 
+@pytest.mark.slow
 def test_recording_matches_demo_output(tmp_path: Path, env: dict[str, str]) -> None:
     svg = (ROOT / "docs/images/demo.svg").read_text()
     lines = re.findall(r'<text [^>]* x="0" [^>]*>([^<]+)</text>', svg)
@@ -119,6 +120,7 @@ def test_make_targets_install_dependencies_first(tmp_path: Path) -> None:
     assert any("-m pytest" in line for line in plan)
 
 
+@pytest.mark.slow
 def test_send_example_transfers_file(tmp_path: Path, env: dict[str, str]) -> None:
     send, get = SEND
     data = os.urandom(9 * MIB)
@@ -138,6 +140,7 @@ def test_send_example_transfers_file(tmp_path: Path, env: dict[str, str]) -> Non
     assert (tmp_path / "data" / "weights.bin").read_bytes() == data
 
 
+@pytest.mark.slow
 def test_model_example_reaches_every_machine(tmp_path: Path, env: dict[str, str]) -> None:
     # The example uses a fixed port, so pick a loopback subnet that no parallel test shares.
     subnet = ".".join(["127", *map(str, os.urandom(2))])
@@ -174,6 +177,7 @@ def test_model_example_reaches_every_machine(tmp_path: Path, env: dict[str, str]
         assert (tmp_path / name / "minilm/model.safetensors").read_bytes() == weights
 
 
+@pytest.mark.slow
 def test_python_example_returns_imported_file(tmp_path: Path, env: dict[str, str]) -> None:
     (example,) = find_blocks("python")
     (tmp_path / "weights.bin").write_bytes(b"weights")

@@ -48,6 +48,7 @@ def test_cluster_cleans_up_when_test_fails(temp_root: Path) -> None:
     assert list(temp_root.iterdir()) == []
 
 
+@pytest.mark.slow
 def test_cluster_cleans_up_when_test_is_killed(temp_root: Path) -> None:
     with subprocess.Popen([sys.executable, "-c", PROGRAM], stdout=subprocess.PIPE) as program:
         assert program.stdout is not None

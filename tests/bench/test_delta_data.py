@@ -30,6 +30,7 @@ def test_generate_steps_changes_few_weights_by_one_unit() -> None:
     assert np.mean(difference != 0) == pytest.approx(0.015, rel=0.05)
 
 
+@pytest.mark.slow
 def test_header_pair_moves_weights(dataset: Dataset) -> None:
     old, new = dataset.pairs["header"]
     assert new.stat().st_size > old.stat().st_size

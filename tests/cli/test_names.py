@@ -224,6 +224,7 @@ def test_export_downloads_only_selected_files(
     assert not (tmp_path / "none").exists()
 
 
+@pytest.mark.slow
 def test_listing_and_selection_work_when_directory_exceeds_quota(
     source: Path, tmp_path: Path
 ) -> None:

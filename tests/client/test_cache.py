@@ -295,6 +295,7 @@ def read_by(size: int) -> Callable[[io.BufferedReader], bytes]:
     return lambda file: b"".join(iter(lambda: file.read(size), b""))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "read",
     [
@@ -438,6 +439,7 @@ def test_asyncio_timeout_cancels_work_in_node(daemon: EmbeddedDaemon) -> None:
     asyncio.run(use())
 
 
+@pytest.mark.slow
 def test_package_imports_lazily() -> None:
     for name, unneeded in (("Cache", {"trio", "anyio", "asyncio"}), ("AsyncCache", {"trio"})):
         code = f"import sys, gossipcache; gossipcache.{name}; print(*sys.modules)"
@@ -447,6 +449,7 @@ def test_package_imports_lazily() -> None:
         assert not unneeded & set(done.stdout.split())
 
 
+@pytest.mark.slow
 def test_batch_import_and_export_report_each_file(cache: Cache, tmp_path: Path) -> None:
     paths = [tmp_path / f"f{number}" for number in range(MAX_BATCH_ENTRIES + 1)]
     for path in paths:

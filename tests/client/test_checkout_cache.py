@@ -200,6 +200,7 @@ async def test_get_keeps_current_and_previous_version_only(
     assert not list((tmp_path / "home" / "files").rglob("policy"))
 
 
+@pytest.mark.slow
 def test_cli_reports_and_removes_checkouts() -> None:
     with cluster(nodes=1) as (node,):
         node.import_bytes(b"old", "policy")
@@ -238,6 +239,7 @@ async def test_node_removes_checkouts_when_another_client_deletes_task(
         assert not path.exists()
 
 
+@pytest.mark.slow
 async def test_get_keeps_two_checkouts_when_content_exceeds_quota(tmp_path: Path) -> None:
     async with (
         open_node(tmp_path / "a", listen="127.0.0.1:0") as publisher,

@@ -34,6 +34,7 @@ def run(directory: Path, *arguments: str) -> str:
     return done.stdout
 
 
+@pytest.mark.slow
 def test_guide_examples_print_documented_output(tmp_path: Path) -> None:
     (tmp_path / "weights.bin").write_bytes(b"weights")
     try:
@@ -46,11 +47,13 @@ def test_guide_examples_print_documented_output(tmp_path: Path) -> None:
         assert re.fullmatch(".*".join(map(re.escape, comment.split("…"))), line)
 
 
+@pytest.mark.slow
 def test_guide_example_test_passes(tmp_path: Path) -> None:
     (tmp_path / "test_example.py").write_text(TESTS)
     assert "1 passed" in run(tmp_path, "-m", "pytest", "-p", "no:cacheprovider")
 
 
+@pytest.mark.slow
 def test_examples_pass_strict_mypy(tmp_path: Path) -> None:
     """Use this project's configuration, so that mypy can reuse its cache."""
     pytest.importorskip("mypy")

@@ -189,6 +189,7 @@ def test_reader_raises_node_error_when_stream_fails(
         read_rest(file)
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:This process .* is multi-threaded")
 def test_reader_continues_in_parent_and_child_after_fork(
     streaming: io.BufferedReader, content: bytes

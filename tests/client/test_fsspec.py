@@ -292,6 +292,7 @@ def test_exists_fails_when_node_is_unreachable(tmp_path: Path) -> None:
         CacheFileSystem(str(tmp_path), start=False).exists("x")
 
 
+@pytest.mark.slow
 def test_written_files_survive_writer_node_when_copies_is_set(tmp_path: Path) -> None:
     (tmp_path / "local").write_bytes(b"2")
     with cluster(nodes=3) as (writer, reader, _):
@@ -434,6 +435,7 @@ def test_rm_and_mv_change_nothing_when_refused(tree: Any, node: LocalNode) -> No
     assert list_names(node) == ["d/a", "d/set", "d/sub/b"]
 
 
+@pytest.mark.slow
 class TestAbstractSuite(
     abstract.AbstractFixtures,  # type: ignore[misc]  # fsspec has no types
     abstract.AbstractCopyTests,  # type: ignore[misc]

@@ -86,6 +86,7 @@ def on_all_networks(body: Callable[[HostPair], Awaitable[None]]) -> Callable[[st
     return test
 
 
+@pytest.mark.slow
 @on_all_networks
 async def test_stream_conforms_to_trio_half_closeable_stream(hosts: HostPair) -> None:
     async def make() -> tuple[ByteStream, ByteStream]:

@@ -134,6 +134,7 @@ trio.run(main)
 """
 
 
+@pytest.mark.slow
 def test_forked_worker_does_not_keep_socket_of_killed_node_open(tmp_path: Path) -> None:
     home = tmp_path / "home"
     with subprocess.Popen(
@@ -177,6 +178,7 @@ async def test_start_fails_when_no_configured_role_is_granted(tmp_path: Path) ->
             pytest.fail("runs without any role")
 
 
+@pytest.mark.slow
 def test_documented_example_runs() -> None:
     done = subprocess.run(
         [sys.executable, "-W", "error", str(EXAMPLE)],

@@ -354,6 +354,7 @@ def test_client_without_code_receives_no_data(tmp_path: Path, protocol: str) -> 
     get(sender.code, tmp_path / "copy")
 
 
+@pytest.mark.slow
 def test_idle_connections_do_not_block_valid_receiver(tmp_path: Path) -> None:
     write_random_file(tmp_path / "file", 10)
     sender = send(tmp_path / "file")
@@ -621,6 +622,7 @@ def test_get_refuses_directory_when_it_appears_during_transfer(tmp_path: Path) -
     get(sender.code, tmp_path / "copy")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("frozen", ["process", "disk"])
 @pytest.mark.usefixtures("idle_timeout_s")
 def test_get_times_out_when_sender_freezes(
@@ -651,6 +653,7 @@ def test_get_times_out_when_sender_freezes(
     assert (tmp_path / "copy").read_bytes() == data
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [1, 8 * PART_SIZE_BYTES], ids=["awaiting-ack", "blocked-in-write"])
 @pytest.mark.usefixtures("idle_timeout_s")
 def test_send_times_out_when_receiver_freezes(
@@ -675,6 +678,7 @@ def test_send_times_out_when_receiver_freezes(
     receiver.result()
 
 
+@pytest.mark.slow
 def test_send_keeps_waiting_when_reader_of_pipe_pauses(
     tmp_path: Path, idle_timeout_s: float
 ) -> None:
@@ -699,6 +703,7 @@ def test_send_keeps_waiting_when_reader_of_pipe_pauses(
     assert sender.messages == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("owner", "step"), [(SendSource, "check_unchanged"), (receiving, "materialize_content")]
 )
@@ -946,6 +951,7 @@ def test_stream_is_saved_to_file(tmp_path: Path, stdin: Callable[[bytes], int], 
     sender.result()
 
 
+@pytest.mark.slow
 def test_stream_flows_before_eof_and_resumes_inside_part(
     tmp_path: Path, pipe: tuple[BinaryIO, BinaryIO], idle_timeout_s: float
 ) -> None:

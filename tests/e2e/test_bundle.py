@@ -49,6 +49,7 @@ def iter_secrets(home: Home) -> Iterator[bytes]:
     yield from (TOKEN.encode(), CONTENT)
 
 
+@pytest.mark.slow
 def test_bundle_contains_no_keys_tokens_or_content(machine: Machine, tmp_path: Path) -> None:
     made = machine.run("--json", "cluster", "init", "--listen", "127.0.0.1:0")
     code = json.loads(made.stdout)["code"]

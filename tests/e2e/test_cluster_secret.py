@@ -14,6 +14,8 @@ from gossipcache.home.directory import Home, write_private_file
 from gossipcache.model.ids import parse_address
 from tests.e2e.cluster import Cluster, Node, create_cluster, random_file, wait_until
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[Cluster]:

@@ -23,7 +23,7 @@ from gossipcache.protocol.signing import Identity
 from tests.e2e.cluster import Node, create_cluster, random_file, wait_until
 from tests.forkserver import run_forked
 
-pytestmark = pytest.mark.usefixtures("forked_commands")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("forked_commands")]
 
 
 def run(machine: Machine, *arguments: str | Path, exit_code: int = 0) -> Any:

@@ -55,6 +55,7 @@ def gateway(node: LocalNode, _output: Path) -> bytes:
 READERS: tuple[Reader, ...] = (export, export_link, get, open_and_seek, gateway)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("replace_count", "max_bytes"),
     [(30, 4 * 2**20), pytest.param(2000, 256 * 2**20, marks=pytest.mark.soak)],

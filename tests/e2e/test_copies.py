@@ -14,6 +14,7 @@ from gossipcache.node.content.replicator import MEMBERSHIP_SETTLE_S
 from tests.e2e.cluster import create_cluster, random_file, wait_until
 
 
+@pytest.mark.slow
 def test_content_survives_node_crash_and_drain(tmp_path: Path) -> None:
     one, two = (random_file(tmp_path / name, 3_000_000) for name in ("one", "two"))
     with create_cluster(tmp_path / "nodes") as cluster:
@@ -61,6 +62,7 @@ def test_lost_copy_is_replaced_only_when_holder_is_forgotten(tmp_path: Path) -> 
         wait_until(lambda: bool(spare.list()), "the copy is replaced")
 
 
+@pytest.mark.slow
 def test_copies_skip_other_node_on_same_machine(tmp_path: Path) -> None:
     source = random_file(tmp_path / "source", 100_000)
     with create_cluster(tmp_path / "nodes") as cluster:
@@ -75,6 +77,7 @@ def test_copies_skip_other_node_on_same_machine(tmp_path: Path) -> None:
         assert (len(neighbor.list()), len(remote.list())) == (0, 1)
 
 
+@pytest.mark.slow
 def test_push_reports_result_for_each_node(tmp_path: Path) -> None:
     with create_cluster(tmp_path / "nodes") as cluster:
         here, there = cluster.start(2)
@@ -92,6 +95,7 @@ def test_push_reports_result_for_each_node(tmp_path: Path) -> None:
         assert here.run("push", "model", "--to", "nobody").returncode == 2
 
 
+@pytest.mark.slow
 def test_drain_exits_10_on_last_scheduler(tmp_path: Path) -> None:
     with create_cluster(tmp_path) as cluster:
         scheduler = cluster.add()

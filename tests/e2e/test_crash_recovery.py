@@ -51,6 +51,7 @@ def has_same_content(one: Path, other: Path) -> bool:
     return filecmp.cmp(one, other, shallow=False)
 
 
+@pytest.mark.slow
 def test_stat_succeeds_when_owner_is_killed_after_import(
     cluster: Cluster, small_file: Path, tmp_path: Path
 ) -> None:
@@ -63,6 +64,7 @@ def test_stat_succeeds_when_owner_is_killed_after_import(
     assert has_same_content(small_file, tmp_path / "out")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [3, 5])
 def test_export_succeeds_when_owner_and_replica_are_killed(
     cluster: Cluster, small_file: Path, tmp_path: Path, count: int
@@ -111,6 +113,7 @@ def test_export_continues_when_parent_is_killed(
     assert result["network_bytes"] == LARGE_FILE_BYTES, "nothing was fetched twice"
 
 
+@pytest.mark.slow
 def test_export_resumes_after_exporting_node_restarts(
     cluster: Cluster, large_file: Path, tmp_path: Path
 ) -> None:
@@ -133,6 +136,7 @@ def test_export_resumes_after_exporting_node_restarts(
     assert result["resumed_bytes"] + result["network_bytes"] == LARGE_FILE_BYTES
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("link", [False, True])
 def test_completed_export_survives_sigkill(
     cluster: Cluster, large_file: Path, tmp_path: Path, link: bool
@@ -149,6 +153,7 @@ def test_completed_export_survives_sigkill(
     assert has_same_content(large_file, tmp_path / "again")
 
 
+@pytest.mark.slow
 def test_export_continues_when_scheduler_joins(
     cluster: Cluster, large_file: Path, tmp_path: Path
 ) -> None:
@@ -165,6 +170,7 @@ def test_export_continues_when_scheduler_joins(
     assert new_node.stat(cid)["size"] == LARGE_FILE_BYTES
 
 
+@pytest.mark.slow
 def test_sigkill_during_import_leaves_no_partial_task(
     cluster: Cluster, small_file: Path, tmp_path: Path
 ) -> None:

@@ -68,6 +68,7 @@ def read_ready_line(process: subprocess.Popen[str]) -> dict[str, str]:
     return dict(field.split("=", 1) for field in fields)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP])
 def test_run_prints_ready_line_and_exits_cleanly_on_signal(
     foreground: subprocess.Popen[str], home: Home, number: signal.Signals
@@ -83,6 +84,7 @@ def test_run_prints_ready_line_and_exits_cleanly_on_signal(
     assert home.read_running_node() is None
 
 
+@pytest.mark.slow
 def test_node_runs_and_stops_when_stdout_is_blocked(home: Home, run: Run) -> None:
     reading, writing = os.pipe()
     os.set_blocking(writing, False)
@@ -102,6 +104,7 @@ def test_node_runs_and_stops_when_stdout_is_blocked(home: Home, run: Run) -> Non
     os.close(reading)
 
 
+@pytest.mark.slow
 def test_second_node_in_same_home_is_refused(foreground: subprocess.Popen[str], run: Run) -> None:
     read_ready_line(foreground)
     for verb in ("run", "start"):
@@ -111,6 +114,7 @@ def test_second_node_in_same_home_is_refused(foreground: subprocess.Popen[str], 
     assert run("node", "status").returncode == 0
 
 
+@pytest.mark.slow
 def test_logs_shows_tail_of_background_log(run: Run) -> None:
     refused = run("node", "logs")
     assert refused.returncode == 1
@@ -121,6 +125,7 @@ def test_logs_shows_tail_of_background_log(run: Run) -> None:
     assert shown.stdout.count("\n") == 1
 
 
+@pytest.mark.slow
 def test_logs_explains_when_node_runs_in_foreground(
     foreground: subprocess.Popen[str], run: Run
 ) -> None:
@@ -143,6 +148,7 @@ def test_start_status_stop(run: Run, home: Home) -> None:
     assert seed not in home.log_path.read_text()
 
 
+@pytest.mark.slow
 def test_start_reports_invalid_listen_address(run: Run) -> None:
     refused = run("node", "start", "--listen", "0.0.0.0:0")
     assert refused.returncode == 10
@@ -150,6 +156,7 @@ def test_start_reports_invalid_listen_address(run: Run) -> None:
     assert run("node", "start", "--listen", "nonsense").returncode == 2
 
 
+@pytest.mark.slow
 def test_cluster_member_can_listen_on_wildcard_address(run: Run) -> None:
     assert run("cluster", "init", "--listen", "7101").returncode == 2
     assert run("cluster", "init", "--listen", "0.0.0.0:0").returncode == 0, "nothing is in the way"
@@ -159,6 +166,7 @@ def test_cluster_member_can_listen_on_wildcard_address(run: Run) -> None:
     assert started.returncode == 0, started.stderr
 
 
+@pytest.mark.slow
 def test_standalone_node_autostarts_and_is_replaced_by_node_start(
     run: Run, home: Home, tmp_path: Path
 ) -> None:
@@ -211,6 +219,7 @@ except ChildProcessError:
 """
 
 
+@pytest.mark.slow
 def test_background_node_resets_process_state(home: Home) -> None:
     done = subprocess.run(
         [sys.executable, "-c", ODD_CALLER, str(home.path)],
@@ -237,6 +246,7 @@ def test_background_node_resets_process_state(home: Home) -> None:
     assert os.readlink(process / "cwd") == "/"
 
 
+@pytest.mark.slow
 def test_background_node_inherits_proxy_and_ca_variables(home: Home, tmp_path: Path) -> None:
     """The node needs them to download public models."""
     given = {"HTTPS_PROXY": "http://proxy:3128", "SSL_CERT_FILE": "ca.pem"}
@@ -248,6 +258,7 @@ def test_background_node_inherits_proxy_and_ca_variables(home: Home, tmp_path: P
     assert f"SSL_CERT_FILE={tmp_path}/ca.pem" in variables
 
 
+@pytest.mark.slow
 def test_node_reports_rlimits_it_cannot_raise(run: Run, home: Home) -> None:
     (capabilities,) = re.findall(r"CapEff:\s(\w+)", Path("/proc/self/status").read_text())
     if int(capabilities, 16) >> CAP_SYS_RESOURCE & 1:
@@ -266,6 +277,7 @@ def test_node_reports_rlimits_it_cannot_raise(run: Run, home: Home) -> None:
     assert "RLIMIT_FSIZE 1073741824" in run("doctor").stdout
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("others", [["ls"], ["node", "start"]])
 def test_concurrent_commands_start_only_one_node(home: Home, others: list[str]) -> None:
     waiting = [
@@ -279,6 +291,7 @@ def test_concurrent_commands_start_only_one_node(home: Home, others: list[str]) 
     assert sum(err.startswith(b"starting a node") for _, err in outputs) <= 1
 
 
+@pytest.mark.slow
 def test_node_stops_cleanly_during_startup(home: Home) -> None:
     with subprocess.Popen(
         build_command(home, "node", "start"), stdout=subprocess.DEVNULL
@@ -289,6 +302,7 @@ def test_node_stops_cleanly_during_startup(home: Home) -> None:
     assert "daemon: stopping" in home.log_path.read_text()
 
 
+@pytest.mark.slow
 def test_standalone_node_exits_when_idle(home: Home) -> None:
     environment = os.environ | {"GOSSIPCACHE_IDLE_TIMEOUT_S": "200ms"}
     done = subprocess.run(
@@ -298,6 +312,7 @@ def test_standalone_node_exits_when_idle(home: Home) -> None:
     assert home.wait_until_unlocked(LIMIT_S)
 
 
+@pytest.mark.slow
 def test_node_starts_again_after_sigkill(run: Run, home: Home) -> None:
     assert run("node", "start").returncode == 0
     running = home.read_running_node()
@@ -308,12 +323,14 @@ def test_node_starts_again_after_sigkill(run: Run, home: Home) -> None:
     assert run("node", "start").returncode == 0
 
 
+@pytest.mark.slow
 def test_node_name_can_contain_spaces_and_quotes(run: Run, home: Home) -> None:
     started = run("--json", "node", "start", "--name", 'the "big" one')
     assert json.loads(started.stdout)["name"] == 'the "big" one'
     assert len(json.loads(started.stdout)["node"]) == 32
 
 
+@pytest.mark.slow
 def test_stop_does_not_wait_for_running_import(run: Run, home: Home, tmp_path: Path) -> None:
     assert run("node", "start").returncode == 0
     with subprocess.Popen(

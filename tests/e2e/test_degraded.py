@@ -13,6 +13,7 @@ from gossipcache.model.warnings import PROVISIONAL_WRITE_WARNING, STALE_READ_WAR
 from tests.e2e.cluster import create_cluster, random_file, wait_until
 
 
+@pytest.mark.slow
 def test_survivor_warns_until_other_machine_is_forgotten(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -8,8 +8,12 @@ import signal
 import subprocess
 from pathlib import Path
 
+import pytest
+
 from bench.netns import COMMAND_TIMEOUT_S, GOSSIPCACHE_COMMAND, Machine, create_network
 from tests.e2e.cluster import wait_until
+
+pytestmark = pytest.mark.slow
 
 MIB = 2**20
 

@@ -45,6 +45,7 @@ def small_disk(tmp_path: Path) -> Iterator[Path]:
     subprocess.run(["umount", "--lazy", str(directory)], check=True)
 
 
+@pytest.mark.slow
 def test_node_can_start_export_and_delete_on_full_disk(small_disk: Path, tmp_path: Path) -> None:
     source = random_file(tmp_path / "source", SIZE)
     with create_cluster(small_disk) as cluster:
@@ -70,6 +71,7 @@ def remount(directory: Path, mode: str) -> None:
     subprocess.run(["mount", "-o", f"remount,{mode}", str(directory)], check=True)
 
 
+@pytest.mark.slow
 def test_node_starts_on_read_only_disk_and_writes_after_remount(
     small_disk: Path, tmp_path: Path
 ) -> None:
@@ -131,6 +133,7 @@ def export_to_fd(node: Node, cid: str, path: Path) -> dict[str, Any]:
         return node.export(cid, Path(f"/dev/fd/{file.fileno()}"))
 
 
+@pytest.mark.slow
 def test_stream_export_is_identical_when_store_is_full(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -157,6 +160,7 @@ def test_stream_export_is_identical_when_store_is_full(
     assert list(temporary.iterdir()) == []
 
 
+@pytest.mark.slow
 def test_gc_evicts_only_spare_copy_when_disk_is_below_min_free(tmp_path: Path) -> None:
     source = random_file(tmp_path / "source", MIB)
     # No disk is 100% free, so the threshold applies on every machine.

@@ -375,6 +375,7 @@ def test_verify_repairs_corruption_from_peers(a: Node, b: Node, tmp_path: Path, 
     assert has_same_content(source, path)
 
 
+@pytest.mark.slow
 def test_end_of_file_is_readable_before_download_completes(
     a: Node, b: Node, tmp_path: Path, cid: str
 ) -> None:
@@ -455,6 +456,7 @@ def test_tensors_example_loads_from_partial_download(
     assert load() == first + f"rest U8 {rest} {rest} bytes\n"
 
 
+@pytest.mark.slow
 def test_concurrent_exports_share_one_download(a: Node, b: Node, tmp_path: Path, cid: str) -> None:
     source = random_file(tmp_path / "f", LARGE_FILE_BYTES)
     a.import_file(source, cid)
@@ -508,6 +510,7 @@ def test_timed_out_export_is_cleaned_up_and_can_resume(
     assert b.metric("pieces_received") > received
 
 
+@pytest.mark.slow
 def test_frozen_holder_deletes_copy_after_resuming(
     cluster: Cluster, a: Node, b: Node, tmp_path: Path
 ) -> None:
@@ -529,6 +532,7 @@ def test_frozen_holder_deletes_copy_after_resuming(
         frozen.stat(cid)
 
 
+@pytest.mark.slow
 def test_deleting_last_copy_requires_force(a: Node, b: Node, tmp_path: Path, cid: str) -> None:
     a.import_file(random_file(tmp_path / "f", 1000), cid)
     with expect_exit_code(10):

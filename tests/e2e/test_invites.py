@@ -54,6 +54,7 @@ def join_with_gateway(node: Node, token: str) -> GatewayClient:
     return GatewayClient(cast(Any, SimpleNamespace(home=node.home.path)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [[], ["--write", "job/", "--write", "oci/job"]])
 def test_job_replaces_its_names_when_it_has_moved_to_another_machine(
     create_node: Callable[[], Node], founder: Node, files: list[str], options: list[str]
@@ -99,6 +100,7 @@ def test_peer_writes_only_what_its_invite_allows(
     run(node, "import", "-i", "models/b", files[1])
 
 
+@pytest.mark.slow
 def test_join_is_redirected_by_peer_until_invite_is_used_up(
     create_node: Callable[[], Node], founder: Node
 ) -> None:
@@ -110,12 +112,14 @@ def test_join_is_redirected_by_peer_until_invite_is_used_up(
     run(create_node(), "join", token, exit_code=REFUSED)
 
 
+@pytest.mark.slow
 def test_revoke_names_open_invite_of_node(create_node: Callable[[], Node], founder: Node) -> None:
     created = run(founder, "cluster", "invite", "--read-only")
     node_id = run(create_node(), "join", created["code"])["node"]
     assert f"cluster revoke {created['invite']}" in founder.run("cluster", "revoke", node_id).stderr
 
 
+@pytest.mark.slow
 def test_node_runs_standalone_and_can_rejoin_when_it_has_left(
     create_node: Callable[[], Node], founder: Node, files: list[str]
 ) -> None:
@@ -129,6 +133,7 @@ def test_node_runs_standalone_and_can_rejoin_when_it_has_left(
     run(founder, "cluster", "leave", "--force")
 
 
+@pytest.mark.slow
 def test_revoke_with_nodes_is_refused_when_trusted_machine_was_forgotten(
     create_node: Callable[[], Node], founder: Node
 ) -> None:
@@ -146,6 +151,7 @@ def test_revoke_with_nodes_is_refused_when_trusted_machine_was_forgotten(
     run(founder, "cluster", "revoke", unused["invite"], "--with-nodes")
 
 
+@pytest.mark.slow
 def test_doctor_warns_until_recovery_key_has_been_moved(
     create_node: Callable[[], Node], tmp_path: Path
 ) -> None:
@@ -156,6 +162,7 @@ def test_doctor_warns_until_recovery_key_has_been_moved(
     assert "recovery key" not in [item["check"] for item in run(node, "doctor")["checks"]]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("option", ["--read-only", "--write=jobs/"])
 def test_doctor_passes_when_node_is_not_trusted(
     create_node: Callable[[], Node], founder: Node, option: str

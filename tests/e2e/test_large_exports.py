@@ -39,6 +39,7 @@ def list_cached_files(node: LocalNode) -> list[Path]:
     return [path for path in paths if path.name.isdecimal() and not path.is_symlink()]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_tree", [False, True])
 def test_export_is_independent_of_cache_when_file_was_moved(
     nodes: list[LocalNode], tmp_path: Path, is_tree: bool
@@ -60,6 +61,7 @@ def test_export_is_independent_of_cache_when_file_was_moved(
     assert not any(path.samefile(first) for path in list_cached_files(node))
 
 
+@pytest.mark.slow
 def test_cache_is_filled_when_output_is_deleted_immediately(
     nodes: list[LocalNode], tmp_path: Path
 ) -> None:
@@ -82,6 +84,7 @@ def test_download_is_not_moved_when_times_are_restored(
     assert not move_in.called
 
 
+@pytest.mark.slow
 def test_output_is_executable_immediately_when_file_was_moved(
     nodes: list[LocalNode], tmp_path: Path
 ) -> None:
@@ -93,6 +96,7 @@ def test_output_is_executable_immediately_when_file_was_moved(
     subprocess.run([tmp_path / "output"], check=True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("output_size", [0, SIZE])
 def test_read_succeeds_when_moved_file_was_modified(
     nodes: list[LocalNode], tmp_path: Path, output_size: int
@@ -106,6 +110,7 @@ def test_read_succeeds_when_moved_file_was_modified(
     assert node.read(name) == content
 
 
+@pytest.mark.slow
 def test_output_inherits_group_when_directory_is_setgid(
     nodes: list[LocalNode], tmp_path: Path
 ) -> None:
@@ -118,6 +123,7 @@ def test_output_inherits_group_when_directory_is_setgid(
     assert (tmp_path / "output").stat().st_gid == group
 
 
+@pytest.mark.slow
 def test_export_repairs_copy_when_deferred_verification_fails(
     nodes: list[LocalNode], tmp_path: Path
 ) -> None:

@@ -12,7 +12,7 @@ import pytest
 from bench.netns import GOSSIPCACHE_COMMAND, Machine, create_network
 from tests.e2e.cluster import random_file, wait_until
 
-pytestmark = pytest.mark.usefixtures("forked_commands")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("forked_commands")]
 
 SERVER = """
 import socket, sys

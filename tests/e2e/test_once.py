@@ -35,6 +35,7 @@ def build_once(name: str, output: Path, script: str) -> list[str]:
     return ["once", "--json", "-i", name, "-O", str(output), "--", "sh", "-c", script]
 
 
+@pytest.mark.slow
 def test_once_runs_command_once_when_all_nodes_call(nodes: list[Node], tmp_path: Path) -> None:
     script = f'echo run | tee -a {tmp_path}/runs; echo data > "$GOSSIPCACHE_OUTPUT"'
 
@@ -48,6 +49,7 @@ def test_once_runs_command_once_when_all_nodes_call(nodes: list[Node], tmp_path:
     assert (tmp_path / "runs").read_text() == "run\n"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("script", ['echo half > "$GOSSIPCACHE_OUTPUT"; exit 3', "true"])
 def test_once_publishes_nothing_when_command_fails(
     nodes: list[Node], tmp_path: Path, script: str
@@ -57,12 +59,14 @@ def test_once_publishes_nothing_when_command_fails(
     assert not (tmp_path / "out").exists()
 
 
+@pytest.mark.slow
 def test_once_runs_nothing_when_output_exists(nodes: list[Node], tmp_path: Path) -> None:
     (tmp_path / "out").touch()
     done = nodes[0].run(*build_once("unused", tmp_path / "out", f"touch {tmp_path}/ran"))
     assert (done.returncode, (tmp_path / "ran").exists()) == (8, False)
 
 
+@pytest.mark.slow
 def test_get_or_create_takes_over_when_creator_is_killed(nodes: list[Node], tmp_path: Path) -> None:
     script = f"touch {tmp_path}/started; while kill -0 $PPID; do sleep 0.05; done"
     command = [sys.executable, "-P", "-m", "gossipcache", "--home", str(nodes[0].home.path)]
@@ -114,6 +118,7 @@ def test_once_does_not_restart_stream_when_holder_dies(tmp_path: Path) -> None:
     assert source.read_bytes().startswith(output.read_bytes())
 
 
+@pytest.mark.slow
 def test_once_gives_private_result_when_holder_is_offline(tmp_path: Path) -> None:
     file, directory = tmp_path / "file", tmp_path / "directory"
     write_file = 'printf rebuilt > "$GOSSIPCACHE_OUTPUT"'
@@ -143,6 +148,7 @@ def test_once_gives_private_result_when_holder_is_offline(tmp_path: Path) -> Non
             assert cache.get("artifact").read_text() == "released"
 
 
+@pytest.mark.slow
 def test_get_or_create_keeps_lost_content_when_it_is_imported_again(nodes: list[Node]) -> None:
     def create(path: Path) -> None:
         cache.import_bytes(b"first", "restored")
@@ -154,6 +160,7 @@ def test_get_or_create_keeps_lost_content_when_it_is_imported_again(nodes: list[
         assert cache.get_or_create("restored", create).read_bytes() == b"first"
 
 
+@pytest.mark.slow
 def test_get_or_create_returns_imported_version_when_name_appears_meanwhile(
     nodes: list[Node],
 ) -> None:
@@ -165,6 +172,7 @@ def test_get_or_create_returns_imported_version_when_name_appears_meanwhile(
         assert cache.get_or_create("raced", create).read_bytes() == b"first"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("backend", ["asyncio", "trio"])
 def test_async_get_or_create_releases_claim_when_create_fails_or_is_cancelled(
     nodes: list[Node], backend: str
@@ -203,6 +211,7 @@ def run_example(node: Node, directory: Path, *command: str, **variables: str) ->
     return done.stdout
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(shutil.which("curl") is None, reason="needs curl")
 def test_guide_downloads_from_bucket_once(nodes: list[Node], tmp_path: Path) -> None:
     script = re.findall(r"```sh\n(.*?)```", GUIDE, re.DOTALL)[0]
@@ -214,6 +223,7 @@ def test_guide_downloads_from_bucket_once(nodes: list[Node], tmp_path: Path) -> 
         assert origin.downloads.total() == 1
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(shutil.which("cc") is None, reason="needs a C compiler")
 def test_guide_compiles_kernel_once(nodes: list[Node], tmp_path: Path) -> None:
     (program,) = re.findall(r"```python\n(.*?)```", GUIDE, re.DOTALL)

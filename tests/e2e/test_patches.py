@@ -17,6 +17,8 @@ from gossipcache.model.units import format_size
 from gossipcache.requests import FetchRequest, TaskQuery
 from tests.e2e.cluster import Node, create_cluster, throttle_uploads, wait_until
 
+pytestmark = pytest.mark.slow
+
 SIZE = 20 * 2**20
 DOWNLOAD_RATE = "100MiB/s"
 """Low enough for a patch to be faster than a download."""

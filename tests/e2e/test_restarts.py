@@ -20,6 +20,8 @@ from gossipcache.home.directory import Home
 from tests.e2e.cluster import LIMIT_S, Node, create_cluster, random_file, wait_until
 from tests.forkserver import run_forked
 
+pytestmark = pytest.mark.slow
+
 
 class Machine:
     """A home directory and the node that `node start` runs in it."""

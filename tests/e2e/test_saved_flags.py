@@ -80,6 +80,7 @@ def test_flag_table_is_complete(command: click.Command) -> None:
     assert flags - common == FLAGS.keys() | MEMBERSHIP_FLAGS
 
 
+@pytest.mark.slow
 def test_every_flag_survives_every_kind_of_start(
     home: Home, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -115,6 +116,7 @@ def test_every_flag_survives_every_kind_of_start(
     assert read_running(home)[0] == defaults
 
 
+@pytest.mark.slow
 def test_join_flag_survives_until_members_are_forgotten(home: Home, other: Machine) -> None:
     seed = other.start()["listen"]
     assert run(home, "node", "start", "--join", seed) == run(home, "node", "restart") == 0
@@ -124,6 +126,7 @@ def test_join_flag_survives_until_members_are_forgotten(home: Home, other: Machi
     assert (saved["join"], saved["forget_members"]) == ((), False)
 
 
+@pytest.mark.slow
 def test_flag_is_not_saved_when_start_fails(home: Home) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         address = f"127.0.0.1:{taken.getsockname()[1]}"
@@ -131,6 +134,7 @@ def test_flag_is_not_saved_when_start_fails(home: Home) -> None:
         assert run(home, "node", "start") == 0
 
 
+@pytest.mark.slow
 def test_restart_reports_stopped_node_when_saved_setting_fails(
     home: Home, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -143,6 +147,7 @@ def test_restart_reports_stopped_node_when_saved_setting_fails(
     assert "node start'" in errors
 
 
+@pytest.mark.slow
 def test_start_warns_when_flag_cannot_be_saved(
     home: Home, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -152,6 +157,7 @@ def test_start_warns_when_flag_cannot_be_saved(
     assert "store.quota_bytes" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_member_keeps_address_and_seeds_when_stopped_right_after_join(
     home: Home, other: Machine
 ) -> None:
@@ -165,6 +171,7 @@ def test_member_keeps_address_and_seeds_when_stopped_right_after_join(
     assert read_settings(home, {})["join"] == ()
 
 
+@pytest.mark.slow
 def test_config_set_changes_limit_of_running_node(home: Home) -> None:
     assert run(home, "node", "start", "--upload-rate", "1MiB/s") == 0
     assert run(home, "config", "set", "transfer.upload_rate", "2MiB/s") == 0

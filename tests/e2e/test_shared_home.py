@@ -10,7 +10,7 @@ import pytest
 from bench.netns import COMMAND_TIMEOUT_S, GOSSIPCACHE_COMMAND, Machine, create_network
 from gossipcache.errors import HomeInUse
 
-pytestmark = pytest.mark.usefixtures("forked_commands")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("forked_commands")]
 
 
 def read_node_id(machine: Machine) -> str:

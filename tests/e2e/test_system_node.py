@@ -135,6 +135,7 @@ def shared(tmp_path: Path) -> Iterator[SharedMachine]:
         yield shared
 
 
+@pytest.mark.slow
 def test_group_members_can_import_and_export_private_files(shared: SharedMachine) -> None:
     shared.run(ALICE, "sh", "-c", "mkdir folder; echo weights | tee file >folder/file")
     for name in ("file", "folder"):
@@ -146,6 +147,7 @@ def test_group_members_can_import_and_export_private_files(shared: SharedMachine
         assert shared.run(BOB, "cat", file).stdout == "weights\n"
 
 
+@pytest.mark.slow
 def test_library_checkout_is_owned_by_calling_user(shared: SharedMachine) -> None:
     shared.run(ALICE, "sh", "-c", "head -c 3000000 /dev/urandom >model")
     shared.gossipcache(ALICE, "import", "-i", "model", "model")
@@ -160,6 +162,7 @@ def test_library_checkout_is_owned_by_calling_user(shared: SharedMachine) -> Non
     shared.run(BOB, "test", "!", "-e", path)
 
 
+@pytest.mark.slow
 def test_import_and_export_work_in_private_mounts(shared: SharedMachine) -> None:
     private = ("unshare", "--mount", "sh", "-c", 'mount -t tmpfs none /mnt; exec "$@"', "sh")
     script = (
@@ -171,6 +174,7 @@ def test_import_and_export_work_in_private_mounts(shared: SharedMachine) -> None
     assert done.stdout.endswith("\nweights\n")
 
 
+@pytest.mark.slow
 def test_link_falls_back_to_copy_across_users(shared: SharedMachine) -> None:
     shared.run(ALICE, "sh", "-c", "echo weights >model")
     imported = shared.gossipcache(ALICE, "--json", "import", "--link", "-i", "model", "model")
@@ -191,12 +195,14 @@ def test_node_shares_no_file_with_administrator_of_other_user(shared: SharedMach
     assert not linkable.stdout
 
 
+@pytest.mark.slow
 def test_library_uses_system_wide_node(shared: SharedMachine) -> None:
     script = "from gossipcache import Cache; Cache().import_bytes(b'x', 'model')"
     shared.run(ALICE, sys.executable, "-c", script)
     assert "model" in shared.gossipcache(BOB, "ls").stdout
 
 
+@pytest.mark.slow
 def test_command_waits_for_service_restart(shared: SharedMachine) -> None:
     shared.stop()
     waiting = shared.machine.start_process(
@@ -206,6 +212,7 @@ def test_command_waits_for_service_restart(shared: SharedMachine) -> None:
     assert waiting.wait(COMMAND_TIMEOUT_S) == 0
 
 
+@pytest.mark.slow
 def test_status_reports_which_node_was_selected(shared: SharedMachine) -> None:
     def chosen(user: int, *options: str) -> str:
         told = shared.gossipcache(user, *options, "--json", "node", "status").stdout
@@ -224,6 +231,7 @@ def test_status_reports_which_node_was_selected(shared: SharedMachine) -> None:
     assert chosen(CAROL) == "user"
 
 
+@pytest.mark.slow
 def test_user_outside_group_is_told_how_to_get_access(
     shared: SharedMachine, tmp_path: Path
 ) -> None:
@@ -243,6 +251,7 @@ def test_user_outside_group_is_told_how_to_get_access(
         assert "log in again to activate your membership of the group cache" in warning
 
 
+@pytest.mark.slow
 def test_users_can_modify_files_of_other_users(shared: SharedMachine) -> None:
     shared.run(ALICE, "sh", "-c", "echo 1 >a")
     shared.run(BOB, "sh", "-c", "echo 2 >b")
@@ -253,6 +262,7 @@ def test_users_can_modify_files_of_other_users(shared: SharedMachine) -> None:
     shared.gossipcache(ALICE, "delete", "one")
 
 
+@pytest.mark.slow
 def test_administration_needs_home_even_for_root(shared: SharedMachine) -> None:
     shared.stop()
     at_home = ("--home", "/var/lib/gossipcache")
@@ -274,6 +284,7 @@ def test_administration_needs_home_even_for_root(shared: SharedMachine) -> None:
     assert shared.node.wait(COMMAND_TIMEOUT_S) == 0
 
 
+@pytest.mark.slow
 def test_files_survive_cluster_init(shared: SharedMachine) -> None:
     shared.run(ALICE, "sh", "-c", "echo 1 >a")
     shared.gossipcache(ALICE, "import", "-i", "one", "a")
@@ -287,6 +298,7 @@ def test_files_survive_cluster_init(shared: SharedMachine) -> None:
     shared.gossipcache(ALICE, "delete", "one")
 
 
+@pytest.mark.slow
 def test_node_notifies_systemd_when_ready(tmp_path: Path) -> None:
     address = tmp_path / "notify"
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:

@@ -48,6 +48,7 @@ def test_export_error_identifies_frozen_holder(cluster: Cluster, tmp_path: Path)
     assert reader.export("frozen", tmp_path / "out")["size"] == 1_000_000
 
 
+@pytest.mark.slow
 def test_export_error_identifies_unreachable_advertised_address(
     cluster: Cluster, tmp_path: Path
 ) -> None:
@@ -64,6 +65,7 @@ def test_export_error_identifies_unreachable_advertised_address(
     assert not any(finding.ok for finding in found)
 
 
+@pytest.mark.slow
 def test_import_from_idle_pipe_times_out(cluster: Cluster) -> None:
     command = [*GOSSIPCACHE_COMMAND, "--home", str(cluster.nodes[0].home.path), "import", "-"]
     with subprocess.Popen([*command, "--timeout", "1s"], stdin=subprocess.PIPE) as importing:

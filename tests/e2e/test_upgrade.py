@@ -5,6 +5,8 @@ from __future__ import annotations
 import shutil
 from pathlib import Path
 
+import pytest
+
 import gossipcache
 from tests.e2e.cluster import Node, create_cluster, random_file
 
@@ -35,6 +37,7 @@ def has_new_field(node: Node) -> bool:
     return any(b"mood" in path.read_bytes() for path in files)
 
 
+@pytest.mark.slow
 def test_exports_work_throughout_rolling_upgrade(tmp_path: Path) -> None:
     newer = {"PYTHONPATH": str(build_next_version(tmp_path / "next"))}
     source = random_file(tmp_path / "source", 100_000)

@@ -9,6 +9,8 @@ import sys
 from functools import partial
 from pathlib import Path
 
+import pytest
+
 from gossipcache import Cache
 from gossipcache.model.results import FollowedTask
 from tests.e2e.cluster import (
@@ -20,6 +22,8 @@ from tests.e2e.cluster import (
     throttle_uploads,
     wait_until,
 )
+
+pytestmark = pytest.mark.slow
 
 
 def test_watch_runs_command_for_each_version_across_node_restart(tmp_path: Path) -> None:

@@ -69,6 +69,7 @@ def list_steps(program: ExampleProcess) -> list[int]:
     return [int(line) for line in program.lines if line.isdecimal()]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [2, pytest.param(8, marks=pytest.mark.soak)])
 def test_workers_update_weights_while_nodes_die_and_join(tmp_path: Path, count: int) -> None:
     pytest.importorskip("safetensors.numpy")

@@ -69,6 +69,7 @@ class RawConnection:
 # Privilege escalation
 
 
+@pytest.mark.slow
 def test_frontend_root_does_not_alias_task_of_same_name(gateways: Gateways) -> None:
     one, _ = gateways
     one.node.import_bytes(b"precious", "cache")

@@ -50,6 +50,7 @@ def test_token_permissions_are_enforced(token_gateway: GatewayClient) -> None:
     assert token_gateway("GET", "/cache/x", headers=proxied | page).status == 403
 
 
+@pytest.mark.slow
 def test_tokenless_gateway_refuses_foreign_host_and_origin(
     gateways: tuple[GatewayClient, GatewayClient],
 ) -> None:

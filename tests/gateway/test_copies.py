@@ -5,11 +5,14 @@ from __future__ import annotations
 import os
 import time
 
+import pytest
+
 from gossipcache.testing import cluster
 from tests.gateway.conftest import GatewayClient
 from tests.gateway.oci.test_api import push_image
 
 
+@pytest.mark.slow
 def test_upload_survives_node_crash() -> None:
     with cluster(nodes=3, settings={"gateway.listen": "127.0.0.1:0"}) as nodes:
         one, two, _ = map(GatewayClient, nodes)
@@ -23,6 +26,7 @@ def test_upload_survives_node_crash() -> None:
         assert two("GET", "/cache/file").body == b"new"
 
 
+@pytest.mark.slow
 def test_request_fails_fast_when_only_holder_is_dead() -> None:
     settings = {"gateway.listen": "127.0.0.1:0", "gateway.copies": "1"}
     with cluster(nodes=2, settings=settings) as nodes:

@@ -34,6 +34,7 @@ def gateways(small_gateways: Gateways) -> Gateways:
     return small_gateways
 
 
+@pytest.mark.slow
 def test_put_never_fills_store_when_path_is_replaced_often(gateways: Gateways) -> None:
     one, _ = gateways
     kept = os.urandom(2 * MIB)
@@ -48,6 +49,7 @@ def test_put_never_fills_store_when_path_is_replaced_often(gateways: Gateways) -
     assert one.node.read(digest_of(kept[:MIB])) == kept[:MIB]
 
 
+@pytest.mark.slow
 def test_get_evicts_superseded_content_when_store_is_full(gateways: Gateways) -> None:
     one, two = gateways
     data = os.urandom(6 * MIB)
@@ -57,6 +59,7 @@ def test_get_evicts_superseded_content_when_store_is_full(gateways: Gateways) ->
     assert two("GET", "/cache/file").body == data
 
 
+@pytest.mark.slow
 def test_content_stays_until_its_last_name_is_deleted(gateways: Gateways) -> None:
     one, _ = gateways
     data = os.urandom(7 * MIB)
@@ -70,6 +73,7 @@ def test_content_stays_until_its_last_name_is_deleted(gateways: Gateways) -> Non
     assert one("PUT", "/cache/large", os.urandom(10 * MIB)).status == 201
 
 
+@pytest.mark.slow
 def test_build_results_are_evicted_least_recently_used_first(gateways: Gateways) -> None:
     one, _ = gateways
     wheel, used = os.urandom(MIB), os.urandom(MIB)
@@ -87,6 +91,7 @@ def test_build_results_are_evicted_least_recently_used_first(gateways: Gateways)
     assert one("GET", "/cache/wheels/a.whl").body == wheel
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [100, 2 * MIB])
 def test_get_misses_promptly_when_build_result_was_evicted(gateways: Gateways, size: int) -> None:
     one, two = gateways
@@ -104,6 +109,7 @@ def test_get_misses_promptly_when_build_result_was_evicted(gateways: Gateways, s
     assert one("GET", "/cache/ac/result").body == data
 
 
+@pytest.mark.slow
 def test_get_evicts_build_result_when_another_copy_exists() -> None:
     with cluster(nodes=2, settings=SETTINGS | {"gateway.copies": 2}) as nodes:
         one, two = map(GatewayClient, nodes)

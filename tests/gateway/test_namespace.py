@@ -135,6 +135,7 @@ def test_internal_tasks_are_inaccessible(gateways: Gateways) -> None:
     assert INTERNAL_PREFIX.encode() not in one("GET", "/cache/").body
 
 
+@pytest.mark.slow
 def test_get_returns_one_version_when_path_is_replaced_concurrently(gateways: Gateways) -> None:
     one, two = gateways
 

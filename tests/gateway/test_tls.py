@@ -75,6 +75,7 @@ def connection(tls_gateway: TlsGateway) -> Iterator[http.client.HTTPSConnection]
     connection.close()
 
 
+@pytest.mark.slow
 def test_upload_and_download_share_one_tls_connection(
     connection: http.client.HTTPSConnection,
 ) -> None:
@@ -88,6 +89,7 @@ def test_upload_and_download_share_one_tls_connection(
             assert connection.getresponse().read() == data + (b"" if body is data else b"end")
 
 
+@pytest.mark.slow
 def test_generated_urls_use_https(
     tls_gateway: TlsGateway, connection: http.client.HTTPSConnection
 ) -> None:

@@ -139,6 +139,7 @@ async def test_token_file_has_no_tokens_while_invalid(
         assert len(await file.load()) == count
 
 
+@pytest.mark.slow
 def test_gateway_reloads_tokens_when_file_changes(node: LocalNode, token_path: Path) -> None:
     client, original = TokenClient(node, "new"), token_path.read_text()
     token_path.write_text(f"{original}read {client.secret}\n")

@@ -126,6 +126,7 @@ async def test_server_reports_busy_when_authenticated_requests_take_all_slots(
         assert await receive_status(await server.connect(VALID)) == b"503"
 
 
+@pytest.mark.slow
 def test_listeners_stay_available_when_unauthenticated_connections_stall(tmp_path: Path) -> None:
     write_token_file(tmp_path / "tokens")
     settings = dict.fromkeys(("gateway.listen", "metrics"), "127.0.0.1:0")
@@ -152,6 +153,7 @@ def test_listeners_stay_available_when_unauthenticated_connections_stall(tmp_pat
                         assert response.status == 200
 
 
+@pytest.mark.slow
 def test_failed_authentication_is_delayed_and_logged_without_token(
     token_gateway: GatewayClient,
 ) -> None:

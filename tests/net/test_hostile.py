@@ -363,6 +363,7 @@ async def test_failed_redials_are_rate_limited(
         assert 5 <= len(dialled) <= 6
 
 
+@pytest.mark.slow
 async def test_peer_that_never_reads_cannot_exhaust_memory() -> None:
     node, honest = make_node(1), make_node(2)
     body = {"t": "test_ask", "text": "x" * 60_000}

@@ -246,6 +246,7 @@ def test_node_survives_temporary_disk_failure(kind: str) -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_node_serves_and_restarts_on_read_only_disk() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n1", "report", SIZE)

@@ -94,6 +94,7 @@ def test_limit_change_applies_to_running_transfer() -> None:
     run_in_cluster(test, transfer=make_transfer_config(upload_rate=MIB))
 
 
+@pytest.mark.slow
 def test_uploads_queue_when_max_uploads_is_reached() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)

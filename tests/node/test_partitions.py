@@ -66,6 +66,7 @@ async def forget(world: SimCluster, machine: str, *names: str) -> int:
     return (await world.run_on_node(machine, lambda node: node.forget(names))).epoch
 
 
+@pytest.mark.slow
 def test_provisional_write_becomes_current_when_name_is_unchanged() -> None:
     async def test(world: SimCluster) -> None:
         await put(world, "n0", b"base")
@@ -119,6 +120,7 @@ def test_provisional_write_is_not_evicted() -> None:
     run_in_cluster(test, nodes=5)
 
 
+@pytest.mark.slow
 def test_deletion_stays_when_other_side_has_replaced_name() -> None:
     async def test(world: SimCluster) -> None:
         await put(world, "n0", b"base")
@@ -130,6 +132,7 @@ def test_deletion_stays_when_other_side_has_replaced_name() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_conditional_writes_are_refused_when_degraded() -> None:
     async def test(world: SimCluster) -> None:
         digest = (await put(world, "n2", b"base")).digest
@@ -148,6 +151,7 @@ def test_conditional_writes_are_refused_when_degraded() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_read_warns_or_fails_when_degraded() -> None:
     async def test(world: SimCluster) -> None:
         await put(world, "n2", b"old")
@@ -168,6 +172,7 @@ def test_read_warns_or_fails_when_degraded() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_provisional_write_is_shared_and_replayed_when_publisher_dies() -> None:
     async def test(world: SimCluster) -> None:
         _, replicas, (other, _) = await world.find_record_replicas("n0", "model")
@@ -218,6 +223,7 @@ def test_provisional_write_succeeds_when_quorum_returns_before_its_offer() -> No
     run_in_cluster(test, nodes=2)
 
 
+@pytest.mark.slow
 def test_one_epoch_keeps_all_writes_when_both_sides_forget_each_other() -> None:
     async def test(world: SimCluster) -> None:
         async with partition(world, "n3", "n4"):
@@ -237,6 +243,7 @@ def test_one_epoch_keeps_all_writes_when_both_sides_forget_each_other() -> None:
     run_in_cluster(test, nodes=5)
 
 
+@pytest.mark.slow
 def test_write_survives_when_publisher_loses_power_and_its_epoch_loses() -> None:
     async def test(world: SimCluster) -> None:
         async with partition(world, "n0", "n2"):

@@ -250,6 +250,7 @@ def test_rebalance_after_ring_change_covers_more_than_one_batch() -> None:
     )
 
 
+@pytest.mark.slow
 def test_repeated_ring_changes_do_not_starve_tasks() -> None:
     holder = AnnouncerHarness()
     for number in range(2 * REBALANCE_BATCH_SIZE):

@@ -517,6 +517,7 @@ async def test_change_backlog_drains_within_one_heartbeat_interval(
     assert cluster.changed == [(SEED, task_id) for task_id in task_ids]
 
 
+@pytest.mark.slow
 async def test_batched_queries_cover_all_tasks_when_replica_hangs(
     nursery: trio.Nursery, autojump_clock: MockClock
 ) -> None:

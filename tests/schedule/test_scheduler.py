@@ -430,6 +430,7 @@ class TestCopies:
 
 
 class TestStalledParents:
+    @pytest.mark.slow
     def test_parents_that_deliver_nothing_are_eventually_replaced(
         self, replica: SchedulerHarness
     ) -> None:

@@ -73,6 +73,7 @@ def test_revoking_invite_removes_its_nodes() -> None:
     run_scenario(test)
 
 
+@pytest.mark.slow
 def test_forgotten_peer_can_be_revoked_by_id() -> None:
     async def test(cluster: AttackScenario) -> None:
         world = cluster.world
@@ -142,6 +143,7 @@ def test_concurrent_revocations_are_both_applied() -> None:
     run_scenario(test)
 
 
+@pytest.mark.slow
 def test_invite_revocation_propagates_when_policies_have_same_number() -> None:
     async def test(cluster: AttackScenario) -> None:
         world = cluster.world

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
 import trio
 from msgspec.structs import replace
 
@@ -70,6 +71,7 @@ async def offer(cluster: AttackScenario, peer: str, content: SignedManifest, **f
         await cluster.request(peer, name, request, OfferRecordsResponse)
 
 
+@pytest.mark.slow
 def test_offer_of_peer_does_not_replace_trusted_entry_when_record_is_degraded() -> None:
     async def test(cluster: AttackScenario) -> None:
         world = cluster.world
@@ -82,6 +84,7 @@ def test_offer_of_peer_does_not_replace_trusted_entry_when_record_is_degraded() 
     run_scenario(test)
 
 
+@pytest.mark.slow
 def test_offer_of_peer_does_not_expire_pinned_copy_when_record_is_degraded() -> None:
     async def test(cluster: AttackScenario) -> None:
         world = cluster.world
@@ -97,6 +100,7 @@ def test_offer_of_peer_does_not_expire_pinned_copy_when_record_is_degraded() -> 
     run_scenario(test)
 
 
+@pytest.mark.slow
 def test_conflict_copy_is_not_signed_by_scheduler_when_peer_has_no_conflict() -> None:
     async def test(cluster: AttackScenario) -> None:
         world = cluster.world
@@ -116,6 +120,7 @@ def test_conflict_copy_is_not_signed_by_scheduler_when_peer_has_no_conflict() ->
     run_scenario(test)
 
 
+@pytest.mark.slow
 def test_read_only_peer_cannot_restore_old_version_when_history_has_rolled_over() -> None:
     async def test(cluster: AttackScenario) -> None:
         world = cluster.world

@@ -28,6 +28,7 @@ from tests.security.scenario import CID, AttackScenario, run_scenario
 from tests.security.test_malicious_members import start_with_attacker
 
 
+@pytest.mark.slow
 def test_dials_to_third_party_are_limited_when_last_address_works() -> None:
     async def test(scenario: AttackScenario) -> None:
         attacker = await start_with_attacker(scenario, ("peer",))

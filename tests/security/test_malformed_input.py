@@ -64,6 +64,7 @@ def test_control_api_survives_malformed_http(target: Target, what: str) -> None:
                 assert not read_until_closed(connection).startswith(b"HTTP/1.1 2")
 
 
+@pytest.mark.slow
 def test_slow_and_idle_connections_do_not_block_service(target: Target) -> None:
     before = count_open_files(target.victim)
     beginnings = (b"", TLS_HELLO[:1], TLS_HELLO[:-1])
@@ -104,6 +105,7 @@ DATAGRAMS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("what", DATAGRAMS)
 @pytest.mark.parametrize("is_sealed", [True, False])
 def test_udp_port_survives_malformed_datagrams(target: Target, what: str, is_sealed: bool) -> None:

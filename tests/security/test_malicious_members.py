@@ -74,6 +74,7 @@ def make_accusation(
 # False accusations, impersonation and address hijacking
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("verdict", ["suspect", "dead"])
 def test_repeated_accusations_from_one_member_do_not_kill_node(verdict: Verdict) -> None:
     async def test(cluster: AttackScenario) -> None:
@@ -145,6 +146,7 @@ def test_stolen_credentials_are_useless_without_private_key() -> None:
 # Ring membership
 
 
+@pytest.mark.slow
 def test_nodes_admitted_as_peers_cannot_join_ring() -> None:
     async def test(cluster: AttackScenario) -> None:
         await cluster.start(3)

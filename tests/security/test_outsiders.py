@@ -213,6 +213,7 @@ def test_unauthenticated_datagrams_are_dropped_and_counted(recorded: RecordedClu
     recorded.one.expect_members(2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("address", ["0.0.0.0:0", "192.0.2.1:0", "[::]:0"])
 def test_standalone_node_refuses_non_loopback_address(tmp_path: Path, address: str) -> None:
     home = str(tmp_path / "home")
@@ -225,6 +226,7 @@ def test_standalone_node_refuses_non_loopback_address(tmp_path: Path, address: s
     assert "cluster init" in refused.stderr
 
 
+@pytest.mark.slow
 def test_logs_and_command_output_contain_no_keys(recorded: RecordedCluster) -> None:
     hidden = [
         recorded.cluster.authority.signing_key.seed.hex(),

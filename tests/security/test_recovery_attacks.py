@@ -61,6 +61,7 @@ async def push_fake_members(
     await trio.sleep(1.0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("operation", ["import", "recover"])
 def test_members_stay_admitted_when_peer_floods_admission_cache(
     monkeypatch: pytest.MonkeyPatch, operation: str
@@ -123,6 +124,7 @@ def test_recover_reports_member_as_peer_when_it_keeps_credentials_and_refuses(
     run_scenario(test)
 
 
+@pytest.mark.slow
 def test_recover_retires_old_key_in_two_minutes_when_thief_has_added_members(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -200,6 +202,7 @@ def test_recover_restores_writes_when_thief_has_maximized_counter(
     bugs[:] = [text for text in bugs if "EncodeError" not in text]
 
 
+@pytest.mark.slow
 def test_recover_keeps_revoked_member_out_when_repeated_after_crash() -> None:
     async def test(cluster: AttackScenario) -> None:
         world = cluster.world

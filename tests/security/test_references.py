@@ -70,6 +70,7 @@ def test_unpublished_manifest_is_refused_unless_sender_may_publish_it() -> None:
     run_scenario(test)
 
 
+@pytest.mark.slow
 def test_unpublished_reference_is_invisible_and_expires() -> None:
     async def test(cluster: AttackScenario) -> None:
         victim, (peer,) = await start_with_peers(cluster, 1)
@@ -101,6 +102,7 @@ def test_reconcile_request_ends_only_publish_of_sender() -> None:
     run_scenario(test)
 
 
+@pytest.mark.slow
 def test_many_names_for_last_copy_do_not_get_it_evicted() -> None:
     async def test(cluster: AttackScenario) -> None:
         victim, (peer,) = await start_with_peers(cluster, 1)
@@ -118,6 +120,7 @@ def test_many_names_for_last_copy_do_not_get_it_evicted() -> None:
     run_scenario(test)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["pending", "copy"])
 def test_stalled_copy_under_name_of_peer_does_not_block_read_of_same_blob(
     mode: ReplicationMode,

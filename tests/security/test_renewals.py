@@ -73,6 +73,7 @@ def test_concurrent_imports_keep_longest_ttl_and_most_copies() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_renewal_survives_when_holder_restores_lost_record() -> None:
     async def test(world: SimCluster) -> None:
         owner, replicas, (holder, *_) = await world.find_record_replicas("n0", CID)

@@ -55,6 +55,7 @@ def container(home: Home, tmp_path_factory: pytest.TempPathFactory) -> Iterator[
             node.terminate()
 
 
+@pytest.mark.slow
 def test_container_cannot_create_invite(container: Home) -> None:
     with pytest.raises(NotPermitted):
         ControlClient(container).call("POST", "/v1/invites", body={})

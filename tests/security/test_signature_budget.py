@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from functools import partial
 
+import pytest
 import trio
 
 from gossipcache.dht.membership.effects import SendDatagram
@@ -86,6 +87,7 @@ def test_invalid_member_records_exhaust_signature_budget() -> None:
     run_scenario(test)
 
 
+@pytest.mark.slow
 def test_invalid_gossip_datagrams_exhaust_signature_budget() -> None:
     async def test(cluster: AttackScenario) -> None:
         attacker = await start_with_attacker(cluster)

@@ -69,6 +69,7 @@ def test_copy_for_untrusted_member_uses_free_space() -> None:
     run_scenario(test)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [100, 8 * SIZE])
 @pytest.mark.parametrize(
     ("publisher_is_trusted", "requester_is_trusted", "mode", "code"),
@@ -104,6 +105,7 @@ def test_copy_evicts_only_when_trusted_member_wants_it(
     run_scenario(test)
 
 
+@pytest.mark.slow
 def test_upload_protects_blob_from_eviction_for_limited_time() -> None:
     async def test(cluster: AttackScenario) -> None:
         world = cluster.world
@@ -131,6 +133,7 @@ def test_upload_protects_blob_from_eviction_for_limited_time() -> None:
     run_scenario(test)
 
 
+@pytest.mark.slow
 def test_import_keeps_copy_when_local_reader_has_it_open() -> None:
     async def test(cluster: AttackScenario) -> None:
         world = cluster.world

@@ -41,6 +41,7 @@ def test_sybil_accusations_do_not_kill_node() -> None:
     run_scenario(test)
 
 
+@pytest.mark.slow
 def test_fake_holders_do_not_hide_publisher() -> None:
     replica, publisher = SchedulerHarness(), identity(1)
     task = make_signed_manifest("model", publisher=publisher)

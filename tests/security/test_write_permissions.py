@@ -179,6 +179,7 @@ def test_read_only_holder_gets_conflict_copy_only_when_version_is_unknown() -> N
     run_scenario(test)
 
 
+@pytest.mark.slow
 def test_permissions_stay_when_old_member_record_is_replayed() -> None:
     async def test(cluster: AttackScenario) -> None:
         world = cluster.world
@@ -198,6 +199,7 @@ def test_permissions_stay_when_old_member_record_is_replayed() -> None:
     run_scenario(test)
 
 
+@pytest.mark.slow
 def test_import_of_peer_leaves_digest_name_of_another_member_unchanged() -> None:
     async def test(cluster: AttackScenario) -> None:
         world = cluster.world
@@ -214,6 +216,7 @@ def test_import_of_peer_leaves_digest_name_of_another_member_unchanged() -> None
     run_scenario(test)
 
 
+@pytest.mark.slow
 def test_trusted_member_becomes_publisher_when_it_imports_content_of_peer() -> None:
     async def test(cluster: AttackScenario) -> None:
         world = cluster.world

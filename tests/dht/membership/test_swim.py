@@ -380,6 +380,7 @@ def test_cluster_converges_after_full_restart() -> None:
     cluster.run_until(lambda: cluster.is_converged(range(6)), limit_s=10)
 
 
+@pytest.mark.slow
 def test_rejoining_node_triggers_few_push_pulls() -> None:
     cluster = VirtualCluster()
     cluster.start_converged(60)
@@ -866,6 +867,7 @@ def test_refutations_are_rate_limited_when_key_is_duplicated() -> None:
 # Properties
 
 
+@pytest.mark.slow
 @settings(max_examples=12)
 @given(st.integers(0, 10_000))
 def test_cluster_converges_after_random_faults(seed: int) -> None:
@@ -949,6 +951,7 @@ def test_address_change_propagates_without_restart() -> None:
     assert dead == []
 
 
+@pytest.mark.slow
 def test_repeated_partitions_heal_equally_fast() -> None:
     cluster = VirtualCluster()
     cluster.start_converged(8)

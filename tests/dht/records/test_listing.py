@@ -49,6 +49,7 @@ async def publish(cluster: Cluster, *cids: str) -> None:
     assert len(published) == len(cids)
 
 
+@pytest.mark.slow
 async def test_listing_is_complete_and_sorted_on_every_node(
     autojump_clock: MockClock,
 ) -> None:

@@ -29,6 +29,7 @@ def find_violations(
     return [f"seed {seed}: {result.failure}" for seed, result in results if result.failure]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("faults", "forget", "deletes"), SCENARIOS)
 def test_histories_are_linearizable(faults: str, forget: bool, deletes: bool) -> None:
     assert find_violations(range(50), faults, forget=forget, deletes=deletes) == []
@@ -42,6 +43,7 @@ def test_histories_are_linearizable_with_many_seeds(
     assert find_violations(range(1000, 4000), faults, forget=forget, deletes=deletes) == []
 
 
+@pytest.mark.slow
 def test_checker_detects_skipped_state_transfer(monkeypatch: pytest.MonkeyPatch) -> None:
     def can_vote_on(self: Acceptor, key: bytes) -> bool:
         return self.me in get_replicas(self.ring.members, key)
@@ -55,11 +57,13 @@ def test_checker_detects_quorum_of_one(monkeypatch: pytest.MonkeyPatch) -> None:
     assert find_violations(range(5), "one")
 
 
+@pytest.mark.slow
 def test_checker_detects_transfer_without_quorum(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(reconfiguration, "_has_quorums", lambda _ring, _available: True)
     assert find_violations(range(50), "any")
 
 
+@pytest.mark.slow
 def test_checker_detects_epoch_without_forget(monkeypatch: pytest.MonkeyPatch) -> None:
     initialize = Reconfigurer.__init__
 

@@ -419,6 +419,7 @@ def test_import_of_scheduler_never_answers_for_upstream_commit_id(
     run_mirror(test)
 
 
+@pytest.mark.slow
 def test_import_omits_path_that_hub_does_not_allow(run_mirror: ScenarioRunner) -> None:
     """A listing repeats the path of every parent directory, so a deep one could exhaust memory."""
 
@@ -431,6 +432,7 @@ def test_import_omits_path_that_hub_does_not_allow(run_mirror: ScenarioRunner) -
     run_mirror(test)
 
 
+@pytest.mark.slow
 def test_import_of_peer_is_served_when_origin_lacks_repository(run_mirror: ScenarioRunner) -> None:
     async def test(scenario: MirrorScenario) -> None:
         await scenario.import_model(ATTACKER, "team/own", "main")
@@ -443,6 +445,7 @@ def test_import_of_peer_is_served_when_origin_lacks_repository(run_mirror: Scena
     run_mirror(test)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [0, len(FILES["model.bin"])])
 def test_upload_is_not_skipped_when_peer_publishes_false_manifest(
     run_mirror: ScenarioRunner, size: int

@@ -51,6 +51,7 @@ def get(gateway: GatewayClient, path: str, hub_token: str = "") -> GatewayRespon
     return gateway("GET", path, headers={"Authorization": f"Bearer {secret}"})
 
 
+@pytest.mark.slow
 @on_each_repository
 def test_restricted_file_is_fetched_once_and_served_only_when_origin_agrees(
     hub: FakeHub, gateways: list[GatewayClient], name: str
@@ -104,6 +105,7 @@ def test_restricted_file_is_withheld_when_origin_refuses_unconventionally(
     assert get(gateways[0], path, "hf_former").status in (403, 503)
 
 
+@pytest.mark.slow
 def test_pinned_commit_is_completed_with_token_when_it_has_become_gated(
     hub: FakeHub, gateways: list[GatewayClient]
 ) -> None:
@@ -137,6 +139,7 @@ def test_restricted_file_is_unreachable_through_other_front_ends(
     assert gateway("POST", "/ui/save", form).status == 403
 
 
+@pytest.mark.slow
 def test_origin_receives_no_gateway_token_and_no_cookie(
     hub: FakeHub, gateways: list[GatewayClient]
 ) -> None:

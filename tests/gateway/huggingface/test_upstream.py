@@ -68,6 +68,7 @@ def get(gateway: GatewayClient, path: str) -> bytes:
     raise AssertionError(answer)
 
 
+@pytest.mark.slow
 def test_origin_sends_each_file_once_per_cluster(hub: FakeHub) -> None:
     with cluster(nodes=3, settings=settings(hub)) as nodes:
         gateways = [GatewayClient(node) for node in nodes]
@@ -87,6 +88,7 @@ def test_origin_sends_each_file_once_per_cluster(hub: FakeHub) -> None:
         assert get(gateways[2], f"/me/model/resolve/{COMMIT}/config.json") == FILES["config.json"]
 
 
+@pytest.mark.slow
 def test_download_fails_over_when_fetching_node_restarts(hub: FakeHub) -> None:
     path = f"/me/model/resolve/{COMMIT}/weights/0.bin"
     with (
@@ -195,6 +197,7 @@ async def test_interim_response_is_sent_only_to_http_1_1_clients(
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.slow
 def test_origin_ca_can_be_set_with_ssl_cert_file(
     hub: FakeHub, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -212,6 +215,7 @@ def test_origin_ca_can_be_set_with_ssl_cert_file(
         assert download(GatewayClient(node)) == FILES
 
 
+@pytest.mark.slow
 def test_redirect_to_other_local_server_is_refused(hub: FakeHub) -> None:
     path = f"/me/model/resolve/{COMMIT}/config.json"
     with cluster(nodes=1, settings=settings(hub)) as (node,):

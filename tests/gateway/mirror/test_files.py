@@ -54,6 +54,7 @@ def open_download(gateway: GatewayClient, name: str) -> Iterator[http.client.HTT
             yield response
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["streamed", "sparse"])
 def test_mirror_streams_on_every_node_while_origin_is_sending(
     hub: FakeHub, gateways: list[GatewayClient], name: str
@@ -67,6 +68,7 @@ def test_mirror_streams_on_every_node_while_origin_is_sending(
     assert hub.downloads[build_path(name)] == 1
 
 
+@pytest.mark.slow
 def test_mirror_proxies_small_range_when_fetch_has_not_reached_it(
     hub: FakeHub, gateways: list[GatewayClient]
 ) -> None:
@@ -78,6 +80,7 @@ def test_mirror_proxies_small_range_when_fetch_has_not_reached_it(
     assert hub.file_bytes - before == SIZE + 10
 
 
+@pytest.mark.slow
 def test_mirror_fetches_once_when_clients_download_in_parts(
     hub: FakeHub, gateways: list[GatewayClient]
 ) -> None:
@@ -91,6 +94,7 @@ def test_mirror_fetches_once_when_clients_download_in_parts(
     assert hub.downloads[build_path("parts")] == 1
 
 
+@pytest.mark.slow
 def test_mirror_withholds_last_chunk_and_caches_nothing_when_origin_is_corrupt(
     hub: FakeHub, gateways: list[GatewayClient], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -129,6 +133,7 @@ def test_mirror_counts_hits_and_bytes_by_source(gateways: list[GatewayClient]) -
     assert hits == read_counters()["mirror_downloads_hub_hit"]
 
 
+@pytest.mark.slow
 def test_mirror_completes_response_when_fetching_node_is_killed() -> None:
     with FakeHub(FILES) as hub, cluster(nodes=3, settings=build_settings(hub)) as nodes:
         one, two = GatewayClient(nodes[0]), GatewayClient(nodes[1])

@@ -149,6 +149,7 @@ def test_blob_supports_range_requests(gateways: Gateways) -> None:
     assert (got.status, got.body) == (206, b"234")
 
 
+@pytest.mark.slow
 def test_manifest_is_available_by_tag_and_digest(gateways: Gateways) -> None:
     one, two = gateways
     manifest = push_image(one, "v1")
@@ -180,6 +181,7 @@ def test_push_updates_existing_tag(gateways: Gateways) -> None:
         assert two("GET", "/v2/app/manifests/latest").body == manifest
 
 
+@pytest.mark.slow
 def test_manifest_with_missing_blob_is_rejected(gateways: Gateways) -> None:
     one, _ = gateways
     before = push_image(one, "whole")
@@ -194,6 +196,7 @@ def test_manifest_with_missing_blob_is_rejected(gateways: Gateways) -> None:
     assert one("PUT", "/v2/app/manifests/foreign", foreign).status == 201
 
 
+@pytest.mark.slow
 def test_tag_list_is_paginated(gateways: Gateways) -> None:
     one, two = gateways
     for tag in ("c", "a", "b"):
@@ -214,6 +217,7 @@ def test_tag_list_is_paginated(gateways: Gateways) -> None:
     assert error_code(two("GET", "/v2/unlisted/tags/list")) == "NAME_UNKNOWN"
 
 
+@pytest.mark.slow
 def test_tags_can_be_deleted_by_name_or_digest(gateways: Gateways) -> None:
     one, two = gateways
     digest = digest_of(push_image(one, "v1", "gone"))
@@ -228,6 +232,7 @@ def test_tags_can_be_deleted_by_name_or_digest(gateways: Gateways) -> None:
     assert json.loads(two("GET", "/v2/gone/tags/list").body)["tags"] == ["v3"]
 
 
+@pytest.mark.slow
 def test_delete_by_digest_does_not_affect_other_repository(gateways: Gateways) -> None:
     """`skopeo delete` resolves the tag to a digest and deletes by digest."""
     one, two = gateways
@@ -241,6 +246,7 @@ def test_delete_by_digest_does_not_affect_other_repository(gateways: Gateways) -
     assert one("GET", f"/v2/theirs/manifests/{digest_of(manifest)}").body == manifest
 
 
+@pytest.mark.slow
 def test_manifest_is_unknown_in_repository_until_it_is_pushed_or_copied(gateways: Gateways) -> None:
     one, two = gateways
     image = push_image(one, "v1", "staging")
@@ -260,6 +266,7 @@ def test_pushed_image_is_found_when_namespace_has_port(gateways: Gateways) -> No
     assert gateways[1]("GET", "/v2/app/manifests/v1?ns=registry.example:5000").body == manifest
 
 
+@pytest.mark.slow
 def test_catalog_lists_repositories_in_pages(gateways: Gateways) -> None:
     for repository in ("zz/a", "zz/b"):
         push_image(gateways[0], "v1", repository)
@@ -269,6 +276,7 @@ def test_catalog_lists_repositories_in_pages(gateways: Gateways) -> None:
     assert (pages, "link" in second.headers) == ([["zz/a"], ["zz/b"]], False)
 
 
+@pytest.mark.slow
 def test_blob_can_be_deleted_only_when_no_image_lists_it() -> None:
     with cluster(nodes=1, settings={"gateway.listen": "127.0.0.1:0"}) as (node,):
         gateway = GatewayClient(node)
@@ -306,6 +314,7 @@ def test_invalid_requests_return_oci_error_codes(gateways: Gateways) -> None:
     assert one("GET", "/v2/app").status == 404
 
 
+@pytest.mark.slow
 def test_referrers_api_lists_manifests_by_subject(gateways: Gateways) -> None:
     one, two = gateways
     signed = digest_of(push_image(one, "signed"))

@@ -87,6 +87,7 @@ def build_path(registry: FakeRegistry, endpoint: str) -> str:
     return f"/v2/team/app/{endpoint}?ns={registry.host}"
 
 
+@pytest.mark.slow
 def test_mirror_fetches_image_once_and_serves_it_when_registry_is_down(
     registry: FakeRegistry, gateways: list[GatewayClient], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -108,6 +109,7 @@ def test_mirror_fetches_image_once_and_serves_it_when_registry_is_down(
     assert gateways[0]("HEAD", build_path(registry, "manifests/unknown")).status == 503
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("sends_digest", [True, False])
 def test_mirror_follows_tag_when_it_moves_or_is_deleted(
     registry: FakeRegistry,

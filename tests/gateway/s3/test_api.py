@@ -233,6 +233,7 @@ def send_signed(
     return gateway(method, target, body, authorized(signature))
 
 
+@pytest.mark.slow
 def test_gateway_token_is_used_as_secret_key(token_gateway: GatewayClient) -> None:
     now = time.time()
     assert (
@@ -280,6 +281,7 @@ def test_sigv2_presigned_url_is_verified() -> None:
     assert claim.not_after == 1798070327
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("key", ["a b+c%é&<>\"'", "a//b/", "/a", "../a", "k" * 1024, "é" * 512])
 def test_unusual_keys_round_trip(gateways: Gateways, key: str) -> None:
     one, two = gateways
@@ -297,6 +299,7 @@ def test_unusual_keys_round_trip(gateways: Gateways, key: str) -> None:
     assert one("GET", f"/s3/{bucket}/{quote(key)}").status == 404
 
 
+@pytest.mark.slow
 def test_list_objects_paginates_with_prefix_and_delimiter(gateways: Gateways) -> None:
     one, two = gateways
     keys = ["a", "b/", "b/1", "b/2", "c", "d/1", "d/2/3", "e"]
@@ -546,6 +549,7 @@ def test_unsupported_operations_are_rejected(gateways: Gateways) -> None:
     assert xml_texts(one("PATCH", "/s3/others/key"), "Code") == ["MethodNotAllowed"]
 
 
+@pytest.mark.slow
 def test_concurrent_small_objects_round_trip(gateways: Gateways) -> None:
     one, two = gateways
     paths = [f"/s3/crowd/{number}" for number in range(40)]

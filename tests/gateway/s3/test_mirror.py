@@ -91,6 +91,7 @@ def send(
     return gateway(method, f"/s3/{path}", None, {"Authorization": f"Bearer {token}", **named})
 
 
+@pytest.mark.slow
 def test_mirror_fetches_each_version_once_and_serves_last_when_origin_is_down(
     bucket: FakeBucket, gateways: list[GatewayClient], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -31,6 +31,7 @@ def complete(gateway: GatewayClient, upload: str, *etags: str) -> GatewayRespons
     )
 
 
+@pytest.mark.slow
 def test_complete_returns_md5_of_part_md5s_and_ends_upload(gateways: Gateways) -> None:
     one, two = gateways
     upload, parts = create_upload(one, "/s3/completed/key"), [bytes(MIN_PART_BYTES), b"two"]
@@ -138,6 +139,7 @@ async def test_slow_response_sends_whitespace_until_document_is_ready(
     exchange.finish.assert_awaited_once()
 
 
+@pytest.mark.slow
 def test_abort_and_complete_free_space_of_parts() -> None:
     settings = {"gateway.listen": "127.0.0.1:0", "store.quota_bytes": 24 * 2**20}
     with cluster(nodes=1, settings=settings) as (node,):

@@ -93,6 +93,7 @@ UNSUPPORTED: list[tuple[str, str, dict[str, str]]] = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("method", "query", "headers"), UNSUPPORTED)
 def test_request_is_refused_when_parameter_is_unsupported(
     gateway: GatewayClient, etag: str, method: str, query: str, headers: dict[str, str]
@@ -222,6 +223,7 @@ def test_put_verifies_checksum_when_content_is_already_stored(gateway: GatewayCl
         connection.close()
 
 
+@pytest.mark.slow
 def test_complete_multipart_upload_verifies_whole_object(gateway: GatewayClient, etag: str) -> None:
     upload = f"{KEY}?uploadId={xml_texts(gateway('POST', f'{KEY}?uploads'), 'UploadId')[0]}"
     rows, one, two = "", bytes(MIN_PART_BYTES), b"two"

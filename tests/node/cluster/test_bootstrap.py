@@ -96,6 +96,7 @@ def test_schedulers_found_ring_when_first_has_stopped_waiting(
     run_in_cluster(test, nodes=0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [4, 5])
 def test_schedulers_found_one_ring_when_started_in_partition(
     bootstrap: Bootstrap, count: int

@@ -160,6 +160,7 @@ async def test_enrollment_is_rate_limited_per_invite(
     assert isinstance(await send_request(server, make_request(invite=b"other")), EnrollmentResponse)
 
 
+@pytest.mark.slow
 async def test_refused_attempts_do_not_consume_rate_limit(
     monkeypatch: pytest.MonkeyPatch, autojump_clock: MockClock
 ) -> None:

@@ -12,6 +12,7 @@ from tests.node.harness import SimCluster, run_in_cluster
 SIZE = 3000
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("dead_count", "is_forgotten"), [(2, True), (3, False)])
 def test_forget_after_applies_only_when_majority_is_left(
     dead_count: int, is_forgotten: bool

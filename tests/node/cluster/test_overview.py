@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 from unittest.mock import patch
 
+import pytest
 import trio
 from msgspec.structs import replace
 
@@ -27,6 +28,7 @@ def find(result: ClusterOverview, name: str) -> MemberOverview:
     return next(member for member in result.members if member.name == name)
 
 
+@pytest.mark.slow
 def test_overview_reports_traffic_from_before_first_request() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n1", "model", SIZE, copies=1)
@@ -69,6 +71,7 @@ def test_overview_keeps_last_status_when_member_is_unreachable() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_members_take_turns_and_are_polled_only_on_demand() -> None:
     async def test(world: SimCluster) -> None:
         for _ in range(5):

@@ -52,6 +52,7 @@ async def assert_cluster_works(world: SimCluster, expected: dict[str, bool]) -> 
         await world.delete(name, f"from-{name}")
 
 
+@pytest.mark.slow
 def test_recover_trusts_only_named_members_and_keeps_files() -> None:
     async def test(world: SimCluster) -> None:
         for number in range(10):
@@ -86,6 +87,7 @@ def test_recover_keeps_records_when_schedulers_become_peers(dead: list[str]) -> 
     run_in_cluster(test, peers=1)
 
 
+@pytest.mark.slow
 def test_recover_works_on_peer_when_all_schedulers_are_gone() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "model", SIZE)
@@ -137,6 +139,7 @@ def test_recover_voids_policy_when_thief_has_filled_it() -> None:
     run_in_cluster(test, peers=1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("victims", [["n0"], ["n1", "n3"], ["n0", "n1", "n3"]])
 def test_recover_readmits_members_when_thief_has_revoked_them(victims: list[str]) -> None:
     async def test(world: SimCluster) -> None:
@@ -229,6 +232,7 @@ def test_recover_can_be_repeated_when_node_crashes_during_it() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_concurrent_recoveries_leave_one_signing_key() -> None:
     async def test(world: SimCluster) -> None:
         def try_recover(name: str) -> Any:

@@ -30,6 +30,7 @@ def list_schedulers(world: SimCluster) -> list[str]:
     return [name for name in names if world.node(name).services.membership.me.is_on_ring]
 
 
+@pytest.mark.slow
 def test_volunteers_replace_schedulers_when_all_machines_die_in_turn() -> None:
     async def test(world: SimCluster) -> None:
         for _ in range(3):
@@ -49,6 +50,7 @@ def test_volunteers_replace_schedulers_when_all_machines_die_in_turn() -> None:
     run_in_cluster(test, nodes=5)
 
 
+@pytest.mark.slow
 def test_volunteer_steps_down_when_scheduler_returns() -> None:
     async def test(world: SimCluster) -> None:
         volunteer = await add_volunteer(world)
@@ -76,6 +78,7 @@ async def start_colocated(
     return names
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_standby", [False, True])
 def test_quorum_survives_machine_that_runs_several_nodes(is_standby: bool) -> None:
     async def test(world: SimCluster) -> None:
@@ -90,6 +93,7 @@ def test_quorum_survives_machine_that_runs_several_nodes(is_standby: bool) -> No
     run_in_cluster(test, nodes=2)
 
 
+@pytest.mark.slow
 def test_volunteer_on_new_machine_replaces_colocated_scheduler() -> None:
     async def test(world: SimCluster) -> None:
         await start_colocated(world, "gpu1", 4, is_standby=True)
@@ -104,6 +108,7 @@ def test_volunteer_on_new_machine_replaces_colocated_scheduler() -> None:
     run_in_cluster(test, nodes=1)
 
 
+@pytest.mark.slow
 def test_volunteers_serve_degraded_when_all_schedulers_die_at_once() -> None:
     async def test(world: SimCluster) -> None:
         world.oracle.is_linearizable = False

@@ -6,6 +6,7 @@ from functools import partial
 from pathlib import PurePath
 from unittest.mock import patch
 
+import pytest
 import trio
 
 from gossipcache.errors import Conflict, GossipcacheError, IntegrityError, TimedOut, UsageError
@@ -192,6 +193,7 @@ def test_batch_export_updates_last_use() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_cancelled_batch_import_is_recovered() -> None:
     async def test(world: SimCluster) -> None:
         found: dict[int, BatchItemResult] = {}

@@ -161,6 +161,7 @@ def test_opposite_moves_keep_one_name_when_content_is_equal() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_copy_keeps_confirmed_holder_when_another_stalls() -> None:
     async def test(world: SimCluster) -> None:
         async def stall(node: NodeId, message: Any, *args: Any) -> Any:
@@ -262,6 +263,7 @@ CHANGES: dict[str, Change] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("change", CHANGES)
 def test_content_survives_when_publisher_dies_at_any_step(change: str) -> None:
     outcomes: set[tuple[bytes | None, ...]] = set()

@@ -136,6 +136,7 @@ def test_offline_holder_removes_old_generation_after_reimport() -> None:
     run_in_cluster(test, nodes=4)
 
 
+@pytest.mark.slow
 def test_reimported_task_survives_loss_of_all_record_replicas() -> None:
     """The new replicas learn of the old tombstone before they learn of the new generation."""
 
@@ -159,6 +160,7 @@ def test_reimported_task_survives_loss_of_all_record_replicas() -> None:
     run_in_cluster(test, nodes=5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("image", ["with the first content", "with the deletion"])
 def test_reimported_task_survives_replica_restored_from_old_snapshot(image: str) -> None:
     """Two replicas restart with empty disks, and one with the deleted generation's record."""

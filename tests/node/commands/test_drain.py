@@ -129,6 +129,7 @@ def test_drain_fails_when_other_nodes_are_full() -> None:
     run_in_cluster(start, nodes=0)
 
 
+@pytest.mark.slow
 def test_cancelled_drain_restores_normal_operation() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "small", SIZE)
@@ -149,6 +150,7 @@ def test_cancelled_drain_restores_normal_operation() -> None:
     run_in_cluster(test, transfer=SLOW)
 
 
+@pytest.mark.slow
 def test_drain_picks_another_target_when_first_one_dies() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", LONG)
@@ -182,6 +184,7 @@ def test_drain_is_refused_until_offline_scheduler_is_forgotten() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("after_s", [0.0, 0.5, 1.0, 2.0, 3.0, 4.0, 6.0, 10.0])
 def test_drain_ignores_copy_on_recently_crashed_node(after_s: float) -> None:
     async def test(world: SimCluster) -> None:
@@ -282,6 +285,7 @@ def test_drain_skips_task_deleted_while_draining() -> None:
     run_in_cluster(test, transfer=SLOW)
 
 
+@pytest.mark.slow
 def test_drain_progress_is_monotonic_and_reaches_total() -> None:
     async def test(world: SimCluster) -> None:
         seen = list[Progress]()

@@ -38,6 +38,7 @@ async def expect_quorum(world: SimCluster, *cids: str) -> None:
     assert (status.epoch, status.degraded) == (1, False)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("downtime_s", [1.0, 100.0])
 def test_rolling_restart_copies_only_last_copies(downtime_s: float) -> None:
     async def test(world: SimCluster) -> None:
@@ -57,6 +58,7 @@ def test_rolling_restart_copies_only_last_copies(downtime_s: float) -> None:
     run_in_cluster(test, nodes=4)
 
 
+@pytest.mark.slow
 def test_scale_down_keeps_files_and_quorum_when_all_holders_stop(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
@@ -94,6 +96,7 @@ def test_eviction_does_not_rely_on_node_that_is_still_draining() -> None:
     run_in_cluster(test, nodes=2)
 
 
+@pytest.mark.slow
 def test_scale_down_waits_for_standby_when_all_schedulers_stop() -> None:
     async def test(world: SimCluster) -> None:
         schedulers = world.running_names()
@@ -105,6 +108,7 @@ def test_scale_down_waits_for_standby_when_all_schedulers_stop() -> None:
     run_in_cluster(test, nodes=5)
 
 
+@pytest.mark.slow
 def test_scale_down_restores_copies_after_grace_period() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "model", SIZE, copies=2)

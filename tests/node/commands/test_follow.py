@@ -87,6 +87,7 @@ def test_restarted_and_late_followers_catch_up() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_follower_waits_for_reimport_after_deletion() -> None:
     async def test(world: SimCluster) -> None:
         await follow(world, "n1")
@@ -148,6 +149,7 @@ async def export_cached(world: SimCluster, name: str, **pins: str) -> bytes | No
     return read(world, name, "out")
 
 
+@pytest.mark.slow
 def test_old_version_is_served_until_new_one_is_complete() -> None:
     async def test(world: SimCluster) -> None:
         await follow(world, "n1")
@@ -219,6 +221,7 @@ def test_old_version_is_evicted_when_both_do_not_fit() -> None:
     run_in_cluster(test, store=StoreConfig(quota_bytes=SIZE + PIECE_BYTES))
 
 
+@pytest.mark.slow
 def test_follower_finishes_current_download_before_starting_next() -> None:
     """Otherwise no download would complete when updates arrive faster than they transfer."""
 

@@ -245,6 +245,7 @@ async def _delete_and_import_others(world: SimCluster) -> None:
     await _import_others(world)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("interruption", ["kill", "Ctrl-C"])
 @pytest.mark.parametrize(
     ("is_written", "meanwhile", "expected"),
@@ -363,6 +364,7 @@ async def _export_key(world: SimCluster, name: str, **options: object) -> bytes 
     return read(world, name, "out")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [1, 100, PIECE_BYTES, 70 * PIECE_BYTES])
 @pytest.mark.parametrize("in_batch", [False, True])
 @pytest.mark.parametrize("damage", ["a byte", "the end", "the file"])
@@ -390,6 +392,7 @@ def test_reimport_repairs_corrupt_copy(size: int, in_batch: bool, damage: str) -
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [100, 20 * PIECE_BYTES])
 def test_power_loss_during_reimport_keeps_content(size: int) -> None:
     content = bytes(range(250)) * (size // 250 + 1)

@@ -141,6 +141,7 @@ def test_create_once_keeps_name_when_others_restart_while_holder_is_offline() ->
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_create_once_replaces_name_when_its_holder_is_forgotten() -> None:
     async def test(world: SimCluster) -> None:
         callers = Callers(world)

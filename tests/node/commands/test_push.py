@@ -70,6 +70,7 @@ def test_push_selects_targets_by_name_address_or_id() -> None:
     run_in_cluster(test, nodes=6)
 
 
+@pytest.mark.slow
 def test_push_sends_content_across_zones_about_once() -> None:
     async def test(world: SimCluster) -> None:
         for number in range(4):
@@ -101,6 +102,7 @@ def test_push_reports_cause_for_full_and_dead_targets() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_target_serves_pushing_nodes_fairly() -> None:
     async def test(world: SimCluster) -> None:
         many = [f"report {number}" for number in range(12)]
@@ -204,6 +206,7 @@ async def request_copies_then_crash(world: SimCluster, count: int) -> int:
     return refused
 
 
+@pytest.mark.slow
 def test_queued_copies_fail_quickly_when_holder_dies() -> None:
     async def test(world: SimCluster) -> None:
         assert await request_copies_then_crash(world, 200) == 0
@@ -217,6 +220,7 @@ def test_queued_copies_fail_quickly_when_holder_dies() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_replication_queue_limit_applies_per_requester(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("gossipcache.node.content.replication_queue.MAX_JOBS_PER_NODE", 20)
 

@@ -95,6 +95,7 @@ def test_export_does_not_return_known_stale_version_on_record_timeout() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("interruption", ["power loss", "Ctrl-C"])
 def test_interrupted_replace_leaves_old_or_new_content(interruption: str) -> None:
     async def replace(world: SimCluster, number: int, within_s: float) -> None:
@@ -138,6 +139,7 @@ def test_interrupted_replace_can_be_retried_immediately() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [100, SIZE])
 def test_concurrent_export_does_not_disturb_replace(size: int) -> None:
     async def test(world: SimCluster) -> None:
@@ -158,6 +160,7 @@ def test_concurrent_export_does_not_disturb_replace(size: int) -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_concurrent_replacements_converge_on_one_version() -> None:
     async def test(world: SimCluster) -> None:
         await import_latest(world, "n0", make_content(0))
@@ -356,6 +359,7 @@ def test_replaced_content_is_removed_after_idle_time_unless_previous() -> None:
         run_in_cluster(test, nodes=1)
 
 
+@pytest.mark.slow
 def test_every_read_returns_one_version_when_sizes_vary_and_content_recurs() -> None:
     async def test(world: SimCluster) -> None:
         rng = world.streams.get("versions")

@@ -447,6 +447,7 @@ def test_download_evicts_only_for_segments_that_are_not_stored(free_pieces: int)
     run_in_cluster(test, nodes=2)
 
 
+@pytest.mark.slow
 def test_download_evicts_old_version_when_both_do_not_fit() -> None:
     async def test(world: SimCluster) -> None:
         await import_directory(world, "v1", PARTS)
@@ -461,6 +462,7 @@ def test_download_evicts_old_version_when_both_do_not_fit() -> None:
     run_in_cluster(test, nodes=2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("quota_pieces", [30, 60])
 def test_selection_bypasses_store_when_directory_does_not_fit(
     monkeypatch: pytest.MonkeyPatch, quota_pieces: int

@@ -145,6 +145,7 @@ def test_concurrent_imports_all_succeed_over_forged_manifest() -> None:
     run_with_peers(test)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("content", [OTHER_CONTENT, CONTENT], ids=["forged", "genuine"])
 def test_peer_cannot_replace_genuine_manifest(content: bytes) -> None:
     """That includes a manifest for the genuine content with another leaf size."""

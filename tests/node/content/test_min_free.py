@@ -51,6 +51,7 @@ def test_command_evicts_oldest_spare_copy_when_disk_would_fall_below_min_free(co
     run_in_cluster(test, store=STORE)
 
 
+@pytest.mark.slow
 def test_maintenance_evicts_only_spare_copies_when_another_program_fills_disk() -> None:
     async def test(world: SimCluster) -> None:
         await store_last_and_spare_copies(world)

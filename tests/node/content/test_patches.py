@@ -365,6 +365,7 @@ def test_patch_counts_towards_quota_but_is_not_listed() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_patches_are_removed_when_no_version_lists_them() -> None:
     async def test(world: SimCluster) -> None:
         await seed(world)

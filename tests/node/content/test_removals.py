@@ -34,6 +34,7 @@ def test_only_one_function_removes_content_files() -> None:
     assert set(callers) == {"transfer.store.store:collect_garbage"}
 
 
+@pytest.mark.slow
 def test_only_known_callers_remove_tasks() -> None:
     """A new caller may remove a last copy only for a delete, a TTL or a chosen retention."""
     callers = find_callers(r"store\.(evict|update_references)$|reconciler\.update$")

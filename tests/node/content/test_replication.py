@@ -394,6 +394,7 @@ def test_repair_skips_full_targets() -> None:
     run_in_cluster(test, nodes=2, store=NO_GRACE)
 
 
+@pytest.mark.slow
 def test_backlog_from_one_node_does_not_starve_others() -> None:
     async def test(world: SimCluster) -> None:
         for number in range(20):
@@ -405,6 +406,7 @@ def test_backlog_from_one_node_does_not_starve_others() -> None:
     run_in_cluster(test, transfer=SLOW)
 
 
+@pytest.mark.slow
 def test_slow_uploader_does_not_block_copies_from_others() -> None:
     async def test(world: SimCluster) -> None:
         slow = world.add_machine(transfer=replace(SLOW, upload_rate=LONG // 40))
@@ -493,6 +495,7 @@ def test_copies_are_spread_across_zones() -> None:
     run_in_cluster(test, nodes=0)
 
 
+@pytest.mark.slow
 def test_idle_eviction_preserves_requested_copy_count() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE, copies=3)
@@ -507,6 +510,7 @@ def test_idle_eviction_preserves_requested_copy_count() -> None:
     run_in_cluster(test, nodes=5, store=StoreConfig(idle_ttl_s=60.0, gc_interval_s=40.0))
 
 
+@pytest.mark.slow
 def test_repair_restores_copies_concurrently() -> None:
     async def test(world: SimCluster) -> None:
         names = [f"part-{number}" for number in range(48)]

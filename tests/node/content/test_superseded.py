@@ -107,6 +107,7 @@ def test_replaced_file_transfers_only_changed_pieces() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_superseded_content_is_removed_when_idle_and_not_previous() -> None:
     async def test(world: SimCluster) -> None:
         await replace_after_export(world)

@@ -21,7 +21,7 @@ def test_seed_uploads_about_one_copy_when_peers_are_staggered() -> None:
     assert report.metrics["wasted %"] <= 1.0
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "nodes", "seed"),
     [("broadcast-crashes", 10, 4), ("broadcast-slow", 10, 5)],
@@ -30,19 +30,19 @@ def test_endgame_wastes_under_one_percent(name: str, nodes: int, seed: int) -> N
     assert run_checked(name, nodes, seed).metrics["wasted %"] <= 1.0
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_broadcast_completes_with_one_upload_slot() -> None:
     assert run_checked("broadcast-one-slot", 20, 1).metrics["copies sent by the seed"] <= 1.5
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_broadcast_stays_efficient_when_owner_dies() -> None:
     metrics = run_checked("broadcast-owner-dies", 10, 1).metrics
     assert metrics["ratio"] <= 1.2
     assert metrics["wasted %"] <= 1.0
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["broadcast-zones", "broadcast-zones-crashes"])
 def test_file_enters_each_zone_about_once(name: str) -> None:
     metrics = run_checked(name, 18, 1).metrics
@@ -50,6 +50,7 @@ def test_file_enters_each_zone_about_once(name: str) -> None:
     assert metrics["ratio"] <= 1.5
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("nodes", [10, pytest.param(60, marks=pytest.mark.soak)])
 def test_broadcast_time_is_near_lower_bound(nodes: int) -> None:
     metrics = run_checked("broadcast", nodes, 1).metrics

@@ -19,48 +19,20 @@ NODE_COUNT_OVERRIDES = {
     "long-partition": 5, "one-to-many": 5,
     # These need more nodes to exercise the behavior under test.
     "consul-5928-gossip-storm": 16, "foca-25-refutation-flood": 16,
-    "ringpop-143-perpetual-full-sync": 16,
+    "ringpop-143-perpetual-full-sync": 16, "broadcast-zone-dies": 18,
 }  # fmt: skip
 
-SEPARATELY_TESTED = {"chaos", "broadcast"}
-"""Name prefixes of the scenarios that have their own tests."""
-
-# `make test` runs these, at least one for each guarantee and subsystem; `make soak` runs the rest.
-QUICK_SCENARIOS = {
-    # Integrity
-    "bit-rot", "forged-announcements", "lying-parent", "malicious-member",
-    # Durability and the last copy
-    "child-power-loss", "clock-month-off", "cluster-power-loss", "delete-last-copies", "disk-full",
-    "evictions-and-drains", "import-death", "moved-export", "shared-machine", "hung-disk",
-    # Node failures
-    "all-replicas-killed", "mass-restart", "owner-and-replica-death", "owner-death",
-    "owner-death-during-export", "owner-hangs-under-load", "parent-death", "tree",
-    # Consistency
-    "delete-dead-holder", "import-cut-off", "old-view", "partition-forget", "partition-writes",
-    "rival-imports", "cluster-faults",
-    # Names and versions
-    "replace-kill", "replace-storm", "shared-blob", "single-flight",
-    "once-during-reboot", "sweep-storm",
-    # Patches
-    "patch-broadcast-slow", "patch-lost-holders", "patch-skipped-versions",
-    # Membership
-    "crash-noticed", "false-accuser", "join-storm", "leave", "lossy-network", "partition-heal",
-    "peers-with-leases",
+BROADCAST_SCENARIOS = {
+    "broadcast", "broadcast-crashes", "broadcast-crowd", "broadcast-one-slot",
+    "broadcast-owner-dies", "broadcast-slow", "broadcast-zones", "broadcast-zones-crashes",
 }  # fmt: skip
+"""`test_broadcast.py` runs these, and also checks their efficiency."""
+CHAOS_SCENARIOS = [name for name in load_scenarios() if name.startswith("chaos")]
+OTHER_SCENARIOS = sorted(load_scenarios().keys() - {*BROADCAST_SCENARIOS, *CHAOS_SCENARIOS})
 
 
-def test_quick_scenarios_exist() -> None:
-    assert load_scenarios().keys() >= QUICK_SCENARIOS
-
-
-@pytest.mark.parametrize(
-    "name",
-    [
-        pytest.param(name, marks=() if name in QUICK_SCENARIOS else pytest.mark.soak)
-        for name in load_scenarios()
-        if name.partition("-")[0] not in SEPARATELY_TESTED
-    ],
-)
+@pytest.mark.slow
+@pytest.mark.parametrize("name", OTHER_SCENARIOS)
 def test_scenario_holds_invariants(name: str) -> None:
     scenario = find_scenario(name)
     nodes = NODE_COUNT_OVERRIDES.get(name, min(scenario.nodes, MAX_NODES))
@@ -69,10 +41,9 @@ def test_scenario_holds_invariants(name: str) -> None:
     assert not report.vacuous
 
 
-@pytest.mark.soak
-@pytest.mark.parametrize("name", ["chaos", "chaos-one-machine"])
+@pytest.mark.slow
+@pytest.mark.parametrize("name", CHAOS_SCENARIOS)
 def test_chaos_scenario_holds_invariants(name: str) -> None:
-    """Run the mixed chaos scenarios. `make soak` also runs those for one fault category."""
     report = run_scenario(find_scenario(name), seed=1, nodes=4)
     assert report.violations == []
     armed = sum(count["armed"] for count in report.faults.values())

@@ -196,6 +196,7 @@ def snapshot(sim: SimHarness) -> dict[TaskId, object]:
     }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["kill", "power loss", "partial power loss"])
 @pytest.mark.parametrize("name", SCENARIOS)
 def test_store_is_consistent_after_crash_at_any_step(name: str, fault: str) -> None:
