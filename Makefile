@@ -7,29 +7,54 @@ JOBS ?= $(shell expr $$(nproc) + 2)
 # Without cached bytecode, every worker and subprocess would compile the tests again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: collect clients console demo deploy docs test test-lowest lint types determinism check soak soak-faults soak-cluster weights clean
+INSTALL := -m pip install --quiet --disable-pip-version-check
+LOCKED := --constraint constraints.txt
+
+.PHONY: audit check clean clients collect console demo deploy determinism docs lint lock mutants \
+	soak soak-cluster soak-faults test test-lowest test-slow types weights
 
 # Start three nodes, import a file, kill the importer, and export the file from another node.
 demo: $(VENV)/.installed
 	$(BIN)/gossipcache demo
 
-# Run the test suite in parallel.
+# Run the fast tests, which take under four minutes on two cores.
 test: $(VENV)/.installed-dev
 	$(BIN)/python -m pytest -n $(JOBS) --dist worksteal
 
-# Run the tests against the lowest allowed dependency versions, in a separate environment.
-# To run a subset: make test-lowest PYTEST_ARGS=tests/net
+# Run the slow tests and every simulator scenario.
+test-slow: $(VENV)/.installed-dev
+	$(BIN)/python -m pytest -m 'slow and not soak' -n $(JOBS) --dist worksteal
+
+# Run the fast and slow tests against the lowest allowed dependency versions, in a separate
+# environment. To run a subset: make test-lowest PYTEST_ARGS=tests/net
 LOWEST := $(VENV)-lowest
 PYTEST_ARGS ?= -n $(JOBS) --dist worksteal
 test-lowest: $(LOWEST)/.installed
-	$(LOWEST)/bin/python -m pytest $(PYTEST_ARGS)
+	$(LOWEST)/bin/python -m pytest -m 'not soak' $(PYTEST_ARGS)
 
 # Start from an empty environment, because uv would keep a newer version that is already installed.
 $(LOWEST)/.installed: pyproject.toml
 	$(PYTHON) -m venv --clear $(LOWEST)
-	$(LOWEST)/bin/python -m pip install --quiet --disable-pip-version-check uv
+	$(LOWEST)/bin/python $(INSTALL) uv
 	$(LOWEST)/bin/uv pip install --quiet --python $(LOWEST)/bin/python --compile-bytecode \
 		--resolution lowest-direct -e '.[test]'
+	touch $@
+
+# Update constraints.txt after changing the dependencies. To also upgrade the pinned versions:
+#   make lock LOCK_ARGS=--upgrade
+TOOLS := $(VENV)-tools
+lock: $(TOOLS)/.installed
+	$(TOOLS)/bin/uv pip compile --quiet --universal --python-version 3.11 --extra dev --extra docs \
+		--no-annotate --custom-compile-command 'make lock' --output-file constraints.txt \
+		$(LOCK_ARGS) pyproject.toml
+
+# Check the pinned versions for known vulnerabilities.
+audit: $(TOOLS)/.installed
+	$(TOOLS)/bin/pip-audit --disable-pip --no-deps --requirement constraints.txt
+
+$(TOOLS)/.installed:
+	$(PYTHON) -m venv $(TOOLS)
+	$(TOOLS)/bin/python $(INSTALL) pip-audit uv
 	touch $@
 
 # Test the gateways with real clients. micromamba, if present, installs those that are not Python
@@ -42,10 +67,10 @@ clients: $(VENV)/.installed-clients
 	$(BIN)/python -m pytest -r s tests/gateway/clients.py tests/gateway/mirror/origins.py
 
 $(VENV)/.installed-clients: $(VENV)/.installed-dev
-	$(BIN)/python -m pip install --quiet --disable-pip-version-check \
+	$(BIN)/python $(INSTALL) \
 		huggingface_hub minio pyarrow s3fs
 	# Pin boto3, because pip would otherwise backtrack for a long time.
-	$(BIN)/python -m pip install --quiet --disable-pip-version-check \
+	$(BIN)/python $(INSTALL) \
 		"boto3==$$($(BIN)/python -c 'import botocore; print(botocore.__version__)')"
 	! command -v micromamba || micromamba create --quiet --yes --prefix $(VENV)/clients \
 		--channel conda-forge awscli bazel=7 buildah ccache minio-client podman rclone restic \
@@ -64,7 +89,7 @@ weights: $(WEIGHTS)/.installed
 
 $(WEIGHTS)/.installed: pyproject.toml
 	$(PYTHON) -m venv $(WEIGHTS)
-	$(WEIGHTS)/bin/python -m pip install --quiet --disable-pip-version-check \
+	$(WEIGHTS)/bin/python $(INSTALL) \
 		-e '.[test]' torch==2.13.0 'transformers>=5,<6'
 	touch $@
 
@@ -80,7 +105,7 @@ deploy: $(VENV)/.installed-dev
 
 # Build the documentation site into build/docs.
 docs: $(VENV)/.installed-dev
-	$(BIN)/python -m pip install --quiet --disable-pip-version-check -e '.[docs]'
+	$(BIN)/python $(INSTALL) $(LOCKED) -e '.[docs]'
 	$(BIN)/python -m sphinx -q -W --keep-going docs build/docs
 
 lint: $(VENV)/.installed-dev
@@ -95,7 +120,11 @@ DETERMINISM ?= parent-death malicious-member
 determinism: $(VENV)/.installed-dev
 	$(BIN)/python -m sim check-determinism --seeds 1 $(DETERMINISM:%=--scenario %)
 
-# Run the slow tests, every scenario with each of SEEDS, and the fault checker.
+# Check that the scenarios detect every mutant in sim/mutation.
+mutants: $(VENV)/.installed-dev
+	$(BIN)/python -m sim mutants
+
+# Run the tests that are too slow for CI, every scenario with each of SEEDS, and the fault checker.
 SEEDS ?= 1..10
 SOAK_DETERMINISM := owner-death delete-storm partition-heal mass-restart weather \
 	two-replicas-killed fault-crash-loop cortex-2130-same-name-new-address minutes-of-use \
@@ -124,23 +153,23 @@ collect: $(VENV)/.installed-dev
 # Run everything that CI runs. The tests come last, so that their summary ends the output.
 check: $(VENV)/.installed-dev
 	@$(MAKE) --jobs=2 --output-sync=target --keep-going types lint determinism collect; status=$$?; \
-	$(MAKE) test || exit 1; \
+	$(MAKE) test test-slow || exit 1; \
 	[ $$status = 0 ] || { echo "FAILED: lint, types, determinism or collection; see above the tests"; exit 1; }
 
 clean:
-	rm -rf $(VENV) $(LOWEST) $(WEIGHTS) build
+	rm -rf $(VENV) $(LOWEST) $(TOOLS) $(WEIGHTS) build
 
 $(BIN)/python:
 	$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "gossipcache needs Python 3.11 or newer: make PYTHON=python3.11")'
 	$(PYTHON) -m venv $(VENV)
 
-$(VENV)/.installed: pyproject.toml | $(BIN)/python
-	$(BIN)/python -m pip install --quiet --disable-pip-version-check -e .
+$(VENV)/.installed: pyproject.toml constraints.txt | $(BIN)/python
+	$(BIN)/python $(INSTALL) $(LOCKED) -e .
 	$(BIN)/python -m compileall -q gossipcache
 	touch $@
 
 # Most modules of the development dependencies are never imported, so compile them on demand.
-$(VENV)/.installed-dev: pyproject.toml | $(BIN)/python
-	$(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile -e '.[dev]'
+$(VENV)/.installed-dev: pyproject.toml constraints.txt | $(BIN)/python
+	$(BIN)/python $(INSTALL) $(LOCKED) --no-compile -e '.[dev]'
 	$(BIN)/python -m compileall -q gossipcache
 	touch $(VENV)/.installed $@
