@@ -14,7 +14,6 @@ from gossipcache.model.config import SwimConfig
 from gossipcache.model.ids import Address
 from sim.cluster.cluster import PORT
 from sim.faults import (
-    AddressChange,
     ClockSkew,
     FlashJoin,
     Isolation,
@@ -136,8 +135,10 @@ async def same_name_new_address(ctx: ScenarioContext) -> None:
     await trio.sleep(2)
     left = cluster.machines["n4"]
     ip, listen = left.ip, left.config.listen
-    cluster.spawn(ctx.faults.inject, AddressChange(node="n4"))
-    await trio.sleep(0.001)  # n4 has released its address but is not serving yet.
+    # The successor answers for the old address at once, so an injected fault would count no hits.
+    await cluster.kill("n4")
+    cluster.change_address("n4")
+    cluster.spawn(cluster.start, "n4")
     successor = cluster.add_machine(listen=listen)
     successor.ip = ip
     await cluster.start(successor.name)
