@@ -40,6 +40,7 @@ NAMESPACES = ("net", "uts", "mnt")
 MAX_REQUEST_BYTES = 128 * 1024
 MAX_DESCRIPTORS = 16
 _FIRST_SPARE_FD = 256
+_SYS_PIDFD_OPEN = 434
 _SERVER_ENVIRONMENT = dict(os.environ)
 """Copied at import time, so that it does not depend on which test starts the server."""
 
@@ -169,7 +170,7 @@ def _serve() -> None:
         import_module(module)
     gc.freeze()
     gc.enable()
-    parent = os.pidfd_open(os.getppid())
+    parent = _open_pidfd(os.getppid())
     requests = socket.socket(fileno=0)
     _, (client_fd,), _, _ = socket.recv_fds(requests, MAX_REQUEST_BYTES, 1)
     children: dict[int, tuple[int, int]] = {}  # pidfd -> (pid, descriptor for replies)
@@ -187,8 +188,16 @@ def _serve() -> None:
                 _run_child(json.loads(data), fds, client_fd)
             for fd in fds:
                 os.close(fd)
-            children[os.pidfd_open(pid)] = (pid, replies)
+            children[_open_pidfd(pid)] = (pid, replies)
             _send_number(replies, pid)
+
+
+def _open_pidfd(pid: int) -> int:
+    # Interpreters that are built for old kernels, such as conda's, lack `os.pidfd_open`.
+    pidfd: int = ctypes.CDLL(None, use_errno=True).syscall(_SYS_PIDFD_OPEN, pid, 0)
+    if pidfd < 0:
+        raise OSError(ctypes.get_errno(), f"cannot open process {pid}")
+    return pidfd
 
 
 def _send_number(fd: int, number: int) -> None:
