@@ -196,7 +196,7 @@ def _measure_idle_percent(nodes: Sequence[NodeProcess]) -> float:
 def _time_first_page(node: NodeProcess) -> float:
     started = time.perf_counter()
     with closing(ControlClient(Home(node.home))) as client:
-        if not next(client.iter_cluster_task_pages())["tasks"]:
+        if not next(client.iter_cluster_task_pages()).tasks:
             raise RuntimeError("the first page of the listing is empty")
     return time.perf_counter() - started
 

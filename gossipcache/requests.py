@@ -1,23 +1,45 @@
-"""The request types shared by the CLI, the library, the control API and `Node`.
+"""The operations of a node, each declared once.
 
-Each option of a file command is declared here, with its default.
+A request type declares the operation's route in the control API, the role that it requires, its
+result, and its options with their defaults, bounds and help text. The daemon decodes it
+(`Request.from_parameters`), the client sends it (`ControlClient.send`), and the CLI derives its
+flags from it (`cli.options.request_options`). Field names are part of the control API.
+
+To add an option, add a field with a `Flag`, use it, and add it to the method in `client/cache.py`.
 """
 
-from __future__ import annotations
-
+# Annotations are not postponed here, because the CLI would then have to compile them at start-up.
+from collections.abc import Awaitable, Callable, Mapping
+from functools import cache, partial
 from pathlib import PurePath
-from typing import Literal
+from typing import Annotated, Any, ClassVar, Generic, Literal, Self, TypeVar, get_args
 
-from msgspec import Struct
+import msgspec
+from msgspec import Meta, Struct
 
+from gossipcache.errors import NotPermitted, UsageError
+from gossipcache.model import results
+from gossipcache.model.ids import INTERNAL_PREFIX
 from gossipcache.model.path_filter import ALL_PATHS, PathFilter
+from gossipcache.model.timeouts import LONG_POLL_TIMEOUT_S, LOOKUP_TIMEOUT_S
+from gossipcache.model.units import parse_rate, validate_rate
 
 MAX_BATCHED_FILE_BYTES = 2**20
 """Larger files are imported and exported individually rather than in a batch."""
 MAX_SMALL_IMPORT_BYTES = 64 * 1024
 """A single file of at most this size is sent in the request body, and appended to a pack."""
 MAX_BATCH_ENTRIES = 250
+MAX_PACKED_MTIMES_BYTES = 2048
+MAX_COPIES = 1000
+MAX_INVITE_USES = 1000
+MAX_INT64 = 2**63 - 1
+MAX_TIMEOUT_S = 366 * 86400.0
+DEFAULT_TIMEOUT_S = 10.0
 
+R = TypeVar("R")
+C = TypeVar("C")
+
+Role = Literal["admin", "user"]
 
 Retention = Literal["cache", "indexed", "keep"]
 """How long content stays in the cluster, from weakest to strongest.
@@ -31,54 +53,547 @@ Metadata = tuple[tuple[str, str], ...]
 """Pairs of a lowercase HTTP header name and its value, such as "content-type" and "etag"."""
 
 
-class TaskQuery(Struct, frozen=True):
+class Flag(Struct, frozen=True):
+    """An annotation that offers a field on the command line."""
+
+    help: str
+    names: str = ""
+    """The spellings, separated by spaces. By default, `timeout_s` becomes `--timeout`."""
+    metavar: str | None = None
+    hidden: bool = False
+
+
+Natural = Annotated[int, Meta(ge=0, le=MAX_INT64)]
+Positive = Annotated[int, Meta(ge=1, le=MAX_INT64)]
+HexDigest = Annotated[str, Meta(pattern=r"^[0-9a-f]{64}\Z")]
+Seconds = Annotated[float, Meta(ge=0, le=MAX_TIMEOUT_S)]
+"""A duration. As a timeout or a TTL, 0 means unlimited."""
+Timeout = Annotated[
+    Seconds, Flag(f"Maximum time to wait (default: {DEFAULT_TIMEOUT_S:g}s; 0 disables it).")
+]
+OptionalTimeout = Annotated[Seconds | None, Flag("Maximum time to wait (default: none).")]
+Tag = Annotated[str, Flag("Version tag, such as v1.", "-t --tag", "TAG")]
+
+
+class TaskQuery(Struct, frozen=True, omit_defaults=True):
     """The name of a task, with optional constraints on its content."""
 
     cid: str
-    tag: str = ""
-    digest: str | None = None
-    """Accept only content with this digest: `sha256:…`, `blake3:…` or `tree:…`."""
-    publisher: str | None = None
-    """Accept only a manifest signed by the node with this id, in hex."""
-    version: int | None = None
-    """Select the current or the previous content by its version in `history`."""
-    blob_id: str | None = None
-    """Continue an earlier read of this blob (in hex), even if the name has moved since."""
-    consistent: bool = False
-    """Raise `QuorumLost` or `TimedOut` rather than accept content that may be out of date."""
+    tag: Tag = ""
+    digest: Annotated[
+        str | None,
+        Flag("Fail unless the content has this digest (ALGORITHM:HEX).", metavar="DIGEST"),
+    ] = None
+    publisher: Annotated[
+        str | None,
+        Flag(
+            "Fail unless the node with this ID published the content.", metavar="NODE", hidden=True
+        ),
+    ] = None
+    version: Annotated[
+        Positive | None,
+        Flag("The current or previous version, by its number in 'history'.", metavar="V"),
+    ] = None
+    blob_id: HexDigest | None = None
+    """Continue an earlier read of this blob, even if the name has moved since."""
+    consistent: Annotated[
+        bool, Flag("Fail rather than warn if no quorum of schedulers is reachable.")
+    ] = False
 
 
-class ImportRequest(Struct, frozen=True):
-    """A request to import content, which is sent separately as a descriptor or a stream."""
+_SELECTORS = ("version", "blob_id")
+"""The fields of `TaskQuery` that select content other than the current one."""
+_CONSTRAINTS = ("digest", "publisher", *_SELECTORS)
+_NESTED_FIELDS: dict[str, type[Struct]] = {"task": TaskQuery, "path_filter": PathFilter}
+"""The control API has the fields of these structs as parameters of their own."""
+_TEXT_PARSERS: dict[str, Callable[[str], int]] = {
+    "umask": partial(int, base=8),
+    "upload_rate": parse_rate,
+    "download_rate": parse_rate,
+}
+"""The integer parameters that have a notation of their own."""
 
-    path: PurePath | None
-    """The path of the source as the caller sees it, or None for an anonymous stream."""
-    cid: str | None = None
-    tag: str = ""
-    ttl_s: float | None = None
-    copies: int | None = None
-    """How many nodes should store a complete copy, from 1 to 1000.
 
-    By default, a replacement inherits the number, and a new name gets one copy.
+class Request(Struct, Generic[R], frozen=True, omit_defaults=True):
+    """An operation of the control API, with a result of type `R`."""
+
+    route: ClassVar[str]
+    """The method and the path. `{cid}` stands for the name of the task."""
+    required_role: ClassVar[Role] = "admin"
+    """An operation for users must never reveal or create credentials."""
+    action: ClassVar[str] = ""
+    """A verb phrase, such as "stop the node", for the error that non-admins get."""
+    reserved: ClassVar[tuple[str, ...]] = ()
+    """The fields that callers of the control API may not set."""
+    result_key: ClassVar[str] = ""
+    """If set, the response is an object that has the result under this key."""
+    reports_progress: ClassVar[bool] = False
+    """Whether the response is NDJSON: `progress` lines, then one `result` or `error` line."""
+    has_raw_body: ClassVar[bool] = False
+    """Whether the handler reads the body itself, because it need not be a JSON object."""
+
+    @property
+    def response_timeout_s(self) -> float | None:
+        """How long the node may take to respond. None or 0 means indefinitely."""
+        return None
+
+    def validate(self) -> None:
+        """Reject the values and combinations that the types of the fields cannot rule out."""
+
+    def to_parameters(self) -> dict[str, Any]:
+        """Return the fields that differ from their defaults, as parameters of the control API."""
+        parameters = msgspec.to_builtins(self, enc_hook=_encode_as_text)
+        for field in _NESTED_FIELDS:
+            parameters |= parameters.pop(field, {})
+        if "umask" in parameters:
+            parameters["umask"] = f"{parameters['umask']:03o}"
+        return dict(parameters)
+
+    @classmethod
+    def from_parameters(cls, parameters: Mapping[str, object]) -> Self:
+        """Build and validate a request from query parameters or JSON values. Null means missing.
+
+        Raises `UsageError` for a missing or invalid parameter, and for an unknown one, so that
+        typos do not go unnoticed.
+        """
+        try:
+            fields = _group_parameters(cls, parameters)
+            request = msgspec.convert(fields, cls, strict=False, dec_hook=_decode_path)
+        except (msgspec.ValidationError, ValueError) as error:
+            raise UsageError(f"invalid parameter: {error}") from error
+        for name, unlimited in _find_unlimited_durations(cls).items():
+            if getattr(request, name) == 0:
+                request = msgspec.structs.replace(request, **{name: unlimited})
+        request.validate()
+        return request
+
+    @classmethod
+    def decode_result(cls, response: Mapping[str, object]) -> R:
+        """Convert the node's response to the result. Raises `msgspec.ValidationError`."""
+        (result_type,) = get_args(cls.__orig_bases__[0])  # type: ignore[attr-defined]
+        value = response.get(cls.result_key) if cls.result_key else response
+        result: R = msgspec.convert(value, result_type)
+        return result
+
+    @classmethod
+    def handled_by(
+        cls, handler: Callable[[C, Self], R | Awaitable[R | None]]
+    ) -> tuple[type["Request[Any]"], Callable[[C, Any], object]]:
+        """Pair this type with its handler, so that mypy checks the handler's request and result."""
+        return cls, handler
+
+
+def _group_parameters(request_type: type, parameters: Mapping[str, object]) -> dict[str, Any]:
+    """Arrange flat parameters like the fields of `request_type`."""
+    parents = _find_parameter_parents(request_type)
+    fields: dict[str, Any] = {}
+    for name, value in parameters.items():
+        if name not in parents:
+            raise UsageError(f"unknown parameter {name!r}")
+        if value is None:
+            continue
+        if name in _TEXT_PARSERS and isinstance(value, str):
+            value = _TEXT_PARSERS[name](value)
+        group = fields.setdefault(parents[name], {}) if parents[name] else fields
+        group[name] = value
+    return fields
+
+
+@cache
+def _find_parameter_parents(request_type: type[Request[Any]]) -> dict[str, str]:
+    """Map each parameter to the field that it is nested in, or to the empty string."""
+    parents: dict[str, str] = {}
+    for field in request_type.__struct_fields__:
+        if field in _NESTED_FIELDS:
+            parents |= dict.fromkeys(_NESTED_FIELDS[field].__struct_fields__, field)
+        else:
+            parents[field] = ""
+    return {name: parent for name, parent in parents.items() if name not in request_type.reserved}
+
+
+@cache
+def _find_unlimited_durations(request_type: type[Struct]) -> dict[str, float | None]:
+    """Return the value that the node takes for "unlimited", for each timeout and TTL."""
+    return {
+        field.name: None if field.default is None else MAX_TIMEOUT_S
+        for field in msgspec.structs.fields(request_type)
+        if field.name in ("timeout_s", "ttl_s")
+    }
+
+
+def _encode_as_text(value: object) -> str:
+    # The node uses a path in messages only, so it need not be exact.
+    return str(value).encode(errors="surrogateescape").decode(errors="replace")
+
+
+def _decode_path(_type: type, value: Any) -> PurePath:
+    return PurePath(value)
+
+
+def _check_writable(cid: str | None) -> None:
+    if cid is not None and cid.startswith(INTERNAL_PREFIX):
+        raise NotPermitted(
+            f"cannot modify {cid!r}: names that start with {INTERNAL_PREFIX!r} are reserved",
+            "use a different name",
+        )
+
+
+# The node
+
+
+class HealthRequest(Request[dict[str, str]], frozen=True):
+    """Check that the node responds."""
+
+    route = "GET /health"
+    required_role = "user"
+
+
+class MetricsRequest(Request[None], frozen=True):
+    """Get the metrics, in a format of Prometheus."""
+
+    route = "GET /metrics"
+    required_role = "user"
+
+
+class StatusRequest(Request[results.NodeStatus], frozen=True):
+    """Get the node's status."""
+
+    route = "GET /v1/status"
+    required_role = "user"
+
+
+class LimitsRequest(Request[results.LimitsInfo], frozen=True):
+    """Get the node's transfer limits."""
+
+    route = "GET /v1/limits"
+    required_role = "user"
+
+
+class LimitsChange(Request[results.LimitsInfo], frozen=True):
+    """Change the node's limits.
+
+    Rates are in bytes per second, and 0 means unlimited. None leaves a limit unchanged.
     """
-    pin: bool = False
-    link: bool = False
-    """Whether the store may hard-link or reflink the file instead of copying it."""
-    timeout_s: float | None = None
-    follow_links: bool = False
-    """Whether to import the targets of symlinks in a directory instead of the links."""
+
+    route = "PUT /v1/limits"
+    action = "change the limits"
+
+    upload_rate: Natural | None = None
+    download_rate: Natural | None = None
+    max_uploads: Positive | None = None
+
+    def validate(self) -> None:
+        for rate in (self.upload_rate, self.download_rate):
+            validate_rate(rate or 0)
+
+
+class GcRequest(Request[results.GcResult], frozen=True):
+    """Remove unused files."""
+
+    route = "POST /v1/gc"
+    action = "remove unused files"
+
+    dry_run: Annotated[bool, Flag("Show what would be removed without removing it.")] = False
+
+
+class VerifyRequest(Request[results.VerifyResult], frozen=True):
+    """Check one stored task for corruption, or all of them."""
+
+    route = "POST /v1/verify"
+    action = "verify the cache"
+    reserved = _SELECTORS
+
+    task: TaskQuery | None = None
+
+
+class DrainRequest(Request[results.DrainResult], frozen=True):
+    """Copy the node's tasks to other nodes, then stop it; see `node.commands.drain`."""
+
+    route = "POST /v1/drain"
+    action = "drain the node"
+    reports_progress = True
+
+    force: Annotated[bool, Flag("Proceed even if no scheduler can take over the records.")] = False
+    leave: bool = False
+
+
+class StopRequest(Request[results.StopResult], frozen=True):
+    """Stop the node."""
+
+    route = "POST /v1/stop"
+    action = "stop the node"
+
+    report_unreplicated: bool = False
+    """Whether to report the tasks that no other node holds."""
+
+
+# The cluster
+
+
+class MembersRequest(Request[results.MemberList], frozen=True):
+    """List the members."""
+
+    route = "GET /v1/members"
+    required_role = "user"
+
+    expect: Annotated[Positive | None, Flag("Wait for exactly N live members.", metavar="N")] = None
+    timeout_s: Seconds = MAX_TIMEOUT_S
+
+
+class OverviewRequest(Request[results.ClusterOverview], frozen=True):
+    """Get the health of the cluster and the status of its members."""
+
+    route = "GET /v1/overview"
+    required_role = "user"
+
+    schedulers_only: bool = False
+
+
+class ClocksRequest(Request[tuple[results.ClockOffset, ...]], frozen=True):
+    """Measure the clock offsets of the other members."""
+
+    route = "GET /v1/clocks"
+    required_role = "user"
+    result_key = "clocks"
+
+
+class ReachabilityRequest(Request[tuple[results.Reachability, ...]], frozen=True):
+    """Check that other members can reach the node."""
+
+    route = "GET /v1/reach"
+    required_role = "user"
+    result_key = "reach"
+
+
+class PathsRequest(Request[tuple[results.PathCheck, ...]], frozen=True):
+    """Check that full-size packets pass to and from other members."""
+
+    route = "GET /v1/paths"
+    required_role = "user"
+    result_key = "paths"
+
+
+class RingRequest(Request[results.RingResult], frozen=True):
+    """Get each scheduler's share of the ring, and the record replicas of a task."""
+
+    route = "GET /v1/ring"
+    required_role = "user"
+    reserved = _SELECTORS
+
+    task: TaskQuery | None = None
+
+
+class TransfersRequest(Request[results.ClusterTransfers], frozen=True):
+    """List the downloads in progress."""
+
+    route = "GET /v1/transfers"
+    required_role = "user"
+
+
+class ChangesRequest(Request[results.ClusterChanges], frozen=True):
+    """List recent imports, replacements and deletions."""
+
+    route = "GET /v1/changes"
+    required_role = "user"
+
+
+class PolicyRequest(Request[results.ClusterInfo], frozen=True):
+    """Get the cluster policy."""
+
+    route = "GET /v1/cluster"
+    required_role = "user"
+
+
+class PolicyChange(Request[results.ClusterInfo], frozen=True):
+    """Change the cluster policy. None leaves a setting unchanged."""
+
+    route = "PUT /v1/cluster"
+    action = "change the cluster settings"
+
+    encryption: Literal["on", "off"] | None = None
+    admission: Literal["open", "closed"] | None = None
+    forget_after_s: Seconds | None = None
+    """0 turns it off."""
+
+
+class InviteRequest(Request[results.InviteInfo], frozen=True):
+    """Create an invite token. Peers without a prefix to `write` are read-only."""
+
+    route = "POST /v1/invites"
+    action = "create an invite token"
+
+    role: Literal["auto", "scheduler", "peer"] = "auto"
+    ttl_s: Seconds | None = None
+    addresses: Annotated[
+        tuple[str, ...],
+        Flag(
+            "Address or DNS name that new nodes contact (default: the current schedulers)."
+            " Can be repeated.",
+            "--address",
+            "HOST:PORT",
+        ),
+    ] = ()
+    uses: Annotated[
+        Annotated[int, Meta(ge=1, le=MAX_INVITE_USES)] | None,
+        Flag("Admit at most N machines (default: any number).", metavar="N"),
+    ] = None
+    write: Annotated[
+        tuple[str, ...],
+        Flag(
+            "Let the machines write every name that starts with PREFIX, and no others."
+            " Can be repeated.",
+            metavar="PREFIX",
+        ),
+    ] = ()
+
+
+class RevokeRequest(Request[results.ClusterInfo], frozen=True):
+    """Revoke an invite or a node."""
+
+    route = "POST /v1/revocations"
+    action = "revoke a node or an invite"
+
+    name: str
+    with_nodes: Annotated[bool, Flag("Also revoke the nodes that used the invite.")] = False
+
+
+class ForgetRequest(Request[results.ForgetResult], frozen=True):
+    """Declare that offline members, given by name or ID, are gone for good."""
+
+    route = "POST /v1/forget"
+    action = "forget members"
+
+    names: tuple[str, ...]
+
+
+class RecoverRequest(Request[results.RecoveryResult], frozen=True):
+    """Replace the cluster's signing key."""
+
+    route = "POST /v1/recovery"
+    action = "replace the cluster key"
+
+    root_key: HexDigest
+    """The contents of the recovery key file."""
+    trust: Annotated[
+        tuple[str, ...], Flag("Trust this member too. Can be repeated.", metavar="ID")
+    ] = ()
+    without: Annotated[tuple[str, ...], Flag("Exclude NODE. Can be repeated.", metavar="NODE")] = ()
+    keep_grants: Annotated[bool, Flag("Keep the prefixes that invites may write.")] = False
+    readmit_revoked: Annotated[bool, Flag("Readmit recently revoked members.")] = False
+    discard_records: Annotated[
+        bool,
+        Flag(
+            "Rebuild the records from the files that trusted members hold, in case a scheduler has"
+            " corrupted them. Their history is lost."
+        ),
+    ] = False
+
+
+# Collections of tasks
+
+
+class ListRequest(Request[results.ClusterTasks], frozen=True):
+    """List one page of the cluster's tasks. Without `all`, this is a `LocalListRequest`."""
+
+    route = "GET /v1/tasks"
+    required_role = "user"
+
+    prefix: str = ""
+    after_cid: str | None = None
+    after_tag: str = ""
+    all: bool = False
+
+
+class LocalListRequest(Request[tuple[results.LocalTask, ...]], frozen=True):
+    """List the node's own tasks."""
+
+    route = ListRequest.route
+    result_key = "tasks"
+
+    prefix: str = ""
+
+
+class LookupRequest(Request[results.StoreLookup], frozen=True):
+    """Look up tasks in the node's store."""
+
+    route = "POST /v1/lookup"
+    required_role = "user"
+
+    task_ids: tuple[HexDigest, ...]
+
+
+class FollowedRequest(Request[tuple[results.FollowedTask, ...]], frozen=True):
+    """List the tasks that the node follows."""
+
+    route = "GET /v1/followed"
+    required_role = "user"
+    result_key = "tasks"
+
+
+class BatchImportRequest(Request[None], frozen=True):
+    """Import small files. The body has an `ImportRequest` and the content of each."""
+
+    route = "POST /v1/imports"
+    required_role = "user"
+    has_raw_body = True
+
+
+class BatchFetchRequest(Request[None], frozen=True):
+    """Get the content of small tasks. The body has a `FetchRequest` for each."""
+
+    route = "POST /v1/contents"
+    required_role = "user"
+    has_raw_body = True
+
+
+# One task
+
+
+class ImportRequest(Request[results.ImportResult], frozen=True):
+    """Import content, which is sent separately as a descriptor or a stream."""
+
+    route = "POST /v1/tasks"
+    required_role = "user"
+    # Only the gateways set these, because other clients rely on what they claim.
+    reserved = ("metadata", "retention", "indexed_size", "min_copies")
+    reports_progress = True
+    has_raw_body = True
+
+    path: PurePath | None = None
+    """The path of the source as the caller sees it, or None for an anonymous stream."""
+    cid: Annotated[
+        str | None, Flag("Name of the entry (default: its digest).", "-i --cid", "NAME")
+    ] = None
+    tag: Tag = ""
+    ttl_s: Annotated[Seconds | None, Flag("Time until the entry expires on all nodes.")] = None
+    copies: Annotated[
+        Annotated[int, Meta(ge=1, le=MAX_COPIES)] | None,
+        Flag(
+            "Number of trusted machines that keep a copy"
+            " (default: 1, or that of the replaced entry).",
+            "--copies --replicas",
+            "N",
+        ),
+    ] = None
+    no_wait: Annotated[bool, Flag("Return before the other copies are complete.")] = False
+    pin: Annotated[bool, Flag("Protect this node's copy from eviction.")] = False
+    link: Annotated[bool, Flag("Hard-link the file instead of copying it.")] = False
+    follow_links: Annotated[bool, Flag("Follow symbolic links inside a directory.")] = False
+    replace: Annotated[bool, Flag("Replace the content if the name already exists.")] = False
+    if_digest: Annotated[
+        str | None,
+        Flag(
+            "Replace only if the current content has this digest; 'none' requires an unused name.",
+            metavar="DIGEST|none",
+        ),
+    ] = None
+    timeout_s: OptionalTimeout = None
     is_tree: bool = False
     """Whether the stream encodes a directory; see `transfer.files.ingest_tree`."""
-    replace: bool = False
-    """Whether to replace different content that has the same name."""
-    if_digest: str | None = None
-    """Raise `Conflict` unless the current content has this digest ("none": the name is unused)."""
-    no_wait: bool = False
-    """Whether to return without waiting for `copies` copies."""
     executable: bool = False
-    times: bytes = b""
+    times: Annotated[bytes, Meta(max_length=MAX_PACKED_MTIMES_BYTES)] = b""
     """The files' modification times, packed by `transfer.files.mtimes`."""
-    if_version: int | None = None
+    if_version: Natural | None = None
     """Raise `Conflict` unless the current content has this version (its manifest's generation)."""
     metadata: Metadata = ()
     retention: Retention = "keep"
@@ -87,18 +602,64 @@ class ImportRequest(Struct, frozen=True):
     min_copies: int = 1
     """A lower bound on the default of `copies`."""
 
+    def validate(self) -> None:
+        _check_writable(self.cid)
 
-class CopyRequest(Struct, frozen=True):
-    """A request to publish existing content under another name, without transferring it."""
+
+class StatRequest(Request[results.StatResult], frozen=True):
+    """Describe a task and its holders."""
+
+    route = "GET /v1/tasks/{cid}"
+    required_role = "user"
+    reserved = _SELECTORS
+
+    task: TaskQuery
+    local: Annotated[bool, Flag("Check only this node's cache.", "-l --local")] = False
+    timeout_s: Timeout = DEFAULT_TIMEOUT_S
+
+    @property
+    def response_timeout_s(self) -> float:
+        return self.timeout_s
+
+
+class DeleteRequest(Request[results.DeleteResult], frozen=True):
+    """Delete a task."""
+
+    route = "DELETE /v1/tasks/{cid}"
+    required_role = "user"
+    reserved = _SELECTORS
+
+    task: TaskQuery
+    local: Annotated[bool, Flag("Delete only this node's copy.", "-l --local")] = False
+    force: Annotated[bool, Flag("With --local, delete even the last copy.")] = False
+    timeout_s: Timeout = DEFAULT_TIMEOUT_S
+    record_version: Positive | None = None
+    """Raise `Conflict` unless the record is still at this version, which any renewal changes."""
+
+    @property
+    def response_timeout_s(self) -> float:
+        return 2 * self.timeout_s  # Leave the node time to report the holders that timed out.
+
+    def validate(self) -> None:
+        _check_writable(self.task.cid)
+
+
+class CopyRequest(Request[results.ImportResult], frozen=True):
+    """Publish existing content under another name, without transferring it."""
+
+    route = "POST /v1/tasks/{cid}/copy"
+    required_role = "user"
+    reserved = ("blob_id", "metadata", "if_digest", "if_version")
 
     task: TaskQuery
     to_cid: str
-    to_tag: str | None = None
-    """By default, the tag of the source."""
-    replace: bool = False
+    to_tag: Annotated[str | None, Flag("Tag of DST (default: the tag of SRC).", metavar="TAG")] = (
+        None
+    )
+    replace: Annotated[bool, Flag("Replace DST if it already exists.")] = False
     move: bool = False
     """Whether to delete the source afterwards. The new name then inherits its TTL."""
-    timeout_s: float | None = None
+    timeout_s: OptionalTimeout = None
     metadata: Metadata | None = None
     """The metadata of the new name, by default that of the source."""
     if_digest: str | None = None
@@ -109,47 +670,173 @@ class CopyRequest(Struct, frozen=True):
     def destination(self) -> TaskQuery:
         return TaskQuery(self.to_cid, self.task.tag if self.to_tag is None else self.to_tag)
 
+    def validate(self) -> None:
+        _check_writable(self.to_cid)
+        if self.move:
+            _check_writable(self.task.cid)
 
-class FetchRequest(Struct, frozen=True):
-    """A request for the complete content of a task as an open file descriptor."""
+
+class RollbackRequest(Request[results.ImportResult], frozen=True):
+    """Make the previous version of a task current again."""
+
+    route = "POST /v1/tasks/{cid}/rollback"
+    required_role = "user"
+    reserved = ("digest", "publisher", "blob_id")
+
+    task: TaskQuery
+    timeout_s: OptionalTimeout = None
+
+    def validate(self) -> None:
+        _check_writable(self.task.cid)
+
+
+class ClaimRequest(Request[results.ClaimResult], frozen=True):
+    """Wait until a task exists, or until the caller may create it."""
+
+    route = "POST /v1/tasks/{cid}/claim"
+    required_role = "user"
+    reserved = _CONSTRAINTS
+    reports_progress = True
+
+    task: TaskQuery
+    timeout_s: OptionalTimeout = None
+
+    def validate(self) -> None:
+        _check_writable(self.task.cid)
+
+
+class ResolveRequest(Request[results.ResolveResult], frozen=True):
+    """Resolve a name to a version, without downloading anything."""
+
+    route = "GET /v1/tasks/{cid}/resolve"
+    required_role = "user"
+
+    task: TaskQuery
+    local: bool = False
+    timeout_s: OptionalTimeout = None
+
+
+class HistoryRequest(Request[results.HistoryResult], frozen=True):
+    """List the recent versions of a task."""
+
+    route = "GET /v1/tasks/{cid}/history"
+    required_role = "user"
+    reserved = _SELECTORS
+
+    task: TaskQuery
+    timeout_s: Timeout = DEFAULT_TIMEOUT_S
+
+    @property
+    def response_timeout_s(self) -> float:
+        return self.timeout_s
+
+
+class DiagnosisRequest(Request[results.TaskDiagnosis], frozen=True):
+    """Probe the schedulers and holders of a task."""
+
+    route = "GET /v1/tasks/{cid}/diagnosis"
+    required_role = "user"
+    reserved = _CONSTRAINTS
+
+    task: TaskQuery
+
+
+class WatchRequest(Request[results.WatchResult], frozen=True):
+    """Wait until a task has a version newer than `after`."""
+
+    route = "GET /v1/tasks/{cid}/next"
+    required_role = "user"
+    reserved = _SELECTORS
+
+    task: TaskQuery
+    after: Natural = 0
+    timeout_s: Seconds = LONG_POLL_TIMEOUT_S
+
+    @property
+    def response_timeout_s(self) -> float:
+        return self.timeout_s
+
+
+class FilesRequest(Request[tuple[results.DirectoryFile, ...]], frozen=True):
+    """List the files in a directory."""
+
+    route = "GET /v1/tasks/{cid}/files"
+    required_role = "user"
+    result_key = "files"
+
+    task: TaskQuery
+    timeout_s: Seconds = LOOKUP_TIMEOUT_S
+
+
+class ContentRequest(Request[results.ContentResult], frozen=True):
+    """Stream the content of a task. Only a framed response ends with the result."""
+
+    route = "GET /v1/tasks/{cid}/content"
+    required_role = "user"
+
+    task: TaskQuery
+    path: str | None = None
+    """The path of a single file within a directory."""
+    sparse: bool = False
+    """Whether to download only the requested range, instead of prefetching the rest."""
+    only_if_cached: bool = False
+    """If the content is not cached locally, send only its size. Applies to framed responses."""
+    resumable: bool = False
+    """Whether the node may close the connection if the client stops reading."""
+    local: bool = False
+    timeout_s: OptionalTimeout = None
+
+
+class ContentHeadRequest(ContentRequest, frozen=True):
+    """Get only the headers of a `ContentRequest`."""
+
+    route = "HEAD /v1/tasks/{cid}/content"
+
+
+class FetchRequest(Request[results.FetchResult], frozen=True):
+    """Get the complete content of a task as an open file descriptor."""
+
+    route = "POST /v1/tasks/{cid}/fetch"
+    required_role = "user"
+    reports_progress = True
 
     task: TaskQuery
     local: bool = False
     """Whether to use only this node's copy."""
     link: bool = False
     """Whether the caller intends to hard-link the file."""
-    umask: int = 0o077
+    umask: Annotated[int, Meta(ge=0, le=0o777)] = 0o077
     """The umask to apply to that link."""
-    timeout_s: float | None = None
+    timeout_s: OptionalTimeout = None
     sync: bool = False
     """Whether to wait until the node's copy is flushed to disk."""
     path_filter: PathFilter = ALL_PATHS
     """Selects the files of a directory. Only their pieces are downloaded."""
-    output_device: int | None = None
+    output_device: Natural | None = None
     """The `st_dev` of the destination, if the caller is able to move files there."""
     defer_verification: bool = False
     """Whether a cached file may be verified while the caller copies it, instead of beforehand."""
 
 
-class ExportRequest(Struct, frozen=True):
-    """A request to export a task to the absolute `path`, applying the caller's `umask`."""
+class ExportRequest(Request[results.ExportResult], frozen=True):
+    """Export a task to the absolute `path`, applying the caller's `umask`.
+
+    This has no route, because the client writes the output; see `client.exports`.
+    """
 
     task: TaskQuery
     path: PurePath
-    local: bool = False
-    overwrite: bool = False
-    link: bool = False
+    local: Annotated[bool, Flag("Use only this node's cache.", "-l --local")] = False
+    overwrite: Annotated[bool, Flag("Overwrite existing files.")] = False
+    delete: Annotated[bool, Flag("Overwrite, and delete other files in the directory.")] = False
+    link: Annotated[bool, Flag("Hard-link read-only cached files if possible.")] = False
+    times: Annotated[bool, Flag("Preserve modification times.")] = False
+    sync: Annotated[bool, Flag("Flush the output to disk before exiting.", hidden=True)] = False
+    timeout_s: OptionalTimeout = None
     umask: int = 0o077
-    timeout_s: float | None = None
-    sync: bool = False
-    """Whether to flush the output to disk before returning."""
     requires_directory: bool = False
     """Whether the path had a trailing slash. Like `cp`, we then refuse to write a file there."""
-    times: bool = False
-    """Whether to restore the files' original modification times."""
     path_filter: PathFilter = ALL_PATHS
-    delete: bool = False
-    """Whether to delete the other files of an existing directory. This implies `overwrite`."""
 
     @property
     def fetch_request(self) -> FetchRequest:
@@ -164,35 +851,65 @@ class ExportRequest(Struct, frozen=True):
             self.path_filter,
         )
 
-
-class LimitsChange(Struct, frozen=True):
-    """A change to a node's limits.
-
-    Rates are in bytes per second, and 0 means unlimited. None leaves a limit unchanged.
-    """
-
-    upload_rate: int | None = None
-    download_rate: int | None = None
-    max_uploads: int | None = None
+    def validate(self) -> None:
+        if self.link and self.times:
+            raise UsageError(
+                "--link and --times are mutually exclusive",
+                "omit one; a hard link shares its modification time with the cached file",
+            )
 
 
-class PushRequest(Struct, frozen=True):
-    """A request to copy a task to selected nodes."""
+class PushRequest(Request[results.PushResult], frozen=True):
+    """Copy a task to selected nodes."""
 
-    task: TaskQuery
-    to: tuple[str, ...]
-    """Node names, addresses, ids or id prefixes, `zone=ZONE`, or `all`."""
-    no_wait: bool = False
-    """Whether to return as soon as the nodes have agreed to download the content."""
-    timeout_s: float | None = None
-
-
-class DeleteRequest(Struct, frozen=True):
-    """A request to delete a task. With `local`, `force` allows deleting even the last copy."""
+    route = "POST /v1/tasks/{cid}/push"
+    required_role = "user"
+    reserved = _SELECTORS
+    reports_progress = True
 
     task: TaskQuery
-    local: bool = False
-    force: bool = False
-    timeout_s: float = 10.0
-    record_version: int | None = None
-    """Raise `Conflict` unless the record is still at this version, which any renewal changes."""
+    to: Annotated[
+        tuple[str, ...],
+        Flag(
+            "All nodes, one node (name, address or ID), or a zone. Can be repeated.",
+            metavar="all|NODE|zone=ZONE",
+        ),
+    ]
+    no_wait: Annotated[bool, Flag("Return before the copies are complete.")] = False
+    timeout_s: OptionalTimeout = None
+
+
+class PinRequest(Request[results.PinResult], frozen=True):
+    """Protect the node's copy of a task from eviction."""
+
+    route = "PUT /v1/tasks/{cid}/pin"
+    required_role = "user"
+    reserved = _SELECTORS
+
+    task: TaskQuery
+
+
+class UnpinRequest(PinRequest, frozen=True):
+    """Allow the node's copy of a task to be evicted."""
+
+    route = "DELETE /v1/tasks/{cid}/pin"
+
+
+class FollowRequest(Request[results.FollowedTask], frozen=True):
+    """Keep the latest version of a task on the node."""
+
+    route = "PUT /v1/tasks/{cid}/follow"
+    action = "follow a file"
+    reserved = _CONSTRAINTS
+
+    task: TaskQuery
+
+
+class UnfollowRequest(Request[results.UnfollowResult], frozen=True):
+    """Stop following a task."""
+
+    route = "DELETE /v1/tasks/{cid}/follow"
+    action = "unfollow a file"
+    reserved = _CONSTRAINTS
+
+    task: TaskQuery

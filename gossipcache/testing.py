@@ -14,12 +14,13 @@ import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Any
 
 from gossipcache.client.autostart import freeze_gc_after_imports
 from gossipcache.client.cache import Cache
 from gossipcache.errors import GossipcacheError, NodeUnreachable
 from gossipcache.home.directory import Home
+from gossipcache.model.results import NodeStatus
+from gossipcache.requests import MembersRequest, RingRequest, StatusRequest
 from gossipcache.system.fork_safety import close_in_forked_children, fork_lock
 
 START_TIMEOUT_S = 60.0
@@ -61,7 +62,7 @@ class LocalNode(Cache):
         self._send_flags()
         self._wait_until_ready()
         deadline = time.monotonic() + REJOIN_TIMEOUT_S
-        while self.client.call("GET", "/v1/members")["problems"] and time.monotonic() < deadline:
+        while self.client.send(MembersRequest()).problems and time.monotonic() < deadline:
             time.sleep(0.02)
 
     def kill(self) -> None:
@@ -89,14 +90,14 @@ class LocalNode(Cache):
         assert self._parent_socket is not None
         self._parent_socket.sendall(json.dumps(self._flags | flags).encode() + b"\n")
 
-    def _wait_until_ready(self) -> dict[str, Any]:
+    def _wait_until_ready(self) -> NodeStatus:
         process = self._process
         deadline = time.monotonic() + START_TIMEOUT_S
         while True:
             running = self._home.read_running_node()  # Written once startup is complete.
             if running is not None and process is not None and running.pid == process.pid:
                 with suppress(NodeUnreachable):
-                    return self.client.call("GET", "/v1/status", timeout_s=START_TIMEOUT_S)
+                    return self.client.send(StatusRequest(), timeout_s=START_TIMEOUT_S)
             if process is None or process.poll() is not None or time.monotonic() > deadline:
                 log = (self.home / "node.log").read_text(errors="replace")
                 raise NodeUnreachable(f"cannot start the node: {log[-LOG_TAIL_BYTES:]}")
@@ -135,16 +136,17 @@ def cluster(
             started[-1]._spawn()
         first, *others = started
         first._send_flags(listen="127.0.0.1:0")
-        address = first._wait_until_ready()["listen"]
+        address = first._wait_until_ready().listen
         for node in others:
             node._flags["join"] = [address]  # A node may be killed before it has saved its members.
             node._send_flags(listen="127.0.0.1:0")
         for node in others:
             node._wait_until_ready()
         for node in started:
-            query = {"expect": nodes, "timeout_s": START_TIMEOUT_S}
-            view = node.client.call("GET", "/v1/members", query=query, timeout_s=START_TIMEOUT_S)
-            _wait_for_ring(node, sum("scheduler" in member["roles"] for member in view["members"]))
+            view = node.client.send(
+                MembersRequest(nodes, START_TIMEOUT_S), timeout_s=START_TIMEOUT_S
+            )
+            _wait_for_ring(node, sum("scheduler" in member.roles for member in view.members))
         yield started
     finally:
         for node in started:
@@ -156,7 +158,7 @@ def cluster(
 def _wait_for_ring(node: LocalNode, schedulers: int) -> None:
     """Wait until all schedulers are in the ring, so that imports are replicated to them."""
     deadline = time.monotonic() + START_TIMEOUT_S
-    while len(node.client.call("GET", "/v1/ring")["schedulers"]) < schedulers:
+    while len(node.client.send(RingRequest()).schedulers) < schedulers:
         if time.monotonic() > deadline:
             raise NodeUnreachable("timed out waiting for all schedulers to join the ring")
         time.sleep(0.02)

@@ -8,9 +8,10 @@ import time
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 import click
+from msgspec.structs import replace
 
 from gossipcache.cli.node import (
     format_task_names,
@@ -20,6 +21,7 @@ from gossipcache.cli.options import (
     format_examples,
     global_options,
     pass_options,
+    request_options,
 )
 from gossipcache.cli.output import format_fields
 from gossipcache.client.api import ControlClient
@@ -36,10 +38,18 @@ from gossipcache.model.ids import (
     parse_node_id,
     selector_matches_node,
 )
+from gossipcache.model.results import ClusterTask, MemberInfo, NamedNode, RecoveryResult
 from gossipcache.model.units import (
     format_age,
     format_truncated_list,
     parse_duration_with_unit,
+)
+from gossipcache.requests import (
+    InviteRequest,
+    MembersRequest,
+    PolicyRequest,
+    RecoverRequest,
+    RevokeRequest,
 )
 
 TRUSTED_INVITE_TTL_S = 3600.0
@@ -61,14 +71,7 @@ _RECOVERY_HINT = "use the recovery file that was written when the cluster was cr
 @click.option("--ttl", metavar="DURATION",
               help="Lifetime of the token, or 'none' (default: 1h, or 30d with --write or"
               " --read-only).")  # fmt: skip
-@click.option("--address", "addresses", multiple=True, metavar="HOST:PORT",
-              help="Address or DNS name that new nodes contact (default: the current schedulers)."
-              " Can be repeated.")  # fmt: skip
-@click.option("--uses", type=click.IntRange(min=1), metavar="N",
-              help="Admit at most N machines (default: any number).")  # fmt: skip
-@click.option("--write", "prefixes", multiple=True, metavar="PREFIX",
-              help="Let the machines write every name that starts with PREFIX, and no others."
-              " Can be repeated.")  # fmt: skip
+@request_options(InviteRequest)
 @click.option("--read-only", is_flag=True, help="Do not let the machines write any name.")
 @click.option("-O", "--output", "target", metavar="FILE",
               help="Write the token to FILE, with mode 0600.")  # fmt: skip
@@ -76,44 +79,41 @@ _RECOVERY_HINT = "use the recovery file that was written when the cluster was cr
 @pass_options
 def invite_command(
     options: GlobalOptions,
-    role: str | None,
+    /,
+    role: Literal["auto", "scheduler"] | None,
     ttl: str | None,
-    addresses: tuple[str, ...],
-    uses: int | None,
-    prefixes: tuple[str, ...],
+    write: tuple[str, ...],
     read_only: bool,
     target: str | None,
+    **flags: Any,
 ) -> None:
     """Create an invite token for adding machines.
 
     The machines are trusted, so protect the token like root. --write and --read-only are narrower.
     Expiry does not affect nodes that have already joined.
     """
-    if prefixes and read_only:
+    if write and read_only:
         raise click.UsageError("--write and --read-only cannot be combined")
-    is_trusted = not (prefixes or read_only)
+    is_trusted = not (write or read_only)
     if role is not None and not is_trusted:
         raise click.UsageError("--role cannot be combined with --write or --read-only")
     if ttl is None:
         ttl_s = TRUSTED_INVITE_TTL_S if is_trusted else PEER_INVITE_TTL_S
     else:
         ttl_s = 0.0 if ttl == "none" else parse_duration_with_unit(ttl)
-    default_role = "auto" if is_trusted else "peer"
-    body = {"role": role or default_role, "ttl_s": ttl_s, "addresses": addresses, "write": prefixes}
-    if uses is not None:
-        body["uses"] = uses
-    invite = ControlClient(options.home).call("POST", "/v1/invites", body=body)
+    request = InviteRequest((role or "auto") if is_trusted else "peer", ttl_s, write=write, **flags)
+    invite = ControlClient(options.home).send(request)
     if target is not None:
-        write_private_file(Path(target).absolute(), invite["code"].encode() + b"\n")
+        write_private_file(Path(target).absolute(), invite.code.encode() + b"\n")
         join_line = shlex.join(("gossipcache", "join", target))
     else:
-        join_line = f"gossipcache join {invite['code']}"
-    options.print_result({**invite, "join": join_line}, lambda: [join_line])
+        join_line = f"gossipcache join {invite.code}"
+    options.print_result(invite, lambda: [join_line], join=join_line)
     if not options.is_json:
         # This goes to stderr, so that stdout can be piped into `gossipcache join -`.
-        rights = _describe_rights(is_trusted, prefixes)
+        rights = _describe_rights(is_trusted, write)
         options.notify(f"a machine that joins {_describe_lifetime(ttl_s)} {rights}")
-        options.print_hint(f"run 'gossipcache cluster revoke {invite['invite']}' to revoke it")
+        options.print_hint(f"run 'gossipcache cluster revoke {invite.invite}' to revoke it")
 
 
 def _describe_rights(is_trusted: bool, prefixes: Sequence[str]) -> str:
@@ -134,7 +134,7 @@ def _describe_lifetime(ttl_s: float) -> str:
 
 @click.command("revoke", epilog=format_examples("cluster revoke build-7"))
 @click.argument("name", metavar="INVITE|NODE")
-@click.option("--with-nodes", is_flag=True, help="Also revoke the nodes that used the invite.")
+@request_options(RevokeRequest)
 @click.option("-y", "--yes", is_flag=True, help="Do not prompt for confirmation.")
 @global_options
 @pass_options
@@ -147,10 +147,10 @@ def revoke_command(options: GlobalOptions, name: str, with_nodes: bool, yes: boo
     Use 'gossipcache cluster recover' for those.
     """
     client = ControlClient(options.home)
-    members = client.call("GET", "/v1/members")["members"]
+    members = client.send(MembersRequest()).members
     leaving = {name}
     if with_nodes:
-        leaving = {node["name"] for node in members if node["invite"] == name} or leaving
+        leaving = {node.name for node in members if node.invite == name} or leaving
     should_prompt = (
         _warn_about_sole_copies(options, client, leaving) and not yes and sys.stdin.isatty()
     )
@@ -158,23 +158,22 @@ def revoke_command(options: GlobalOptions, name: str, with_nodes: bool, yes: boo
         f"Revoke {', '.join(sorted(leaving))} anyway?", err=True
     ):
         raise Interrupted("revocation cancelled", "pass --yes to skip the prompt")
-    body = {"name": name, "with_nodes": with_nodes}
-    result = client.call("POST", "/v1/revocations", body=body)
+    result = client.send(RevokeRequest(name, with_nodes))
     options.print_result(result, lambda: [f"revoked {name}"])
     for node in members:
-        is_open = node["invite"] not in result["closed_invites"]
-        if is_open and selector_matches_node(name, node["id"], node["name"]):
+        is_open = node.invite not in result.closed_invites
+        if is_open and selector_matches_node(name, node.id, node.name):
             _prompt_to_close_invite(options, client, node, yes=yes)
 
 
 def _prompt_to_close_invite(
-    options: GlobalOptions, client: ControlClient, node: dict[str, Any], *, yes: bool
+    options: GlobalOptions, client: ControlClient, node: MemberInfo, *, yes: bool
 ) -> None:
-    invite = node["invite"]
-    risk = f"{node['name']} can join again under a new ID, unless its invite {invite} has expired"
+    invite = node.invite
+    risk = f"{node.name} can join again under a new ID, unless its invite {invite} has expired"
     question = f"{risk}. Close the invite? Other nodes that used it stay."
     if not yes and sys.stdin.isatty() and click.confirm(question, default=True, err=True):
-        client.call("POST", "/v1/revocations", body={"name": invite})
+        client.send(RevokeRequest(invite))
     else:
         options.warn(risk, f"run 'gossipcache cluster revoke {invite}' to close the invite")
 
@@ -190,17 +189,17 @@ def _warn_about_sole_copies(
 
     The search is best-effort, because an error or a slow listing must not delay a revocation.
     """
-    lost: list[dict[str, Any]] = []
+    lost: list[ClusterTask] = []
     deadline = time.monotonic() + SOLE_COPY_SEARCH_TIMEOUT_S
     with suppress(GossipcacheError):
         for page in client.iter_cluster_task_pages():
-            for task in page["tasks"]:
+            for task in page.tasks:
                 leaving_holders = [
                     node
-                    for node in task["holders"]
-                    if _matches_any_selector(leaving, node["node"], node["name"])
+                    for node in task.holders
+                    if _matches_any_selector(leaving, node.node, node.name)
                 ]
-                if leaving_holders and len(leaving_holders) == task["copies"]:
+                if leaving_holders and len(leaving_holders) == task.copies:
                     lost.append(task)
             if time.monotonic() > deadline:
                 break
@@ -217,27 +216,11 @@ def _warn_about_sole_copies(
     "recover", epilog=format_examples("cluster recover recovery.key --without stolen-laptop")
 )
 @click.argument("file")
-@click.option("--trust", "trusted", multiple=True, metavar="ID",
-              help="Trust this member too. Can be repeated.")  # fmt: skip
-@click.option("--without", multiple=True, metavar="NODE", help="Exclude NODE. Can be repeated.")
-@click.option("--keep-grants", is_flag=True, help="Keep the prefixes that invites may write.")
-@click.option("--readmit-revoked", is_flag=True, help="Readmit recently revoked members.")
-@click.option("--discard-records", is_flag=True,
-              help="Rebuild the records from the files that trusted members hold, in case a"
-              " scheduler has corrupted them. Their history is lost.")  # fmt: skip
+@request_options(RecoverRequest)
 @click.option("-y", "--yes", is_flag=True, help="Do not prompt for confirmation.")
 @global_options
 @pass_options
-def recover_command(
-    options: GlobalOptions,
-    file: str,
-    trusted: tuple[str, ...],
-    without: tuple[str, ...],
-    keep_grants: bool,
-    readmit_revoked: bool,
-    discard_records: bool,
-    yes: bool,
-) -> None:
+def recover_command(options: GlobalOptions, /, file: str, yes: bool, **flags: Any) -> None:
     """Replace the cluster's signing key using the recovery FILE.
 
     Run this on any member if a trusted machine was stolen, or if none is left. This node becomes
@@ -248,62 +231,68 @@ def recover_command(
     Members choose their own names, so --trust takes the ID that 'gossipcache node status' shows on
     the machine itself.
     """
-    root_key = read_key_seed(Path(file), _RECOVERY_HINT).hex()
-    for node in trusted:
-        if parse_node_id(node) is None:
+    request = RecoverRequest(read_key_seed(Path(file), _RECOVERY_HINT).hex(), **flags)
+    for node_id in request.trust:
+        if parse_node_id(node_id) is None:
             raise UsageError(
-                f"invalid node ID: {node!r}",
+                f"invalid node ID: {node_id!r}",
                 "run 'gossipcache node status' on the machine that you want to trust",
             )
     client = ControlClient(options.home)
-    if without:
-        _warn_about_sole_copies(options, client, set(without))
-    policy = client.call("GET", "/v1/cluster")
+    if request.without:
+        _warn_about_sole_copies(options, client, set(request.without))
+    policy = client.send(PolicyRequest())
     revoked = _format_names(
         node
-        for node in policy["revoked_members"]
-        if not _matches_any_selector((*trusted, *without), node["node"], node["name"])
+        for node in policy.revoked_members
+        if not _matches_any_selector((*request.trust, *request.without), node.node, node.name)
     )
-    grants = ", ".join(f"{item['prefix']!r} ({item['invite']})" for item in policy["grants"])
+    grants = ", ".join(f"{item.prefix!r} ({item.invite})" for item in policy.grants)
     if not yes and sys.stdin.isatty():
-        staying = _format_names(
-            node
-            for node in client.call("GET", "/v1/members")["members"]
-            if not _matches_any_selector(without, node["id"], node["name"])
-        )
-        if not click.confirm(f"These members stay, and can read every file: {staying}. Continue?"):
-            raise Interrupted("cancelled", "pass --without for each member to exclude")
-        if grants and not keep_grants:
-            keep_grants = click.confirm(f"Invites may write {grants}. Keep these grants?")
-        if revoked and not readmit_revoked:
-            readmit_revoked = click.confirm(f"These members were revoked: {revoked}. Readmit them?")
-    body = {"root_key": root_key, "trust": trusted, "without": without, "keep_grants": keep_grants,
-            "readmit_revoked": readmit_revoked, "discard_records": discard_records}  # fmt: skip
-    result = client.call("POST", "/v1/recovery", body=body)
-    labels = {"trusted": "trusted", "peers": "untrusted" if keep_grants else "read-only"}
-    fields = [(label, _format_names(result[key])) for key, label in labels.items() if result[key]]
-    options.print_result(
-        result,
-        lambda: [
-            "replaced the signing key; existing invite tokens are void",
-            *format_fields(fields),
-        ],
-    )
+        request = _confirm_recovery(client, request, grants, revoked)
+    result = client.send(request)
+    options.print_result(result, lambda: _format_recovery(result, keep_grants=request.keep_grants))
     for names, reason in (
-        (_format_names(result["offline"]), "offline"),
-        ("" if readmit_revoked else revoked, "revoked"),
+        (_format_names(result.offline), "offline"),
+        ("" if request.readmit_revoked else revoked, "revoked"),
     ):
         if names:
             options.warn(
                 f"these members were {reason}, and must join again: {names}",
                 "run 'gossipcache cluster invite' to create a new token",
             )
-    if grants and not keep_grants:
+    if grants and not request.keep_grants:
         options.warn(
             f"these write grants were discarded, so their peers are read-only: {grants}",
             "have them join again with a token from 'gossipcache cluster invite --write PREFIX'",
         )
 
 
-def _format_names(nodes: Iterable[dict[str, Any]]) -> str:
-    return format_truncated_list([node["name"] for node in nodes], MAX_LISTED_NODES)
+def _confirm_recovery(
+    client: ControlClient, request: RecoverRequest, grants: str, revoked: str
+) -> RecoverRequest:
+    """Ask whether to proceed and what to keep, and return the request with those answers."""
+    staying = _format_names(
+        node
+        for node in client.send(MembersRequest()).members
+        if not _matches_any_selector(request.without, node.id, node.name)
+    )
+    if not click.confirm(f"These members stay, and can read every file: {staying}. Continue?"):
+        raise Interrupted("cancelled", "pass --without for each member to exclude")
+    if grants and not request.keep_grants:
+        answer = click.confirm(f"Invites may write {grants}. Keep these grants?")
+        request = replace(request, keep_grants=answer)
+    if revoked and not request.readmit_revoked:
+        answer = click.confirm(f"These members were revoked: {revoked}. Readmit them?")
+        request = replace(request, readmit_revoked=answer)
+    return request
+
+
+def _format_recovery(result: RecoveryResult, *, keep_grants: bool) -> list[str]:
+    groups = {"trusted": result.trusted, "untrusted" if keep_grants else "read-only": result.peers}
+    fields = [(label, _format_names(nodes)) for label, nodes in groups.items() if nodes]
+    return ["replaced the signing key; existing invite tokens are void", *format_fields(fields)]
+
+
+def _format_names(nodes: Iterable[NamedNode | MemberInfo]) -> str:
+    return format_truncated_list([node.name for node in nodes], MAX_LISTED_NODES)

@@ -16,6 +16,7 @@ from gossipcache.cli.options import (
     format_examples,
     global_options,
     pass_options,
+    request_options,
     task_argument,
 )
 from gossipcache.cli.output import format_address, format_fields, format_table
@@ -24,19 +25,25 @@ from gossipcache.client.autostart import wait_until_listening
 from gossipcache.errors import (
     Interrupted,
 )
+from gossipcache.model.results import ClusterInfo, MemberInfo, RingResult
 from gossipcache.model.units import (
     format_age,
     parse_duration_with_unit,
 )
-from gossipcache.requests import TaskQuery
+from gossipcache.requests import (
+    ForgetRequest,
+    MembersRequest,
+    PolicyChange,
+    PolicyRequest,
+    RingRequest,
+    TaskQuery,
+)
 
 MIN_REQUEST_TIMEOUT_S = 0.1
 
 
 @click.command("members", epilog=format_examples("members --expect 3 --timeout 30s"))
-@click.option(
-    "--expect", type=click.IntRange(min=1), metavar="N", help="Wait for exactly N live members."
-)
+@request_options(MembersRequest)
 @click.option("--timeout", type=DURATION, help="Maximum time to wait, including node start-up.")
 @global_options
 @pass_options
@@ -47,22 +54,18 @@ def members_command(options: GlobalOptions, expect: int | None, timeout: float |
     connections to it. With --expect, the exit code is 5 if the count is not reached in time.
     """
     client = ControlClient(options.home)
-    query: dict[str, object] = {}
     if expect is not None and timeout is None:
         timeout = MEMBERS_TIMEOUT_S
     if timeout is not None:
         deadline = time.monotonic() + timeout
         wait_until_listening(client, timeout)
         timeout = max(MIN_REQUEST_TIMEOUT_S, deadline - time.monotonic())
-    if expect is not None:
-        query = {"expect": expect, "timeout_s": timeout}
-    result = client.call("GET", "/v1/members", query=query, timeout_s=timeout)
+    result = client.send(MembersRequest(expect, timeout or 0), timeout_s=timeout)
     header = ("NAME", "STATE", "ADDRESS", "ROLES", "ZONE", "ID")
     options.print_result(
-        result, lambda: format_table(header, sorted(map(_format_member_row, result["members"])))
+        result, lambda: format_table(header, sorted(map(_format_member_row, result.members)))
     )
-    for problem in result["problems"]:
-        options.warn(problem["message"], problem["hint"])
+    options.warn_about_problems(result.problems)
 
 
 @click.command("ring", hidden=True, epilog=format_examples("ring model -t v2"))
@@ -74,8 +77,7 @@ def ring_command(options: GlobalOptions, task: TaskQuery | None) -> None:
 
     With NAME, also show which schedulers store its record.
     """
-    query = None if task is None else {"cid": task.cid, "tag": task.tag}
-    result = ControlClient(options.home).call("GET", "/v1/ring", query=query)
+    result = ControlClient(options.home).send(RingRequest(task))
     options.print_result(result, lambda: _format_ring(result, with_task=task is not None))
 
 
@@ -106,8 +108,8 @@ def forget_command(options: GlobalOptions, names: tuple[str, ...], yes: bool) ->
         )
         if not click.confirm(question, err=True):
             raise Interrupted("cancelled", "pass --yes to skip the prompt")
-    result = ControlClient(options.home).call("POST", "/v1/forget", body={"names": names})
-    options.print_result(result, lambda: [f"forgot {node['name']}" for node in result["forgotten"]])
+    result = ControlClient(options.home).send(ForgetRequest(names))
+    options.print_result(result, lambda: [f"forgot {node.name}" for node in result.forgotten])
 
 
 @cluster_group.group("settings")
@@ -120,7 +122,7 @@ def settings_group() -> None:
 @pass_options
 def show_settings_command(options: GlobalOptions) -> None:
     """Show cluster-wide settings, write grants and revocations."""
-    result = ControlClient(options.home).call("GET", "/v1/cluster")
+    result = ControlClient(options.home).send(PolicyRequest())
     options.print_result(result, lambda: _format_cluster_settings(result))
 
 
@@ -142,55 +144,50 @@ def set_settings_command(options: GlobalOptions, changes: tuple[str, ...]) -> No
         if not all(change.partition("=")):
             raise click.UsageError(f"invalid setting {change!r}: expected NAME=VALUE")
     body: dict[str, Any] = dict(change.partition("=")[::2] for change in changes)
-    if (delay := body.pop("forget_after", None)) is not None:
+    if "forget_after" in body:
+        delay = body.pop("forget_after")
         body["forget_after_s"] = 0 if delay == "off" else parse_duration_with_unit(delay)
-    result = ControlClient(options.home).call("PUT", "/v1/cluster", body=body)
+    result = ControlClient(options.home).send(PolicyChange.from_parameters(body))
     options.print_result(result, lambda: _format_cluster_settings(result))
 
 
-def _format_cluster_settings(result: dict[str, Any]) -> list[str]:
-    closed_invites = set(result["closed_invites"]) - set(result["revoked_invites"])
-    delay_s = result["forget_after_s"]
+def _format_cluster_settings(result: ClusterInfo) -> list[str]:
+    closed_invites = set(result.closed_invites) - set(result.revoked_invites)
+    delay_s = result.forget_after_s
     return format_fields(
         [
-            ("cluster", result["cluster_id"]),
-            ("encryption", result["encryption"]),
-            ("admission", result["admission"]),
+            ("cluster", result.cluster_id),
+            ("encryption", result.encryption),
+            ("admission", result.admission),
             ("forget_after", "off" if delay_s is None else format_age(delay_s)),
-            *(
-                ("write", f"{item['prefix']} (invite {item['invite']})")
-                for item in result["grants"]
-            ),
-            *(("revoked", f"node {node}") for node in result["revoked_nodes"]),
-            *(
-                ("revoked", f"invite {invite} and its nodes")
-                for invite in result["revoked_invites"]
-            ),
+            *(("write", f"{item.prefix} (invite {item.invite})") for item in result.grants),
+            *(("revoked", f"node {node}") for node in result.revoked_nodes),
+            *(("revoked", f"invite {invite} and its nodes") for invite in result.revoked_invites),
             *(("revoked", f"invite {invite}") for invite in sorted(closed_invites)),
         ]
     )
 
 
-def _format_member_row(member: dict[str, Any]) -> tuple[object, ...]:
-    is_standby = member["is_trusted"] and member["invite"] and "scheduler" not in member["roles"]
+def _format_member_row(member: MemberInfo) -> tuple[object, ...]:
+    is_standby = member.is_trusted and member.invite and "scheduler" not in member.roles
     return (
-        member["name"],
-        member["state"],
-        format_address(member["address"]),
-        ",".join((*member["roles"], "trusted") if is_standby else member["roles"]),
-        member["zone"] or "-",
-        member["id"],
+        member.name,
+        member.state,
+        format_address(member.address),
+        ",".join((*member.roles, "trusted") if is_standby else member.roles),
+        member.zone or "-",
+        member.id,
     )
 
 
-def _format_ring(result: dict[str, Any], *, with_task: bool) -> list[str]:
-    lines = [f"digest {result['digest']}"]
-    rows = ((node["name"], f"{node['share']:.1%}", node["id"]) for node in result["schedulers"])
+def _format_ring(result: RingResult, *, with_task: bool) -> list[str]:
+    lines = [f"digest {result.digest}"]
+    rows = ((node.name, f"{node.share:.1%}", node.id) for node in result.schedulers)
     lines += format_table(("NAME", "SHARE", "ID"), rows)
     if with_task:
-        names = {node["id"]: node["name"] for node in result["schedulers"]}
+        names = {node.id: node.name for node in result.schedulers}
         owner, *replicas = (
-            names.get(node, node) for node in (result["owner"], *result["replicas"])
+            names.get(node, node) for node in (result.owner or "none", *result.replicas)
         )
         lines.append(f"owner {owner}, record replicas {', '.join(replicas) or 'none'}")
     return lines

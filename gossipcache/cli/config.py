@@ -30,6 +30,7 @@ from gossipcache.home.settings import (
     load_settings,
     parse_config,
 )
+from gossipcache.requests import LimitsChange
 
 APPLY_SETTING_TIMEOUT_S = 5.0
 
@@ -168,11 +169,9 @@ def _apply_to_running_node(home: Home, setting: Setting) -> bool:
     if not home.is_locked():
         return True
     if setting.key in RUNTIME_ADJUSTABLE_SETTINGS:
-        body = {RUNTIME_ADJUSTABLE_SETTINGS[setting.key]: setting.value or 0}
+        change = LimitsChange(**{RUNTIME_ADJUSTABLE_SETTINGS[setting.key]: setting.value or 0})
         with suppress(NodeUnreachable, TimedOut):
-            ControlClient(home).call(
-                "PUT", "/v1/limits", body=body, timeout_s=APPLY_SETTING_TIMEOUT_S
-            )
+            ControlClient(home).send(change, timeout_s=APPLY_SETTING_TIMEOUT_S)
             return True
     current = fetch_running_settings(home)
     return setting.key in current and current[setting.key] == setting.json_value

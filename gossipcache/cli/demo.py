@@ -11,7 +11,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
-import msgspec
 
 from gossipcache.cli.options import (
     SIZE,
@@ -23,6 +22,7 @@ from gossipcache.cli.options import (
 from gossipcache.errors import IntegrityError
 from gossipcache.model.ids import NodeId, derive_task_id
 from gossipcache.model.units import format_size
+from gossipcache.requests import RingRequest, StatusRequest, TaskQuery
 
 if TYPE_CHECKING:
     from gossipcache.model.results import Progress
@@ -46,15 +46,13 @@ def demo_command(options: GlobalOptions, size: int) -> None:
     """
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     # Imported late, because `gossipcache --help` loads this module.
-    from msgspec.structs import asdict
-
     from gossipcache.testing import cluster
 
     with (
         options.create_progress_bar("demo") as bar,
         cluster(nodes=3) as nodes,
     ):
-        result = _run_demo(nodes, size, options.notify, lambda event: bar(asdict(event)))
+        result = _run_demo(nodes, size, options.notify, bar)
     line = f"done: the {format_size(size)} file survived the loss of the node that imported it"
     options.print_result(result, lambda: [line])
 
@@ -75,9 +73,9 @@ def _run_demo(
     notify(f"started three nodes in {directory}")
     names: dict[str, str] = {}
     for name, node in zip("abc", nodes, strict=True):
-        status = node.client.call("GET", "/v1/status")
-        names[status["id"]] = name
-        notify(f"  node {name} on {status['listen']}, {status['members_alive']} members alive")
+        status = node.client.send(StatusRequest())
+        names[status.id] = name
+        notify(f"  node {name} on {status.listen}, {status.members_alive} members alive")
 
     source, target = directory / "testfile", directory / "testfile.export"
     _write_random_file(source, size)
@@ -106,7 +104,7 @@ def _run_demo(
         "importer_killed": imported.publisher,
         "import_seconds": imported.seconds,
         "export_seconds": exported.seconds,
-        "sources": msgspec.to_builtins(exported.sources),
+        "sources": exported.sources,
     }
 
 
@@ -121,9 +119,9 @@ def _find_worst_case_tag(node: LocalNode, importer: str, replica: str, exporter:
     others = {NodeId(bytes.fromhex(node_id)): "" for node_id in (replica, exporter)}
     for number in itertools.count(1):
         tag = f"try-{number}"
-        ring = node.client.call("GET", "/v1/ring", query={"cid": DEMO_CID, "tag": tag})
+        ring = node.client.send(RingRequest(TaskQuery(DEMO_CID, tag)))
         second_holder = next(rank_nodes(derive_task_id(DEMO_CID, tag), others, [""]))
-        if ring["owner"] == importer and second_holder.hex() == replica:
+        if ring.owner == importer and second_holder.hex() == replica:
             return tag
     raise AssertionError("unreachable")
 

@@ -63,8 +63,7 @@ def send_command(
     listen: str | None,
     code: str | None,
     follow_links: bool,
-    include: tuple[str, ...],
-    exclude: tuple[str, ...],
+    path_filter: PathFilter,
     ttl_s: float,
 ) -> int:
     """Send files or directories directly to another machine.
@@ -88,7 +87,7 @@ def send_command(
             listen=listen,
             code=code,
             follow_links=follow_links,
-            path_filter=PathFilter(include, exclude),
+            path_filter=path_filter,
             ttl_s=ttl_s,
         )
     except KeyboardInterrupt:

@@ -15,7 +15,6 @@ from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import Any
 
 import click
 
@@ -24,16 +23,31 @@ from gossipcache.cli.options import (
     format_examples,
     global_options,
     pass_options,
-    tag_option,
+    request_options,
 )
 from gossipcache.cli.output import format_record_health, insert_home_flag
-from gossipcache.client.api import ControlClient, task_url_path
+from gossipcache.client.api import ControlClient
 from gossipcache.client.autostart import read_settings
 from gossipcache.errors import GossipcacheError, IntegrityError, NotPermitted, from_os_error
 from gossipcache.home.directory import Home
 from gossipcache.home.settings import check_network_settings
 from gossipcache.model.ids import parse_address
+from gossipcache.model.results import NodeStatus, ProbedNode
 from gossipcache.model.units import format_size, format_time
+from gossipcache.requests import (
+    ClocksRequest,
+    ContentRequest,
+    DeleteRequest,
+    DiagnosisRequest,
+    ImportRequest,
+    MembersRequest,
+    OverviewRequest,
+    PathsRequest,
+    ReachabilityRequest,
+    StatRequest,
+    StatusRequest,
+    TaskQuery,
+)
 
 MIN_FREE_DISK_BYTES = 2**30
 CHECK_TIMEOUT_S = 3.0
@@ -52,7 +66,7 @@ TEST_FILE_TTL_S = 60.0
 @click.option(
     "-i", "--cid", metavar="NAME", help="Also check this file's copies and its last failed export."
 )
-@tag_option
+@request_options(TaskQuery, "tag")
 @click.option("--bundle", metavar="FILE", type=click.Path(path_type=Path),
               help="Write a support bundle, with secrets removed, to FILE.")  # fmt: skip
 @global_options
@@ -65,7 +79,7 @@ def doctor_command(options: GlobalOptions, cid: str | None, tag: str, bundle: Pa
     """
     findings = list(run_checks(options.home))
     if cid is not None:
-        findings += _diagnose_task(ControlClient(options.home), cid, tag)
+        findings += _diagnose_task(ControlClient(options.home), TaskQuery(cid, tag))
     findings = [
         replace(finding, hint=insert_home_flag(finding.hint, options.home_path))
         for finding in findings
@@ -210,13 +224,17 @@ def _read_configured_seeds(home: Home) -> list[str]:
         return []  # The settings check reports this error.
 
 
+def _fetch_status(client: ControlClient) -> NodeStatus:
+    return client.send(StatusRequest(), timeout_s=CHECK_TIMEOUT_S)
+
+
 def _check_node_running(client: ControlClient) -> str:
-    status: dict[str, Any] = client.call("GET", "/v1/status", timeout_s=CHECK_TIMEOUT_S)
-    return f"{status['name']} ({status['id']}) is running, pid {status['pid']}"
+    status = _fetch_status(client)
+    return f"{status.name} ({status.id}) is running, pid {status.pid}"
 
 
 def _check_resource_limits(client: ControlClient) -> str:
-    low_limits = client.call("GET", "/v1/status", timeout_s=CHECK_TIMEOUT_S)["low_limits"]
+    low_limits = _fetch_status(client).low_limits
     if low_limits:
         description = ", ".join(f"{name} {limit}" for name, limit in low_limits.items())
         raise GossipcacheError(
@@ -228,11 +246,10 @@ def _check_resource_limits(client: ControlClient) -> str:
 
 def _check_cluster(client: ControlClient) -> Iterator[DoctorFinding]:
     """Report the node's problems, and the state of the records according to the schedulers."""
-    query = {"schedulers_only": True}
-    overview = client.call("GET", "/v1/overview", query=query, timeout_s=CHECK_TIMEOUT_S)
-    for problem in overview["problems"]:
-        yield DoctorFinding("cluster", False, problem["message"], problem["hint"])
-    ok = overview["degraded"] is False
+    overview = client.send(OverviewRequest(schedulers_only=True), timeout_s=CHECK_TIMEOUT_S)
+    for problem in overview.problems:
+        yield DoctorFinding("cluster", False, problem.message, problem.hint)
+    ok = overview.degraded is False
     hint = "" if ok else "run 'gossipcache members' to check the schedulers"
     yield DoctorFinding("records", ok, format_record_health(overview), hint)
 
@@ -243,54 +260,53 @@ def _check_members(client: ControlClient) -> Iterator[DoctorFinding]:
     Probes fall back to TCP, so `alive` does not prove that UDP works.
     `_check_inbound_connectivity` tests that.
     """
-    local_id = client.call("GET", "/v1/status", timeout_s=CHECK_TIMEOUT_S)["id"]
-    view = client.call("GET", "/v1/members", timeout_s=CHECK_TIMEOUT_S)
-    own = {text for m in view["members"] if m["id"] == local_id for text in m["addresses"]}
-    for member in view["members"]:
-        if member["id"] == local_id or member["state"] == "left":
+    local_id = _fetch_status(client).id
+    view = client.send(MembersRequest(), timeout_s=CHECK_TIMEOUT_S)
+    own = {text for m in view.members if m.id == local_id for text in m.addresses}
+    for member in view.members:
+        if member.id == local_id or member.state == "left":
             continue
-        label = f"{member['name']} {member['address']}"
-        alive = member["state"] == "alive"
-        hint = f"check that it is running, and allow UDP to and from {member['address']}"
-        yield DoctorFinding(f"member {label}", alive, member["state"], "" if alive else hint)
+        label = f"{member.name} {member.address}"
+        alive = member.state == "alive"
+        hint = f"check that it is running, and allow UDP to and from {member.address}"
+        yield DoctorFinding(f"member {label}", alive, member.state, "" if alive else hint)
         # An address that we share with the member, such as that of docker0, leads back to us.
-        alternates = [text for text in member["addresses"][1:] if text not in own]
-        check = partial(_check_tcp_connection, member["address"], *alternates)
+        alternates = [text for text in member.addresses[1:] if text not in own]
+        check = partial(_check_tcp_connection, member.address, *alternates)
         yield _run_check(f"tcp {label}", check)
 
 
 def _check_inbound_connectivity(client: ControlClient) -> Iterator[DoctorFinding]:
     """Check that other members can reach this node at its advertised address."""
-    local_address = client.call("GET", "/v1/status", timeout_s=CHECK_TIMEOUT_S)["listen"]
-    for view in client.call("GET", "/v1/reach", timeout_s=INBOUND_CHECK_TIMEOUT_S)["reach"]:
+    local_address = _fetch_status(client).listen
+    for view in client.send(ReachabilityRequest(), timeout_s=INBOUND_CHECK_TIMEOUT_S):
         hint = f"allow TCP and UDP to {local_address}, or correct the address with --advertise"
-        detail = f"cannot connect: {view['failure']}" if view["failure"] else "connected"
-        if not view["datagrams"]:
+        detail = f"cannot connect: {view.failure}" if view.failure else "connected"
+        if not view.datagrams:
             detail += ", UDP is blocked"
-        if view["on_request"]:
+        if view.on_request:
             detail += "; it can still download from this node over a reverse connection"
-        ok = not view["failure"] and view["datagrams"]
+        ok = not view.failure and view.datagrams
         yield DoctorFinding(
-            f"reached by {view['name']}", ok, f"at {local_address}: {detail}", "" if ok else hint
+            f"reached by {view.name}", ok, f"at {local_address}: {detail}", "" if ok else hint
         )
 
 
 def _check_clocks(client: ControlClient) -> Iterator[DoctorFinding]:
     """Check the clock skew of each other member, because expiry depends on the reader's clock."""
-    response = client.call("GET", "/v1/clocks", timeout_s=CHECK_TIMEOUT_S)
-    for view in response["clocks"]:
-        side = "ahead of" if view["skew_s"] > 0 else "behind"
-        ok = abs(view["skew_s"]) - view["within_s"] <= MAX_CLOCK_SKEW_S
-        detail = f"{abs(view['skew_s']):.1f} s {side} this node (± {view['within_s']:.1f} s)"
+    for view in client.send(ClocksRequest(), timeout_s=CHECK_TIMEOUT_S):
+        side = "ahead of" if view.skew_s > 0 else "behind"
+        ok = abs(view.skew_s) - view.within_s <= MAX_CLOCK_SKEW_S
+        detail = f"{abs(view.skew_s):.1f} s {side} this node (± {view.within_s:.1f} s)"
         hint = "synchronize both clocks with NTP, or files will expire too early or too late"
-        yield DoctorFinding(f"clock {view['name']}", ok, detail, "" if ok else hint)
+        yield DoctorFinding(f"clock {view.name}", ok, detail, "" if ok else hint)
 
 
 def _check_paths(client: ControlClient) -> Iterator[DoctorFinding]:
     """Check that full-size packets reach other members, which a TCP connect does not prove."""
-    for view in client.call("GET", "/v1/paths", timeout_s=PATH_CHECK_TIMEOUT_S)["paths"]:
-        name, host = f"transfer {view['name']}", parse_address(view["address"]).host
-        if view["ok"]:
+    for view in client.send(PathsRequest(), timeout_s=PATH_CHECK_TIMEOUT_S):
+        name, host = f"transfer {view.name}", parse_address(view.address).host
+        if view.ok:
             yield DoctorFinding(name, True, "large packets pass in both directions")
             continue
         yield DoctorFinding(
@@ -303,39 +319,35 @@ def _check_paths(client: ControlClient) -> Iterator[DoctorFinding]:
         )
 
 
-def _diagnose_task(client: ControlClient, cid: str, tag: str) -> Iterator[DoctorFinding]:
+def _diagnose_task(client: ControlClient, task: TaskQuery) -> Iterator[DoctorFinding]:
     """Check a task's record, its schedulers and holders, and its last export."""
     complete = set[str]()
 
     def stat() -> str:
-        found = client.call(
-            "GET", task_url_path(cid), query={"tag": tag}, timeout_s=ROUND_TRIP_TIMEOUT_S
-        )
-        complete.update(holder["node"] for holder in found["holders"] if holder["complete"])
-        return f"{format_size(found['size'])}, {found['digest']}"
+        found = client.send(StatRequest(task), timeout_s=ROUND_TRIP_TIMEOUT_S)
+        complete.update(holder.node for holder in found.holders if holder.complete)
+        return f"{format_size(found.size)}, {found.digest}"
 
-    yield _run_check(f"task {cid}", stat)
-    path = task_url_path(cid, "diagnosis")
+    yield _run_check(f"task {task.cid}", stat)
     try:
-        response = client.call("GET", path, query={"tag": tag}, timeout_s=ROUND_TRIP_TIMEOUT_S)
+        response = client.send(DiagnosisRequest(task), timeout_s=ROUND_TRIP_TIMEOUT_S)
     except GossipcacheError as error:
         yield DoctorFinding("diagnosis", False, error.message, error.hint)
         return
-    for node in response["schedulers"]:
+    for node in response.schedulers:
         yield _build_reachability_finding("scheduler", node, "reachable")
-    for node in response["holders"]:
-        state = "complete copy" if node["id"] in complete else "partial copy"
+    for node in response.holders:
+        state = "complete copy" if node.id in complete else "partial copy"
         yield _build_reachability_finding("content on", node, state)
-    if (failed := response["failed_export"]) is not None:
-        detail = f"failed at {format_time(failed['at'], time.time())}: {failed['message']}"
-        yield DoctorFinding("last export", False, detail, failed["hint"])
+    failed = response.failed_export
+    if failed is not None:
+        detail = f"failed at {format_time(failed.at, time.time())}: {failed.message}"
+        yield DoctorFinding("last export", False, detail, failed.hint)
 
 
-def _build_reachability_finding(
-    role: str, node: dict[str, str], success_detail: str
-) -> DoctorFinding:
-    failure, hint = node["failure"], "start that node, or allow TCP connections to it"
-    name = f"{role} {node['name']} {node['address']}"
+def _build_reachability_finding(role: str, node: ProbedNode, success_detail: str) -> DoctorFinding:
+    failure, hint = node.failure, "start that node, or allow TCP connections to it"
+    name = f"{role} {node.name} {node.address}"
     return DoctorFinding(name, not failure, failure or success_detail, hint if failure else "")
 
 
@@ -356,20 +368,16 @@ def _check_tcp_connection(text: str, *alternates: str) -> str:
 def _check_import_and_export(client: ControlClient) -> str:
     sample = secrets.token_bytes(TEST_FILE_BYTES)
     # Any member that may write at all may write a digest name.
-    cid = f"sha256:{hashlib.sha256(sample).hexdigest()}"
-    query: dict[str, object] = {
-        "cid": cid,
-        "ttl_s": TEST_FILE_TTL_S,
-        "timeout_s": ROUND_TRIP_TIMEOUT_S,
-    }
+    task = TaskQuery(f"sha256:{hashlib.sha256(sample).hexdigest()}")
+    request = ImportRequest(cid=task.cid, ttl_s=TEST_FILE_TTL_S, timeout_s=ROUND_TRIP_TIMEOUT_S)
     try:
-        client.upload("/v1/tasks", query=query, parts=[sample])
+        client.upload(request, [sample])
     except NotPermitted as error:
         return f"skipped ({error.message})"
     try:
-        limits: dict[str, object] = {"timeout_s": ROUND_TRIP_TIMEOUT_S}
-        if b"".join(client.stream_content(task_url_path(cid, "content"), query=limits)) != sample:
+        content = client.stream_content(ContentRequest(task, timeout_s=ROUND_TRIP_TIMEOUT_S))
+        if b"".join(content) != sample:
             raise IntegrityError("the exported test file is corrupt", "run 'gossipcache verify'")
     finally:
-        client.call("DELETE", task_url_path(cid), timeout_s=ROUND_TRIP_TIMEOUT_S)
+        client.send(DeleteRequest(task), timeout_s=ROUND_TRIP_TIMEOUT_S)
     return f"imported and exported {format_size(TEST_FILE_BYTES)}"

@@ -6,10 +6,10 @@ import os
 import socket
 import sys
 import time
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
 
 import click
 
@@ -18,7 +18,6 @@ from gossipcache.cli.access import TRUST_NOTICE, TRUSTED_INVITE_TTL_S
 from gossipcache.cli.node import (
     check_restartable,
     drain_and_stop,
-    force_drain_option,
     format_drain_result,
     start_and_save_settings,
     stop_for_restart,
@@ -29,6 +28,7 @@ from gossipcache.cli.options import (
     global_options,
     pass_options,
     read_token_argument,
+    request_options,
 )
 from gossipcache.client.api import ControlClient
 from gossipcache.client.autostart import read_settings
@@ -51,9 +51,11 @@ from gossipcache.model.ids import (
     Address,
     parse_address,
 )
+from gossipcache.model.results import MemberList
 from gossipcache.model.units import (
     format_count,
 )
+from gossipcache.requests import DrainRequest, InviteRequest, MembersRequest
 
 MEMBERS_TIMEOUT_S = 10.0
 DEFAULT_PORT = 7101
@@ -116,26 +118,24 @@ def init_command(
     with suppress(OSError):  # It only lets `doctor` remind the user.
         home.recovery_link_path.unlink(missing_ok=True)
         home.recovery_link_path.symlink_to(recovery)
-    body = {"ttl_s": TRUSTED_INVITE_TTL_S}
-    invite = ControlClient(home).call("POST", "/v1/invites", body=body)
-    result = {
-        "cluster_id": credentials.cluster_id.hex(),
-        "listen": ready["listen"],
-        "join": f"gossipcache join {invite['code']}",
-        "recovery_file": str(recovery),
-        **invite,
-    }
+    invite = ControlClient(home).send(InviteRequest(ttl_s=TRUSTED_INVITE_TTL_S))
+    join_line = f"gossipcache join {invite.code}"
     options.print_result(
-        result,
+        invite,
         lambda: [
             f"created a cluster; this node is listening on {ready['listen']}",
             f"wrote the recovery key to {recovery}; move it to a safe place off this machine",
             f"a trusted machine {TRUST_NOTICE}",
             "to add one, run this command on it within an hour:",
-            f"  {result['join']}",
+            f"  {join_line}",
         ],
+        cluster_id=credentials.cluster_id.hex(),
+        listen=ready["listen"],
+        join=join_line,
+        recovery_file=str(recovery),
     )
-    if (address := parse_address(ready["listen"])).is_loopback:
+    address = parse_address(ready["listen"])
+    if address.is_loopback:
         options.warn(
             "other machines cannot join because the node is listening on a loopback address",
             f"run 'gossipcache node restart --listen 0.0.0.0:{address.port}' and then"
@@ -195,7 +195,7 @@ def join_command(
     if running is not None and _is_connected_to_cluster(home, running, seeds):
         options.notify("this node is already a member of the cluster")
         ready = parse_ready_line(running.ready)
-        result = ControlClient(home).call("GET", "/v1/members")
+        result = ControlClient(home).send(MembersRequest())
     else:
         ready = _restart_as_member(options, new_credentials, seeds, listen, advertise)
         result = _wait_for_other_members(ControlClient(home))
@@ -208,12 +208,11 @@ def join_command(
     )  # fmt: skip
     if credentials.is_trusted:
         options.notify(f"as a trusted member, it {TRUST_NOTICE}")
-    for problem in result["problems"]:
-        options.warn(problem["message"], problem["hint"])
+    options.warn_about_problems(result.problems)
 
 
 @click.command("leave", epilog=format_examples("cluster leave"))
-@force_drain_option
+@request_options(DrainRequest)
 @global_options
 @pass_options
 def leave_command(options: GlobalOptions, force: bool) -> None:
@@ -226,12 +225,13 @@ def leave_command(options: GlobalOptions, force: bool) -> None:
     from gossipcache.home.config_file import update_config
 
     home = _lock_home_for_enrollment(options)
-    if (credentials := home.read_credentials()) is None:
+    credentials = home.read_credentials()
+    if credentials is None:
         raise Conflict(
             f"cannot leave: the node in {home.path} is not a member of a cluster",
             "run 'gossipcache node drain' to stop it safely",
         )
-    result = drain_and_stop(options, force=force, leave=True)
+    result = drain_and_stop(options, DrainRequest(force, leave=True))
     home.credentials_path.unlink()
     home.forget_members()
     (home.path / format_journal_name(credentials.cluster_id)).unlink(missing_ok=True)
@@ -262,28 +262,26 @@ def _lock_home_for_enrollment(options: GlobalOptions) -> Home:
 def _is_connected_to_cluster(home: Home, running: RunningNode, seeds: list[str]) -> bool:
     """Check whether the node sees other members, or is the scheduler that sent `seeds`."""
     is_only_member = seeds[:1] == [parse_ready_line(running.ready)["listen"]]
-    return (
-        is_only_member or _count_alive_members(ControlClient(home).call("GET", "/v1/members")) > 1
-    )
+    return is_only_member or _count_alive_members(ControlClient(home).send(MembersRequest())) > 1
 
 
-def _count_alive_members(result: dict[str, Any]) -> int:
-    return sum(member["state"] == "alive" for member in result["members"])
+def _count_alive_members(result: MemberList) -> int:
+    return sum(member.state == "alive" for member in result.members)
 
 
-def _wait_for_other_members(client: ControlClient) -> dict[str, Any]:
-    """Wait until another member is alive, and return the `/v1/members` response.
+def _wait_for_other_members(client: ControlClient) -> MemberList:
+    """Wait until another member is alive, and return the member list.
 
     On timeout, raise the first problem that the node reports.
     """
     deadline = time.monotonic() + MEMBERS_TIMEOUT_S
     while True:
-        result = client.call("GET", "/v1/members")
+        result = client.send(MembersRequest())
         if _count_alive_members(result) > 1:
             return result
         if time.monotonic() >= deadline:
-            for problem in result["problems"]:
-                raise from_code(problem["code"], problem["message"], problem["hint"])
+            for problem in result.problems:
+                raise from_code(problem.code, problem.message, problem.hint)
             raise NodeUnreachable(
                 "cannot reach any other member", "run 'gossipcache node logs' for details"
             )
@@ -309,49 +307,64 @@ def _restart_as_member(
             `DEFAULT_PORT`, or any free port if that is taken.
         advertise: The address to announce instead of this machine's own.
     """
-    home, current_credentials = options.home, options.home.read_credentials()
-    default_address: Address | None = None
+    home = options.home
     settings = read_settings(home, {"advertise": advertise})
+    default_address: Address | None = None
     if listen is None and settings.origin("listen") == "default":
         default_address = Address(
             _choose_listen_host([parse_address(seed) for seed in seeds]), DEFAULT_PORT
         )
         listen = str(default_address)
-    changes: dict[str, object] = {} if listen is None else {"listen": listen}
-    flags: dict[str, object] = {"join": seeds, "advertise": advertise}
-    if advertise is not None:
-        changes["advertise"] = advertise
     if settings["advertise"] is not None:
         default_address = None  # The advertised port is forwarded to this one, so we cannot move.
-    if current_credentials is None and settings.origin("join") == "file":
+    addresses = {"listen": listen, "advertise": advertise}
+    flags: dict[str, object] = {"join": seeds, **addresses}
+    changes: dict[str, object] = {key: text for key, text in addresses.items() if text is not None}
+    if home.read_credentials() is None and settings.origin("join") == "file":
         # Saved loopback seeds predate the credentials, so they are not members of this cluster.
         remote = [str(seed) for seed in settings["join"] if not seed.is_loopback]
         changes["join"], flags["join"] = remote or None, ",".join(seeds or remote)
-    with stop_for_restart(options), home.lock_startup():
+    with stop_for_restart(options), _install_credentials(home, credentials):
+        home.write_seed_addresses(seeds)
+        return _start_on_free_port(options, flags, changes, default_address)
+
+
+@contextmanager
+def _install_credentials(home: Home, credentials: Credentials | None) -> Iterator[None]:
+    """Hold the start-up lock and write `credentials`. A first join is undone if the block fails."""
+    is_first_join = home.read_credentials() is None
+    with home.lock_startup():
         try:
             if credentials is not None:
                 home.write_credentials(credentials)
-            home.write_seed_addresses(seeds)
-            try:
-                ready = start_and_save_settings(options, flags | {"listen": listen}, changes)
-            except UsageError:
-                if default_address is None or _can_bind(default_address):
-                    raise
-                any_port: dict[str, object] = {"listen": str(replace(default_address, port=0))}
-                ready = start_and_save_settings(options, flags | any_port, changes | any_port)
+            yield
         except (GossipcacheError, OSError):
             # If the home is locked, the node is only slow to start and still needs its credentials.
-            if current_credentials is None and not home.is_locked():
+            if is_first_join and not home.is_locked():
                 home.credentials_path.unlink(missing_ok=True)
             raise
-    ready_fields = parse_ready_line(ready)
-    port = ready_fields["listen"].rpartition(":")[2]
-    if default_address is not None and port != str(DEFAULT_PORT):
-        options.warn(
-            f"port {DEFAULT_PORT} is in use; listening on port {port} instead",
-            f"open port {port} in your firewall, or choose a different port with --listen",
-        )
-    return ready_fields
+
+
+def _start_on_free_port(
+    options: GlobalOptions,
+    flags: dict[str, object],
+    changes: dict[str, object],
+    default_address: Address | None,
+) -> dict[str, str]:
+    """Start the node, on any free port if `default_address` is taken. Return its ready line."""
+    try:
+        return parse_ready_line(start_and_save_settings(options, flags, changes))
+    except UsageError:
+        if default_address is None or _can_bind(default_address):
+            raise
+    any_port: dict[str, object] = {"listen": str(replace(default_address, port=0))}
+    ready = parse_ready_line(start_and_save_settings(options, flags | any_port, changes | any_port))
+    port = parse_address(ready["listen"]).port
+    options.warn(
+        f"port {DEFAULT_PORT} is in use; listening on port {port} instead",
+        f"open port {port} in your firewall, or choose a different port with --listen",
+    )
+    return ready
 
 
 def _choose_listen_host(seeds: list[Address]) -> str:

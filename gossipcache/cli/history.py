@@ -16,34 +16,30 @@ from gossipcache.cli.options import (
     global_options,
     no_start_option,
     pass_options,
+    request_options,
     task_argument,
-    timeout_option,
 )
-from gossipcache.client.api import ControlClient, task_query_fields, task_url_path
+from gossipcache.client.api import ControlClient
 from gossipcache.errors import GossipcacheError, Interrupted
+from gossipcache.model.results import TaskVersion
 from gossipcache.model.units import format_utc
-from gossipcache.requests import TaskQuery
+from gossipcache.requests import HistoryRequest, StatRequest, TaskQuery
 
 
 @click.command("history", epilog=format_examples("history model"))
 @task_argument()
-@timeout_option(default_s=10.0)
+@request_options(HistoryRequest)
 @no_start_option
 @global_options
 @pass_options
-def history_command(
-    options: GlobalOptions, task: TaskQuery, timeout_s: float, no_start: bool
-) -> None:
+def history_command(options: GlobalOptions, /, **fields: Any) -> None:
     """Show the recent versions of a file.
 
     Prints the number, time, publisher and digest of up to eight versions. Only the current and the
     previous content can still be read, with 'export --version' and 'rollback'.
     """
-    query = {"tag": task.tag, "timeout_s": timeout_s}
-    client = options.connect(autostart=not no_start)
-    path = task_url_path(task.cid, "history")
-    response = client.call("GET", path, query=query, timeout_s=timeout_s or None)
-    options.print_result(response, lambda: map(_format_version, response["versions"]))
+    result = options.connect().send(HistoryRequest(**fields))
+    options.print_result(result, lambda: map(_format_version, result.versions))
 
 
 @click.command("watch", epilog=format_examples("watch model -t latest"))
@@ -57,26 +53,24 @@ def history_command(
 @no_start_option
 @global_options
 @pass_options
-def watch_command(
-    options: GlobalOptions, task: TaskQuery, command: str | None, no_start: bool
-) -> int:
+def watch_command(options: GlobalOptions, task: TaskQuery, command: str | None) -> int:
     """Print a line whenever a file changes.
 
     Starts with the current version and runs until Ctrl-C. NAME does not have to exist yet. Versions
     that are replaced quickly may be skipped, but the latest is always reported.
     """
-    client = options.connect(autostart=not no_start)
+    client = options.connect()
     warn_if_task_missing(options, client, task)
     last_version = 0
     with suppress(KeyboardInterrupt):  # Ctrl-C is the normal way to stop, not an error.
         while True:
-            response = client.wait_for_version(task, last_version)
-            last_version = response["version"]
-            event = {"cid": task.cid, "tag": task.tag, **response}
-            options.print_result(event, partial(map, _format_version, [event]))
+            version = client.wait_for_version(task, last_version)
+            last_version = version.version
+            render = partial(map, _format_version, [version])
+            options.print_result(version, render, cid=task.cid, tag=task.tag)
             if command is not None:
                 variables = {"CID": task.cid, "TAG": task.tag}
-                variables |= {"VERSION": str(last_version), "DIGEST": response["digest"]}
+                variables |= {"VERSION": str(last_version), "DIGEST": version.digest}
                 process = subprocess.run(
                     ["/bin/sh", "-c", command], env=os.environ | variables, check=False
                 )
@@ -88,12 +82,12 @@ def watch_command(
 def warn_if_task_missing(options: GlobalOptions, client: ControlClient, task: TaskQuery) -> None:
     """Warn if `task` does not exist yet, because the user may have mistyped its name or tag."""
     try:
-        client.call("GET", task_url_path(task.cid), query=task_query_fields(task))
+        client.send(StatRequest(task))
     except GossipcacheError as error:
         options.notify(f"waiting for content: {error.message}")
         options.print_hint(error.hint)
 
 
-def _format_version(version: dict[str, Any]) -> str:
-    content = version["digest"] or "deleted"
-    return f"{version['version']}  {format_utc(version['at'])}  {version['name']}  {content}"
+def _format_version(version: TaskVersion) -> str:
+    content = version.digest or "deleted"
+    return f"{version.version}  {format_utc(version.at)}  {version.name}  {content}"

@@ -13,23 +13,21 @@ from gossipcache.cli.options import (
     global_options,
     no_start_option,
     pass_options,
+    request_options,
     task_argument,
-    timeout_option,
 )
 from gossipcache.cli.output import format_task_name
-from gossipcache.client.api import task_url_path
+from gossipcache.model.results import ImportResult
 from gossipcache.model.units import format_size
-from gossipcache.requests import TaskQuery
+from gossipcache.requests import CopyRequest, RollbackRequest, TaskQuery
 
 
 def _copy_options(command: F) -> F:
     for decorate in reversed((
         click.argument("source", metavar="SRC"),
-        click.argument("destination", metavar="DST"),
+        click.argument("to_cid", metavar="DST"),
         click.option("-t", "--tag", default="", metavar="TAG", help="Tag of SRC."),
-        click.option("--to-tag", metavar="TAG", help="Tag of DST (default: the tag of SRC)."),
-        click.option("--replace", is_flag=True, help="Replace DST if it already exists."),
-        timeout_option(default_s=0.0),
+        request_options(CopyRequest),
         no_start_option,
         global_options,
     )):  # fmt: skip
@@ -64,45 +62,29 @@ def mv_command(options: GlobalOptions, /, **arguments: Any) -> None:
 
 @click.command("rollback", epilog=format_examples("rollback model -t latest"))
 @task_argument()
-@timeout_option(default_s=0.0)
+@request_options(RollbackRequest)
 @no_start_option
 @global_options
 @pass_options
-def rollback_command(
-    options: GlobalOptions, task: TaskQuery, timeout_s: float, no_start: bool
-) -> None:
+def rollback_command(options: GlobalOptions, /, **fields: Any) -> None:
     """Make the previous version of a file current again.
 
     The replaced version becomes the previous one, so a second rollback undoes the first. A previous
     version is evicted when its space is needed; use 'cp' to keep a version under another tag.
     """
-    client = options.connect(autostart=not no_start)
-    body = {"tag": task.tag, "timeout_s": timeout_s}
-    result = client.call("POST", task_url_path(task.cid, "rollback"), body=body)
+    result = options.connect().send(RollbackRequest(**fields))
     _print_result(options, result, f"rolled back {format_task_name(result)}")
 
 
-def _copy(
-    options: GlobalOptions,
-    *,
-    source: str,
-    destination: str,
-    tag: str,
-    to_tag: str | None,
-    replace: bool,
-    move: bool,
-    timeout_s: float,
-    no_start: bool,
-) -> None:
-    result = options.connect(autostart=not no_start).copy(
-        TaskQuery(source, tag), destination, to_tag, replace=replace, move=move, timeout_s=timeout_s
-    )
-    verb, name = "moved" if move else "copied", format_task_name({"cid": source, "tag": tag})
+def _copy(options: GlobalOptions, source: str, tag: str, **fields: Any) -> None:
+    request = CopyRequest(TaskQuery(source, tag), **fields)
+    result = options.connect().send(request)
+    verb, name = "moved" if request.move else "copied", format_task_name(request.task)
     _print_result(options, result, f"{verb} {name} to {format_task_name(result)}")
 
 
-def _print_result(options: GlobalOptions, result: dict[str, Any], summary: str) -> None:
-    for warning in result["warnings"]:
+def _print_result(options: GlobalOptions, result: ImportResult, summary: str) -> None:
+    for warning in result.warnings:
         options.warn(warning)
-    lines = [f"{summary}: {format_size(result['size'])}", f"digest: {result['digest']}"]
+    lines = [f"{summary}: {format_size(result.size)}", f"digest: {result.digest}"]
     options.print_result(result, lambda: lines)

@@ -5,11 +5,11 @@ from __future__ import annotations
 import os
 import shutil
 import signal
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from datetime import timedelta
 from pathlib import Path
-from typing import Any, TypeVar, cast
+from typing import Any, NamedTuple, TypeVar, cast
 
 import click
 
@@ -19,8 +19,9 @@ from gossipcache.cli.options import (
     global_options,
     pass_options,
     read_token_argument,
+    request_options,
 )
-from gossipcache.cli.output import format_fields, format_record_health, format_task_name
+from gossipcache.cli.output import NamedTask, format_fields, format_record_health, format_task_name
 from gossipcache.client.api import ControlClient
 from gossipcache.errors import (
     Conflict,
@@ -34,7 +35,21 @@ from gossipcache.errors import (
     normalize_error,
 )
 from gossipcache.home.directory import SYSTEM_SOCKET, Home, absolute_path, parse_ready_line
+from gossipcache.model.results import (
+    ClusterOverview,
+    DrainResult,
+    JoinFailure,
+    NodeStatus,
+    UnreplicatedTasks,
+)
 from gossipcache.model.units import format_count, format_size, format_truncated_list
+from gossipcache.requests import (
+    DrainRequest,
+    MembersRequest,
+    OverviewRequest,
+    StatusRequest,
+    StopRequest,
+)
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -49,6 +64,7 @@ _FLAG_TO_SETTING_KEY = {
     "gateway_key": "gateway.key",
 }
 """Setting keys by flag name, for the flags whose name differs from the key."""
+STATUS_TIMEOUT_S = 5.0
 STOP_TIMEOUT_S = 6.0
 KILL_TIMEOUT_S = 2.0
 MAX_NAMES_IN_WARNING = 10
@@ -294,17 +310,20 @@ def _start_node(options: GlobalOptions, overrides: dict[str, object]) -> None:
             _save_settings(options, changes)
         ready = running or start_and_save_settings(options, overrides, changes)
     options.print_result(parse_ready_line(ready), lambda: [ready])
-    problems = ControlClient(home).call("GET", "/v1/members", timeout_s=5.0)["problems"]
+    problems = ControlClient(home).send(MembersRequest(), timeout_s=STATUS_TIMEOUT_S).problems
     # A seed that is down may come back, but one that rejects us would fail every later start.
-    rejections = [item for item in problems if item["code"] not in _NON_FATAL_PROBLEM_CODES]
-    if seeds is not None and not rejections:
+    if seeds is not None and not any(map(_is_rejection, problems)):
         _save_settings(options, {"join": seeds})
     for problem in problems:
-        is_unreachable = problem["code"] == NodeUnreachable.code
-        is_fatal = problem in rejections or (is_first_join and is_unreachable)
+        is_unreachable = problem.code == NodeUnreachable.code
+        is_fatal = _is_rejection(problem) or (is_first_join and is_unreachable)
         if is_fatal and running is None:
-            raise from_code(problem["code"], problem["message"], problem["hint"])
-        options.warn(problem["message"], problem["hint"])
+            raise from_code(problem.code, problem.message, problem.hint)
+        options.warn(problem.message, problem.hint)
+
+
+def _is_rejection(problem: JoinFailure) -> bool:
+    return problem.code not in _NON_FATAL_PROBLEM_CODES
 
 
 @node_group.command("stop", epilog=format_examples("node stop"))
@@ -322,41 +341,37 @@ def stop_command(options: GlobalOptions) -> None:
         sole_copies = stop_node(home, report_sole_copies=True)
     elif client.is_node_listening() and client.uses_system_node:
         # The shared socket refuses this, with a hint that names the node's home.
-        client.call("POST", "/v1/stop", timeout_s=STOP_TIMEOUT_S)
-    sole_copies = sole_copies or {"tasks": []}
+        client.send(StopRequest(), timeout_s=STOP_TIMEOUT_S)
+    sole_copies = sole_copies or UnreplicatedTasks((), 0)
     _warn_about_sole_copies(options, sole_copies)
     message = "stopped" if was_running else f"no node is running in {home.path}"
     options.print_result(
-        {"stopped": was_running, "only_here": sole_copies["tasks"]}, lambda: [message]
+        {"stopped": was_running, "only_here": sole_copies.tasks}, lambda: [message]
     )
 
 
-def _warn_about_sole_copies(options: GlobalOptions, sole_copies: dict[str, Any]) -> None:
-    if tasks := sole_copies["tasks"]:
+def _warn_about_sole_copies(options: GlobalOptions, sole_copies: UnreplicatedTasks) -> None:
+    tasks, count = sole_copies.tasks, sole_copies.unchecked
+    if tasks:
         options.warn(
             f"only this node has {format_task_names(tasks)}, which will be unavailable while it"
             " is stopped",
             "run 'gossipcache node start' and then 'gossipcache node drain' to move the files to"
             " other nodes",
         )
-    if count := sole_copies.get("unchecked"):
+    if count:
         options.warn(
             f"timed out checking whether other nodes have copies of {format_count(count, 'file')}"
         )
 
 
-def format_task_names(tasks: list[dict[str, Any]]) -> str:
+def format_task_names(tasks: Iterable[NamedTask]) -> str:
     """Return an abbreviated list of the names of `tasks`, for use in a warning."""
     return format_truncated_list([format_task_name(task) for task in tasks], MAX_NAMES_IN_WARNING)
 
 
-force_drain_option = click.option(
-    "--force", is_flag=True, help="Proceed even if no scheduler can take over the records."
-)
-
-
 @node_group.command("drain", epilog=format_examples("node drain"))
-@force_drain_option
+@request_options(DrainRequest)
 @global_options
 @pass_options
 def drain_command(options: GlobalOptions, force: bool) -> None:
@@ -369,25 +384,25 @@ def drain_command(options: GlobalOptions, force: bool) -> None:
 
     The last scheduler cannot be drained while other members remain (exit code 10).
     """
-    result = drain_and_stop(options, force=force)
+    result = drain_and_stop(options, DrainRequest(force))
     options.print_result(result, lambda: [f"drained and stopped: {format_drain_result(result)}"])
 
 
-def drain_and_stop(options: GlobalOptions, *, force: bool, leave: bool = False) -> dict[str, Any]:
-    """Drain the node, wait for it to exit, and return the `DrainResult`."""
-    home, body = options.home, {"force": force, "leave": leave}
+def drain_and_stop(options: GlobalOptions, request: DrainRequest) -> DrainResult:
+    """Drain the node, and wait for it to exit."""
+    home = options.home
     home.check_node_can_be_stopped()
     with options.create_progress_bar("draining") as bar:
-        result = ControlClient(home).run_operation("/v1/drain", body=body, on_progress=bar)
-    for warning in result["warnings"]:
+        result = ControlClient(home).send(request, bar)
+    for warning in result.warnings:
         options.warn(warning)
     _wait_for_exit_or_kill(home)
     return result
 
 
-def format_drain_result(result: dict[str, Any]) -> str:
-    size, tasks = format_size(result["copied_bytes"]), format_count(result["tasks"], "file")
-    return f"copied {result['copied']} of {tasks} ({size})"
+def format_drain_result(result: DrainResult) -> str:
+    size, tasks = format_size(result.copied_bytes), format_count(result.tasks, "file")
+    return f"copied {result.copied} of {tasks} ({size})"
 
 
 @node_group.command("status", epilog=format_examples("node status"))
@@ -398,37 +413,24 @@ def status_command(options: GlobalOptions) -> None:
 
     The exit code is 4 if the node is not running.
     """
-    from gossipcache.client.arguments import find_checkout_root
-    from gossipcache.client.checkout_cache import CheckoutCache
-
     client = ControlClient(options.home)
     try:
-        status = client.call("GET", "/v1/status", timeout_s=5.0)
+        status = client.send(StatusRequest(), timeout_s=STATUS_TIMEOUT_S)
     except NodeUnreachable as error:
         from gossipcache.client.autostart import explain_system_node_access
 
         message = f"{error.message}{explain_system_node_access(client.home)}"
         raise NodeUnreachable(message, error.hint) from error
     # Only the schedulers know the state of the records. A node of an older version has no overview.
+    overview = None
     with suppress(NotFound):
-        query = {"schedulers_only": True}
-        overview = client.call("GET", "/v1/overview", query=query, timeout_s=5.0)
-        status |= {key: overview[key] for key in ("degraded", "epoch", "problems")}
-    status |= _describe_control_socket(client)
-    checkouts = CheckoutCache(find_checkout_root(options.home))
-    sizes = [checkout.size_bytes for checkout in checkouts.scan() if checkout.is_complete]
-    status |= {
-        "outputs": len(sizes),
-        "outputs_bytes": sum(sizes),
-        "outputs_path": str(checkouts.path),
-        # The system-wide node's home directory is private, and may be outside our container.
-        "disk_free_bytes": None
-        if client.uses_system_node
-        else shutil.disk_usage(client.home.path).free,
-    }
-    options.print_result(status, lambda: _format_status(status))
-    for problem in status.get("problems", ()):
-        options.warn(problem["message"], problem["hint"])
+        overview = client.send(OverviewRequest(schedulers_only=True), timeout_s=STATUS_TIMEOUT_S)
+    local = _describe_local_state(options, client)
+    more = local._asdict()
+    if overview is not None:
+        more.update(degraded=overview.degraded, epoch=overview.epoch, problems=overview.problems)
+    options.print_result(status, lambda: _format_status(status, overview, local), **more)
+    options.warn_about_problems(overview.problems if overview else ())
 
 
 @node_group.command("ready", epilog=format_examples("node ready"))
@@ -440,7 +442,7 @@ def ready_command(options: GlobalOptions) -> None:
     This is meant for a container's readiness probe. The exit code is 4 if the node is not running,
     and 5 if it has not reached enough members since it started.
     """
-    if not ControlClient(options.home).call("GET", "/v1/status", timeout_s=5.0)["ready"]:
+    if not ControlClient(options.home).send(StatusRequest(), timeout_s=STATUS_TIMEOUT_S).ready:
         raise QuorumLost(
             "the node has not reached enough members yet", "run 'gossipcache members' for details"
         )
@@ -474,12 +476,32 @@ def logs_command(options: GlobalOptions, lines: int, follow: bool) -> None:
     os.execvp("tail", ["tail", "-n", str(lines), *follow_flags, str(home.log_path)])
 
 
-def _describe_control_socket(client: ControlClient) -> dict[str, str]:
-    """Return the path of the control socket that `client` uses, and why it was selected."""
-    home = client.home
+class _LocalState(NamedTuple):
+    """The part of `node status` that the client finds out for itself."""
+
+    control: str
+    """The path of the control socket."""
+    chosen: str
+    """Why that socket was selected; see `_SOCKET_REASONS`."""
+    disk_free_bytes: int | None
+    outputs: int
+    """The number of checkouts."""
+    outputs_bytes: int
+    outputs_path: str
+
+
+def _describe_local_state(options: GlobalOptions, client: ControlClient) -> _LocalState:
+    home, checkouts = client.home, options.open_checkouts()
     if client.uses_system_node:
-        return {"control": str(SYSTEM_SOCKET), "chosen": "machine"}
-    return {"control": str(home.control_path), "chosen": "user" if home.is_default else "home"}
+        # Its home directory is private, and may be outside our container.
+        control, chosen, free_bytes = SYSTEM_SOCKET, "machine", None
+    else:
+        control, chosen = home.control_path, "user" if home.is_default else "home"
+        free_bytes = shutil.disk_usage(home.path).free
+    sizes = [checkout.size_bytes for checkout in checkouts.scan() if checkout.is_complete]
+    return _LocalState(
+        str(control), chosen, free_bytes, len(sizes), sum(sizes), str(checkouts.path)
+    )
 
 
 def _flags_to_settings(flags: dict[str, object]) -> dict[str, object]:
@@ -492,7 +514,7 @@ def _flags_to_settings(flags: dict[str, object]) -> dict[str, object]:
     }
 
 
-def stop_node(home: Home, *, report_sole_copies: bool = False) -> dict[str, Any] | None:
+def stop_node(home: Home, *, report_sole_copies: bool = False) -> UnreplicatedTasks | None:
     """Stop the node in `home` gracefully, falling back to signals.
 
     Returns:
@@ -504,16 +526,16 @@ def stop_node(home: Home, *, report_sole_copies: bool = False) -> dict[str, Any]
     from gossipcache.client.autostart import wait_for_starting_node
 
     home.check_node_can_be_stopped()
-    response: dict[str, Any] = {}
+    sole_copies = None
     client = ControlClient(Home(home.path))  # An explicit path excludes the system-wide node.
     wait_for_starting_node(client)  # Otherwise we would kill a node that is still starting.
     try:
-        body = {"report_unreplicated": report_sole_copies}
-        response = client.call("POST", "/v1/stop", body=body, timeout_s=STOP_TIMEOUT_S)
+        result = client.send(StopRequest(report_sole_copies), timeout_s=STOP_TIMEOUT_S)
+        sole_copies = result.unreplicated
     except (NodeUnreachable, TimedOut):
         _signal_node(home, signal.SIGTERM)
     _wait_for_exit_or_kill(home)
-    return response.get("unreplicated")
+    return sole_copies
 
 
 def _wait_for_exit_or_kill(home: Home) -> None:
@@ -544,30 +566,32 @@ def _signal_node(home: Home, signum: signal.Signals) -> None:
         )
 
 
-def _format_status(status: dict[str, Any]) -> list[str]:
-    used_bytes = status["store_bytes"]
-    usage = f"{format_count(status['tasks'], 'file')}, {format_size(used_bytes)} used"
+def _format_status(
+    status: NodeStatus, overview: ClusterOverview | None, local: _LocalState
+) -> list[str]:
+    used_bytes = status.store_bytes
+    usage = f"{format_count(status.tasks, 'file')}, {format_size(used_bytes)} used"
     fields = [
-        ("name", status["name"]),
-        ("id", status["id"]),
-        ("version", status["version"]),
-        ("pid", str(status["pid"])),
-        ("uptime", str(timedelta(seconds=int(status["uptime_s"])))),
-        ("socket", f"{status['control']} ({_SOCKET_REASONS[status['chosen']]})"),
-        ("address", status["listen"] or "none (standalone)"),
-        ("roles", ", ".join(status["roles"])),
-        ("members", f"{status['members_alive']} alive"),
+        ("name", status.name),
+        ("id", status.id),
+        ("version", status.version),
+        ("pid", str(status.pid)),
+        ("uptime", str(timedelta(seconds=int(status.uptime_s)))),
+        ("socket", f"{local.control} ({_SOCKET_REASONS[local.chosen]})"),
+        ("address", status.listen or "none (standalone)"),
+        ("roles", ", ".join(status.roles)),
+        ("members", f"{status.members_alive} alive"),
         ("cache", usage),
     ]
-    if "problems" in status:
-        fields.append(("records", format_record_health(status)))
-    if "quota_bytes" in status:  # A node that is still running an older version omits it.
-        free_bytes = max(0, status["quota_bytes"] - used_bytes)
-        quota = f"{format_size(status['quota_bytes'])}, {format_size(free_bytes)} free"
+    if overview is not None:
+        fields.append(("records", format_record_health(overview)))
+    if status.quota_bytes:  # A node that is still running an older version omits it.
+        free_bytes = max(0, status.quota_bytes - used_bytes)
+        quota = f"{format_size(status.quota_bytes)}, {format_size(free_bytes)} free"
         fields.append(("quota", quota))
-    if status["disk_free_bytes"] is not None:
-        fields.append(("disk", f"{format_size(status['disk_free_bytes'])} free"))
-    if status["outputs"]:
-        size = format_size(status["outputs_bytes"])
-        fields.append(("checkouts", f"{status['outputs']}, {size} in {status['outputs_path']}"))
+    if local.disk_free_bytes is not None:
+        fields.append(("disk", f"{format_size(local.disk_free_bytes)} free"))
+    if local.outputs:
+        size = format_size(local.outputs_bytes)
+        fields.append(("checkouts", f"{local.outputs}, {size} in {local.outputs_path}"))
     return format_fields(fields)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import fcntl
-import json
 import os
 import select
 import shlex
@@ -11,7 +10,7 @@ import stat
 import sys
 import termios
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from functools import partial
 from pathlib import PurePath
@@ -21,7 +20,6 @@ import click
 from msgspec.structs import replace
 
 from gossipcache.cli.options import (
-    LIFETIME,
     GlobalOptions,
     check_digest_format,
     format_examples,
@@ -29,27 +27,26 @@ from gossipcache.cli.options import (
     no_start_option,
     pass_options,
     path_filter_options,
-    tag_option,
+    request_options,
     task_argument,
-    timeout_option,
 )
 from gossipcache.cli.output import (
     ProgressBar,
     escape_control_chars,
     format_address,
     format_fields,
+    format_json,
     format_task_name,
     format_transfer_size,
     print_error,
     print_stderr,
 )
-from gossipcache.client.api import ControlClient, request_fields, task_query_fields, task_url_path
+from gossipcache.client.api import ControlClient
 from gossipcache.client.exports import (
+    build_export_request,
     export,
-    get_umask,
     is_directory_task,
     is_stdout,
-    make_output_path,
 )
 from gossipcache.client.http import PipeChunk
 from gossipcache.client.sources import ImportSource, check_stdin_not_at_eof
@@ -64,12 +61,23 @@ from gossipcache.errors import (
 from gossipcache.home.directory import absolute_path
 from gossipcache.model.ids import encode_task_name
 from gossipcache.model.path_filter import PathFilter
+from gossipcache.model.results import (
+    DeletedCopy,
+    ExportResult,
+    HolderStatus,
+    ImportResult,
+    Progress,
+    StatResult,
+)
 from gossipcache.model.units import format_count, format_size, format_truncated_list, format_utc
 from gossipcache.requests import (
     MAX_BATCHED_FILE_BYTES,
     DeleteRequest,
     ExportRequest,
+    HistoryRequest,
     ImportRequest,
+    StatRequest,
+    StatusRequest,
     TaskQuery,
 )
 
@@ -80,17 +88,6 @@ MAX_PATHS_IN_WARNING = 3
 MAX_NAMES_IN_PROMPT = 10
 PENDING_DELETE_HINT = "no action is needed; they will remove their copies when they reconnect"
 
-ttl_option = click.option(
-    "--ttl", "ttl_s", type=LIFETIME, help="Time until the entry expires on all nodes."
-)
-copies_option = click.option(
-    "--copies",
-    "--replicas",
-    type=click.IntRange(1, 1000),
-    metavar="N",
-    help="Number of trusted machines that keep a copy (default: 1, or that of the replaced entry).",
-)
-
 
 @click.command(
     "import",
@@ -100,23 +97,9 @@ copies_option = click.option(
         "import -i model --replace - < weights.bin",
     ),
 )
-@click.option("-i", "--cid", metavar="NAME", help="Name of the entry (default: its digest).")
-@tag_option
 @click.option("-I", "--input", "source", metavar="PATH", hidden=True, help="Same as PATH.")
-@ttl_option
-@copies_option
-@click.option("--no-wait", is_flag=True, help="Return before the other copies are complete.")
-@click.option("--pin", is_flag=True, help="Protect this node's copy from eviction.")
-@click.option("--link", is_flag=True, help="Hard-link the file instead of copying it.")
-@click.option("--follow-links", is_flag=True, help="Follow symbolic links inside a directory.")
+@request_options(ImportRequest)
 @path_filter_options
-@click.option("--replace", is_flag=True, help="Replace the content if the name already exists.")
-@click.option(
-    "--if-digest",
-    metavar="DIGEST|none",
-    help="Replace only if the current content has this digest; 'none' requires an unused name.",
-)
-@timeout_option(default_s=0.0)
 @no_start_option
 @global_options
 @click.argument("path", nargs=-1, metavar="PATH...")
@@ -126,9 +109,7 @@ def import_command(
     /,
     source: str | None,
     path: tuple[str, ...],
-    include: tuple[str, ...],
-    exclude: tuple[str, ...],
-    no_start: bool,
+    path_filter: PathFilter,
     **flags: Any,
 ) -> None:
     """Add a file or directory to the cache.
@@ -153,7 +134,7 @@ def import_command(
     --replace. Downloads that are already running finish with the old content, and 'rollback'
     restores it.
     """
-    request, path_filter = ImportRequest(None, **flags), PathFilter(include, exclude)
+    request = ImportRequest(**flags)
     paths = path if source is None else (source, *path)
     if not paths or "" in paths:
         raise click.UsageError("missing argument 'PATH'")
@@ -171,16 +152,14 @@ def import_command(
     elif len(paths) == 1:
         # Reject an invalid path before starting a node.
         ImportSource.from_path(absolute_path(paths[0]))
-    client = options.connect(autostart=not no_start)
+    client = options.connect()
     if len(paths) > 1:
         _import_multiple(options, client, paths, request, path_filter)
         return
     (source,) = paths
     with options.create_progress_bar("import") as bar:
         if source == "-":
-            parts = _iter_stdin_chunks(bar)
-            query = request_fields(request)
-            result = client.upload("/v1/tasks", query=query, parts=parts, on_progress=bar)
+            result = client.upload(request, _iter_stdin_chunks(bar), bar)
         else:
             request = replace(request, path=PurePath(absolute_path(source)))
             result = client.import_path(request, bar, path_filter)
@@ -189,29 +168,25 @@ def import_command(
 
 
 @click.command("stat", epilog=format_examples("stat model -t v2"))
-@task_argument(verifiable=True, readable=True)
-@click.option("-l", "--local", is_flag=True, help="Check only this node's cache.")
-@timeout_option(default_s=10.0)
+@task_argument("digest", "publisher", "consistent")
+@request_options(StatRequest)
 @no_start_option
 @global_options
 @pass_options
-def stat_command(
-    options: GlobalOptions, task: TaskQuery, local: bool, timeout_s: float, no_start: bool
-) -> None:
+def stat_command(options: GlobalOptions, /, **fields: Any) -> None:
     """Show a file's details and the nodes that have it.
 
     Checks that the first eight nodes with a copy are reachable. The exit code is 3 if NAME does not
     exist, and 4 if no copy is reachable.
     """
-    query = task_query_fields(task) | {"local": local, "timeout_s": timeout_s}
-    client = options.connect(autostart=not no_start)
-    info = client.call("GET", task_url_path(task.cid), query=query, timeout_s=timeout_s or None)
-    if local and not info["local"]["complete"]:
+    request = StatRequest(**fields)
+    info = options.connect().send(request)
+    if request.local and not info.local.complete:
         raise TaskNotFound(
-            f"{task.cid!r} is not fully cached on this node",
+            f"{request.task.cid!r} is not fully cached on this node",
             "omit --local to search the cluster",
         )
-    for warning in info["warnings"]:
+    for warning in info.warnings:
         options.warn_once(warning)
     options.print_result(info, lambda: _format_stat_result(info))
 
@@ -226,28 +201,15 @@ def stat_command(
         "export dataset - | tar x",
     ),
 )
-@task_argument(verifiable=True, versioned=True, readable=True, path_option="target")
+@task_argument("digest", "publisher", "version", "consistent", path_option="target")
 @click.option("-O", "--output", "target", metavar="PATH", help="Same as PATH; - for stdout.")
-@click.option("-l", "--local", is_flag=True, help="Use only this node's cache.")
-@click.option("--overwrite", is_flag=True, help="Overwrite existing files.")
-@click.option("--delete", is_flag=True, help="Overwrite, and delete other files in the directory.")
-@click.option("--link", is_flag=True, help="Hard-link read-only cached files if possible.")
+@request_options(ExportRequest)
 @path_filter_options
-@click.option("--times", is_flag=True, help="Preserve modification times.")
-@click.option("--sync", is_flag=True, hidden=True, help="Flush the output to disk before exiting.")
-@timeout_option(default_s=0.0)
 @no_start_option
 @global_options
 @pass_options
 def export_command(
-    options: GlobalOptions,
-    /,
-    task: TaskQuery,
-    target: str | None,
-    include: tuple[str, ...],
-    exclude: tuple[str, ...],
-    no_start: bool,
-    **flags: Any,
+    options: GlobalOptions, /, task: TaskQuery, target: str | None, **flags: Any
 ) -> None:
     """Download a file or directory from the cache.
 
@@ -277,49 +239,47 @@ def export_command(
     """
     if target == "":
         raise click.UsageError("invalid output path: ''")
-    if flags["link"] and flags["times"]:
-        # A hard link shares its modification time with the cached file.
-        raise click.UsageError("--link and --times are mutually exclusive")
     if target is None:
         target = os.path.join(os.curdir, _derive_file_name(task.cid))
-    client = options.connect(autostart=not no_start)
-    if (
-        target.endswith("/")
-        and os.path.isdir(target)
-        and not is_directory_task(client, task, local=flags["local"], timeout_s=flags["timeout_s"])
-    ):
+    request = build_export_request(task, target, **flags)
+    client = options.connect()
+    is_into_directory = target.endswith("/") and os.path.isdir(target)
+    if is_into_directory and not is_directory_task(client, request):
         target += _derive_file_name(task.cid)
-    requires_directory, umask = target.endswith("/"), get_umask()
-    # Compare before normalizing, because `./-` is an ordinary file.
-    path = PurePath(target if target == "-" else make_output_path(target, delete=flags["delete"]))
-    request = ExportRequest(
-        task,
-        path,
-        requires_directory=requires_directory,
-        umask=umask,
-        path_filter=PathFilter(include, exclude),
-        **flags,
-    )
+        request = build_export_request(task, target, **flags)
     with options.create_progress_bar("export") as bar:
         result = export(client, request, bar)
     print_export_result(options, result, target)
 
 
-def print_export_result(options: GlobalOptions, result: dict[str, Any], target: str) -> None:
-    """Print the warnings and the result of an export, without mixing them into its content."""
-    for warning in result["warnings"]:
+def print_export_result(
+    options: GlobalOptions, result: ExportResult, target: str, **more: object
+) -> None:
+    """Print the warnings and the result of an export. `more` is added to its JSON."""
+    for warning in result.warnings:
         options.warn_once(warning)
+    print_beside_content(options, target, result, lambda: _format_export_result(result), **more)
+
+
+def print_beside_content(
+    options: GlobalOptions,
+    target: str,
+    result: object,
+    render: Callable[[], Iterable[str]],
+    **more: object,
+) -> None:
+    """Call `print_result`, unless the content was written to stdout. JSON then goes to stderr."""
     if not is_stdout(target):
-        options.print_result(result, lambda: _format_export_result(result))
+        options.print_result(result, render, **more)
     elif options.is_json:
-        print_stderr(json.dumps(result))
+        print_stderr(format_json(result, **more))
 
 
 @click.command(
     "delete",
     epilog=format_examples("delete model -t v2", "delete --prefix run-7/step- --keep-last 3"),
 )
-@task_argument(verifiable=True, optional=True)
+@task_argument("digest", "publisher", optional=True)
 @click.option("--prefix", metavar="PREFIX", help="Delete all names that start with PREFIX.")
 @click.option(
     "--keep-last",
@@ -328,24 +288,20 @@ def print_export_result(options: GlobalOptions, result: dict[str, Any], target: 
     help="With --prefix, keep the N most recently written entries.",
 )
 @click.option("--dry-run", is_flag=True, help="With --prefix, only show what would be deleted.")
-@click.option("-l", "--local", is_flag=True, help="Delete only this node's copy.")
-@click.option("--force", is_flag=True, help="With --local, delete even the last copy.")
+@request_options(DeleteRequest)
 @click.option("-y", "--yes", is_flag=True, help="Do not prompt for confirmation.")
-@timeout_option(default_s=10.0)
 @no_start_option
 @global_options
 @pass_options
 def delete_command(
     options: GlobalOptions,
+    /,
     task: TaskQuery | None,
     prefix: str | None,
     keep_last: int | None,
     dry_run: bool,
-    local: bool,
-    force: bool,
     yes: bool,
-    timeout_s: float,
-    no_start: bool,
+    **flags: Any,
 ) -> None:
     """Delete a file or directory from all nodes.
 
@@ -358,61 +314,57 @@ def delete_command(
     With --prefix, each tag of a name counts as an entry, and the command always prompts on a
     terminal. If the listing may be incomplete, it deletes nothing and exits with code 5.
     """
-    from gossipcache.client.arguments import find_checkout_root
-    from gossipcache.client.checkout_cache import CheckoutCache
-
-    should_prompt = not (yes or local) and sys.stdin.isatty()
+    should_prompt = not yes and sys.stdin.isatty()
     if prefix is not None:
-        if task is not None or local or force:
+        if task is not None or flags["local"] or flags["force"]:
             raise click.UsageError("--prefix cannot be combined with NAME, --local or --force")
-        client = options.connect(autostart=not no_start)
-        _delete_prefix(options, client, prefix, keep_last or 0, dry_run, should_prompt, timeout_s)
+        _delete_prefix(options, prefix, keep_last or 0, dry_run, should_prompt, flags["timeout_s"])
         return
     if keep_last is not None or dry_run:
         raise click.UsageError("--keep-last and --dry-run require --prefix")
     if task is None:
         raise click.UsageError("missing argument 'NAME'")
-    client = options.connect(autostart=not no_start)
-    if should_prompt:
-        _confirm_delete(client, task)
-    name = format_task_name({"cid": task.cid, "tag": task.tag})
-    result = client.delete(DeleteRequest(task, local, force, timeout_s))
-    CheckoutCache(find_checkout_root(options.home)).remove_task(task)
-    options.print_result(result, lambda: _format_delete_result(name, result["copies"], local=local))
-    if pending := [copy for copy in result["copies"] if not copy["dropped"]]:
-        nodes = "; ".join(f"{_format_node(copy)}: {copy['cause']}" for copy in pending)
+    _delete_task(options, DeleteRequest(task, **flags), should_prompt)
+
+
+def _delete_task(options: GlobalOptions, request: DeleteRequest, should_prompt: bool) -> None:
+    client, name = options.connect(), format_task_name(request.task)
+    if should_prompt and not request.local:
+        _confirm_delete(client, request.task)
+    result = client.send(request)
+    options.open_checkouts().remove_task(request.task)
+    options.print_result(
+        result, lambda: _format_delete_result(name, result.copies, local=request.local)
+    )
+    pending = [f"{_format_node(copy)}: {copy.cause}" for copy in result.copies if not copy.dropped]
+    if pending:
         raise PartialFailure(
-            f"deleted {name}, but some nodes did not confirm: {nodes}",
+            f"deleted {name}, but some nodes did not confirm: {'; '.join(pending)}",
             PENDING_DELETE_HINT,
         )
 
 
 def _delete_prefix(
     options: GlobalOptions,
-    client: ControlClient,
     prefix: str,
     keep_last: int,
     dry_run: bool,
     should_prompt: bool,
     timeout_s: float,
 ) -> None:
-    from msgspec import to_builtins
-
-    from gossipcache.client.arguments import find_checkout_root
-    from gossipcache.client.checkout_cache import CheckoutCache
     from gossipcache.client.prefix_delete import plan_deletion, run_deletion
 
+    client = options.connect()
     result, error = plan_deletion(client, prefix, keep_last), None
     if not dry_run:
         if should_prompt and result.deleted:
-            names = [format_task_name(to_builtins(task)) for task in result.deleted]
+            names = [format_task_name(task) for task in result.deleted]
             _confirm(f"Delete {format_truncated_list(names, MAX_NAMES_IN_PROMPT)} from all nodes?")
-        checkouts = CheckoutCache(find_checkout_root(options.home))
-        result, error = run_deletion(client, result, checkouts, timeout_s)
-    fields, verb = to_builtins(result), "would delete" if dry_run else "deleted"
-    lines = [f"{verb} {format_task_name(task)}" for task in fields["deleted"]]
-    lines += [f"kept {format_task_name(task)}" for task in fields["kept"]]
-    options.print_result(fields, lambda: lines)
+        result, error = run_deletion(client, result, options.open_checkouts(), timeout_s)
+    verb = "would delete" if dry_run else "deleted"
+    lines = [f"{verb} {format_task_name(task)}" for task in result.deleted]
+    lines += [f"kept {format_task_name(task)}" for task in result.kept]
+    options.print_result(result, lambda: lines)
     if error is not None:
         raise error
     if result.pending:
@@ -439,14 +391,13 @@ def _confirm_delete(client: ControlClient, task: TaskQuery) -> None:
 
     Raises `Interrupted` if the user declines.
     """
-    path = task_url_path(task.cid, "history")
-    versions = client.call("GET", path, query={"tag": task.tag})["versions"]
-    if not versions or not versions[-1]["digest"]:
+    versions = client.send(HistoryRequest(task)).versions
+    if not versions or not versions[-1].digest:
         return  # Already deleted.
     latest = versions[-1]
-    if latest["publisher"] == client.call("GET", "/v1/status")["id"]:
+    if latest.publisher == client.send(StatusRequest()).id:
         return
-    _confirm(f"{task.cid!r} was published by {latest['name']}. Delete it from all nodes?")
+    _confirm(f"{task.cid!r} was published by {latest.name}. Delete it from all nodes?")
 
 
 def _confirm(prompt: str) -> None:
@@ -491,7 +442,7 @@ def _import_multiple(
             else:
                 print_import_warnings(options, result, request.ttl_s)
                 options.print_result(
-                    {"path": path} | result, partial(_format_batch_import_result, path, result)
+                    result, partial(_format_batch_import_result, path, result), path=path
                 )
     hint = "fix the errors above and import those paths again"
     if len(errors) == len(paths):
@@ -527,7 +478,7 @@ def _import_batch(
     request: ImportRequest,
     path_filter: PathFilter,
     bar: ProgressBar,
-) -> list[dict[str, Any] | GossipcacheError]:
+) -> list[ImportResult | GossipcacheError]:
     """Import `paths` in one request, and return a result or an error for each."""
     requests = [replace(request, path=PurePath(absolute_path(path))) for path in paths]
     if len(requests) == 1:
@@ -535,31 +486,28 @@ def _import_batch(
             return [client.import_path(requests[0], bar, path_filter)]
         except GossipcacheError as error:
             return [error]
-    # Imported late, because msgspec is slow to load and single imports do not need it.
-    from msgspec.structs import asdict
-
-    from gossipcache.client.batches import import_files
+    from gossipcache.client.batches import import_files  # Its thread pool is slow to load.
 
     results = import_files(client, requests)
-    return [asdict(result.get()) if result.error is None else result.error for result in results]
+    return [result.error or result.get() for result in results]
 
 
 def print_import_warnings(
-    options: GlobalOptions, result: dict[str, Any], ttl_s: float | None
+    options: GlobalOptions, result: ImportResult, ttl_s: float | None
 ) -> None:
     """Print the warnings of an import that requested the TTL `ttl_s`."""
-    if ttl_s is not None and result["already_present"]:
-        expires_at = result.get("expires_at")
+    if ttl_s is not None and result.already_present:
+        expires_at = result.expires_at
         if expires_at is None:
             options.notify("note: the entry does not expire because an earlier import had no --ttl")
         elif expires_at > time.time() + ttl_s + 1:
             options.notify(f"note: keeping the later expiry time, {format_utc(expires_at)}")
-    if skipped := result.get("skipped"):
+    if result.skipped:
         options.warn(
-            f"skipped {format_truncated_list(skipped, MAX_PATHS_IN_WARNING)}: special files,"
+            f"skipped {format_truncated_list(result.skipped, MAX_PATHS_IN_WARNING)}: special files,"
             " partial downloads and node home directories cannot be imported"
         )
-    for warning in result["warnings"]:
+    for warning in result.warnings:
         options.warn_once(warning)
 
 
@@ -586,7 +534,7 @@ def _iter_stdin_chunks(bar: ProgressBar) -> Iterator[bytes | PipeChunk]:
                 return
             yield chunk
             sent_bytes += size
-            bar({"phase": "sending", "done_bytes": sent_bytes, "total_bytes": None})
+            bar(Progress("sending", sent_bytes, 0))
     except OSError as error:
         raise UsageError(
             f"cannot read stdin: {error.strerror}", "pipe data to stdin, or specify a file"
@@ -602,78 +550,77 @@ def _peek_stdin_pipe() -> PipeChunk:
     return PipeChunk(0, int.from_bytes(size_bytes, sys.byteorder))
 
 
-def _format_batch_import_result(path: str, result: dict[str, Any]) -> list[str]:
-    suffix = ", already cached" if result["already_present"] else ""
-    return [f"imported {path} as {format_task_name(result)}: {format_size(result['size'])}{suffix}"]
+def _format_batch_import_result(path: str, result: ImportResult) -> list[str]:
+    suffix = ", already cached" if result.already_present else ""
+    return [f"imported {path} as {format_task_name(result)}: {format_size(result.size)}{suffix}"]
 
 
-def _format_import_result(source: str, result: dict[str, Any]) -> Iterator[str]:
-    name, size = format_task_name(result), format_size(result["size"])
+def _format_import_result(source: str, result: ImportResult) -> Iterator[str]:
+    name, size = format_task_name(result), format_size(result.size)
     # Without --copies the node does not count other holders, so 1 is only a lower bound.
-    copies = f", {result['copies']} copies" if result["copies"] > 1 else ""
-    if result["already_present"]:
+    copies = f", {result.copies} copies" if result.copies > 1 else ""
+    if result.already_present:
         yield f"{name} is already cached: {size}{copies}"
     else:
-        yield f"imported {name}: {size} in {result['seconds']:.2f} s{copies}"
-    if result["digest"] != result["cid"]:
-        yield f"digest: {result['digest']}"
-    command = ["gossipcache", "export", "-i", result["cid"]]
-    if result["tag"]:
-        command += ["-t", result["tag"]]
+        yield f"imported {name}: {size} in {result.seconds:.2f} s{copies}"
+    if result.digest != result.cid:
+        yield f"digest: {result.digest}"
+    command = ["gossipcache", "export", "-i", result.cid]
+    if result.tag:
+        command += ["-t", result.tag]
     # Stdin and process substitution, `<(command)`, have no file name to suggest.
     if source != "-" and not source.startswith("/dev/fd/"):
         command += ["-O", os.path.basename(absolute_path(source)) or "root"]
     yield f"to download it on another machine: {shlex.join(command)}"
 
 
-def _format_stat_result(info: dict[str, Any]) -> list[str]:
-    publisher_id = info["publisher"]  # Shown in full, because --publisher takes it.
-    publisher_name = info["names"].get(publisher_id)
+def _format_stat_result(info: StatResult) -> list[str]:
+    publisher_id = info.publisher  # Shown in full, because --publisher takes it.
+    publisher_name = info.names.get(publisher_id)
     fields = [
         ("name", format_task_name(info)),
-        ("size", f"{format_size(info['size'])} ({format_count(info['size'], 'byte')})"),
-        ("digest", info["digest"]),
+        ("size", f"{format_size(info.size)} ({format_count(info.size, 'byte')})"),
+        ("digest", info.digest),
         ("publisher", f"{publisher_name} ({publisher_id})" if publisher_name else publisher_id),
     ]
-    if info["expires_at"] is not None:
-        fields.append(("expires", format_utc(info["expires_at"])))
-    for holder in info["holders"]:
+    if info.expires_at is not None:
+        fields.append(("expires", format_utc(info.expires_at)))
+    for holder in info.holders:
         state = "complete"
-        if not holder["complete"]:
-            state = f"{100 * holder['pieces'] // max(info['pieces'], 1)}% downloaded"
-        if not holder["reachable"]:
+        if not holder.complete:
+            state = f"{100 * holder.pieces // max(info.pieces, 1)}% downloaded"
+        if not holder.reachable:
             state += ", unreachable"
         fields.append(("copy", f"{_format_node(holder)}, {state}"))
     return format_fields(fields)
 
 
-def _format_delete_result(name: str, copies: list[dict[str, Any]], *, local: bool) -> Iterator[str]:
+def _format_delete_result(
+    name: str, copies: Iterable[DeletedCopy], *, local: bool
+) -> Iterator[str]:
     yield f"deleted the local copy of {name}" if local else f"deleted {name}"
     for copy in copies:
-        if not copy["dropped"]:
-            yield f"  pending on {_format_node(copy)}: {copy['cause']}"
+        if not copy.dropped:
+            yield f"  pending on {_format_node(copy)}: {copy.cause}"
         elif not local:
             yield f"  removed from {_format_node(copy)}"
 
 
-def _format_node(node: dict[str, Any]) -> str:
-    return f"{node['name']} ({format_address(node['address'])})"
+def _format_node(node: HolderStatus | DeletedCopy) -> str:
+    return f"{node.name} ({format_address(node.address)})"
 
 
-def _format_export_result(result: dict[str, Any]) -> Iterator[str]:
-    if result.get("private"):  # From `once`, which has downloaded nothing.
-        yield f"saved a private result to {result['path']}"
-        return
-    seconds, network_bytes = result["seconds"], result["network_bytes"]
-    if network_bytes and result["resumed_bytes"]:
+def _format_export_result(result: ExportResult) -> Iterator[str]:
+    seconds, network_bytes = result.seconds, result.network_bytes
+    if network_bytes and result.resumed_bytes:
         # We omit the rate, because it would read as that of the network.
-        size, rate = format_transfer_size(result["size"], network_bytes), ""
+        size, rate = format_transfer_size(result.size, network_bytes), ""
     else:
-        size = format_size(result["size"])
-        rate = f", {format_size(result['size'] / seconds)}/s" if seconds > 0 else ""
-    yield f"wrote {result['path']}: {size} in {seconds:.2f} s{rate}"
-    for source in sorted(result["sources"], key=lambda source: str(source["name"])):
-        yield f"  {format_size(source['size_bytes'])} from {source['name']}"
-    if result["resumed_bytes"]:
+        size = format_size(result.size)
+        rate = f", {format_size(result.size / seconds)}/s" if seconds > 0 else ""
+    yield f"wrote {result.path}: {size} in {seconds:.2f} s{rate}"
+    for source in sorted(result.sources, key=lambda source: source.name):
+        yield f"  {format_size(source.size_bytes)} from {source.name}"
+    if result.resumed_bytes:
         origin = "reused from the cache" if network_bytes else "already cached"
-        yield f"  {format_size(result['resumed_bytes'])} {origin}"
+        yield f"  {format_size(result.resumed_bytes)} {origin}"

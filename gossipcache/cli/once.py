@@ -5,16 +5,14 @@ from __future__ import annotations
 import os
 import subprocess
 from functools import partial
-from pathlib import Path, PurePath
-from typing import Any
+from pathlib import Path
 
 import click
 
 from gossipcache.cli.objects import (
-    copies_option,
+    print_beside_content,
     print_export_result,
     print_import_warnings,
-    ttl_option,
 )
 from gossipcache.cli.options import (
     GlobalOptions,
@@ -22,14 +20,18 @@ from gossipcache.cli.options import (
     global_options,
     no_start_option,
     pass_options,
-    tag_option,
-    timeout_option,
+    request_options,
 )
 from gossipcache.cli.output import format_task_name
-from gossipcache.client.exports import check_destination, export, get_umask, is_regular_destination
+from gossipcache.client.exports import (
+    build_export_request,
+    check_destination,
+    export,
+    is_regular_destination,
+)
 from gossipcache.client.once import get_or_create, save_private_result
 from gossipcache.errors import GossipcacheError, UsageError
-from gossipcache.home.directory import absolute_path
+from gossipcache.model.results import ExportResult
 from gossipcache.requests import ExportRequest, ImportRequest, TaskQuery
 
 OUTPUT_VARIABLE = "GOSSIPCACHE_OUTPUT"
@@ -43,12 +45,9 @@ OUTPUT_VARIABLE = "GOSSIPCACHE_OUTPUT"
     ),
 )
 @click.option("-i", "--cid", metavar="NAME", required=True, help="Name of the entry.")
-@tag_option
 @click.option("-O", "--output", "target", metavar="PATH", required=True, help="Where to save it.")
-@click.option("--overwrite", is_flag=True, help="Overwrite existing files.")
-@ttl_option
-@copies_option
-@timeout_option(default_s=0.0)
+@request_options(ImportRequest, "tag", "ttl_s", "copies")
+@request_options(ExportRequest, "overwrite", "timeout_s")
 @no_start_option
 @global_options
 @click.argument("command", nargs=-1, required=True, metavar="-- COMMAND...")
@@ -61,8 +60,7 @@ def once_command(
     overwrite: bool,
     ttl_s: float | None,
     copies: int | None,
-    timeout_s: float,
-    no_start: bool,
+    timeout_s: float | None,
     command: tuple[str, ...],
 ) -> None:
     """Download a file, or create it once for the whole cluster.
@@ -82,31 +80,26 @@ def once_command(
     """
     if not target:
         raise click.UsageError("invalid output path: ''")
-    path = target if target == "-" else absolute_path(target)
+    request = build_export_request(
+        TaskQuery(cid, tag), target, overwrite=overwrite, timeout_s=timeout_s
+    )
+    path = str(request.path)
     is_stream = path == "-" or not is_regular_destination(path)
     if not is_stream:
         check_destination(path, overwrite=overwrite)
-    request = ExportRequest(
-        TaskQuery(cid, tag),
-        PurePath(path),
-        overwrite=overwrite,
-        umask=get_umask(),
-        timeout_s=timeout_s,
-        requires_directory=target.endswith("/"),
-    )
-    client = options.connect(autostart=not no_start)
+    client = options.connect()
 
     def create(output: Path) -> None:
         bar.close()  # It would garble the command's output.
         _run_command(command, output)
 
-    def keep_private(output: Path, warning: str) -> dict[str, Any]:
+    def keep_private(output: Path, warning: str) -> ExportResult | str:
         if request.requires_directory and not output.is_dir():
             raise UsageError(
                 f"cannot write to {target}: the result is a file", "omit the final '/'"
             )
         save_private_result(output, path, overwrite=overwrite)
-        return {"path": path, "warnings": [warning], "private": True}
+        return warning
 
     with options.create_progress_bar("once") as bar:
         result, imported = get_or_create(
@@ -122,8 +115,12 @@ def once_command(
     if imported is not None:
         print_import_warnings(options, imported, ttl_s)
         options.notify(f"created and imported {format_task_name(imported)}")
-    result = {"created": imported is not None, "private": False} | result
-    print_export_result(options, result, target)
+    if isinstance(result, ExportResult):
+        print_export_result(options, result, target, created=imported is not None, private=False)
+        return
+    options.warn_once(result)
+    fields = {"created": False, "private": True, "path": path, "warnings": [result]}
+    print_beside_content(options, target, fields, lambda: [f"saved a private result to {path}"])
 
 
 def _run_command(command: tuple[str, ...], output: Path) -> None:

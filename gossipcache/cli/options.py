@@ -2,29 +2,36 @@
 
 from __future__ import annotations
 
-import json
 import sys
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, field
 from functools import wraps
 from pathlib import Path
-from typing import Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 import click
-from msgspec.structs import replace
+import msgspec
+from msgspec.inspect import BoolType, FloatType, IntType, UnionType, VarTupleType, type_info
+from msgspec.structs import FieldInfo
 
 from gossipcache.cli.output import (
     ProgressBar,
     escape_control_chars,
+    format_json,
     insert_home_flag,
     print_stderr,
 )
 from gossipcache.client.api import ControlClient
 from gossipcache.errors import UsageError
 from gossipcache.home.directory import Home, resolve_home
+from gossipcache.model.path_filter import PathFilter
+from gossipcache.model.results import JoinFailure
 from gossipcache.model.units import parse_duration, parse_duration_with_unit, parse_size
-from gossipcache.requests import TaskQuery
+from gossipcache.requests import MAX_INT64, Flag, TaskQuery
+
+if TYPE_CHECKING:
+    from gossipcache.client.checkout_cache import CheckoutCache
 
 F = TypeVar("F", bound=Callable[..., Any])
 T = TypeVar("T", int, float)
@@ -41,6 +48,8 @@ class GlobalOptions:
     is_json: bool = False
     quiet: bool = False
     no_progress: bool = False
+    autostart: bool = False
+    """Whether to start a standalone node if none is running and no cluster is configured."""
     _home: Home | None = None
     _warnings: set[str] = field(default_factory=set)
 
@@ -69,11 +78,8 @@ class GlobalOptions:
                     yield home
                     return
 
-    def connect(self, *, autostart: bool = False) -> ControlClient:
+    def connect(self) -> ControlClient:
         """Return a client for the local node.
-
-        Args:
-            autostart: Start a standalone node if none is running and no cluster is configured.
 
         Raises:
             NodeUnreachable: No node is running.
@@ -83,7 +89,14 @@ class GlobalOptions:
             return client
         from gossipcache.client.autostart import ensure_node_listening
 
-        return ensure_node_listening(client, start=autostart, announce=self.notify)
+        return ensure_node_listening(client, start=self.autostart, announce=self.notify)
+
+    def open_checkouts(self) -> CheckoutCache:
+        """Return the checkouts that `Cache.get` has made for this user."""
+        from gossipcache.client.arguments import find_checkout_root
+        from gossipcache.client.checkout_cache import CheckoutCache
+
+        return CheckoutCache(find_checkout_root(self.home))
 
     def create_progress_bar(self, title: str) -> ProgressBar:
         """Return a progress bar that is drawn only if stderr is a terminal."""
@@ -107,14 +120,20 @@ class GlobalOptions:
         if message not in self._warnings:
             self.warn(message)
 
+    def warn_about_problems(self, problems: Iterable[JoinFailure]) -> None:
+        for problem in problems:
+            self.warn(problem.message, problem.hint)
+
     def print_hint(self, hint: str) -> None:
         """Print a `hint:` line, unless `--quiet` is set."""
         self.notify(f"hint: {hint}")
 
-    def print_result(self, result: dict[str, Any], render: Callable[[], Iterable[str]]) -> None:
-        """Print `result` to stdout as JSON, or as the lines of text that `render` returns."""
+    def print_result(
+        self, result: object, render: Callable[[], Iterable[str]], **more: object
+    ) -> None:
+        """Print `result` and `more` as one JSON object, or the lines that `render` returns."""
         if self.is_json:
-            click.echo(json.dumps(result))
+            click.echo(format_json(result, **more))
         else:
             for line in render():
                 click.echo(escape_control_chars(line))
@@ -174,99 +193,108 @@ SIZE = QuantityType("size", parse_size)
 DURATION = QuantityType("duration", parse_duration)
 LIFETIME = QuantityType("duration", parse_duration_with_unit)
 
-tag_option = click.option("-t", "--tag", default="", metavar="TAG", help="Version tag, such as v1.")
-no_start_option = click.option(
-    "--no-start", is_flag=True, hidden=True, help="Do not start a node if none is running."
-)
 
+def no_start_option(command: F) -> F:
+    """Let a command start a node if none is running, unless `--no-start` is given."""
 
-def path_filter_options(command: F) -> F:
-    """Add `--include` and `--exclude`, which the command receives as tuples of patterns."""
-    for name, text in (
-        ("--exclude", "Skip the files of a directory that match. Repeatable."),
-        ("--include", "Select only the files of a directory that match. Repeatable."),
-    ):
-        command = click.option(name, multiple=True, metavar="GLOB", help=text)(command)
-    return command
+    def store(ctx: click.Context, _param: click.Parameter, no_start: bool) -> None:
+        ctx.ensure_object(GlobalOptions).autostart = not no_start
 
-
-def timeout_option(default_s: float) -> Callable[[F], F]:
-    """Add `--timeout`, which the command receives as `timeout_s`. Zero means no timeout."""
-    default = f"{default_s:g}s; 0 disables it" if default_s else "none"
     return click.option(
-        "--timeout",
-        "timeout_s",
-        type=DURATION,
-        default=default_s,
-        help=f"Maximum time to wait (default: {default}).",
-    )
+        "--no-start", is_flag=True, hidden=True, expose_value=False, callback=store,
+        help="Do not start a node if none is running.",
+    )(command)  # fmt: skip
 
 
-def task_argument(
-    *,
-    verifiable: bool = False,
-    versioned: bool = False,
-    readable: bool = False,
-    optional: bool = False,
-    path_option: str = "",
-) -> Callable[[F], F]:
-    """Add `NAME`, `-i/--cid` and `-t/--tag`, which the command receives as a `TaskQuery`.
+def request_options(request_type: type[msgspec.Struct], *names: str) -> Callable[[F], F]:
+    """Add an option for each field of `request_type` that has a `Flag`, or only for `names`.
 
-    Args:
-        verifiable: Also add `--digest` and `--publisher`.
-        versioned: Also add `--version`.
-        readable: Also add `--consistent`.
-        optional: Pass `task=None` if no name is given.
-        path_option: The name of an option that may also be given as a second argument.
+    The command receives each value under the name of its field.
     """
 
     def decorate(command: F) -> F:
+        for info in reversed(msgspec.structs.fields(request_type)):
+            if names and info.name not in names:
+                continue
+            for annotation in getattr(info.type, "__metadata__", ()):
+                if isinstance(annotation, Flag):
+                    command = _build_option(info, annotation)(command)
+        return command
+
+    return decorate
+
+
+def _build_option(info: FieldInfo, flag: Flag) -> Callable[[F], F]:
+    """Derive an option's spelling, type, bounds and default from a field."""
+    value_type = type_info(info.type)
+    if isinstance(value_type, UnionType):  # An optional value.
+        value_type = value_type.types[0]
+    click_type: click.ParamType[Any] | None = None
+    if isinstance(value_type, IntType):
+        maximum = None if value_type.le == MAX_INT64 else value_type.le
+        click_type = click.IntRange(value_type.ge, maximum)
+    elif isinstance(value_type, FloatType):
+        click_type = LIFETIME if info.name == "ttl_s" else DURATION
+    names = flag.names or "--" + info.name.removesuffix("_s").replace("_", "-")
+    return click.option(
+        *names.split(),
+        info.name,
+        type=click_type,
+        is_flag=isinstance(value_type, BoolType) or None,
+        multiple=isinstance(value_type, VarTupleType),
+        default=None if info.required else info.default,
+        help=flag.help,
+        metavar=flag.metavar,
+        hidden=flag.hidden,
+    )
+
+
+def path_filter_options(command: F) -> F:
+    """Add `--include` and `--exclude`, which the command receives as `path_filter`."""
+
+    @click.option("--include", multiple=True, metavar="GLOB",
+                  help="Select only the files of a directory that match. Repeatable.")  # fmt: skip
+    @click.option("--exclude", multiple=True, metavar="GLOB",
+                  help="Skip the files of a directory that match. Repeatable.")  # fmt: skip
+    @wraps(command)
+    def wrapper(include: tuple[str, ...], exclude: tuple[str, ...], **kwargs: Any) -> Any:
+        return command(path_filter=PathFilter(include, exclude), **kwargs)
+
+    return cast("F", wrapper)
+
+
+def task_argument(*names: str, optional: bool = False, path_option: str = "") -> Callable[[F], F]:
+    """Add `NAME`, `-i/--cid` and `-t/--tag`, which the command receives as a `TaskQuery`.
+
+    Args:
+        names: Further fields of `TaskQuery` to add options for.
+        optional: Pass `task=None` if no name is given.
+        path_option: The name of an option that may also be given as a second argument.
+    """
+    metavar = ("[NAME]" if optional else "NAME") + (" [PATH]" if path_option else "")
+
+    def decorate(command: F) -> F:
+        @click.argument("positionals", nargs=-1, metavar=metavar)
+        @click.option("-i", "--cid", metavar="NAME", hidden=True, help="Same as NAME.")
+        @request_options(TaskQuery, "tag", *names)
         @wraps(command)
-        def wrapper(
-            *args: Any, cid: str | None, tag: str, positionals: tuple[str, ...], **kwargs: Any
-        ) -> Any:
+        def wrapper(cid: str | None, positionals: tuple[str, ...], **kwargs: Any) -> Any:
             if path_option:
                 cid, kwargs[path_option] = _fill_from_positional_args(
                     positionals, cid, kwargs[path_option]
                 )
             else:
                 (cid,) = _fill_from_positional_args(positionals, cid)
-            digest, publisher = kwargs.pop("digest", None), kwargs.pop("publisher", None)
-            if optional and not (cid or tag or digest or publisher):
-                return command(*args, task=None, **kwargs)
+            fields = {name: kwargs.pop(name) for name in ("tag", *names)}
+            if optional and not (cid or any(fields.values())):
+                return command(task=None, **kwargs)
             if not cid:
                 raise click.UsageError("missing argument 'NAME'")
-            if digest is not None:
-                check_digest_format(digest)
-            task = TaskQuery(cid, tag, digest, publisher, kwargs.pop("version", None))
-            task = replace(task, consistent=kwargs.pop("consistent", False))
-            return command(*args, task=task, **kwargs)
+            task = TaskQuery(cid, **fields)
+            if task.digest is not None:
+                check_digest_format(task.digest)
+            return command(task=task, **kwargs)
 
-        metavar = ("[NAME]" if optional else "NAME") + (" [PATH]" if path_option else "")
-        decorators = [
-            click.argument("positionals", nargs=-1, metavar=metavar),
-            click.option("-i", "--cid", metavar="NAME", hidden=True, help="Same as NAME."),
-            tag_option,
-        ]
-        if versioned:
-            decorators.append(
-                click.option("--version", type=click.IntRange(1), metavar="V",
-                             help="The current or previous version, by its number in 'history'.")
-            )  # fmt: skip
-        if readable:
-            decorators.append(
-                click.option("--consistent", is_flag=True,
-                             help="Fail rather than warn if no quorum of schedulers is reachable.")
-            )  # fmt: skip
-        if verifiable:
-            decorators += [
-                click.option("--digest", metavar="DIGEST",
-                             help="Fail unless the content has this digest (ALGORITHM:HEX)."),
-                click.option("--publisher", metavar="NODE", hidden=True,
-                             help="Fail unless the node with this ID published the content."),
-            ]  # fmt: skip
-        for decorator in reversed(decorators):
-            wrapper = decorator(wrapper)
         return cast("F", wrapper)
 
     return decorate

@@ -5,18 +5,20 @@ from __future__ import annotations
 import json
 import re
 import shlex
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from types import TracebackType
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Protocol
 
 import click
+import msgspec
 
 from gossipcache.errors import GossipcacheError
+from gossipcache.model.results import ClusterOverview, Progress
 from gossipcache.model.units import format_count, format_size
 
 if TYPE_CHECKING:
-    from rich.progress import Progress, TaskID
+    import rich.progress
 
 # Matches a quoted command, unless it is meant for another machine or the text refers to its output.
 _LOCAL_COMMAND_PATTERN = r"(['`])gossipcache (?!--home)(?![^'`]*\1 (?:there\b|print|on (?!this\b)))"
@@ -76,9 +78,25 @@ def format_fields(fields: Sequence[tuple[str, str]]) -> list[str]:
     return [f"{label + ':':<{width}} {value}" for label, value in fields]
 
 
-def format_task_name(task: dict[str, Any]) -> str:
+def format_json(result: object, **more: object) -> str:
+    """Encode the fields of `result`, which is a struct or a dict, and `more` as one object."""
+    return json.dumps(msgspec.to_builtins(result) | msgspec.to_builtins(more))
+
+
+class NamedTask(Protocol):
+    """A query or a result that names a task."""
+
+    @property
+    def cid(self) -> str: ...
+
+    @property
+    def tag(self) -> str: ...
+
+
+def format_task_name(task: NamedTask) -> str:
     """Return `name (tag v1)`, falling back to the task id if the name is unknown."""
-    return f"{task['cid'] or task['task_id']}" + (f" (tag {task['tag']})" if task["tag"] else "")
+    name = task.cid or getattr(task, "task_id", "")
+    return f"{name} (tag {task.tag})" if task.tag else name
 
 
 def format_transfer_size(size_bytes: int, network_bytes: int) -> str:
@@ -108,8 +126,8 @@ class ProgressBar:
         self._wait_reason = ""
         self._phase = title
         self._enabled = enabled
-        self._progress: Progress | None = None
-        self._task_id: TaskID | None = None
+        self._progress: rich.progress.Progress | None = None
+        self._task_id: rich.progress.TaskID | None = None
 
     def __enter__(self) -> ProgressBar:
         return self
@@ -128,19 +146,18 @@ class ProgressBar:
             self._progress.stop()
             self._progress = None
 
-    def __call__(self, event: dict[str, Any]) -> None:
+    def __call__(self, event: Progress) -> None:
         """Update the bar from a progress event."""
-        wait_reason = event.get("waits_for") or ""
-        if wait_reason and wait_reason != self._wait_reason:
-            self._notify(f"waiting for {wait_reason}")
-        self._wait_reason = wait_reason
+        if event.waits_for and event.waits_for != self._wait_reason:
+            self._notify(f"waiting for {event.waits_for}")
+        self._wait_reason = event.waits_for
         if not self._enabled:
             return
         if self._progress is None:
             self._start_display()
         assert self._progress is not None
         assert self._task_id is not None
-        phase = event.get("phase") or self._phase
+        phase = event.phase or self._phase
         if phase != self._phase:
             self._phase = phase
             # Phases run at different speeds, so restart the rate and time estimates.
@@ -148,8 +165,8 @@ class ProgressBar:
         self._progress.update(
             self._task_id,
             description=phase,
-            completed=event["done_bytes"],
-            total=event.get("total_bytes") or None,
+            completed=event.done_bytes,
+            total=event.total_bytes or None,
             sources=_format_sources(event),
         )
 
@@ -158,12 +175,12 @@ class ProgressBar:
         from rich.progress import (
             BarColumn,
             DownloadColumn,
-            Progress,
             ProgressColumn,
             Task,
             TextColumn,
             TimeRemainingColumn,
         )
+        from rich.progress import Progress as Display
         from rich.text import Text
 
         class RateColumn(ProgressColumn):
@@ -173,7 +190,7 @@ class ProgressBar:
                 speed = task.finished_speed or task.speed
                 return Text(f"{format_size(speed)}/s" if speed else "")
 
-        self._progress = Progress(
+        self._progress = Display(
             TextColumn("{task.description}", markup=False),
             BarColumn(),
             DownloadColumn(binary_units=True),
@@ -187,20 +204,21 @@ class ProgressBar:
         self._progress.start()
 
 
-def _format_sources(event: dict[str, Any]) -> str:
+def _format_sources(event: Progress) -> str:
     """Return the number of sources, or what they sent if the progress is ahead of that."""
-    if not (sources := event.get("sources")):
+    if not event.sources:
         return ""
-    if (network_bytes := sum(sources.values())) < event["done_bytes"]:
+    network_bytes = sum(event.sources.values())
+    if network_bytes < event.done_bytes:
         return f"{format_size(network_bytes)} transferred"
-    return format_count(len(sources), "source")
+    return format_count(len(event.sources), "source")
 
 
-def format_record_health(overview: Mapping[str, Any]) -> str:
-    """Format the `degraded` and `epoch` fields of a `ClusterOverview`."""
+def format_record_health(overview: ClusterOverview) -> str:
+    """Describe whether the records have a quorum, and their epoch."""
     state = {
         False: "all have a quorum",
         True: "degraded, because schedulers are offline",
         None: "unknown, because no scheduler responded",
-    }[overview["degraded"]]
-    return f"{state} (epoch {overview['epoch']})" if overview["epoch"] else state
+    }[overview.degraded]
+    return f"{state} (epoch {overview.epoch})" if overview.epoch else state

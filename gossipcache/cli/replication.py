@@ -13,38 +13,30 @@ from gossipcache.cli.options import (
     global_options,
     no_start_option,
     pass_options,
+    request_options,
     task_argument,
-    timeout_option,
 )
 from gossipcache.cli.output import format_table, format_task_name, format_transfer_size
-from gossipcache.client.api import task_query_fields, task_url_path
 from gossipcache.errors import PartialFailure, UsageError
+from gossipcache.model.results import FollowedTask, PushedCopy
 from gossipcache.model.units import format_count
-from gossipcache.requests import TaskQuery
+from gossipcache.requests import (
+    FollowedRequest,
+    FollowRequest,
+    PushRequest,
+    TaskQuery,
+    UnfollowRequest,
+)
 
 
 @click.command(
     "push", epilog=format_examples("push model -t v2 --to all", "push model --to zone=east")
 )
-@task_argument(verifiable=True)
-@click.option(
-    "--to",
-    "targets",
-    metavar="all|NODE|zone=ZONE",
-    multiple=True,
-    help="All nodes, one node (name, address or ID), or a zone. Can be repeated.",
-)
-@click.option("--no-wait", is_flag=True, help="Return before the copies are complete.")
-@timeout_option(default_s=0.0)
+@task_argument("digest", "publisher")
+@request_options(PushRequest)
 @global_options
 @pass_options
-def push_command(
-    options: GlobalOptions,
-    task: TaskQuery,
-    targets: tuple[str, ...],
-    no_wait: bool,
-    timeout_s: float,
-) -> None:
+def push_command(options: GlobalOptions, /, **fields: Any) -> None:
     """Copy a file to other nodes ahead of time.
 
     Prints the outcome for each node. The exit code is 7 if any of them did not get a copy.
@@ -52,18 +44,17 @@ def push_command(
     Nodes in the same zone download from each other, so the content enters each zone about once.
     Pushed copies can be evicted; use 'gossipcache import --copies N' for permanent ones.
     """
-    if not targets:
+    request = PushRequest(**fields)
+    if not request.to:
         raise UsageError("missing option '--to'", "add '--to all', or name a node or zone")
-    body = task_query_fields(task) | {"to": targets, "no_wait": no_wait, "timeout_s": timeout_s}
     with options.create_progress_bar("copying") as bar:
-        result = options.connect().run_operation(
-            task_url_path(task.cid, "push"), body=body, on_progress=bar
-        )
-    options.print_result(result, lambda: map(_format_copy_state, result["copies"]))
-    if missing := [copy for copy in result["copies"] if copy["state"] == "missing"]:
+        result = options.connect().send(request, bar)
+    options.print_result(result, lambda: map(_format_copy_state, result.copies))
+    missing = [copy for copy in result.copies if copy.state == "missing"]
+    if missing:
         raise PartialFailure(
             f"cannot push {format_task_name(result)} to {len(missing)} of"
-            f" {format_count(len(result['copies']), 'node')}",
+            f" {format_count(len(result.copies), 'node')}",
             "fix the problems listed above and push again",
         )
 
@@ -76,9 +67,7 @@ def push_command(
 @no_start_option
 @global_options
 @pass_options
-def follow_command(
-    options: GlobalOptions, task: TaskQuery | None, list_followed: bool, no_start: bool
-) -> None:
+def follow_command(options: GlobalOptions, task: TaskQuery | None, list_followed: bool) -> None:
     """Keep the latest version of a file on this node.
 
     The node downloads each new version as soon as it is imported, until you unfollow NAME. This
@@ -90,16 +79,16 @@ def follow_command(
     if list_followed:
         if task is not None:
             raise click.UsageError("--list does not take a name")
-        listing = options.connect(autostart=not no_start).call("GET", "/v1/followed")
+        tasks = options.connect().send(FollowedRequest())
         header = ("NAME", "TAG", "STATE", "SIZE", "DIGEST")
         options.print_result(
-            listing, lambda: format_table(header, map(_format_followed_row, listing["tasks"]))
+            {"tasks": tasks}, lambda: format_table(header, map(_format_followed_row, tasks))
         )
         return
     if task is None:
         raise click.UsageError("missing argument 'NAME'")
-    client = options.connect(autostart=not no_start)
-    followed = client.call("PUT", task_url_path(task.cid, "follow"), query={"tag": task.tag})
+    client = options.connect()
+    followed = client.send(FollowRequest(task))
     options.print_result(followed, lambda: [f"following {format_task_name(followed)}"])
     warn_if_task_missing(options, client, task)
 
@@ -113,16 +102,15 @@ def unfollow_command(options: GlobalOptions, task: TaskQuery) -> None:
 
     The local copy stays in the cache until it is evicted.
     """
-    path = task_url_path(task.cid, "follow")
-    result = options.connect().call("DELETE", path, query={"tag": task.tag})
+    result = options.connect().send(UnfollowRequest(task))
     options.print_result(result, lambda: [f"stopped following {format_task_name(result)}"])
 
 
-def _format_followed_row(task: dict[str, Any]) -> tuple[object, ...]:
-    state = f"{task['state']} ({task['cause']})" if task["cause"] else task["state"]
-    size = format_transfer_size(task["size"], task["network_bytes"]) if task["digest"] else "-"
-    return task["cid"], task["tag"] or "-", state, size, task["digest"] or "-"
+def _format_followed_row(task: FollowedTask) -> tuple[object, ...]:
+    state = f"{task.state} ({task.cause})" if task.cause else task.state
+    size = format_transfer_size(task.size, task.network_bytes) if task.digest else "-"
+    return task.cid, task.tag or "-", state, size, task.digest or "-"
 
 
-def _format_copy_state(copy: dict[str, Any]) -> str:
-    return f"{copy['name']}: {copy['state']}" + (f" ({copy['cause']})" if copy["cause"] else "")
+def _format_copy_state(copy: PushedCopy) -> str:
+    return f"{copy.name}: {copy.state}" + (f" ({copy.cause})" if copy.cause else "")

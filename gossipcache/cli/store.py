@@ -4,10 +4,8 @@ from __future__ import annotations
 
 import time
 from functools import partial
-from typing import Any
 
 import click
-from msgspec.structs import asdict
 
 from gossipcache.cli.options import (
     GlobalOptions,
@@ -15,11 +13,13 @@ from gossipcache.cli.options import (
     global_options,
     no_start_option,
     pass_options,
+    request_options,
     task_argument,
 )
 from gossipcache.cli.output import format_table, format_task_name
-from gossipcache.client.api import ControlClient, task_query_fields, task_url_path
+from gossipcache.client.api import ControlClient
 from gossipcache.errors import IntegrityError, NotPermitted, PartialFailure, from_code
+from gossipcache.model.results import ClusterTask, ClusterTasks, LocalTask, VerifyResult
 from gossipcache.model.units import (
     format_age,
     format_count,
@@ -27,7 +27,15 @@ from gossipcache.model.units import (
     format_truncated_list,
     format_utc,
 )
-from gossipcache.requests import TaskQuery
+from gossipcache.requests import (
+    FilesRequest,
+    GcRequest,
+    LocalListRequest,
+    PinRequest,
+    TaskQuery,
+    UnpinRequest,
+    VerifyRequest,
+)
 
 MAX_NAMES_IN_HINT = 3
 
@@ -43,7 +51,7 @@ MAX_NAMES_IN_HINT = 3
 @click.argument("prefix", default="")
 @pass_options
 def ls_command(
-    options: GlobalOptions, whole_cluster: bool, files: bool, tag: str, no_start: bool, prefix: str
+    options: GlobalOptions, whole_cluster: bool, files: bool, tag: str, prefix: str
 ) -> None:
     """List the files on this node or in the cluster.
 
@@ -56,41 +64,42 @@ def ls_command(
         raise click.UsageError("missing argument 'NAME'")
     if tag and not files:
         raise click.UsageError("--tag requires --files")
-    client = options.connect(autostart=not no_start)
+    client = options.connect()
     if files:
         _print_files(options, client, TaskQuery(prefix, tag))
         return
     if whole_cluster:
         _print_cluster_listing(options, client.list_cluster_tasks(prefix))
         return
-    listing = client.call("GET", "/v1/tasks", query={"prefix": prefix})
+    tasks = client.send(LocalListRequest(prefix))
     header = ("NAME", "TAG", "SIZE", "CACHED", "PINNED", "LAST USED", "EXPIRES")
     options.print_result(
-        listing, lambda: format_table(header, map(_format_local_row, listing["tasks"]))
+        {"tasks": tasks}, lambda: format_table(header, map(_format_local_row, tasks))
     )
-    if not listing["tasks"]:
+    if not tasks:
         matching = f" starting with {prefix!r}" if prefix else ""
         options.notify(f"no files{matching} on this node; use --all to list the whole cluster")
 
 
 def _print_files(options: GlobalOptions, client: ControlClient, task: TaskQuery) -> None:
-    listing = client.call("GET", task_url_path(task.cid, "files"), query=task_query_fields(task))
-    rows = [(file["path"], format_size(file["size"])) for file in listing["files"]]
-    options.print_result(listing, lambda: format_table(("PATH", "SIZE"), rows))
+    files = client.send(FilesRequest(task))
+    rows = [(file.path, format_size(file.size)) for file in files]
+    options.print_result({"files": files}, lambda: format_table(("PATH", "SIZE"), rows))
     if not rows:
         options.notify(f"{task.cid!r} is a single file or an empty directory")
 
 
-def _print_cluster_listing(options: GlobalOptions, listing: dict[str, Any]) -> None:
+def _print_cluster_listing(options: GlobalOptions, listing: ClusterTasks) -> None:
     header = ("NAME", "TAG", "SIZE", "COPIES", "NODES", "AGE", "PUBLISHER")
     now = time.time()
-    if not listing["tasks"]:
+    if not listing.tasks:
         options.notify("no matching files in the cluster")
     options.print_result(
-        listing,
-        lambda: format_table(header, (_format_cluster_row(task, now) for task in listing["tasks"])),
+        {"tasks": listing.tasks, "silent": listing.silent},
+        lambda: format_table(header, (_format_cluster_row(task, now) for task in listing.tasks)),
     )
-    if unreachable := [node["name"] for node in listing["silent"]]:
+    unreachable = [node.name for node in listing.silent]
+    if unreachable:
         raise PartialFailure(
             f"the listing may be incomplete: no response from schedulers {', '.join(unreachable)}",
             "run 'gossipcache members' to check their state, then try again",
@@ -98,25 +107,25 @@ def _print_cluster_listing(options: GlobalOptions, listing: dict[str, Any]) -> N
 
 
 @click.command("pin", epilog=format_examples("pin model -t v2"))
-@task_argument(verifiable=True)
+@task_argument("digest", "publisher")
 @global_options
 @pass_options
 def pin_command(options: GlobalOptions, task: TaskQuery) -> None:
     """Protect this node's copy of a file from eviction."""
-    _send_pin_request(options, "PUT", task)
+    _send_pin_request(options, PinRequest(task))
 
 
 @click.command("unpin", epilog=format_examples("unpin model -t v2"))
-@task_argument(verifiable=True)
+@task_argument("digest", "publisher")
 @global_options
 @pass_options
 def unpin_command(options: GlobalOptions, task: TaskQuery) -> None:
     """Allow this node's copy of a file to be evicted."""
-    _send_pin_request(options, "DELETE", task)
+    _send_pin_request(options, UnpinRequest(task))
 
 
 @click.command("gc", epilog=format_examples("gc --dry-run"))
-@click.option("--dry-run", is_flag=True, help="Show what would be removed without removing it.")
+@request_options(GcRequest)
 @global_options
 @pass_options
 def gc_command(options: GlobalOptions, dry_run: bool) -> None:
@@ -130,38 +139,37 @@ def gc_command(options: GlobalOptions, dry_run: bool) -> None:
 
     The users of a system-wide node can remove only their own checkouts (exit code 10).
     """
-    from gossipcache.client.arguments import find_checkout_root
-    from gossipcache.client.checkout_cache import CheckoutCache, look_up_tasks
+    from gossipcache.client.checkout_cache import look_up_tasks
 
     client, verb = options.connect(), "would remove" if dry_run else "removed"
-    checkouts = CheckoutCache(find_checkout_root(options.home))
+    checkouts = options.open_checkouts()
     look_up = partial(look_up_tasks, client)
 
-    def remove_checkouts() -> tuple[dict[str, int], str]:
+    def remove_checkouts() -> tuple[list[int], str]:
         sizes = [
             checkout.size_bytes for checkout in checkouts.remove_orphans(look_up, dry_run=dry_run)
         ]
-        line = f"{verb} {format_count(len(sizes), 'checkout')} ({format_size(sum(sizes))})"
-        return {"removed_outputs": len(sizes), "removed_outputs_bytes": sum(sizes)}, line
+        return sizes, f"{verb} {format_count(len(sizes), 'checkout')} ({format_size(sum(sizes))})"
 
     try:
-        result = client.call("POST", "/v1/gc", body={"dry_run": dry_run})
+        result = client.send(GcRequest(dry_run))
     except NotPermitted:
         options.notify(remove_checkouts()[1])
         raise
-    totals, checkouts_line = remove_checkouts()
-    result |= totals
-    removed = format_count(len(result["removed"]), "file")
-    lines = [f"{verb} {removed} ({format_size(result['freed_bytes'])})"]
-    if kept := result["kept_last_copies"]:
-        lines.append(f"kept {format_count(kept, 'file')} that no other node has")
-    if totals["removed_outputs"]:
+    sizes, checkouts_line = remove_checkouts()
+    removed = format_count(len(result.removed), "file")
+    lines = [f"{verb} {removed} ({format_size(result.freed_bytes)})"]
+    if result.kept_last_copies:
+        lines.append(f"kept {format_count(result.kept_last_copies, 'file')} that no other node has")
+    if sizes:
         lines.append(checkouts_line)
-    options.print_result(result, lambda: lines)
+    options.print_result(
+        result, lambda: lines, removed_outputs=len(sizes), removed_outputs_bytes=sum(sizes)
+    )
 
 
 @click.command("verify", epilog=format_examples("verify model -t v2"))
-@task_argument(verifiable=True, optional=True)
+@task_argument("digest", "publisher", optional=True)
 @global_options
 @pass_options
 def verify_command(options: GlobalOptions, task: TaskQuery | None) -> None:
@@ -170,62 +178,58 @@ def verify_command(options: GlobalOptions, task: TaskQuery | None) -> None:
     Checks NAME, or every file on this node. Corrupt data is downloaded again from other nodes where
     possible. The exit code is 6 if any corruption was found, even if it was repaired.
     """
-    body = None if task is None else asdict(task)
-    result = options.connect().call("POST", "/v1/verify", body=body)
+    result = options.connect().send(VerifyRequest(task))
     options.print_result(result, lambda: _format_verify_result(result))
-    if result["rotten"]:
-        repaired = sum(bool(task["repaired"]) for task in result["rotten"])
-        lost = [format_task_name(task) for task in result["rotten"] if task["lost"]]
+    if result.rotten:
+        repaired = sum(task.repaired for task in result.rotten)
+        lost = [format_task_name(task) for task in result.rotten if task.lost]
         hint = "check the disk for errors"
         if lost:
             hint = f"import {format_truncated_list(lost, MAX_NAMES_IN_HINT)} again"
         raise IntegrityError(
-            f"found {format_count(len(result['rotten']), 'corrupt file')} on this node:"
+            f"found {format_count(len(result.rotten), 'corrupt file')} on this node:"
             f" {repaired} repaired, {len(lost)} lost",
             hint,
         )
-    if result["unchecked"]:
-        first = result["unchecked"][0]
+    if result.unchecked:
+        first = result.unchecked[0]
         raise from_code(
-            first["code"],
-            f"cannot check {format_count(len(result['unchecked']), 'file')}: {first['cause']}",
+            first.code,
+            f"cannot check {format_count(len(result.unchecked), 'file')}: {first.cause}",
             "fix the problem, then run 'gossipcache verify' again",
         )
 
 
-def _send_pin_request(options: GlobalOptions, method: str, task: TaskQuery) -> None:
-    result = options.connect().call(
-        method, task_url_path(task.cid, "pin"), query=task_query_fields(task)
-    )
-    verb = "pinned" if result["pinned"] else "unpinned"
-    name = format_task_name({"cid": task.cid, "tag": task.tag})
-    options.print_result(result, lambda: [f"{verb} {name}"])
+def _send_pin_request(options: GlobalOptions, request: PinRequest) -> None:
+    result = options.connect().send(request)
+    verb = "pinned" if result.pinned else "unpinned"
+    options.print_result(result, lambda: [f"{verb} {format_task_name(result)}"])
 
 
-def _format_local_row(task: dict[str, Any]) -> tuple[object, ...]:
-    percent = 100 if task["complete"] else 100 * task["pieces_present"] // max(task["pieces"], 1)
+def _format_local_row(task: LocalTask) -> tuple[object, ...]:
+    percent = 100 if task.complete else 100 * task.pieces_present // max(task.pieces, 1)
     return (
-        task["cid"],
-        task["tag"] or "-",
-        format_size(task["size"]),
+        task.cid,
+        task.tag or "-",
+        format_size(task.size),
         f"{percent}%",
-        "yes" if task["pinned"] else "no",
-        _format_optional_time(task["last_use"]),
-        _format_optional_time(task["expires_at"]),
+        "yes" if task.pinned else "no",
+        _format_optional_time(task.last_use),
+        _format_optional_time(task.expires_at),
     )
 
 
-def _format_cluster_row(task: dict[str, Any], now: float) -> tuple[object, ...]:
-    names = [node["name"] for node in task["holders"]]
-    more = task["copies"] - len(names)
+def _format_cluster_row(task: ClusterTask, now: float) -> tuple[object, ...]:
+    names = [node.name for node in task.holders]
+    more = task.copies - len(names)
     return (
-        task["cid"],
-        task["tag"] or "-",
-        format_size(task["size"]),
-        task["copies"],
+        task.cid,
+        task.tag or "-",
+        format_size(task.size),
+        task.copies,
         (", ".join(names) or "-") + (f" +{more}" if more else ""),
-        format_age(now - task["created_at"]),
-        task["publisher"]["name"],
+        format_age(now - task.created_at),
+        task.publisher.name,
     )
 
 
@@ -233,14 +237,12 @@ def _format_optional_time(seconds: float | None) -> str:
     return "-" if seconds is None else format_utc(seconds)
 
 
-def _format_verify_result(result: dict[str, Any]) -> list[str]:
-    lines = [f"checked {format_count(result['checked'], 'file')}, {len(result['rotten'])} corrupt"]
-    for task in result["rotten"]:
-        outcome = "repaired" if task["repaired"] else "not repaired"
-        if task["lost"]:
-            outcome = f"lost ({task['cause']})"
+def _format_verify_result(result: VerifyResult) -> list[str]:
+    lines = [f"checked {format_count(result.checked, 'file')}, {len(result.rotten)} corrupt"]
+    for task in result.rotten:
+        outcome = "repaired" if task.repaired else "not repaired"
+        if task.lost:
+            outcome = f"lost ({task.cause})"
         lines.append(f"{format_task_name(task)}: corrupt, {outcome}")
-    lines += [
-        f"{format_task_name(task)}: not checked: {task['cause']}" for task in result["unchecked"]
-    ]
+    lines += [f"{format_task_name(task)}: not checked: {task.cause}" for task in result.unchecked]
     return lines

@@ -9,14 +9,14 @@ from __future__ import annotations
 import json
 import os
 import time
-from binascii import b2a_base64
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, suppress
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any, TypeVar
 from urllib.parse import quote, urlencode
 
-from msgspec.structs import asdict
+import msgspec
+from msgspec.structs import replace
 
 from gossipcache.client.http import (
     ConnectionPool,
@@ -25,13 +25,15 @@ from gossipcache.client.http import (
     MalformedResponse,
     StaleConnection,
 )
-from gossipcache.client.sources import ImportSource, file_attribute_fields, read_small_file
+from gossipcache.client.sources import ImportSource, add_file_attributes, read_small_file
 from gossipcache.errors import (
     Busy,
     GossipcacheError,
     Interrupted,
     NodeUnreachable,
     NotPermitted,
+    QuorumLost,
+    TaskNotFound,
     TimedOut,
     UsageError,
     from_code,
@@ -39,20 +41,34 @@ from gossipcache.errors import (
 from gossipcache.home.directory import Home
 from gossipcache.model.ids import encode_task_name
 from gossipcache.model.path_filter import ALL_PATHS, PathFilter
-from gossipcache.model.timeouts import LONG_POLL_TIMEOUT_S
+from gossipcache.model.results import (
+    ClaimResult,
+    ClusterTasks,
+    ContentResult,
+    FetchResult,
+    ImportResult,
+    Progress,
+    ProgressCallback,
+    TaskVersion,
+)
 from gossipcache.requests import (
     MAX_SMALL_IMPORT_BYTES,
-    DeleteRequest,
+    ClaimRequest,
+    ContentRequest,
     FetchRequest,
+    HistoryRequest,
     ImportRequest,
+    ListRequest,
+    Request,
     TaskQuery,
+    WatchRequest,
 )
 
 if TYPE_CHECKING:
     from gossipcache.client.http import Part
 
 Fields = Mapping[str, object]
-RawProgressCallback = Callable[[dict[str, Any]], None]
+R = TypeVar("R")
 
 JSON_TYPE = "application/json"
 NDJSON_TYPE = "application/x-ndjson"
@@ -70,11 +86,15 @@ class ControlClient:
     """A thread-safe client for a node's control API.
 
     `HttpConnection.connect` decides whether it talks to the node that uses `home` or to the
-    system-wide node. Clients with the same home directory may share a `pool`.
+    system-wide node. Clients with the same home directory may share a `pool`. With `consistent`,
+    every request for a task sets `TaskQuery.consistent`, and listings require a quorum too.
     """
 
-    def __init__(self, home: Home, pool: ConnectionPool | None = None) -> None:
+    def __init__(
+        self, home: Home, pool: ConnectionPool | None = None, *, consistent: bool = False
+    ) -> None:
         self.home = home
+        self._consistent = consistent
         self._pool = pool if pool is not None else ConnectionPool(home)
         self._active: list[HttpConnection] = []
         self.is_aborted = False
@@ -116,6 +136,26 @@ class ControlClient:
         """Close the idle connections."""
         self._pool.close()
 
+    def send(
+        self,
+        request: Request[R],
+        on_progress: ProgressCallback | None = None,
+        *,
+        timeout_s: float | None = None,
+        file: int | None = None,
+    ) -> R:
+        """Run an operation in the node, and return its result.
+
+        Args:
+            timeout_s: The time that the node may take. By default, the request decides.
+            file: A descriptor to pass to the node.
+        """
+        timeout_s = timeout_s or request.response_timeout_s or None
+        with closing(self._start(request, timeout_s=timeout_s, file=file)) as response:
+            if request.reports_progress:
+                return _decode_result(type(request), response.read_result(on_progress))
+            return _decode_result(type(request), _parse_json_object(response.read()))
+
     def call(
         self,
         method: str,
@@ -125,56 +165,37 @@ class ControlClient:
         body: Fields | None = None,
         timeout_s: float | None = None,
     ) -> dict[str, Any]:
-        """Send one request and return its JSON response.
-
-        `timeout_s` is the time that the node may take, or None to wait indefinitely.
-        """
-        with closing(self._send(method, path, query, body, timeout_s=timeout_s)) as response:
+        """Send a request as it is, and return its JSON response undecoded. Prefer `send`."""
+        with closing(self._send_http(method, path, query, body, timeout_s=timeout_s)) as response:
             return _parse_json_object(response.read())
 
-    def list_cluster_tasks(self, prefix: str) -> dict[str, Any]:
-        """List the tasks in the cluster whose names start with `prefix`.
+    def list_cluster_tasks(self, prefix: str) -> ClusterTasks:
+        """List all the tasks in the cluster whose names start with `prefix`."""
+        pages = list(self.iter_cluster_task_pages(prefix))
+        silent = {scheduler.node: scheduler for page in pages for scheduler in page.silent}
+        return ClusterTasks(
+            tuple(task for page in pages for task in page.tasks),
+            tuple(silent.values()),
+            degraded=any(page.degraded for page in pages),
+        )
 
-        The result has the keys `tasks` and `silent` (the schedulers that did not respond).
-        """
-        tasks: list[dict[str, Any]] = []
-        silent: dict[str, dict[str, Any]] = {}
-        for page in self.iter_cluster_task_pages(prefix):
-            tasks += page["tasks"]
-            silent |= {scheduler["node"]: scheduler for scheduler in page["silent"]}
-        return {"tasks": tasks, "silent": list(silent.values())}
-
-    def iter_cluster_task_pages(self, prefix: str = "") -> Iterator[dict[str, Any]]:
+    def iter_cluster_task_pages(self, prefix: str = "") -> Iterator[ClusterTasks]:
         """Yield the pages of `list_cluster_tasks`, requesting each one on demand."""
-        after = None, None
+        after: tuple[str | None, str] | None = (None, "")
         while after is not None:
-            query = {"all": True, "prefix": prefix, "after_cid": after[0], "after_tag": after[1]}
-            page = self.call("GET", "/v1/tasks", query=query)
+            page = self.send(ListRequest(prefix, *after, all=True))
+            if page.degraded and self._consistent:
+                raise QuorumLost(f"cannot list {prefix!r}: too many schedulers are offline")
             yield page
-            after = page["next"]
-
-    def run_operation(
-        self,
-        path: str,
-        *,
-        body: Fields,
-        on_progress: RawProgressCallback | None = None,
-        file: int | None = None,
-    ) -> dict[str, Any]:
-        """Run a long operation, reporting its progress, and return its result.
-
-        The descriptor `file`, if any, is passed to the node with the request.
-        """
-        with closing(self._send("POST", path, None, body, file=file)) as response:
-            return _unwrap_result(response.read_final_line(on_progress))
+            after = page.next
 
     def fetch(
         self,
         request: FetchRequest,
-        on_progress: RawProgressCallback | None = None,
+        on_progress: ProgressCallback | None = None,
         scratch_fd: int | None = None,
-    ) -> tuple[dict[str, Any], list[int]]:
-        """Fetch a task, and return the `FetchResult` fields and descriptors the caller must close.
+    ) -> tuple[FetchResult, list[int]]:
+        """Fetch a task, and return the result and the descriptors that the caller must close.
 
         The first descriptor is for the content, and the others for its segments. If the store is
         full, the node writes the content to `scratch_fd` instead and no descriptor is returned.
@@ -187,186 +208,178 @@ class ControlClient:
     def open_fetch(
         self,
         request: FetchRequest,
-        on_progress: RawProgressCallback | None = None,
+        on_progress: ProgressCallback | None = None,
         scratch_fd: int | None = None,
-    ) -> Iterator[tuple[dict[str, Any], list[int], Callable[[], None]]]:
+    ) -> Iterator[tuple[FetchResult, list[int], Callable[[], None]]]:
         """Provide the outcome of `fetch`, and a function that waits until it is verified.
 
         That function raises `IntegrityError`; see `FetchRequest.defer_verification`.
         """
 
         def wait_until_verified() -> None:
-            if not result["is_verified"]:
-                _unwrap_result(response.read_final_line(None))
+            if not result.is_verified:
+                response.read_result(None)
 
-        path = task_url_path(request.task.cid, "fetch")
-        with closing(
-            self._send("POST", path, None, request_fields(request), file=scratch_fd)
-        ) as response:
-            result = _unwrap_result(response.skip_progress(on_progress))
-            if result["is_verified"]:
+        with closing(self._start(request, file=scratch_fd)) as response:
+            result = _decode_result(FetchRequest, response.read_interim_result(on_progress))
+            if result.is_verified:
                 response.finish()
             yield result, response.take_fds(), wait_until_verified
 
     @contextmanager
     def open_claim(
-        self, name: TaskQuery, timeout_s: float | None, on_progress: RawProgressCallback | None
-    ) -> Iterator[dict[str, Any]]:
-        """Wait until `name` exists or it is our turn to create it, and provide the response.
+        self, request: ClaimRequest, on_progress: ProgressCallback | None
+    ) -> Iterator[ClaimResult]:
+        """Wait until a task exists or it is our turn to create it.
 
-        Unless its key `exists` is true, other callers wait until we leave the block.
+        Unless it exists, other callers wait until we leave the block.
         """
-        path, body = task_url_path(name.cid, "claim"), {"tag": name.tag, "timeout_s": timeout_s}
-        with closing(self._send("POST", path, None, body)) as response:
-            result = _unwrap_result(response.skip_progress(on_progress))
-            if result["exists"]:
+        with closing(self._start(request)) as response:
+            result = _decode_result(ClaimRequest, response.read_interim_result(on_progress))
+            if result.exists:
                 response.finish()
             yield result
 
     def import_path(
         self,
         request: ImportRequest,
-        on_progress: RawProgressCallback | None = None,
+        on_progress: ProgressCallback | None = None,
         path_filter: PathFilter = ALL_PATHS,
-    ) -> dict[str, Any]:
+    ) -> ImportResult:
         """Import the file or directory at `request.path`, resolving the path in this process.
 
         A regular file is passed as a descriptor unless it is small, and anything else is streamed.
         Raises `UsageError` if the path does not exist.
         """
-        source, fields = ImportSource.from_path(str(request.path)), request_fields(request)
+        source = ImportSource.from_path(str(request.path))
         path_filter.check_applicable(source.path, is_directory=source.is_directory)
-        if not request.link and (small := read_small_file(source.path, MAX_SMALL_IMPORT_BYTES)):
-            data, attributes = small
-            return self.import_small({**fields, **attributes}, data, on_progress)
+        small_file = None if request.link else read_small_file(request, MAX_SMALL_IMPORT_BYTES)
+        if small_file is not None:
+            return self.import_small(*small_file, on_progress)
         if source.is_regular_file:
             with source.open() as file:
-                body = {**fields, **file_attribute_fields(os.fstat(file.fileno()))}
-                return self.run_operation(
-                    "/v1/tasks", body=body, on_progress=on_progress, file=file.fileno()
-                )
+                request = add_file_attributes(request, os.fstat(file.fileno()))
+                return self.send(request, on_progress, file=file.fileno())
         stream = source.open_stream(follow_links=request.follow_links, path_filter=path_filter)
-        query = {**fields, "is_tree": source.is_directory, "times": stream.times}
-        result = self.upload("/v1/tasks", query=query, parts=stream.parts, on_progress=on_progress)
-        return result | {"skipped": stream.skipped}
+        request = replace(request, is_tree=source.is_directory, times=stream.times)
+        result = self.upload(request, stream.parts, on_progress)
+        return replace(result, skipped=tuple(stream.skipped))
 
     def import_small(
-        self, query: Fields, data: bytes, on_progress: RawProgressCallback | None = None
-    ) -> dict[str, Any]:
+        self, request: ImportRequest, data: bytes, on_progress: ProgressCallback | None = None
+    ) -> ImportResult:
         """Import content that is small enough to be sent along with the request."""
         # Progress lines slow such an import down, so we request them only if they are needed.
         accept = JSON_TYPE if on_progress is None else NDJSON_TYPE
         headers = {"Content-Type": OCTET_STREAM_TYPE, "Accept": accept}
-        with closing(self._send("POST", "/v1/tasks", query, data, headers)) as response:
+        with closing(self._start(request, headers, data)) as response:
             if on_progress is None:
-                return _parse_json_object(response.read())
-            return _unwrap_result(response.read_final_line(on_progress))
-
-    def run_batch(
-        self, path: str, entries: Iterable[tuple[Fields, bytes]]
-    ) -> Iterator[tuple[dict[str, Any], bytes]]:
-        """Send a batch of (fields, content) entries, and yield each entry's result and content."""
-        data = b"".join(
-            json.dumps(_encode_fields(fields)).encode() + b"\n" + content
-            for fields, content in entries
-        )
-        headers = {"Content-Type": NDJSON_TYPE}
-        with closing(self._send("POST", path, None, data, headers)) as response:
-            while "entry" in (line := response.read_json_line()):
-                yield line, b"".join(response.iter_bytes(int(line.get("bytes", 0))))
-            _unwrap_result(line)
-            response.finish()
+                return _decode_result(ImportRequest, _parse_json_object(response.read()))
+            return _decode_result(ImportRequest, response.read_result(on_progress))
 
     def upload(
         self,
-        path: str,
-        *,
-        query: Fields,
+        request: ImportRequest,
         parts: Iterable[Part],
-        on_progress: RawProgressCallback | None = None,
-    ) -> dict[str, Any]:
-        """Run a long operation like `run_operation`, streaming `parts` as the request body."""
-        with closing(self.start_upload(path, query=query)) as upload:
+        on_progress: ProgressCallback | None = None,
+    ) -> ImportResult:
+        """Import content by streaming `parts` as the request body."""
+        with closing(self.start_upload(request)) as upload:
             for part in parts:
                 upload.send(part)
             return upload.finish(on_progress)
 
-    def start_upload(self, path: str, *, query: Fields) -> Upload:
-        """Start a long operation whose request body the caller sends in parts."""
+    def start_upload(self, request: ImportRequest) -> Upload:
+        """Start an import whose content the caller sends in parts."""
         headers = {"Content-Type": OCTET_STREAM_TYPE}
-        return Upload(self._send("POST", path, query, None, headers, expect_continue=True))
+        return Upload(self._start(request, headers, expect_continue=True))
 
-    def resolve(
-        self, task: TaskQuery, *, local: bool = False, timeout_s: float | None = None
-    ) -> dict[str, Any]:
-        """Return the `ResolveResult` fields of a task, without downloading anything."""
-        query = task_query_fields(task) | {"local": local, "timeout_s": timeout_s}
-        return self.call("GET", task_url_path(task.cid, "resolve"), query=query)
+    def run_batch(
+        self, batch: Request[None], entries: Sequence[tuple[Request[R], bytes | None]]
+    ) -> Iterator[tuple[int, R | GossipcacheError, bytes]]:
+        """Send (request, content) pairs, and yield the index, outcome and content of each reply."""
+        body = []
+        for request, content in entries:
+            parameters = self._to_parameters(request)
+            if content is not None:
+                parameters["bytes"] = len(content)
+            body += [json.dumps(parameters).encode(), b"\n", content or b""]
+        with closing(self._start(batch, {"Content-Type": NDJSON_TYPE}, b"".join(body))) as response:
+            line = response.read_line()
+            while line.entry is not None:
+                outcome: R | GossipcacheError
+                try:
+                    outcome = _decode_result(type(entries[line.entry][0]), line.get_result())
+                except GossipcacheError as error:
+                    outcome = error
+                yield line.entry, outcome, b"".join(response.iter_bytes(line.bytes or 0))
+                line = response.read_line()
+            line.get_result()
+            response.finish()
 
-    def copy(
-        self,
-        source: TaskQuery,
-        cid: str,
-        tag: str | None,
-        *,
-        replace: bool,
-        move: bool,
-        timeout_s: float | None,
-    ) -> dict[str, Any]:
-        """Publish the content of `source` under another name, and return the `ImportResult`."""
-        body = task_query_fields(source) | {"to_cid": cid, "to_tag": tag}
-        body |= {"replace": replace, "move": move, "timeout_s": timeout_s}
-        return self.call("POST", task_url_path(source.cid, "copy"), body=body)
-
-    def delete(self, request: DeleteRequest) -> dict[str, Any]:
-        """Delete a task, and return the `DeleteResult` fields."""
-        query = asdict(request) | task_query_fields(request.task) | {"task": None}
-        # Leave the node time to report the holders that timed out.
-        timeout_s = 2 * request.timeout_s or None
-        path = task_url_path(request.task.cid)
-        return self.call("DELETE", path, query=query, timeout_s=timeout_s)
-
-    def wait_for_version(self, task: TaskQuery, after: int) -> dict[str, Any]:
+    def wait_for_version(self, task: TaskQuery, after: int) -> TaskVersion:
         """Wait until the task has a version newer than `after`, and return the newest one.
 
-        Pass 0 to accept any version. Keeps waiting across restarts of the node.
+        Pass 0 to accept any version. Keeps waiting across restarts of the node. A consistent client
+        also keeps waiting until a quorum confirms the version.
         """
-        query = task_query_fields(task) | {"after": after, "timeout_s": LONG_POLL_TIMEOUT_S}
-        path = task_url_path(task.cid, "next")
         while True:
             try:
-                version = self.call("GET", path, query=query, timeout_s=LONG_POLL_TIMEOUT_S)[
-                    "version"
-                ]
-            except (Interrupted, NodeUnreachable, TimedOut):
+                version = self.send(WatchRequest(task, after)).version
+                if version is None:
+                    continue
+                if not self._consistent or version in self.send(HistoryRequest(task)).versions:
+                    return version
+            except (Interrupted, NodeUnreachable, TaskNotFound, TimedOut):
                 if self.is_aborted:
                     raise
-                time.sleep(RECONNECT_DELAY_S)
-            else:
-                if version is not None:
-                    return cast("dict[str, Any]", version)
+            time.sleep(RECONNECT_DELAY_S)
 
     def stream_content(
         self,
-        path: str,
+        request: ContentRequest,
         *,
-        query: Fields,
         start: int = 0,
         stop: int | None = None,
-        on_progress: RawProgressCallback | None = None,
+        on_progress: ProgressCallback | None = None,
     ) -> ContentStream:
         """Stream the bytes `[start, stop)` of a task, which the node verifies as it sends them."""
         headers = {"Accept": FRAMED_TYPE}
         if start or stop is not None:
             headers["Range"] = f"bytes={start}-{'' if stop is None else stop - 1}"
-        response = self._send("GET", path, query, None, headers)
+        response = self._start(request, headers)
         try:
             return ContentStream(response, on_progress)
         except BaseException:
             response.close()
             raise
 
-    def _send(
+    def _to_parameters(self, request: Request[Any]) -> dict[str, Any]:
+        parameters = request.to_parameters()
+        task = getattr(request, "task", None)
+        if task is not None:
+            encode_task_name(task.cid, "")  # An invalid name may not survive being encoded.
+            if self._consistent:
+                parameters["consistent"] = True
+        return parameters
+
+    def _start(
+        self,
+        request: Request[Any],
+        headers: Mapping[str, str] = MappingProxyType({}),
+        content: bytes | None = None,
+        **options: Any,
+    ) -> _ApiResponse:
+        """Send `request` to its route. `options` are those of `_send_http`."""
+        method, path = request.route.split()
+        parameters = self._to_parameters(request)
+        if "{cid}" in path:
+            path = path.format(cid=quote(parameters.pop("cid"), safe=""))
+        if method in ("POST", "PUT") and "Content-Type" not in headers:
+            return self._send_http(method, path, None, parameters, **options)
+        return self._send_http(method, path, parameters, content, headers, **options)
+
+    def _send_http(
         self,
         method: str,
         path: str,
@@ -383,7 +396,7 @@ class ControlClient:
         A mapping in `body` is sent as JSON. For `expect_continue`, see `Upload`.
         """
         if isinstance(body, Mapping):
-            body, headers = json.dumps(_encode_fields(body)).encode(), {"Content-Type": JSON_TYPE}
+            body, headers = json.dumps(body).encode(), {"Content-Type": JSON_TYPE}
         socket_timeout_s = None if timeout_s is None else timeout_s + RESPONSE_GRACE_S
         target = _build_request_target(path, query)
         for _ in range(MAX_SEND_ATTEMPTS):
@@ -413,7 +426,7 @@ class ControlClient:
                 if http_response.status < 400:
                     return response
                 with closing(response):
-                    _unwrap_result(_parse_json_object(response.read()))
+                    _parse_line(response.read()).get_result()
                 raise NodeUnreachable(
                     f"unexpected HTTP status from the node: {http_response.status}"
                 )
@@ -467,6 +480,34 @@ def _map_connection_errors() -> Iterator[None]:
         ) from error
 
 
+class _Failure(msgspec.Struct):
+    code: str
+    message: str
+    hint: str = ""
+
+
+class _Line(msgspec.Struct):
+    """One line of a streamed response, or the body of an error response."""
+
+    progress: Progress | None = None
+    result: dict[str, Any] | None = None
+    error: _Failure | None = None
+    entry: int | None = None
+    """In the response to a batch, the index of the request."""
+    bytes: int | None = None
+    """The length of the content that follows the line."""
+    total: int = 0
+    waits_for: str | None = None
+
+    def get_result(self) -> dict[str, Any]:
+        """Return the result, or raise the error that the line reports."""
+        if self.error is not None:
+            raise from_code(self.error.code, self.error.message, self.error.hint)
+        if self.result is None:
+            raise NodeUnreachable("invalid response on the control socket: missing result")
+        return self.result
+
+
 class _ApiResponse:
     """A response from the control API.
 
@@ -508,7 +549,7 @@ class _ApiResponse:
             count -= len(part)
             yield part
 
-    def read_json_line(self) -> dict[str, Any]:
+    def read_line(self) -> _Line:
         with _map_connection_errors():
             text = self._response.read_line()
         if not text.endswith(b"\n"):
@@ -516,21 +557,22 @@ class _ApiResponse:
                 "the node stopped while handling the request",
                 "run 'gossipcache node start' and try again",
             )
-        return _parse_json_object(text)
+        return _parse_line(text)
 
-    def skip_progress(self, on_progress: RawProgressCallback | None) -> dict[str, Any]:
-        """Pass progress lines to `on_progress`, and return the line that follows them."""
-        while "progress" in (line := self.read_json_line()):
+    def read_interim_result(self, on_progress: ProgressCallback | None) -> dict[str, Any]:
+        """Pass progress lines to `on_progress`, and return the result that follows them."""
+        line = self.read_line()
+        while line.progress is not None:
             if on_progress is not None:
-                on_progress(line["progress"])
-        return line
+                on_progress(line.progress)
+            line = self.read_line()
+        return line.get_result()
 
-    def read_final_line(self, on_progress: RawProgressCallback | None) -> dict[str, Any]:
-        """Call `skip_progress`, and finish the response unless it reports an error."""
-        line = self.skip_progress(on_progress)
-        if "error" not in line:
-            self.finish()
-        return line
+    def read_result(self, on_progress: ProgressCallback | None) -> dict[str, Any]:
+        """Call `read_interim_result`, and finish the response."""
+        result = self.read_interim_result(on_progress)
+        self.finish()
+        return result
 
     def finish(self) -> None:
         """Consume the end of the response, so that the connection can be reused."""
@@ -558,7 +600,7 @@ class Upload:
             self._read_result(None)
             raise NodeUnreachable("the node closed the connection mid-request")
 
-    def finish(self, on_progress: RawProgressCallback | None = None) -> dict[str, Any]:
+    def finish(self, on_progress: ProgressCallback | None = None) -> ImportResult:
         """Complete the body, and return the result of the operation."""
         self._response.connection.send_last_chunk()
         return self._read_result(on_progress)
@@ -566,9 +608,9 @@ class Upload:
     def close(self) -> None:
         self._response.close()
 
-    def _read_result(self, on_progress: RawProgressCallback | None) -> dict[str, Any]:
+    def _read_result(self, on_progress: ProgressCallback | None) -> ImportResult:
         self._response.read_next_head()
-        return _unwrap_result(self._response.read_final_line(on_progress))
+        return _decode_result(ImportRequest, self._response.read_result(on_progress))
 
 
 class ContentStream:
@@ -577,18 +619,13 @@ class ContentStream:
     To release the connection, either exhaust the iterator or use it as a context manager.
     """
 
-    def __init__(self, response: _ApiResponse, on_progress: RawProgressCallback | None) -> None:
+    def __init__(self, response: _ApiResponse, on_progress: ProgressCallback | None) -> None:
         self._response = response
         self._on_progress = on_progress
         self._done_bytes = 0
         self._frame = self._next_frame()
-        if "bytes" not in self._frame:
-            _unwrap_result(self._frame)
-        first = self._frame.get("result", self._frame)
-        self.kind: str = first["kind"]
-        """`file`, or `tree` if the content is a tar archive of a directory."""
-        self.size = int(first["total"])
-        """The length in bytes."""
+        if self._frame.bytes is None:
+            self._frame.get_result()  # Raise an early error here, so that callers can fall back.
         self._parts = self._iter_chunks()
 
     def __enter__(self) -> ContentStream:
@@ -603,93 +640,50 @@ class ContentStream:
     def close(self) -> None:
         self._response.close()
 
-    def finish(self) -> dict[str, Any]:
+    def finish(self) -> ContentResult:
         """Discard the remaining content, and return the final result or raise the node's error."""
         for _ in self._parts:
             pass
-        return _unwrap_result(self._frame)
+        return _decode_result(ContentRequest, self._frame.get_result())
 
-    def _next_frame(self) -> dict[str, Any]:
-        while "waits_for" in (line := self._response.read_json_line()):
-            self._report_progress(line | {"total_bytes": None})
+    def _next_frame(self) -> _Line:
+        line = self._response.read_line()
+        while line.waits_for is not None:
+            self._report_progress(0, line.waits_for)
+            line = self._response.read_line()
         return line
 
-    def _report_progress(self, event: dict[str, Any]) -> None:
+    def _report_progress(self, total_bytes: int, waits_for: str = "") -> None:
         if self._on_progress is not None:
-            self._on_progress(event | {"done_bytes": self._done_bytes})
+            self._on_progress(Progress("export", self._done_bytes, total_bytes, {}, waits_for))
 
     def _iter_chunks(self) -> Iterator[bytes]:
         with closing(self._response):
-            while "bytes" in self._frame:
-                for part in self._response.iter_bytes(int(self._frame["bytes"])):
+            while self._frame.bytes is not None:
+                for part in self._response.iter_bytes(self._frame.bytes):
                     self._done_bytes += len(part)
                     yield part
-                self._report_progress({"phase": "export", "total_bytes": self.size})
+                self._report_progress(self._frame.total)
                 self._frame = self._next_frame()
-            _unwrap_result(self._frame)
+            self._frame.get_result()
             self._response.finish()
 
 
-def request_fields(request: ImportRequest | FetchRequest) -> dict[str, object]:
-    """Convert a request to control API fields.
-
-    The cid of a fetch request is omitted because it is part of the URL path.
-    """
-    defaults = dict(
-        zip(request.__struct_fields__[::-1], request.__struct_defaults__[::-1], strict=False)
-    )
-    fields = {name: value for name, value in asdict(request).items() if value != defaults.get(name)}
-    if isinstance(request, FetchRequest):
-        del fields["task"]
-        if fields.pop("path_filter", None):
-            fields |= asdict(request.path_filter)
-        fields |= task_query_fields(request.task) | {"umask": f"{request.umask:03o}"}
-    elif request.path is not None:
-        # The node uses the path in messages only.
-        fields["path"] = os.fsencode(request.path).decode(errors="replace")
-    return fields
-
-
-def task_query_fields(task: TaskQuery) -> dict[str, object]:
-    """Return the fields of `task` other than its cid, which goes in the URL path."""
-    return {name: value for name, value in asdict(task).items() if name != "cid"}
-
-
-def task_url_path(cid: str, *parts: str) -> str:
-    """Return the URL path of a task, followed by `parts`.
-
-    Raises `UsageError` if `cid` is invalid.
-    """
-    encode_task_name(cid, "")
-    return "/".join(("/v1/tasks", quote(cid, safe=""), *parts))
-
-
 def _build_request_target(path: str, query: Fields | None) -> str:
-    params = {
-        name: _format_query_value(value) for name, value in _encode_fields(query or {}).items()
+    parameters = {
+        name: str(value).lower() if isinstance(value, bool) else value
+        for name, value in (query or {}).items()
+        if value is not None
     }
     try:
-        return f"{path}?{urlencode(params)}" if params else path
+        return f"{path}?{urlencode(parameters)}" if parameters else path
     except UnicodeEncodeError as error:
         raise UsageError(f"invalid Unicode text: {error.object!a}") from error
 
 
-def _encode_fields(fields: Fields) -> dict[str, object]:
-    """Drop the fields that are None or False, and encode bytes as base64."""
-    return {
-        name: b2a_base64(value, newline=False).decode() if isinstance(value, bytes) else value
-        for name, value in fields.items()
-        if value is not None and value is not False
-    }
-
-
-def _format_query_value(value: object) -> str:
-    return "true" if value is True else str(value)
-
-
 def _parse_json_object(text: bytes) -> dict[str, Any]:
     try:
-        value = json.loads(text)
+        value = json.loads(text)  # Unlike msgspec, this accepts paths that are not valid UTF-8.
     except ValueError as error:
         raise NodeUnreachable("invalid response on the control socket: not JSON") from error
     if not isinstance(value, dict):
@@ -697,19 +691,15 @@ def _parse_json_object(text: bytes) -> dict[str, Any]:
     return value
 
 
-def decode_error(fields: Mapping[str, object]) -> GossipcacheError:
-    """Convert an error object from the control API to an exception."""
-    return from_code(
-        str(fields.get("code")), str(fields.get("message")), str(fields.get("hint") or "")
-    )
+def _parse_line(text: bytes) -> _Line:
+    try:
+        return msgspec.convert(_parse_json_object(text), _Line)
+    except msgspec.ValidationError as error:
+        raise NodeUnreachable(f"invalid response on the control socket: {error}") from error
 
 
-def _unwrap_result(line: dict[str, Any]) -> dict[str, Any]:
-    """Return the result from a response line, or raise the error that the line reports."""
-    error = line.get("error")
-    if isinstance(error, dict):
-        raise decode_error(error)
-    result = line.get("result")
-    if not isinstance(result, dict):
-        raise NodeUnreachable("invalid response on the control socket: missing result")
-    return result
+def _decode_result(request_type: type[Request[R]], response: Fields) -> R:
+    try:
+        return request_type.decode_result(response)
+    except msgspec.ValidationError as error:
+        raise NodeUnreachable(f"invalid response on the control socket: {error}") from error

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path, PurePath
 from typing import IO, TYPE_CHECKING, Any, Generic, TypeVar, Union
 
-from gossipcache.client.exports import get_umask, make_output_path
+from gossipcache.client.exports import build_export_request
 from gossipcache.errors import GossipcacheError, UsageError, WrongType
 from gossipcache.home.directory import Home, absolute_path, can_create_directory
 from gossipcache.model.results import ExportResult, ImportResult
@@ -60,6 +60,12 @@ def to_absolute_path(path: AnyPath) -> PurePath:
     Raises `WrongType` if the argument is not a path.
     """
     return PurePath(absolute_path(_expand_user(path)))
+
+
+def to_output_path(path: AnyPath) -> str:
+    """Expand `~`, and keep "-" from meaning stdout. Raises `WrongType` if it is not a path."""
+    text = _expand_user(path)
+    return "./-" if text == "-" else text
 
 
 def _expand_user(path: AnyPath) -> str:
@@ -222,18 +228,6 @@ def to_import_requests(files: Iterable[Importable]) -> Iterator[ImportRequest]:
             yield ImportRequest(to_absolute_path(file))
 
 
-def build_export_request(task: TaskQuery, path: AnyPath, **options: Any) -> ExportRequest:
-    """Build a request to export `task` to `path` with this process's umask.
-
-    `options` are further fields of `ExportRequest`.
-    """
-    absolute = PurePath(make_output_path(_expand_user(path), delete=options.get("delete", False)))
-    requires_directory = os.fspath(path).endswith("/")
-    return ExportRequest(
-        task, absolute, umask=get_umask(), requires_directory=requires_directory, **options
-    )
-
-
 def to_export_requests(tasks: Iterable[Exportable], **options: Any) -> Iterator[ExportRequest]:
     """Convert the items passed to `Cache.export_files` to export requests.
 
@@ -243,7 +237,7 @@ def to_export_requests(tasks: Iterable[Exportable], **options: Any) -> Iterator[
         if isinstance(task, ExportRequest):
             yield task
         else:
-            yield build_export_request(TaskQuery(task[0]), task[1], **options)
+            yield build_export_request(TaskQuery(task[0]), to_output_path(task[1]), **options)
 
 
 def split_into_batches(items: Iterable[T]) -> Iterator[list[T]]:

@@ -70,6 +70,7 @@ class AsyncCache:
     Args:
         home: The node's home directory; see `Cache`.
         start: Whether to start a node if none is running; see `Cache`.
+        consistent: Whether reads require a quorum of schedulers; see `Cache`.
     """
 
     def __init__(

@@ -27,7 +27,7 @@ from gossipcache.errors import (
 )
 from gossipcache.home.config_file import read_config_text
 from gossipcache.home.directory import SYSTEM_SOCKET, Home, RunMode, open_private_file
-from gossipcache.requests import LimitsChange
+from gossipcache.requests import LimitsChange, LimitsRequest
 from gossipcache.system.fork_safety import close_in_forked_children, fork_lock
 
 if TYPE_CHECKING:
@@ -89,11 +89,12 @@ def fetch_running_settings(home: Home) -> dict[str, Any]:
     running = home.read_running_node() if home.is_locked() else None
     if running is None:
         return {}
-    limits = {}
-    with suppress(NodeUnreachable, TimedOut):
-        limits = ControlClient(Home(home.path)).call("GET", "/v1/limits", timeout_s=5.0)
+    try:
+        limits = ControlClient(Home(home.path)).send(LimitsRequest(), timeout_s=5.0)
+    except (NodeUnreachable, TimedOut):
+        return running.settings
     return running.settings | {
-        key: limits[name] for key, name in RUNTIME_ADJUSTABLE_SETTINGS.items() if limits
+        key: getattr(limits, name) for key, name in RUNTIME_ADJUSTABLE_SETTINGS.items()
     }
 
 

@@ -8,20 +8,20 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
-from pathlib import PurePath
-from typing import Any, TypeVar
+from functools import partial
+from typing import TypeVar
 
-import msgspec
-
-from gossipcache.client.api import ControlClient, decode_error, request_fields
+from gossipcache.client.api import ControlClient
 from gossipcache.client.arguments import BatchResult
 from gossipcache.client.exports import export, is_regular_destination
 from gossipcache.client.sources import read_small_file
 from gossipcache.errors import GossipcacheError, NodeUnreachable
-from gossipcache.model.results import ExportResult, FetchResult, ImportResult
+from gossipcache.model.results import ExportResult, ImportResult
 from gossipcache.requests import (
     MAX_BATCH_ENTRIES,
     MAX_BATCHED_FILE_BYTES,
+    BatchFetchRequest,
+    BatchImportRequest,
     ExportRequest,
     ImportRequest,
 )
@@ -38,32 +38,26 @@ def import_files(
 ) -> list[BatchResult[ImportResult]]:
     """Run the imports and return their outcomes, in the order of `requests`."""
     results: dict[int, BatchResult[ImportResult]] = {}
-    attributes: dict[int, dict[str, object]] = {}
+    small_imports: dict[int, ImportRequest] = {}
 
     def read_small_files() -> Iterator[tuple[int, bytes]]:
         for index, request in enumerate(requests):
             if request.link or request.timeout_s or request.replace or request.if_digest:
                 continue
-            small_file = read_small_file(str(request.path), MAX_BATCHED_FILE_BYTES)
+            small_file = read_small_file(request, MAX_BATCHED_FILE_BYTES)
             if small_file is not None:
-                data, attributes[index] = small_file
+                small_imports[index], data = small_file
                 yield index, data
 
     def run(batch: list[tuple[int, bytes]]) -> None:
-        entries = [
-            (request_fields(requests[index]) | attributes.pop(index) | {"bytes": len(data)}, data)
-            for index, data in batch
-        ]
+        entries = [(small_imports.pop(index), data) for index, data in batch]
         with suppress(GossipcacheError):  # The entries are then retried individually.
-            for line, _ in client.run_batch("/v1/imports", entries):
-                index = batch[line["entry"]][0]
-                results[index] = _parse_import_result(requests[index].path, line)
-
-    def import_one(request: ImportRequest) -> ImportResult:
-        return msgspec.convert(client.import_path(request), ImportResult)
+            for position, outcome, _ in client.run_batch(BatchImportRequest(), entries):
+                index = batch[position][0]
+                results[index] = _build_batch_result(requests[index], outcome)
 
     _run_concurrently(client, run, _pack_batches(read_small_files()))
-    return _run_unbatched_requests(client, requests, results, import_one)
+    return _run_unbatched_requests(client, requests, results, client.import_path)
 
 
 def export_files(
@@ -85,13 +79,14 @@ def export_files(
 
     def run(batch: list[tuple[int, bytes]]) -> None:
         started = time.monotonic()
-        fetches = [requests[index].fetch_request for index, _ in batch]
-        entries = [(request_fields(fetch) | {"cid": fetch.task.cid}, b"") for fetch in fetches]
+        entries = [(requests[index].fetch_request, None) for index, _ in batch]
         targets, fetched = {}, {}
         with suppress(GossipcacheError):
-            for line, data in client.run_batch("/v1/contents", entries):
-                index = batch[line["entry"]][0]
-                fetch_result = fetched[index] = msgspec.convert(line["result"], FetchResult)
+            for position, fetch_result, data in client.run_batch(BatchFetchRequest(), entries):
+                if isinstance(fetch_result, GossipcacheError):
+                    continue
+                index = batch[position][0]
+                fetched[index] = fetch_result
                 request = requests[index]
                 options = OutputOptions.from_request(request)
                 targets[index] = SmallFile(
@@ -103,18 +98,13 @@ def export_files(
                 )
         failed = write_small_files(OsDisk(), targets, os.urandom(8).hex())
         for index, fetch_result in fetched.items():
-            path = requests[index].path
-            if index in failed:
-                results[index] = BatchResult(path, None, failed[index])
-            else:
-                result = fetch_result.to_export_result(str(path), time.monotonic() - started)
-                results[index] = BatchResult(path, result, None)
-
-    def export_one(request: ExportRequest) -> ExportResult:
-        return msgspec.convert(export(client, request), ExportResult)
+            request = requests[index]
+            seconds = time.monotonic() - started
+            result = ExportResult.from_download(fetch_result, str(request.path), seconds)
+            results[index] = _build_batch_result(request, failed.get(index, result))
 
     _run_concurrently(client, run, _pack_batches((index, b"") for index in indexes))
-    return _run_unbatched_requests(client, requests, results, export_one)
+    return _run_unbatched_requests(client, requests, results, partial(export, client))
 
 
 def _run_unbatched_requests(
@@ -126,12 +116,12 @@ def _run_unbatched_requests(
     """Run the requests that have no result yet individually, and return all results in order."""
 
     def run(index: int) -> None:
-        path = requests[index].path
-        assert path is not None
+        outcome: B | GossipcacheError
         try:
-            results[index] = BatchResult(path, work(requests[index]), None)
+            outcome = work(requests[index])
         except GossipcacheError as error:
-            results[index] = BatchResult(path, None, error)
+            outcome = error
+        results[index] = _build_batch_result(requests[index], outcome)
 
     _run_concurrently(client, run, [n for n in range(len(requests)) if n not in results])
     return [results[index] for index in range(len(requests))]
@@ -172,8 +162,10 @@ def _pack_batches(items: Iterable[tuple[int, bytes]]) -> Iterator[list[tuple[int
         yield batch
 
 
-def _parse_import_result(path: PurePath | None, line: dict[str, Any]) -> BatchResult[ImportResult]:
-    assert path is not None
-    if "error" in line:
-        return BatchResult(path, None, decode_error(line["error"]))
-    return BatchResult(path, msgspec.convert(line["result"], ImportResult), None)
+def _build_batch_result(
+    request: ImportRequest | ExportRequest, outcome: B | GossipcacheError
+) -> BatchResult[B]:
+    assert request.path is not None
+    if isinstance(outcome, GossipcacheError):
+        return BatchResult(request.path, None, outcome)
+    return BatchResult(request.path, outcome, None)

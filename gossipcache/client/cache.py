@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import os
+import re
 import sys
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
@@ -12,34 +13,28 @@ from functools import partial
 from pathlib import Path, PurePath, PurePosixPath
 from typing import TYPE_CHECKING, Any, Literal, TypeVar, overload
 
-import msgspec
 from msgspec.structs import replace
 
-from gossipcache.client.api import (
-    ControlClient,
-    RawProgressCallback,
-    request_fields,
-    task_query_fields,
-    task_url_path,
-)
+from gossipcache import requests
+from gossipcache.client.api import ControlClient
 from gossipcache.client.arguments import (
     AnyContent,
     AnyPath,
     BatchResult,
     Exportable,
     Importable,
-    build_export_request,
     find_checkout_root,
     iter_content_chunks,
     split_into_batches,
     to_absolute_path,
     to_export_requests,
     to_import_requests,
+    to_output_path,
 )
 from gossipcache.client.autostart import ensure_node_listening
 from gossipcache.client.batches import export_files, import_files
 from gossipcache.client.checkout_cache import CheckoutCache, look_up_tasks
-from gossipcache.client.exports import export
+from gossipcache.client.exports import build_export_request, export
 from gossipcache.client.file import TaskFile, TaskWriter, read_range
 from gossipcache.client.http import ConnectionPool, warning_handler
 from gossipcache.client.once import get_or_create, move_output
@@ -59,20 +54,20 @@ from gossipcache.model.results import (
     LocalTask,
     MemberInfo,
     PrefixDeleteResult,
-    Progress,
+    ProgressCallback,
     PushResult,
-    ResolveResult,
     StatResult,
     TaskVersion,
 )
-from gossipcache.requests import MAX_SMALL_IMPORT_BYTES, DeleteRequest, ImportRequest, TaskQuery
+from gossipcache.requests import MAX_SMALL_IMPORT_BYTES, ImportRequest, TaskQuery
 
 if TYPE_CHECKING:
     from typing import Self
 
 READ_BUFFER_BYTES = 128 * 1024
 R = TypeVar("R")
-ProgressCallback = Callable[[Progress], None]
+FILE_MODE_PATTERN = "[rwxa]([bt]?\\+?|\\+[bt])"
+"""Matches the modes of the built-in `open`."""
 
 
 class Cache:
@@ -111,7 +106,8 @@ class Cache:
                 the home does not belong to a cluster. If false, calls raise `NodeUnreachable`.
             consistent: Whether reads raise `TimedOut` if no quorum of schedulers is reachable. By
                 default they return the newest version within reach. A warning is then added to
-                the result, or logged to the "gossipcache" logger.
+                the result, or logged to the "gossipcache" logger. `watch` waits for a quorum
+                instead of raising.
         """
         self._consistent = consistent
         self._home = resolve_home(None if home is None else os.fspath(home))
@@ -197,19 +193,16 @@ class Cache:
             tag,
             ttl_s,
             copies,
-            pin,
-            link,
-            timeout_s,
+            pin=pin,
+            link=link,
+            timeout_s=timeout_s,
             follow_links=follow_links,
             no_wait=no_wait,
             replace=replace,
             if_digest=if_digest,
         )
         path_filter = PathFilter.from_patterns(include, exclude)
-        result = self._ensure_node().import_path(
-            request, _wrap_progress_callback(progress), path_filter
-        )
-        return _convert_response(result, ImportResult)
+        return self._ensure_node().import_path(request, progress, path_filter)
 
     def import_bytes(
         self,
@@ -247,20 +240,16 @@ class Cache:
             tag,
             ttl_s,
             copies,
-            pin,
-            False,
-            timeout_s,
+            pin=pin,
+            timeout_s=timeout_s,
             replace=replace,
             no_wait=no_wait,
             if_digest=if_digest,
         )
-        query, on_event = request_fields(request), _wrap_progress_callback(progress)
         client = self._ensure_node()
         if isinstance(content, bytes) and len(content) <= MAX_SMALL_IMPORT_BYTES:
-            response = client.import_small(query, content, on_event)
-        else:
-            response = client.upload("/v1/tasks", query=query, parts=parts, on_progress=on_event)
-        return _convert_response(response, ImportResult)
+            return client.import_small(request, content, progress)
+        return client.upload(request, parts, progress)
 
     def import_files(self, files: Iterable[Importable]) -> Iterator[BatchResult[ImportResult]]:
         """Import many files in batches, which is much faster than `import_file` for small files.
@@ -307,17 +296,17 @@ class Cache:
             NoSpace: If there is not enough disk space.
             TimedOut: If the download takes longer than `timeout_s`.
         """
-        task, client = (
-            TaskQuery(cid, tag, digest, publisher, version, consistent=self._consistent),
-            self._ensure_node(),
-        )
-        info = _convert_response(client.resolve(task, timeout_s=timeout_s), ResolveResult)
+        task = TaskQuery(cid, tag, digest, publisher, version)
+        client = self._ensure_node()
+        info = client.send(requests.ResolveRequest(task, timeout_s=timeout_s))
         task = replace(task, blob_id=info.blob_id)
 
         def write(path: Path) -> None:
             # Later calls trust the file, so it must be on disk before it is renamed into place.
-            request = build_export_request(task, path, link=True, timeout_s=timeout_s, sync=True)
-            export(client, request, _wrap_progress_callback(progress))
+            request = build_export_request(
+                task, str(path), link=True, timeout_s=timeout_s, sync=True
+            )
+            export(client, request, progress)
 
         if self._checkout_root != self._home.checkouts_path:
             with suppress(OSError):  # The link already exists, or this user has no node.
@@ -382,9 +371,9 @@ class Cache:
             partial(self.get, cid, tag, timeout_s=timeout_s, progress=progress),
             keep_private,
             timeout_s=timeout_s,
-            on_progress=_wrap_progress_callback(progress),
+            on_progress=progress,
         )
-        for warning in imported["warnings"] if imported else ():
+        for warning in imported.warnings if imported else ():
             warning_handler.get()(warning)
         return path
 
@@ -399,6 +388,7 @@ class Cache:
         digest: str | None = None,
         publisher: str | None = None,
         version: int | None = None,
+        timeout_s: float | None = None,
     ) -> bytes:
         """Return the content of an entry, or a byte range of it.
 
@@ -413,19 +403,18 @@ class Cache:
             TaskNotFound: If the entry or `path` does not exist.
             NodeUnreachable: If no node with a copy is reachable.
             IntegrityError: If the content fails verification.
+            TimedOut: If the read takes longer than `timeout_s`.
             UsageError: If `offset` is negative.
         """
         if offset < 0:
             raise UsageError(f"invalid offset: {offset}", "pass an offset of 0 or more")
         if count is not None and count <= 0:
             return b""
-        query = task_query_fields(
-            TaskQuery(cid, tag, digest, publisher, version, consistent=self._consistent)
-        )
-        query |= {"path": _normalize_member_path(path), "sparse": True}
+        task, member = TaskQuery(cid, tag, digest, publisher, version), _normalize_member_path(path)
+        request = requests.ContentRequest(task, member, sparse=True, timeout_s=timeout_s)
         stop = None if count is None else offset + count
         buffer = io.BytesIO()  # getvalue() does not copy the buffer.
-        read_range(self._ensure_node(), buffer.write, cid, query, offset, stop)
+        read_range(self._ensure_node(), request, buffer.write, offset, stop)
         return buffer.getvalue()
 
     @overload
@@ -477,7 +466,8 @@ class Cache:
 
         Args:
             mode: "rb" to read, "wb" to create or replace the entry, or "xb" to create it only.
-                Any other value is a tag to read, as in the other methods: `open("model", "v1")`.
+                A value that is not a mode of the built-in `open` is a tag to read, as in the other
+                methods: `open("model", "v1")`.
             **options: For writing, those of `import_file`: `ttl_s`, `copies`, `no_wait`, `pin` and
                 `if_digest`. For reading, `digest`, `publisher`, `version`, and:
 
@@ -489,14 +479,17 @@ class Cache:
         Raises:
             TaskNotFound: If the entry or `path` does not exist. Reads raise it if the entry is
                 deleted, or if it was replaced and all copies of the opened version are gone.
-            UsageError: If both `mode` and `tag` are tags.
+            UsageError: For any other mode, such as "r", or if both `mode` and `tag` are tags.
         """
         if mode == "rb":
             return self._open_reader(cid, tag, **options)
         if mode in ("wb", "xb"):
             return self._open_writer(cid, tag, is_exclusive=mode == "xb", **options)
-        if tag:
-            raise UsageError(f"invalid mode: {mode!r}", "use 'rb', 'wb' or 'xb'")
+        if tag or re.fullmatch(FILE_MODE_PATTERN, mode):
+            raise UsageError(
+                f"invalid mode: {mode!r}",
+                "use 'rb', 'wb' or 'xb', and wrap the file in io.TextIOWrapper for text",
+            )
         return self._open_reader(cid, mode, **options)
 
     def _open_reader(
@@ -510,9 +503,9 @@ class Cache:
         publisher: str | None = None,
         version: int | None = None,
     ) -> io.BufferedReader:
-        task = TaskQuery(cid, tag, digest, publisher, version, consistent=self._consistent)
-        raw = TaskFile(self._ensure_node, task, _normalize_member_path(path), whole=whole)
-        return io.BufferedReader(raw, READ_BUFFER_BYTES)
+        task = TaskQuery(cid, tag, digest, publisher, version)
+        request = requests.ContentRequest(task, _normalize_member_path(path), sparse=not whole)
+        return io.BufferedReader(TaskFile(self._ensure_node, request), READ_BUFFER_BYTES)
 
     def _open_writer(
         self,
@@ -536,7 +529,7 @@ class Cache:
             tag,
             ttl_s,
             copies,
-            pin,
+            pin=pin,
             replace=not is_exclusive,
             if_digest="none" if is_exclusive else if_digest,
             no_wait=no_wait,
@@ -562,11 +555,7 @@ class Cache:
             TaskNotFound: If the entry does not exist.
             NodeUnreachable: If no node with a copy is reachable.
         """
-        query = task_query_fields(
-            TaskQuery(cid, tag, digest, publisher, version, consistent=self._consistent)
-        )
-        response = self._ensure_node().call("GET", task_url_path(cid, "files"), query=query)
-        return _convert_response(response["files"], tuple[DirectoryFile, ...])
+        return self._send(requests.FilesRequest(TaskQuery(cid, tag, digest, publisher, version)))
 
     def export(
         self,
@@ -615,11 +604,12 @@ class Cache:
             NotPermitted: If the destination is not writable.
             PartialFailure: If the content was exported, but `delete` could not remove a file.
             TimedOut: If the export takes longer than `timeout_s`.
+            UsageError: If both `link` and `times` are set.
         """
-        task = TaskQuery(cid, tag, digest, publisher, version, consistent=self._consistent)
+        task = TaskQuery(cid, tag, digest, publisher, version)
         request = build_export_request(
             task,
-            path,
+            to_output_path(path),
             local=local,
             overwrite=overwrite,
             delete=delete,
@@ -629,8 +619,7 @@ class Cache:
             times=times,
             path_filter=PathFilter.from_patterns(include, exclude),
         )
-        result = export(self._ensure_node(), request, _wrap_progress_callback(progress))
-        return _convert_response(result, ExportResult)
+        return export(self._ensure_node(), request, progress)
 
     def export_files(
         self,
@@ -652,14 +641,10 @@ class Cache:
         Yields:
             A `BatchResult` for each entry, in order; see `import_files`.
         """
-        requests = to_export_requests(
+        exports = to_export_requests(
             tasks, overwrite=overwrite, delete=delete, sync=sync, times=times
         )
-        if self._consistent:
-            requests = (
-                replace(item, task=replace(item.task, consistent=True)) for item in requests
-            )
-        for batch in split_into_batches(requests):
+        for batch in split_into_batches(exports):
             yield from export_files(self._clone()._ensure_node(), batch)
 
     def exists(self, cid: str, tag: str = "", *, timeout_s: float = 10.0) -> bool:
@@ -695,15 +680,8 @@ class Cache:
             NodeUnreachable: If no copy is reachable.
             TimedOut: If the lookup takes longer than `timeout_s`.
         """
-        query = task_query_fields(
-            TaskQuery(cid, tag, digest, publisher, consistent=self._consistent)
-        )
-        query |= {"local": local, "timeout_s": timeout_s}
-        limit_s = timeout_s or None
-        response = self._ensure_node().call(
-            "GET", task_url_path(cid), query=query, timeout_s=limit_s
-        )
-        return _convert_response(response, StatResult)
+        task = TaskQuery(cid, tag, digest, publisher)
+        return self._send(requests.StatRequest(task, local, timeout_s))
 
     def watch(self, cid: str, tag: str = "") -> Iterator[TaskVersion]:
         """Yield the current version of an entry, then each new version as it is published.
@@ -727,16 +705,12 @@ class Cache:
             TaskNotFound: If the entry does not exist.
             TimedOut: If the lookup takes longer than `timeout_s`.
         """
-        query = {"tag": tag, "timeout_s": timeout_s}
-        response = self._ensure_node().call(
-            "GET", task_url_path(cid, "history"), query=query, timeout_s=timeout_s or None
-        )
-        return _convert_response(response, HistoryResult)
+        return self._send(requests.HistoryRequest(TaskQuery(cid, tag), timeout_s))
 
     def _wait_for_version(self, task: TaskQuery, after: int) -> TaskVersion:
         # Only the first call may start a node. Later calls wait for it to come back.
         client = self._client if after else self._ensure_node()
-        return _convert_response(client.wait_for_version(task, after), TaskVersion)
+        return client.wait_for_version(task, after)
 
     def push(
         self,
@@ -746,7 +720,7 @@ class Cache:
         to: str | Iterable[str] = "all",
         digest: str | None = None,
         publisher: str | None = None,
-        wait: bool = True,
+        no_wait: bool = False,
         timeout_s: float | None = None,
         progress: ProgressCallback | None = None,
     ) -> PushResult:
@@ -754,7 +728,7 @@ class Cache:
 
         Args:
             to: "all", a node name or id, "zone=ZONE", or an iterable of these.
-            wait: Wait until the copies are complete.
+            no_wait: Return before the copies are complete.
             timeout_s: Report copies that are incomplete after this many seconds as missing.
 
         Returns:
@@ -764,13 +738,9 @@ class Cache:
             TaskNotFound: If the entry does not exist.
             UsageError: If `to` matches no node.
         """
-        body = task_query_fields(TaskQuery(cid, tag, digest, publisher))
+        task = TaskQuery(cid, tag, digest, publisher)
         names = (to,) if isinstance(to, str) else tuple(to)
-        body |= {"to": names, "no_wait": not wait, "timeout_s": timeout_s}
-        path, on_event = task_url_path(cid, "push"), _wrap_progress_callback(progress)
-        return _convert_response(
-            self._ensure_node().run_operation(path, body=body, on_progress=on_event), PushResult
-        )
+        return self._send(requests.PushRequest(task, names, no_wait, timeout_s), progress)
 
     def follow(self, cid: str, tag: str = "") -> FollowedTask:
         """Keep the latest version of an entry cached on this node, until `unfollow` is called.
@@ -778,8 +748,7 @@ class Cache:
         The setting persists across restarts, and the entry does not have to exist yet. The node
         retains the previous version until the new one has downloaded.
         """
-        response = self._ensure_node().call("PUT", task_url_path(cid, "follow"), query={"tag": tag})
-        return _convert_response(response, FollowedTask)
+        return self._send(requests.FollowRequest(TaskQuery(cid, tag)))
 
     def unfollow(self, cid: str, tag: str = "") -> None:
         """Stop following an entry.
@@ -787,12 +756,11 @@ class Cache:
         Raises:
             TaskNotFound: If this node does not follow the entry.
         """
-        self._ensure_node().call("DELETE", task_url_path(cid, "follow"), query={"tag": tag})
+        self._send(requests.UnfollowRequest(TaskQuery(cid, tag)))
 
     def followed(self) -> tuple[FollowedTask, ...]:
         """Return the entries that this node follows, and whether each is up to date."""
-        response = self._ensure_node().call("GET", "/v1/followed")
-        return _convert_response(response["tasks"], tuple[FollowedTask, ...])
+        return self._send(requests.FollowedRequest())
 
     def copy(
         self,
@@ -818,7 +786,10 @@ class Cache:
             Conflict: If the destination has different content and `replace` is false.
             NodeUnreachable: If no node with a copy is reachable.
         """
-        return self._copy(TaskQuery(source, tag), destination, to_tag, replace, False, timeout_s)
+        task = TaskQuery(source, tag)
+        return self._send(
+            requests.CopyRequest(task, destination, to_tag, replace, timeout_s=timeout_s)
+        )
 
     def move(
         self,
@@ -831,21 +802,10 @@ class Cache:
         timeout_s: float | None = None,
     ) -> ImportResult:
         """Rename an entry. This is `copy`, with the same arguments, followed by `delete`."""
-        return self._copy(TaskQuery(source, tag), destination, to_tag, replace, True, timeout_s)
-
-    def _copy(
-        self,
-        source: TaskQuery,
-        cid: str,
-        tag: str | None,
-        replace: bool,
-        move: bool,
-        timeout_s: float | None,
-    ) -> ImportResult:
-        response = self._ensure_node().copy(
-            source, cid, tag, replace=replace, move=move, timeout_s=timeout_s
+        task = TaskQuery(source, tag)
+        return self._send(
+            requests.CopyRequest(task, destination, to_tag, replace, move=True, timeout_s=timeout_s)
         )
-        return _convert_response(response, ImportResult)
 
     def rollback(self, cid: str, tag: str = "", *, timeout_s: float | None = None) -> ImportResult:
         """Make the previous version of an entry current again. A second call undoes the first.
@@ -854,9 +814,7 @@ class Cache:
             TaskNotFound: If the entry does not exist or has no previous version.
             NodeUnreachable: If no node with a copy of that version is reachable.
         """
-        body = {"tag": tag, "timeout_s": timeout_s}
-        response = self._ensure_node().call("POST", task_url_path(cid, "rollback"), body=body)
-        return _convert_response(response, ImportResult)
+        return self._send(requests.RollbackRequest(TaskQuery(cid, tag), timeout_s))
 
     def delete(
         self,
@@ -888,9 +846,9 @@ class Cache:
             TimedOut: If the deletion cannot be recorded in time.
         """
         task = TaskQuery(cid, tag, digest, publisher)
-        response = self._ensure_node().delete(DeleteRequest(task, local, force, timeout_s))
+        result = self._send(requests.DeleteRequest(task, local, force, timeout_s))
         CheckoutCache(self._checkout_root).remove_task(task)
-        return _convert_response(response, DeleteResult)
+        return result
 
     def delete_prefix(
         self,
@@ -931,8 +889,7 @@ class Cache:
         Raises:
             TaskNotFound: If this node has no matching copy.
         """
-        query = task_query_fields(TaskQuery(cid, tag, digest, publisher))
-        self._ensure_node().call("PUT", task_url_path(cid, "pin"), query=query)
+        self._send(requests.PinRequest(TaskQuery(cid, tag, digest, publisher)))
 
     def unpin(
         self, cid: str, tag: str = "", *, digest: str | None = None, publisher: str | None = None
@@ -942,8 +899,7 @@ class Cache:
         Raises:
             TaskNotFound: If this node has no matching copy.
         """
-        query = task_query_fields(TaskQuery(cid, tag, digest, publisher))
-        self._ensure_node().call("DELETE", task_url_path(cid, "pin"), query=query)
+        self._send(requests.UnpinRequest(TaskQuery(cid, tag, digest, publisher)))
 
     def tasks(self, prefix: str = "") -> tuple[LocalTask, ...]:
         """List the entries cached on this node.
@@ -951,8 +907,7 @@ class Cache:
         Args:
             prefix: List only names that start with this string.
         """
-        response = self._ensure_node().call("GET", "/v1/tasks", query={"prefix": prefix})
-        return _convert_response(response["tasks"], tuple[LocalTask, ...])
+        return self._send(requests.LocalListRequest(prefix))
 
     def list_all(self, prefix: str = "") -> ClusterTasks:
         """List the entries of the whole cluster, sorted by name and tag.
@@ -967,13 +922,14 @@ class Cache:
         Raises:
             TimedOut: If no scheduler responds.
         """
-        return _convert_response(self._ensure_node().list_cluster_tasks(prefix), ClusterTasks)
+        return self._ensure_node().list_cluster_tasks(prefix)
 
     def members(self) -> tuple[MemberInfo, ...]:
         """List the members of the cluster."""
-        return _convert_response(
-            self._ensure_node().call("GET", "/v1/members")["members"], tuple[MemberInfo, ...]
-        )
+        return self._send(requests.MembersRequest()).members
+
+    def _send(self, request: requests.Request[R], progress: ProgressCallback | None = None) -> R:
+        return self._ensure_node().send(request, progress)
 
     def _ensure_node(self) -> ControlClient:
         """Return a client for the node, starting the node first if necessary and allowed."""
@@ -997,7 +953,7 @@ class Cache:
 
     def _set_connection_pool(self, pool: ConnectionPool) -> None:
         self._pool = pool
-        self._client = ControlClient(self._home, pool)
+        self._client = ControlClient(self._home, pool, consistent=self._consistent)
 
     def _clone(self) -> Self:
         """Return a copy that shares the connection pool but can be aborted independently."""
@@ -1008,16 +964,6 @@ class Cache:
     def _abort_calls(self) -> None:
         """Cancel calls in progress on other threads, and make later calls fail."""
         self._client.abort()
-
-
-def _convert_response(value: object, kind: type[R]) -> R:
-    return msgspec.convert(value, kind)
-
-
-def _wrap_progress_callback(progress: ProgressCallback | None) -> RawProgressCallback | None:
-    if progress is None:
-        return None
-    return lambda event: progress(msgspec.convert(event, Progress))
 
 
 def _normalize_member_path(path: str | PurePath | None) -> str | None:

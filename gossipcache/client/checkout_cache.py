@@ -31,7 +31,7 @@ from gossipcache.errors import GossipcacheError, NoSpace, TimedOut, from_os_erro
 from gossipcache.home.directory import FileLock
 from gossipcache.model.ids import derive_task_id, is_hex_digest
 from gossipcache.model.results import StoreLookup
-from gossipcache.requests import MAX_BATCH_ENTRIES, TaskQuery
+from gossipcache.requests import MAX_BATCH_ENTRIES, LookupRequest, TaskQuery
 
 ORPHAN_TTL_S = 3600.0
 MAX_VERSIONS_PER_TASK = 2
@@ -190,8 +190,7 @@ def look_up_tasks(client: ControlClient, task_ids: Sequence[str]) -> StoreLookup
     superseded: dict[str, tuple[str, ...]] = {}
     quota_bytes = 0
     for start in range(0, len(task_ids), MAX_BATCH_ENTRIES):
-        body = {"task_ids": task_ids[start : start + MAX_BATCH_ENTRIES]}
-        page = msgspec.convert(client.call("POST", "/v1/lookup", body=body), StoreLookup)
+        page = client.send(LookupRequest(tuple(task_ids[start : start + MAX_BATCH_ENTRIES])))
         digests |= page.digests
         deleted += page.deleted
         superseded |= page.superseded

@@ -12,7 +12,6 @@ import errno
 import os
 import stat
 import time
-from binascii import a2b_base64
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
 from functools import partial
@@ -26,9 +25,6 @@ from msgspec.structs import replace
 from gossipcache.client.api import (
     COPY_BUFFER_BYTES,
     ControlClient,
-    RawProgressCallback,
-    task_query_fields,
-    task_url_path,
 )
 from gossipcache.errors import (
     Conflict,
@@ -39,7 +35,14 @@ from gossipcache.errors import (
     from_os_error,
 )
 from gossipcache.home.directory import absolute_path
-from gossipcache.requests import ExportRequest, FetchRequest, TaskQuery
+from gossipcache.model.results import ContentResult, ExportResult, FetchResult, ProgressCallback
+from gossipcache.requests import (
+    ContentRequest,
+    ExportRequest,
+    FetchRequest,
+    ResolveRequest,
+    TaskQuery,
+)
 
 if TYPE_CHECKING:
     from gossipcache.system.filesystem import DiskFile
@@ -53,9 +56,9 @@ _MAX_SYMLINK_DEPTH = 40
 
 
 def export(
-    client: ControlClient, request: ExportRequest, on_progress: RawProgressCallback | None = None
-) -> dict[str, Any]:
-    """Write a task to `request.path` (`-` for stdout), and return the `ExportResult` fields.
+    client: ControlClient, request: ExportRequest, on_progress: ProgressCallback | None = None
+) -> ExportResult:
+    """Write a task to `request.path` (`-` for stdout).
 
     Raises the node's errors, and `Conflict`, `UsageError`, `NotPermitted` or `NoSpace` if the
     destination is unusable.
@@ -75,26 +78,30 @@ def export(
         else:
             if request.requires_directory or os.path.isdir(target):
                 _check_task_is_directory(client, target, request)
-            target = make_output_path(target, delete=request.delete)
+            target = _make_output_path(target, delete=request.delete)
             result, method = _export_to_path(client, target, request, on_progress)
     except BrokenPipeError:
         raise
     except OSError as error:
         raise from_os_error(error) from error
-    return {
-        "path": target,
-        "size": result["size"],
-        "seconds": time.monotonic() - started,
-        "resumed_bytes": result["resumed_bytes"],
-        "network_bytes": sum(source["size_bytes"] for source in result["sources"]),
-        "digest": result["digest"],
-        "sources": result["sources"],
-        "warnings": result.get("warnings", []),
-        "method": method,
-    }
+    return ExportResult.from_download(result, target, time.monotonic() - started, method)
 
 
-def make_output_path(path: str, *, delete: bool) -> str:
+def build_export_request(task: TaskQuery, target: str, **options: Any) -> ExportRequest:
+    """Build and validate a request to export `task` to `target` with this process's umask.
+
+    `options` are further fields of `ExportRequest`.
+    """
+    # Compare before normalizing, because `./-` is an ordinary file.
+    path = "-" if target == "-" else _make_output_path(target, delete=options.get("delete", False))
+    request = ExportRequest(
+        task, PurePath(path), umask=get_umask(), requires_directory=target.endswith("/"), **options
+    )
+    request.validate()
+    return request
+
+
+def _make_output_path(path: str, *, delete: bool) -> str:
     """Make the destination of an export absolute."""
     if delete:
         # To remove a `..`, we would have to follow symlinks without checking their owners.
@@ -117,8 +124,8 @@ def _export_to_path(
     client: ControlClient,
     path: str,
     request: ExportRequest,
-    on_progress: RawProgressCallback | None,
-) -> tuple[dict[str, Any], str]:
+    on_progress: ProgressCallback | None,
+) -> tuple[FetchResult, str]:
     """Write the content to `path`, and return the node's result and the export method used."""
     mounted = _open_for_in_place_overwrite(path, overwrite=request.overwrite)
     if mounted is not None:
@@ -157,9 +164,9 @@ def _fetch_and_materialize(
     client: ControlClient,
     target: PurePath,
     request: ExportRequest,
-    on_progress: RawProgressCallback | None,
+    on_progress: ProgressCallback | None,
     fetch: FetchRequest,
-) -> tuple[dict[str, Any], str]:
+) -> tuple[FetchResult, str]:
     opened = _open_content(client, fetch, target, on_progress)
     with opened as (result, content, link):
         from gossipcache.system.disk import OsDisk
@@ -167,13 +174,13 @@ def _fetch_and_materialize(
         from gossipcache.transfer.files.materialize import materialize_content
 
         options, token = OutputOptions.from_request(request), os.urandom(8).hex()
-        warn = result["warnings"].append
+        warnings = list(result.warnings)
         method = materialize_content(
-            OsDisk(), content, target, options, token=token, link=link, warn=warn
+            OsDisk(), content, target, options, token=token, link=link, warn=warnings.append
         )
     if request.times and not content.times:
-        warn(MISSING_MTIMES_WARNING)
-    return result, method
+        warnings.append(MISSING_MTIMES_WARNING)
+    return replace(result, warnings=tuple(warnings)), method
 
 
 @contextmanager
@@ -181,13 +188,13 @@ def _open_content(
     client: ControlClient,
     request: FetchRequest,
     target: PurePath,
-    on_progress: RawProgressCallback | None,
-) -> Iterator[tuple[dict[str, Any], ContentFile, bool]]:
+    on_progress: ProgressCallback | None,
+) -> Iterator[tuple[FetchResult, ContentFile, bool]]:
     """Fetch a task, and provide the node's result, the content and whether it may be linked."""
     fds: list[int] = []
 
     def wait_until_verified() -> None:
-        if not result["is_verified"]:
+        if not result.is_verified:
             try:
                 wait_for_node()
             except IntegrityError as error:
@@ -219,48 +226,39 @@ def _open_content(
         may_move = is_owned and status is not None and status.st_gid == os.getegid()
         content = ContentFile(
             file,
-            result["size"],
-            result["listing_size"],
-            is_tree=result["listing_size"] > 0,
+            result.size,
+            result.listing_size,
+            is_tree=result.listing_size > 0,
             is_temporary=not fds,
-            executable=result["executable"],
-            times=a2b_base64(result["times"]),
-            verified_mtime_ns=result["verified_mtime_ns"],
-            leaf_size=result["leaf_size"],
-            linkable_offsets=result["linkable_offsets"],
-            movable_paths={at: PurePath(path) for at, path in result["movable_paths"] if may_move},
+            executable=result.executable,
+            times=result.times,
+            verified_mtime_ns=result.verified_mtime_ns,
+            leaf_size=result.leaf_size,
+            linkable_offsets=result.linkable_offsets,
+            movable_paths={at: PurePath(path) for at, path in result.movable_paths if may_move},
             wait_until_verified=wait_until_verified,
         )
-        yield result, content, result["may_link"] and is_owned
+        yield result, content, result.may_link and is_owned
 
 
 @contextmanager
-def _adopt_fds(fds: list[int], result: dict[str, Any], path: PurePath) -> Iterator[DiskFile]:
+def _adopt_fds(fds: list[int], result: FetchResult, path: PurePath) -> Iterator[DiskFile]:
     """Provide the descriptors of a fetch as one file, and close them afterwards."""
     from gossipcache.system.disk import OsFile
     from gossipcache.system.segmented_file import SegmentedFile
 
     with ExitStack() as stack:
         base, *segments = [stack.enter_context(closing(OsFile(fd, path))) for fd in fds]
-        extents = [(offset, size) for offset, size in result["segments"]]
+        extents = result.segments
         if len(segments) != len(extents):  # The kernel drops those that exceed RLIMIT_NOFILE.
             raise OSError(errno.EMFILE, os.strerror(errno.EMFILE), str(path))
-        yield (
-            SegmentedFile(base, result["size"], extents, segments.__getitem__) if extents else base
-        )
+        yield (SegmentedFile(base, result.size, extents, segments.__getitem__) if extents else base)
 
 
-def _build_content_query(request: ExportRequest) -> dict[str, object]:
-    """Return the query parameters for reading the content of `request`."""
-    limits = {"local": request.local, "timeout_s": request.timeout_s}
-    return task_query_fields(request.task) | limits
-
-
-def is_directory_task(
-    client: ControlClient, task: TaskQuery, *, local: bool, timeout_s: float | None
-) -> bool:
-    """Return whether `task` is exported as a directory, without downloading it."""
-    return bool(client.resolve(task, local=local, timeout_s=timeout_s)["kind"] != "file")
+def is_directory_task(client: ControlClient, request: ExportRequest) -> bool:
+    """Return whether the task is exported as a directory, without downloading it."""
+    resolved = client.send(ResolveRequest(request.task, request.local, request.timeout_s))
+    return resolved.kind != "file"
 
 
 def _check_task_is_directory(client: ControlClient, target: str, request: ExportRequest) -> None:
@@ -268,9 +266,7 @@ def _check_task_is_directory(client: ControlClient, target: str, request: Export
 
     `target` is a directory or ends with a slash. Like `cp`, we never write a file named `dir/`.
     """
-    if not is_directory_task(
-        client, request.task, local=request.local, timeout_s=request.timeout_s
-    ):
+    if not is_directory_task(client, request):
         from gossipcache.system.disk import OsDisk
         from gossipcache.transfer.files.atomic_write import check_not_directory
 
@@ -338,15 +334,14 @@ def _export_to_stream(
     client: ControlClient,
     file: BinaryIO,
     request: ExportRequest,
-    on_progress: RawProgressCallback | None,
-) -> dict[str, Any]:
+    on_progress: ProgressCallback | None,
+) -> FetchResult | ContentResult:
     """Write the content to `file`, as a tar archive for a directory. Return the node's result."""
-    path = task_url_path(request.task.cid, "content")
     content = None
     if not request.path_filter.has_patterns:
         with suppress(NoSpace):  # The store is full. We have written nothing, so we can fall back.
-            query = _build_content_query(request)
-            content = client.stream_content(path, query=query, on_progress=on_progress)
+            read = ContentRequest(request.task, local=request.local, timeout_s=request.timeout_s)
+            content = client.stream_content(read, on_progress=on_progress)
     if content is not None:
         with content:
             file.writelines(content)
@@ -359,8 +354,8 @@ def _export_to_stream(
         for part in _iter_content(source, result):
             file.write(part)
             size += len(part)
-        check_unmodified(source, result["verified_mtime_ns"])
-    return result | {"size": size}
+        check_unmodified(source, result.verified_mtime_ns)
+    return replace(result, size=size)
 
 
 def _overwrite_in_place(
@@ -368,8 +363,8 @@ def _overwrite_in_place(
     file: BinaryIO,
     path: str,
     request: ExportRequest,
-    on_progress: RawProgressCallback | None,
-) -> dict[str, Any]:
+    on_progress: ProgressCallback | None,
+) -> FetchResult:
     """Overwrite an open file with the task's content.
 
     This cannot be undone, so all content is fetched and verified first.
@@ -380,20 +375,20 @@ def _overwrite_in_place(
 
     result, fds = _fetch_to_file(client, _build_fetch_request_without_link(request), on_progress)
     with _adopt_fds(fds, result, PurePath(path)) as content:
-        if result["listing_size"]:
+        if result.listing_size:
             raise Conflict(
                 f"cannot export a directory to {path}: it is a file",
                 "choose a different output path",
             )
         with closing(OsFile(os.dup(file.fileno()), PurePath(path))) as output:
             overwrite_in_place(content, output, sync=request.sync)
-        check_unmodified(content, result["verified_mtime_ns"])
+        check_unmodified(content, result.verified_mtime_ns)
     return result
 
 
 def _fetch_to_file(
-    client: ControlClient, request: FetchRequest, on_progress: RawProgressCallback | None
-) -> tuple[dict[str, Any], list[int]]:
+    client: ControlClient, request: FetchRequest, on_progress: ProgressCallback | None
+) -> tuple[FetchResult, list[int]]:
     """Fetch the content, using a scratch file for a selection or if the store is full.
 
     The caller must close the returned descriptors.
@@ -422,16 +417,16 @@ def get_scratch_directory() -> str:
     return os.environ.get("TMPDIR") or "/var/tmp"
 
 
-def _iter_content(file: DiskFile, result: dict[str, Any]) -> Iterator[bytes]:
+def _iter_content(file: DiskFile, result: FetchResult) -> Iterator[bytes]:
     """Yield the fetched content in chunks, as a tar archive for a directory."""
-    if not result["listing_size"]:
-        yield from _iter_range(file, 0, result["size"])
+    if not result.listing_size:
+        yield from _iter_range(file, 0, result.size)
         return
     from gossipcache.transfer.files.listing import decode_listing
     from gossipcache.transfer.files.tar import VirtualTar
 
-    listing = decode_listing(file.read_at(0, result["listing_size"]))
-    archive = VirtualTar(listing, result["listing_size"], result["leaf_size"])
+    listing = decode_listing(file.read_at(0, result.listing_size))
+    archive = VirtualTar(listing, result.listing_size, result.leaf_size)
     for part in archive.iter_range(0, archive.size):
         if isinstance(part, bytes):
             yield part

@@ -6,25 +6,21 @@ import io
 import logging
 import os
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from contextlib import suppress
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING
 
-import msgspec
 from msgspec.structs import replace
 
 from gossipcache.client.api import (
     ContentStream,
     ControlClient,
     Upload,
-    request_fields,
-    task_query_fields,
-    task_url_path,
 )
 from gossipcache.client.arguments import require_byte_view
 from gossipcache.errors import GossipcacheError, Interrupted
-from gossipcache.model.results import ImportResult
-from gossipcache.requests import ImportRequest, TaskQuery
+from gossipcache.model.results import ContentResult, ImportResult
+from gossipcache.requests import ContentRequest, ImportRequest
 
 if TYPE_CHECKING:
     from _typeshed import ReadableBuffer, WriteableBuffer
@@ -38,38 +34,22 @@ WRITE_BUFFER_BYTES = 2**20
 _log = logging.getLogger("gossipcache.client")
 
 
-class ContentInfo(NamedTuple):
-    """The content that a range was read from."""
-
-    size: int
-    blob_id: str
-    is_cached: bool
-
-
 def read_range(
     client: ControlClient,
+    request: ContentRequest,
     write: Callable[[bytes], object],
-    cid: str,
-    query: Mapping[str, object],
     start: int,
     stop: int | None,
-) -> ContentInfo:
-    """Pass the bytes `[start, stop)` of a task to `write`, in chunks.
-
-    `query` holds the parameters of the control API's content route.
-    """
-    path = task_url_path(cid, "content")
-    with client.stream_content(path, query=query, start=start, stop=stop) as content:
+) -> ContentResult:
+    """Pass the bytes `[start, stop)` of a task to `write`, in chunks."""
+    with client.stream_content(request, start=start, stop=stop) as content:
         for part in content:
             write(part)
-        result = content.finish()
-        return ContentInfo(result["total"], result["blob_id"], result["is_cached"])
+        return content.finish()
 
 
 class TaskFile(io.RawIOBase):
     """A raw, seekable file that reads one version of a task through range requests.
-
-    See `Cache.open` for the meaning of `path` and `whole`.
 
     A large read is a single request. Small reads are served from a readahead window that grows
     while access is sequential. `find_node` is called for each request because an idle node may
@@ -79,21 +59,12 @@ class TaskFile(io.RawIOBase):
     the file. Only then is a connection held between reads, and the node may close it at any time.
     """
 
-    def __init__(
-        self,
-        find_node: Callable[[], ControlClient],
-        task: TaskQuery,
-        path: str | None = None,
-        *,
-        whole: bool = True,
-    ) -> None:
+    def __init__(self, find_node: Callable[[], ControlClient], request: ContentRequest) -> None:
         super().__init__()
         self._stream: ContentStream | None = None
         """The content that follows the window."""
-        self._whole = whole
-        self._path = path
         self._find_node = find_node
-        self._task = task
+        self._request = request
         self._offset = 0
         self._window = memoryview(b"")
         self._window_start = 0
@@ -102,7 +73,7 @@ class TaskFile(io.RawIOBase):
         self._last_request_end = 0
         self._size = 0
         self._is_cached = False
-        if whole:  # Start the download now; the first read waits for it.
+        if not request.sparse:  # Start the download now; the first read waits for it.
             self._fill_readahead_window(only_if_cached=True)
         else:
             self._request_range(lambda _part: None, OFFSET_PAST_END, OFFSET_PAST_END + 1)
@@ -172,9 +143,7 @@ class TaskFile(io.RawIOBase):
         stream, self._stream, self._window_bytes = self._stream, None, MIN_READAHEAD_BYTES
         with suppress(GossipcacheError):  # If the cause persists, the next request raises it.
             stream = stream or self._find_node().stream_content(
-                task_url_path(self._task.cid, "content"),
-                query=self._build_query() | {"resumable": True},
-                start=self._offset,
+                replace(self._request, resumable=True), start=self._offset
             )
             part = next(iter(stream), b"")
             self._window, self._window_start = memoryview(part), self._offset
@@ -190,9 +159,6 @@ class TaskFile(io.RawIOBase):
         stream, self._stream = self._stream, None
         if stream is not None:
             stream.close()
-
-    def _build_query(self) -> dict[str, object]:
-        return task_query_fields(self._task) | {"path": self._path, "sparse": not self._whole}
 
     def _read_unbuffered(self, view: memoryview) -> int:
         filled = 0
@@ -224,11 +190,11 @@ class TaskFile(io.RawIOBase):
         only_if_cached: bool = False,
     ) -> None:
         self._close_stream()
-        query = self._build_query() | {"only_if_cached": only_if_cached}
-        client, cid = self._find_node(), self._task.cid
-        content = read_range(client, write, cid, query, start, stop)
+        request = replace(self._request, only_if_cached=only_if_cached)
+        content = read_range(self._find_node(), request, write, start, stop)
         # The first request resolves the name. Later ones stay with its blob if the name moves.
-        self._task, self._size = replace(self._task, blob_id=content.blob_id), content.size
+        task = replace(request.task, blob_id=content.blob_id)
+        self._request, self._size = replace(self._request, task=task), content.total
         self._last_request_end = self._size if stop is None else stop
         self._is_cached = content.is_cached
 
@@ -317,7 +283,7 @@ class TaskWriter(io.BufferedIOBase):
         if self._is_finished:
             return
         try:
-            self.result = msgspec.convert(self._send(b"").finish(), ImportResult)
+            self.result = self._send(b"").finish()
         finally:
             self.discard()
 
@@ -345,8 +311,7 @@ class TaskWriter(io.BufferedIOBase):
             )
         self._has_failed = True  # After any exception, we cannot tell how much was sent.
         if self._upload is None:
-            query = request_fields(self._request)
-            self._upload = self._find_node().start_upload("/v1/tasks", query=query)
+            self._upload = self._find_node().start_upload(self._request)
         self._upload.send(self._buffer)
         self._upload.send(data)
         self._buffer, self._has_failed = bytearray(), False

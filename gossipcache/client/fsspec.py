@@ -24,7 +24,7 @@ from fsspec.utils import other_paths, stringify_path
 from gossipcache.client.cache import Cache
 from gossipcache.client.file import TaskWriter
 from gossipcache.client.http import warning_handler
-from gossipcache.client.prefix_delete import list_all_or_fail
+from gossipcache.client.prefix_delete import require_complete
 from gossipcache.errors import Conflict, NoSpace, NotPermitted, TaskNotFound
 from gossipcache.model.ids import MAX_CID_BYTES
 from gossipcache.model.results import ClusterTask, ImportResult, StatResult
@@ -501,7 +501,7 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
         }
 
     def _list_tasks(self, prefix: str) -> tuple[ClusterTask, ...]:
-        return list_all_or_fail(self._cache._ensure_node(), prefix)
+        return require_complete(self._cache.list_all(prefix), prefix)
 
     def _get_task_sizes_under(self, name: str, tag: str) -> dict[str, int]:
         """Return the sizes of the tasks whose names start with `name/`, by relative name.

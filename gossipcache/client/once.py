@@ -9,11 +9,11 @@ import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Any, BinaryIO, TypeVar
+from typing import BinaryIO, TypeVar
 
 from msgspec.structs import replace
 
-from gossipcache.client.api import ControlClient, RawProgressCallback, task_url_path
+from gossipcache.client.api import ControlClient
 from gossipcache.client.exports import check_destination, get_scratch_directory, open_output_stream
 from gossipcache.errors import (
     Conflict,
@@ -25,7 +25,8 @@ from gossipcache.errors import (
     UsageError,
     from_os_error,
 )
-from gossipcache.requests import ImportRequest, TaskQuery
+from gossipcache.model.results import ImportResult, ProgressCallback
+from gossipcache.requests import ClaimRequest, ImportRequest, StatRequest, TaskQuery
 
 MAX_ATTEMPTS = 3
 NO_QUORUM_WARNING = (
@@ -43,9 +44,9 @@ def get_or_create(
     keep_private: Callable[[Path, str], R],
     *,
     timeout_s: float | None,
-    on_progress: RawProgressCallback | None,
+    on_progress: ProgressCallback | None,
     may_retry: bool = True,
-) -> tuple[R, dict[str, Any] | None]:
+) -> tuple[R, ImportResult | None]:
     """Ensure that the name of `request` exists, and then call `download`.
 
     With `may_retry`, start over if the content becomes unavailable during the download.
@@ -54,23 +55,23 @@ def get_or_create(
     Instead, `keep_private` is given the output of `create` to move, and a warning.
 
     Returns:
-        The result of `download` or `keep_private`, and the `ImportResult` fields if this caller
-        created the name.
+        The result of `download` or `keep_private`, and that of the import if this caller created
+        the name.
     """
     assert request.cid is not None
     name, imported, attempts = TaskQuery(request.cid, request.tag), None, 0
     while True:
-        with client.open_claim(name, timeout_s, on_progress) as claim:
-            if not claim["exists"]:
-                request = replace(request, if_digest=claim["if_digest"])
+        with client.open_claim(ClaimRequest(name, timeout_s), on_progress) as claim:
+            if not claim.exists:
+                request = replace(request, if_digest=claim.if_digest)
                 with _create_output(name, create) as path:
                     try:
                         imported = _import_output(client, replace(request, path=path), on_progress)
                     except QuorumLost:
                         return keep_private(path, NO_QUORUM_WARNING), None
-        if claim.get("warning"):
+        if claim.warning:
             with _create_output(name, create) as path:
-                return keep_private(path, claim["warning"]), None
+                return keep_private(path, claim.warning), None
         attempts += 1
         try:
             return download(), imported
@@ -94,8 +95,8 @@ def _create_output(name: TaskQuery, create: Callable[[Path], object]) -> Iterato
 
 
 def _import_output(
-    client: ControlClient, request: ImportRequest, on_progress: RawProgressCallback | None
-) -> dict[str, Any] | None:
+    client: ControlClient, request: ImportRequest, on_progress: ProgressCallback | None
+) -> ImportResult | None:
     """Import `request.path`, unless the name has become available, in which case all must use it.
 
     Raises `QuorumLost` if the name has to be replaced, because that cannot be provisional.
@@ -111,7 +112,7 @@ def _import_output(
 def _is_available(client: ControlClient, request: ImportRequest) -> bool:
     assert request.cid is not None
     try:
-        client.call("GET", task_url_path(request.cid), query={"tag": request.tag})
+        client.send(StatRequest(TaskQuery(request.cid, request.tag)))
     except (IntegrityError, NodeUnreachable, TaskNotFound):
         return False
     return True

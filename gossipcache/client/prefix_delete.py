@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from contextlib import suppress
 
-import msgspec
-
 from gossipcache.client.api import ControlClient
 from gossipcache.client.checkout_cache import CheckoutCache
 from gossipcache.errors import (
@@ -22,11 +20,8 @@ from gossipcache.model.results import ClusterTask, ClusterTasks, PrefixDeleteRes
 from gossipcache.requests import DeleteRequest, TaskQuery
 
 
-def list_all_or_fail(client: ControlClient, prefix: str) -> tuple[ClusterTask, ...]:
-    """List the tasks under `prefix`. Raises `TimedOut` if the list may be incomplete."""
-    listing = msgspec.convert(client.list_cluster_tasks(prefix), ClusterTasks)
-    if listing.degraded:
-        raise QuorumLost(f"cannot list {prefix!r}: too many schedulers are offline")
+def require_complete(listing: ClusterTasks, prefix: str) -> tuple[ClusterTask, ...]:
+    """Return the tasks under `prefix`, or raise `TimedOut` if a scheduler did not respond."""
     if listing.silent:
         names = ", ".join(node.name for node in listing.silent)
         raise TimedOut(
@@ -42,7 +37,10 @@ def plan_deletion(client: ControlClient, prefix: str, keep_last: int) -> PrefixD
         raise UsageError("invalid prefix: ''", "pass the start of the names to delete")
     if keep_last < 0:
         raise UsageError(f"invalid number of entries to keep: {keep_last}", "pass 0 or more")
-    tasks = sorted(list_all_or_fail(client, prefix), key=lambda task: task.version)
+    listing = client.list_cluster_tasks(prefix)
+    if listing.degraded:
+        raise QuorumLost(f"cannot list {prefix!r}: too many schedulers are offline")
+    tasks = sorted(require_complete(listing, prefix), key=lambda task: task.version)
     split = max(0, len(tasks) - keep_last)
     return PrefixDeleteResult(tuple(tasks[:split]), tuple(tasks[split:]), dry_run=True)
 
@@ -58,8 +56,8 @@ def run_deletion(
         request = DeleteRequest(query, timeout_s=timeout_s, record_version=task.version)
         try:
             with suppress(TaskNotFound):  # Another client, such as another rank, was faster.
-                copies = client.delete(request)["copies"]
-                pending.update(copy["node"] for copy in copies if not copy["dropped"])
+                copies = client.send(request).copies
+                pending.update(copy.node for copy in copies if not copy.dropped)
         except Conflict:  # It was written to after we listed it.
             kept.append(task)
         except GossipcacheError as error:

@@ -12,8 +12,11 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, BinaryIO, NamedTuple
 
+from msgspec.structs import replace
+
 from gossipcache.errors import NotPermitted, UsageError, from_os_error
 from gossipcache.model.path_filter import ALL_PATHS, PathFilter
+from gossipcache.requests import ImportRequest
 from gossipcache.transfer.files.mtimes import pack_mtimes
 
 if TYPE_CHECKING:
@@ -134,20 +137,19 @@ def check_stdin_not_at_eof() -> None:
             )
 
 
-def file_attribute_fields(status: os.stat_result) -> dict[str, object]:
-    """Return a file's executable bit and modification time, as `ImportRequest` fields."""
-    return {
-        "executable": bool(status.st_mode & stat.S_IXUSR),
-        "times": pack_mtimes([status.st_mtime_ns]),
-    }
+def add_file_attributes(request: ImportRequest, status: os.stat_result) -> ImportRequest:
+    """Return `request` with a file's executable bit and modification time."""
+    is_executable = bool(status.st_mode & stat.S_IXUSR)
+    return replace(request, executable=is_executable, times=pack_mtimes([status.st_mtime_ns]))
 
 
-def read_small_file(path: str, limit_bytes: int) -> tuple[bytes, dict[str, object]] | None:
-    """Return the content and attribute fields of a regular file of at most `limit_bytes`.
+def read_small_file(request: ImportRequest, limit_bytes: int) -> tuple[ImportRequest, bytes] | None:
+    """Read a regular file of at most `limit_bytes`, and add its attributes to the request.
 
     Returns None for anything else, and if the file changes or cannot be read. The caller then falls
     back to `ImportSource`, which reports the error.
     """
+    path = str(request.path)
     try:
         before = os.stat(path)
         if not stat.S_ISREG(before.st_mode) or before.st_size > limit_bytes:
@@ -158,7 +160,9 @@ def read_small_file(path: str, limit_bytes: int) -> tuple[bytes, dict[str, objec
     except OSError:
         return None
     is_same = (before.st_size, before.st_mtime_ns) == (after.st_size, after.st_mtime_ns)
-    return (data, file_attribute_fields(after)) if is_same and len(data) == before.st_size else None
+    if not is_same or len(data) != before.st_size:
+        return None
+    return add_file_attributes(request, after), data
 
 
 def _has_accurate_size(path: str, status: os.stat_result) -> bool:

@@ -1,6 +1,6 @@
-"""Handlers for the routes in `api.ROUTES`.
+"""The handlers of the control API. `HANDLERS`, at the end, has one for each request type.
 
-A handler returns the value to send as JSON, or None if it has sent the response itself.
+A handler returns the result to send as JSON, or None if it has sent the response itself.
 
 Long-running commands respond in NDJSON: `progress` lines, then one `result` or `error` line.
 Content is sent as a plain body, which can report a late error only by aborting the connection, or
@@ -9,6 +9,7 @@ in frames (see `_send_framed_content`).
 
 from __future__ import annotations
 
+import json
 import math
 import os
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
@@ -16,42 +17,14 @@ from contextlib import ExitStack, aclosing, asynccontextmanager, closing, contex
 from dataclasses import dataclass
 from functools import partial
 from pathlib import PurePath
-from typing import TypeVar
+from typing import Any, TypeVar
 from urllib.parse import quote
 
 import trio
 from msgspec.structs import replace
 
+from gossipcache import requests
 from gossipcache.auth.invites import InviteRole
-from gossipcache.daemon.params import (
-    ClaimParams,
-    ContentParams,
-    CopyParams,
-    DrainParams,
-    ForgetParams,
-    GcParams,
-    HistoryParams,
-    IntRangeParser,
-    InviteParams,
-    ListFilesParams,
-    ListParams,
-    LookupParams,
-    MembersParams,
-    NextVersionParams,
-    NoParams,
-    OptionalTaskParams,
-    OverviewParams,
-    PolicyParams,
-    RecoverParams,
-    ResolveParams,
-    RevokeParams,
-    RollbackParams,
-    StatParams,
-    StopParams,
-    decode_json_object,
-    parse_param,
-    parse_writable_cid,
-)
 from gossipcache.errors import (
     Conflict,
     GossipcacheError,
@@ -67,29 +40,13 @@ from gossipcache.httpd.ndjson import (
     encode_line,
 )
 from gossipcache.httpd.ranges import requested_range, send_content
-from gossipcache.model.ids import INTERNAL_PREFIX, is_hex_digest, parse_address
-from gossipcache.model.results import (
-    ClusterTask,
-    DrainResult,
-    ImportResult,
-    LocalTask,
-    ProgressCallback,
-    ResolveResult,
-)
+from gossipcache.model import results
+from gossipcache.model.ids import INTERNAL_PREFIX, parse_address
+from gossipcache.model.results import ProgressCallback
 from gossipcache.node.commands.export import ExportHandle
 from gossipcache.node.commands.read import TaskReader
 from gossipcache.node.node import Node
-from gossipcache.requests import (
-    MAX_BATCH_ENTRIES,
-    MAX_SMALL_IMPORT_BYTES,
-    CopyRequest,
-    DeleteRequest,
-    FetchRequest,
-    ImportRequest,
-    LimitsChange,
-    PushRequest,
-    TaskQuery,
-)
+from gossipcache.requests import MAX_BATCH_ENTRIES, MAX_SMALL_IMPORT_BYTES, Request
 from gossipcache.system.concurrency import run_with_background
 from gossipcache.system.disk import OsFile, create_memory_file
 from gossipcache.system.filesystem import DiskFile
@@ -102,7 +59,6 @@ STALL_REPORT_INTERVAL_S = 0.5
 _MEDIA_TYPES = {"file": OCTET_STREAM_MEDIA_TYPE, "tree": "application/x-tar"}
 
 T = TypeVar("T")
-ParamsParser = Callable[[Mapping[str, object]], T]
 
 
 @dataclass(frozen=True, slots=True)
@@ -121,283 +77,155 @@ class ApiCall:
 # The node
 
 
-async def get_health(_call: ApiCall, _params: NoParams) -> object:
-    return {"status": "ok"}
-
-
-async def get_metrics(call: ApiCall, _params: NoParams) -> None:
+async def get_metrics(call: ApiCall, _request: requests.MetricsRequest) -> None:
     accept = call.exchange.request.headers.get("accept", "")
     metrics = await call.node.collect_metrics()
     body, content_type = metrics.render(accept)
     await call.exchange.respond(200, body, [("content-type", content_type)])
 
 
-async def get_status(call: ApiCall, _params: NoParams) -> object:
+def get_status(call: ApiCall, _request: requests.StatusRequest) -> results.NodeStatus:
     return replace(call.node.status(), pid=os.getpid(), low_limits=dict(call.low_limits))
 
 
-async def get_limits(call: ApiCall, _params: NoParams) -> object:
-    return call.node.limits()
-
-
-async def change_limits(call: ApiCall, change: LimitsChange) -> object:
-    return call.node.change_limits(change)
-
-
-async def collect_garbage(call: ApiCall, params: GcParams) -> object:
-    return await call.node.gc(params.dry_run)
-
-
-async def verify_store(call: ApiCall, params: OptionalTaskParams) -> object:
-    return await call.node.verify(params.task)
-
-
-async def drain_node(call: ApiCall, params: DrainParams) -> None:
+async def drain_node(call: ApiCall, request: requests.DrainRequest) -> None:
     """Drain the node, then stop it."""
     is_drained = False
 
-    async def drain(progress: ProgressCallback) -> DrainResult:
+    async def drain(progress: ProgressCallback) -> results.DrainResult:
         nonlocal is_drained
-        result = await call.node.drain(progress, force=params.force, leave=params.leave)
+        result = await call.node.drain(progress, force=request.force, leave=request.leave)
         is_drained = True
         return result
 
     try:
-        await _finish_with_result(
-            call.exchange, await _run_with_progress_stream(call.exchange, drain)
-        )
+        await _stream_operation(call.exchange, drain)
     finally:
         if is_drained:  # Even if the client has disconnected.
             call.stop()
 
 
-async def stop_node(call: ApiCall, params: StopParams) -> None:
-    response: dict[str, object] = {"stopping": True}
-    if params.report_unreplicated:
-        response["unreplicated"] = await call.node.find_unreplicated()
-    await call.exchange.respond(200, encode_line(response), [JSON_HEADER])
+async def stop_node(call: ApiCall, request: requests.StopRequest) -> None:
+    unreplicated = await call.node.find_unreplicated() if request.report_unreplicated else None
+    result = results.StopResult(True, unreplicated)
+    await call.exchange.respond(200, encode_line(result), [JSON_HEADER])
     call.stop()
 
 
 # The cluster
 
 
-async def list_members(call: ApiCall, params: MembersParams) -> object:
-    if params.expect is None:
+async def list_members(call: ApiCall, request: requests.MembersRequest) -> results.MemberList:
+    if request.expect is None:
         members = call.node.members()
     else:
-        members = await call.node.wait_for_members(params.expect, params.timeout_s)
-    return {"members": members, "problems": call.node.list_problems()}
+        members = await call.node.wait_for_members(request.expect, request.timeout_s)
+    return results.MemberList(members, call.node.list_problems())
 
 
-async def get_overview(call: ApiCall, params: OverviewParams) -> object:
-    return await call.node.collect_overview(schedulers_only=params.schedulers_only)
-
-
-async def measure_clock_offsets(call: ApiCall, _params: NoParams) -> object:
-    return {"clocks": await call.node.measure_clock_offsets()}
-
-
-async def check_reachability(call: ApiCall, _params: NoParams) -> object:
-    return {"reach": await call.node.check_reachability()}
-
-
-async def check_paths(call: ApiCall, _params: NoParams) -> object:
-    return {"paths": await call.node.check_paths()}
-
-
-async def get_ring(call: ApiCall, params: OptionalTaskParams) -> object:
-    return call.node.describe_ring(params.task)
-
-
-async def get_policy(call: ApiCall, _params: NoParams) -> object:
-    return call.node.cluster_policy()
-
-
-async def change_policy(call: ApiCall, params: PolicyParams) -> object:
-    return await call.node.change_cluster_policy(
-        params.encryption, params.admission, params.forget_after_s
-    )
-
-
-async def create_invite(call: ApiCall, params: InviteParams) -> object:
-    addresses = [parse_address(text) for text in params.addresses]
-    role = InviteRole[params.role.upper()]
+async def create_invite(call: ApiCall, request: requests.InviteRequest) -> results.InviteInfo:
+    addresses = [parse_address(text) for text in request.addresses]
+    role = InviteRole[request.role.upper()]
     return await call.node.create_invite(
-        role, params.ttl_s, addresses, max_uses=params.uses, prefixes=params.write
+        role, request.ttl_s, addresses, max_uses=request.uses, prefixes=request.write
     )
 
 
-async def forget_members(call: ApiCall, params: ForgetParams) -> object:
-    return await call.node.forget(params.names)
-
-
-async def revoke_access(call: ApiCall, params: RevokeParams) -> object:
-    return await call.node.revoke(params.name, with_nodes=params.with_nodes)
-
-
-async def recover_cluster(call: ApiCall, params: RecoverParams) -> object:
-    if not is_hex_digest(params.root_key):
-        raise UsageError(
-            "invalid parameter 'root_key': expected 64 hexadecimal digits",
-            "send the contents of the recovery key file",
-        )
+async def recover(call: ApiCall, request: requests.RecoverRequest) -> results.RecoveryResult:
     return await call.node.recover(
-        bytes.fromhex(params.root_key),
-        trusted=params.trust,
-        without=params.without,
-        keep_grants=params.keep_grants,
-        readmit_revoked=params.readmit_revoked,
-        discard_records=params.discard_records,
+        bytes.fromhex(request.root_key),
+        trusted=request.trust,
+        without=request.without,
+        keep_grants=request.keep_grants,
+        readmit_revoked=request.readmit_revoked,
+        discard_records=request.discard_records,
     )
-
-
-async def list_transfers(call: ApiCall, _params: NoParams) -> object:
-    return await call.node.list_transfers()
-
-
-async def list_changes(call: ApiCall, _params: NoParams) -> object:
-    return await call.node.list_changes()
 
 
 # Task metadata
 
 
-async def list_tasks(call: ApiCall, params: ListParams) -> object:
-    if params.all:
-        after = None if params.after_cid is None else (params.after_cid, params.after_tag)
-        page = await call.node.list_cluster_tasks(params.prefix, after)
+async def list_tasks(call: ApiCall, request: requests.ListRequest) -> Any:
+    """Serve a `ListRequest`, or the `LocalListRequest` that shares its route."""
+    if request.all:
+        after = None if request.after_cid is None else (request.after_cid, request.after_tag)
+        page = await call.node.list_cluster_tasks(request.prefix, after)
         return replace(page, tasks=tuple(filter(_is_listed, page.tasks)))
     # Decoding every manifest of a large store would stall the event loop for seconds.
     tasks = filter(_is_listed, await trio.to_thread.run_sync(call.node.list_tasks))
-    return {"tasks": [task for task in tasks if task.cid.startswith(params.prefix)]}
+    return {"tasks": [task for task in tasks if task.cid.startswith(request.prefix)]}
 
 
-def _is_listed(task: ClusterTask | LocalTask) -> bool:
+def _is_listed(task: results.ClusterTask | results.LocalTask) -> bool:
     """Return whether users see `task`. The members of an index count towards the index's size."""
     return task.retention != "indexed" and not task.cid.startswith(INTERNAL_PREFIX)
 
 
-async def look_up_tasks(call: ApiCall, params: LookupParams) -> object:
-    for task_id in params.task_ids:
-        if not is_hex_digest(task_id):
-            raise UsageError(f"invalid task id: {task_id!r}", "send 64 hexadecimal digits")
-    return await call.node.look_up_stored_tasks(params.task_ids)
-
-
-async def stat_task(call: ApiCall, params: StatParams) -> object:
-    return await call.node.stat(params.task, local=params.local, timeout_s=params.timeout_s)
-
-
-async def resolve_task(call: ApiCall, params: ResolveParams) -> object:
-    signed = await call.node.resolve(params.task, local=params.local, timeout_s=params.timeout_s)
+async def resolve_task(call: ApiCall, request: requests.ResolveRequest) -> results.ResolveResult:
+    signed = await call.node.resolve(request.task, local=request.local, timeout_s=request.timeout_s)
     manifest = signed.manifest
     kind = "tree" if manifest.kind == "tree" else "file"
-    return ResolveResult(
+    return results.ResolveResult(
         manifest.size, manifest.digest, kind, manifest.generation, signed.blob_id.hex()
     )
 
 
-async def delete_task(call: ApiCall, request: DeleteRequest) -> object:
-    return await call.node.delete(request)
-
-
-async def copy_task(call: ApiCall, params: CopyParams) -> object:
-    if params.move:
-        parse_writable_cid(params.task.cid)
-    request = CopyRequest(
-        params.task,
-        params.to_cid,
-        params.task.tag if params.to_tag is None else params.to_tag,
-        replace=params.replace,
-        move=params.move,
-        timeout_s=params.timeout_s,
-    )
-    return await call.node.copy(request)
-
-
-async def roll_back_task(call: ApiCall, params: RollbackParams) -> object:
-    return await call.node.rollback(params.task, timeout_s=params.timeout_s)
-
-
-async def get_history(call: ApiCall, params: HistoryParams) -> object:
-    return await call.node.history(params.task, timeout_s=params.timeout_s)
-
-
-async def diagnose_task(call: ApiCall, task: TaskQuery) -> object:
-    return await call.node.diagnose_availability(task)
-
-
-async def wait_for_version(call: ApiCall, params: NextVersionParams) -> object:
-    return await call.node.wait_for_version(params.task, params.after, timeout_s=params.timeout_s)
-
-
-async def push_task(call: ApiCall, request: PushRequest) -> None:
-    result = await _run_with_progress_stream(
+async def push_task(call: ApiCall, request: requests.PushRequest) -> None:
+    await _stream_operation(
         call.exchange, lambda progress: call.node.push(request, progress=progress)
     )
-    await _finish_with_result(call.exchange, result)
 
 
-async def claim_task(call: ApiCall, params: ClaimParams) -> None:
+async def claim_task(call: ApiCall, request: requests.ClaimRequest) -> None:
     """Respond that the task exists, or let the client create it until it disconnects."""
 
     async def hold_claim(if_digest: str | None) -> None:
-        await call.exchange.write(
-            encode_line({"result": {"exists": False, "if_digest": if_digest}})
-        )
+        await call.exchange.write(encode_line({"result": results.ClaimResult(False, if_digest)}))
         await trio.sleep_forever()
 
-    wait = partial(call.node.create_once, params.task, hold_claim, timeout_s=params.timeout_s)
-    warning = await _run_with_progress_stream(
-        call.exchange, lambda progress: wait(progress=progress)
-    )
-    await _finish_with_result(call.exchange, {"exists": True, "warning": warning})
+    async def wait(progress: ProgressCallback) -> results.ClaimResult:
+        warning = await call.node.create_once(
+            request.task, hold_claim, timeout_s=request.timeout_s, progress=progress
+        )
+        return results.ClaimResult(True, warning=warning)
+
+    await _stream_operation(call.exchange, wait)
 
 
-async def list_files(call: ApiCall, params: ListFilesParams) -> object:
+async def list_files(
+    call: ApiCall, request: requests.FilesRequest
+) -> tuple[results.DirectoryFile, ...]:
     async with call.node.open_reader(
-        params.task, prefetch=False, may_evict=False, timeout_s=params.timeout_s
+        request.task, prefetch=False, may_evict=False, timeout_s=request.timeout_s
     ) as reader:
-        return {"files": await reader.list_files()}
+        return await reader.list_files()
 
 
-async def list_followed(call: ApiCall, _params: NoParams) -> object:
-    return {"tasks": call.node.subscriptions.list_subscriptions()}
+async def unfollow_task(call: ApiCall, request: requests.UnfollowRequest) -> results.UnfollowResult:
+    await call.node.subscriptions.unsubscribe(request.task)
+    return results.UnfollowResult(request.task.cid, request.task.tag)
 
 
-async def follow_task(call: ApiCall, task: TaskQuery) -> object:
-    return await call.node.subscriptions.subscribe(task)
-
-
-async def unfollow_task(call: ApiCall, task: TaskQuery) -> object:
-    await call.node.subscriptions.unsubscribe(task)
-    return {"cid": task.cid, "tag": task.tag}
-
-
-async def pin_task(call: ApiCall, task: TaskQuery) -> object:
-    await call.node.pin(task, True)
-    return {"cid": task.cid, "tag": task.tag, "pinned": True}
-
-
-async def unpin_task(call: ApiCall, task: TaskQuery) -> object:
-    await call.node.pin(task, False)
-    return {"cid": task.cid, "tag": task.tag, "pinned": False}
+async def set_pin(call: ApiCall, request: requests.PinRequest) -> results.PinResult:
+    is_pinned = not isinstance(request, requests.UnpinRequest)
+    await call.node.pin(request.task, is_pinned)
+    return results.PinResult(request.task.cid, request.task.tag, is_pinned)
 
 
 # Task content
 
 
-async def import_task(call: ApiCall, parse: ParamsParser[ImportRequest]) -> object:
+async def import_task(
+    call: ApiCall, request: requests.ImportRequest
+) -> results.ImportResult | None:
     """Import the request body, or the file descriptor that was sent with a JSON body."""
     exchange, node = call.exchange, call.node
     headers, query = exchange.request.headers, exchange.request.query
     if headers.get("content-type", "").partition(";")[0].strip() == OCTET_STREAM_MEDIA_TYPE:
-        request = parse(query)
         size = parse_uint(headers.get("content-length"))
         is_small = size is not None and size <= MAX_SMALL_IMPORT_BYTES and not request.is_tree
 
-        async def import_body(progress: ProgressCallback | None) -> ImportResult:
+        async def import_body(progress: ProgressCallback | None) -> results.ImportResult:
             if is_small:
                 data = await exchange.read_body(MAX_SMALL_IMPORT_BYTES)
                 return await node.import_file(request, data, progress=progress)
@@ -407,9 +235,9 @@ async def import_task(call: ApiCall, parse: ParamsParser[ImportRequest]) -> obje
         if headers.get("accept") == JSON_HEADER[1]:
             return await import_body(None)
         await exchange.send_continue()
-        await _finish_with_result(exchange, await _run_with_progress_stream(exchange, import_body))
+        await _stream_operation(exchange, import_body)
         return None
-    request = parse(query | decode_json_object(await exchange.read_body()))
+    request = request.from_parameters(query | decode_json_object(await exchange.read_body()))
     if not call.is_admin:
         # A user could write to a linked file after other users have come to rely on it.
         request = replace(request, link=False)
@@ -426,27 +254,30 @@ async def import_task(call: ApiCall, parse: ParamsParser[ImportRequest]) -> obje
     return None
 
 
-async def import_batch(call: ApiCall, parse: ParamsParser[ImportRequest]) -> None:
+async def import_batch(call: ApiCall, _request: requests.BatchImportRequest) -> None:
     """Import small files. Each entry is a JSON line followed by `bytes` bytes of content."""
     exchange = call.exchange
     body, offset = await exchange.read_body(MAX_BATCH_BYTES), 0
-    requests, contents = list[ImportRequest](), list[bytes]()
+    imports, contents = list[requests.ImportRequest](), list[bytes]()
     while offset < len(body):
         line_end = body.find(b"\n", offset) + 1 or len(body)
         values = decode_json_object(body[offset:line_end])
-        offset = line_end + parse_param("bytes", values.pop("bytes", None), IntRangeParser(0))
+        size = parse_uint(str(values.pop("bytes", None)))
+        if size is None:
+            raise UsageError("invalid batch: an entry has no valid size in 'bytes'")
+        offset = line_end + size
         if offset > len(body):
             raise UsageError("invalid batch: the last entry is truncated")
-        _check_batch_size(len(requests) + 1)
-        requests.append(parse(values))
+        _check_batch_size(len(imports) + 1)
+        imports.append(requests.ImportRequest.from_parameters(values))
         contents.append(body[line_end:offset])
     await exchange.start_response(200, [NDJSON_HEADER], is_ndjson=True)
     writer = BatchResultWriter(exchange.write)
-    await writer.run(partial(call.node.import_files, requests, contents=contents))
+    await writer.run(partial(call.node.import_files, imports, contents=contents))
     await _finish_with_result(exchange, {"entries": writer.count, "failed": writer.failed})
 
 
-async def fetch_task(call: ApiCall, request: FetchRequest) -> None:
+async def fetch_task(call: ApiCall, request: requests.FetchRequest) -> None:
     """Respond with a file descriptor for the content, followed by one for each segment.
 
     If the store is full, the content is written to the file that the client passed instead. If
@@ -483,13 +314,13 @@ async def fetch_task(call: ApiCall, request: FetchRequest) -> None:
     await exchange.finish()
 
 
-async def fetch_batch(call: ApiCall, parse: ParamsParser[FetchRequest]) -> None:
+async def fetch_batch(call: ApiCall, _request: requests.BatchFetchRequest) -> None:
     """Respond with the content of each requested task that is small enough to send inline."""
     exchange = call.exchange
     lines = (await exchange.read_body(MAX_BATCH_BYTES)).splitlines()
     _check_batch_size(len(lines))
-    requests = [parse(decode_json_object(line)) for line in lines]
-    exports = await call.node.export_inline(requests)
+    fetches = [requests.FetchRequest.from_parameters(decode_json_object(line)) for line in lines]
+    exports = await call.node.export_inline(fetches)
     await exchange.start_response(200, [NDJSON_HEADER], is_ndjson=True)
     for index, (data, result) in exports.items():
         line = encode_line({"entry": index, "bytes": len(data), "result": result})
@@ -497,17 +328,17 @@ async def fetch_batch(call: ApiCall, parse: ParamsParser[FetchRequest]) -> None:
     await _finish_with_result(exchange, {"entries": len(exports)})
 
 
-async def get_content(call: ApiCall, params: ContentParams) -> None:
+async def get_content(call: ApiCall, request: requests.ContentRequest) -> None:
     """Stream the content of a task, verifying each piece before it is sent."""
-    exchange, task, timeout_s = call.exchange, params.task, params.timeout_s
-    if params.resumable:
+    exchange, task, timeout_s = call.exchange, request.task, request.timeout_s
+    if request.resumable:
         exchange.mark_resumable()
     with trio.move_on_after(math.inf if timeout_s is None else timeout_s) as scope:
         async with call.node.open_reader(
             task,
-            path=params.path,
-            prefetch=not params.sparse,
-            local=params.local,
+            path=request.path,
+            prefetch=not request.sparse,
+            local=request.local,
             timeout_s=timeout_s,
         ) as reader:
             headers, etag = exchange.request.headers, _format_etag(reader)
@@ -517,7 +348,7 @@ async def get_content(call: ApiCall, params: ContentParams) -> None:
                     "read it again from the start, or pass the blob_id of the first response",
                 )
             if headers.get("accept") == FRAMED_MEDIA_TYPE:
-                size_only = params.only_if_cached and not reader.is_cached
+                size_only = request.only_if_cached and not reader.is_cached
                 await _send_framed_content(exchange, reader, size_only=size_only)
             else:
                 content_type = ("content-type", _MEDIA_TYPES[reader.kind])
@@ -527,7 +358,7 @@ async def get_content(call: ApiCall, params: ContentParams) -> None:
                     etag,
                     [
                         content_type,
-                        _build_content_disposition(params.path or task.cid, reader.kind),
+                        _build_content_disposition(request.path or task.cid, reader.kind),
                     ],
                     lambda start, stop: aclosing(reader.iter_chunks(start, stop)),
                 )
@@ -535,9 +366,27 @@ async def get_content(call: ApiCall, params: ContentParams) -> None:
         raise TimedOut(f"cannot read {task.cid!r}: timed out after {timeout_s:g} s")
 
 
+def decode_json_object(data: bytes) -> dict[str, object]:
+    """Decode a JSON object, treating empty input as `{}`. Raises `UsageError`."""
+    try:
+        values = json.loads(data) if data else {}
+    except (ValueError, RecursionError) as error:
+        raise UsageError("invalid request body: malformed JSON") from error
+    if not isinstance(values, dict):
+        raise UsageError("invalid request body: expected a JSON object")
+    return values
+
+
 def _check_batch_size(entries: int) -> None:
     if entries > MAX_BATCH_ENTRIES:
         raise UsageError(f"invalid batch: more than {MAX_BATCH_ENTRIES} entries")
+
+
+async def _stream_operation(
+    exchange: Exchange, operation: Callable[[ProgressCallback], Awaitable[object]]
+) -> None:
+    """Respond in NDJSON with the progress of `operation`, and then with its result."""
+    await _finish_with_result(exchange, await _run_with_progress_stream(exchange, operation))
 
 
 async def _run_with_progress_stream(
@@ -629,18 +478,18 @@ async def _send_framed_content(exchange: Exchange, reader: TaskReader, *, size_o
         raise GossipcacheError(f"content truncated after {sent_bytes} of {stop - start} bytes")
     sources = await reader.get_download_sources() if sent_bytes == reader.size else ()
     network_bytes = sum(source.size_bytes for source in sources)
-    result = {
-        "size": sent_bytes,
-        "total": reader.size,
-        "digest": reader.digest,
-        "version": reader.signed.manifest.generation,
-        "blob_id": reader.signed.blob_id.hex(),
-        "kind": reader.kind,
-        "is_cached": reader.is_cached,
-        "sources": sources,
-        "resumed_bytes": max(0, sent_bytes - network_bytes),
-        "network_bytes": network_bytes,
-    }
+    result = results.ContentResult(
+        size=sent_bytes,
+        total=reader.size,
+        digest=reader.digest,
+        version=reader.signed.manifest.generation,
+        blob_id=reader.signed.blob_id.hex(),
+        kind=reader.kind,
+        is_cached=reader.is_cached,
+        sources=sources,
+        resumed_bytes=max(0, sent_bytes - network_bytes),
+        network_bytes=network_bytes,
+    )
     await _finish_with_result(exchange, result)
 
 
@@ -652,3 +501,87 @@ def _build_content_disposition(path: str, kind: str) -> tuple[str, str]:
 
 def _format_etag(reader: TaskReader) -> str:
     return f'"{reader.digest}"'
+
+
+_ROUTES: tuple[tuple[type[Request[Any]], Callable[[ApiCall, Any], object]], ...] = (
+    # The node
+    requests.HealthRequest.handled_by(lambda _call, _: {"status": "ok"}),
+    requests.MetricsRequest.handled_by(get_metrics),
+    requests.StatusRequest.handled_by(get_status),
+    requests.LimitsRequest.handled_by(lambda call, _: call.node.limits()),
+    requests.LimitsChange.handled_by(lambda call, change: call.node.change_limits(change)),
+    requests.GcRequest.handled_by(lambda call, request: call.node.gc(request.dry_run)),
+    requests.VerifyRequest.handled_by(lambda call, request: call.node.verify(request.task)),
+    requests.DrainRequest.handled_by(drain_node),
+    requests.StopRequest.handled_by(stop_node),
+    # The cluster
+    requests.MembersRequest.handled_by(list_members),
+    requests.OverviewRequest.handled_by(
+        lambda call, request: call.node.collect_overview(schedulers_only=request.schedulers_only)
+    ),
+    requests.ClocksRequest.handled_by(lambda call, _: call.node.measure_clock_offsets()),
+    requests.ReachabilityRequest.handled_by(lambda call, _: call.node.check_reachability()),
+    requests.PathsRequest.handled_by(lambda call, _: call.node.check_paths()),
+    requests.RingRequest.handled_by(lambda call, request: call.node.describe_ring(request.task)),
+    requests.TransfersRequest.handled_by(lambda call, _: call.node.list_transfers()),
+    requests.ChangesRequest.handled_by(lambda call, _: call.node.list_changes()),
+    requests.PolicyRequest.handled_by(lambda call, _: call.node.cluster_policy()),
+    requests.PolicyChange.handled_by(
+        lambda call, change: call.node.change_cluster_policy(
+            change.encryption, change.admission, change.forget_after_s
+        )
+    ),
+    requests.InviteRequest.handled_by(create_invite),
+    requests.RevokeRequest.handled_by(
+        lambda call, request: call.node.revoke(request.name, with_nodes=request.with_nodes)
+    ),
+    requests.ForgetRequest.handled_by(lambda call, request: call.node.forget(request.names)),
+    requests.RecoverRequest.handled_by(recover),
+    # Collections of tasks
+    requests.ListRequest.handled_by(list_tasks),
+    requests.LookupRequest.handled_by(
+        lambda call, request: call.node.look_up_stored_tasks(request.task_ids)
+    ),
+    requests.FollowedRequest.handled_by(
+        lambda call, _: call.node.subscriptions.list_subscriptions()
+    ),
+    requests.BatchImportRequest.handled_by(import_batch),
+    requests.BatchFetchRequest.handled_by(fetch_batch),
+    # One task
+    requests.ImportRequest.handled_by(import_task),
+    requests.StatRequest.handled_by(
+        lambda call, request: call.node.stat(
+            request.task, local=request.local, timeout_s=request.timeout_s
+        )
+    ),
+    requests.DeleteRequest.handled_by(lambda call, request: call.node.delete(request)),
+    requests.CopyRequest.handled_by(lambda call, request: call.node.copy(request)),
+    requests.RollbackRequest.handled_by(
+        lambda call, request: call.node.rollback(request.task, timeout_s=request.timeout_s)
+    ),
+    requests.ClaimRequest.handled_by(claim_task),
+    requests.ResolveRequest.handled_by(resolve_task),
+    requests.HistoryRequest.handled_by(
+        lambda call, request: call.node.history(request.task, timeout_s=request.timeout_s)
+    ),
+    requests.DiagnosisRequest.handled_by(
+        lambda call, request: call.node.diagnose_availability(request.task)
+    ),
+    requests.WatchRequest.handled_by(
+        lambda call, request: call.node.wait_for_version(
+            request.task, request.after, timeout_s=request.timeout_s
+        )
+    ),
+    requests.FilesRequest.handled_by(list_files),
+    requests.ContentRequest.handled_by(get_content),
+    requests.ContentHeadRequest.handled_by(get_content),
+    requests.FetchRequest.handled_by(fetch_task),
+    requests.PushRequest.handled_by(push_task),
+    requests.PinRequest.handled_by(set_pin),
+    requests.UnpinRequest.handled_by(set_pin),
+    requests.FollowRequest.handled_by(
+        lambda call, request: call.node.subscriptions.subscribe(request.task)
+    ),
+    requests.UnfollowRequest.handled_by(unfollow_task),
+)
+HANDLERS = dict(_ROUTES)

@@ -14,7 +14,7 @@ from types import MappingProxyType
 
 import trio
 
-from gossipcache.daemon.api import ControlApi, Role
+from gossipcache.daemon.api import ControlApi
 from gossipcache.daemon.token_file import TokenFile
 from gossipcache.errors import NotFound, UsageError
 from gossipcache.home.directory import Home, short_socket_path
@@ -23,6 +23,7 @@ from gossipcache.httpd.exchange import Exchange
 from gossipcache.httpd.server import HttpServer
 from gossipcache.model.ids import Address
 from gossipcache.node.node import Node
+from gossipcache.requests import Role
 
 LISTEN_BACKLOG = 1024
 PRIVATE_SOCKET_MODE = 0o600

@@ -30,6 +30,7 @@ from gossipcache.errors import GossipcacheError, HomeInUse
 from gossipcache.home.directory import Home, RunMode, RunningNode
 from gossipcache.home.settings import Settings
 from gossipcache.node.node import Node
+from gossipcache.requests import StopRequest
 from gossipcache.system.concurrency import run_and_log_errors, supervise, unwrap_single_error
 from gossipcache.system.daemonize import detach, find_low_hard_limits, raise_open_file_limit
 
@@ -140,7 +141,7 @@ def stop_autostarted_node(home: Home) -> None:
         return
     _log.info("taking over from an auto-started node", extra={"fields": {"pid": running.pid}})
     with suppress(GossipcacheError):
-        ControlClient(Home(home.path)).call("POST", "/v1/stop", timeout_s=TAKEOVER_TIMEOUT_S)
+        ControlClient(Home(home.path)).send(StopRequest(), timeout_s=TAKEOVER_TIMEOUT_S)
     if not home.wait_until_unlocked(TAKEOVER_TIMEOUT_S):
         raise HomeInUse(
             f"cannot start in {home.path}: the auto-started node (pid {running.pid}) did not stop"

@@ -21,11 +21,11 @@ from typing import Any
 import trio
 from blake3 import blake3
 
-from gossipcache.client.api import RawProgressCallback
 from gossipcache.client.exports import MISSING_MTIMES_WARNING, check_destination
-from gossipcache.direct.rendezvous import PeerConnection, make_progress_event
+from gossipcache.direct.rendezvous import PeerConnection
 from gossipcache.errors import Conflict, NoSpace, ProtocolError, SourceChanged, UsageError
 from gossipcache.home.directory import absolute_path
+from gossipcache.model.results import Progress, ProgressCallback
 from gossipcache.model.units import format_size
 from gossipcache.protocol.manifest import MAX_LISTING_BYTES
 from gossipcache.protocol.messages.direct import (
@@ -219,7 +219,7 @@ async def run_receiver(
     peer: PeerConnection,
     output: str | None,
     options: OutputOptions,
-    progress: RawProgressCallback,
+    progress: ProgressCallback,
     *,
     merge: bool = False,
 ) -> dict[str, Any]:
@@ -318,7 +318,7 @@ class StreamOutput:
 
 
 async def run_stream_receiver(
-    peer: PeerConnection, output: StreamOutput, progress: RawProgressCallback
+    peer: PeerConnection, output: StreamOutput, progress: ProgressCallback
 ) -> dict[str, Any]:
     """Receive a file and stream it to `output`.
 
@@ -352,7 +352,7 @@ async def run_stream_receiver(
             await trio.to_thread.run_sync(output.write, part, abandon_on_cancel=True)
             position += size
             peer.transferred_bytes += size
-            progress(make_progress_event("get", position, transfer.size))
+            progress(Progress("get", position, transfer.size or 0))
     _check_transfer_complete(message, position, transfer)
     await peer.send_final_message(TransferAck())
     return {
@@ -392,7 +392,7 @@ async def _receive_parts(
     peer: PeerConnection,
     transfer: TransferInfo,
     download: PartialDownload,
-    progress: RawProgressCallback,
+    progress: ProgressCallback,
 ) -> tuple[int, int]:
     """Tell the sender which parts we already have, and receive the rest.
 
@@ -404,7 +404,7 @@ async def _receive_parts(
     for index, offset in enumerate(existing_offsets):
         await peer.send(PartDigest(digest=download.hash_part(offset)))
         progress(
-            make_progress_event(
+            Progress(
                 "compare", (index + 1) * PART_SIZE_BYTES, len(existing_offsets) * PART_SIZE_BYTES
             )
         )
@@ -415,7 +415,7 @@ async def _receive_parts(
         position += count
         received_bytes += count
         peer.transferred_bytes += count
-        progress(make_progress_event("get", position, transfer.size))
+        progress(Progress("get", position, transfer.size or 0))
 
     def write(chunk: memoryview) -> None:
         download.write(position, chunk)

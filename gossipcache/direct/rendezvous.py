@@ -16,7 +16,7 @@ import socket
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
-from typing import Any, TypeVar
+from typing import TypeVar
 
 import trio
 
@@ -239,11 +239,6 @@ class PeerConnection:
         chunks: list[bytes] = []
         await self.receive_chunks(size, lambda chunk: chunks.append(bytes(chunk)))
         return b"".join(chunks)
-
-
-def make_progress_event(phase: str, done_bytes: int, total_bytes: int | None) -> dict[str, Any]:
-    """Build a progress event in the format of the control API."""
-    return {"phase": phase, "done_bytes": done_bytes, "total_bytes": total_bytes}
 
 
 SessionFunc = Callable[[PeerConnection], Awaitable[R]]

@@ -15,13 +15,13 @@ from pathlib import PurePath
 import msgspec
 import trio
 
-from gossipcache.client.api import RawProgressCallback
 from gossipcache.client.sources import ImportSource
-from gossipcache.direct.rendezvous import HEARTBEAT_INTERVAL_S, PeerConnection, make_progress_event
+from gossipcache.direct.rendezvous import HEARTBEAT_INTERVAL_S, PeerConnection
 from gossipcache.direct.replay import ReplayBuffer
 from gossipcache.errors import GossipcacheError, NotPermitted, SourceChanged, UsageError
 from gossipcache.home.directory import absolute_path
 from gossipcache.model.path_filter import ALL_PATHS, PathFilter
+from gossipcache.model.results import Progress, ProgressCallback
 from gossipcache.model.units import format_size
 from gossipcache.protocol.messages.direct import (
     MAX_BATCH_BYTES,
@@ -229,9 +229,7 @@ class SourceReader:
         return self._opened[1]
 
 
-async def run_sender(
-    peer: PeerConnection, source: SendSource, progress: RawProgressCallback
-) -> str:
+async def run_sender(peer: PeerConnection, source: SendSource, progress: ProgressCallback) -> str:
     """Send `source` to `peer`, skipping parts already received, and return the peer's name.
 
     Raises `SourceChanged`, `NotPermitted` or `ConnectionLost`.
@@ -251,9 +249,7 @@ async def run_sender(
             ):
                 missing.append((offset, PART_SIZE_BYTES))
             progress(
-                make_progress_event(
-                    "compare", (index + 1) * PART_SIZE_BYTES, resumed_parts * PART_SIZE_BYTES
-                )
+                Progress("compare", (index + 1) * PART_SIZE_BYTES, resumed_parts * PART_SIZE_BYTES)
             )
         remaining = offsets[resumed_parts :: MAX_BATCH_BYTES // PART_SIZE_BYTES]
         batches = reader.iter_batches(chain(missing, zip(remaining, repeat(MAX_BATCH_BYTES))))
@@ -261,7 +257,7 @@ async def run_sender(
             while item := await run_in_thread(lambda: next(batches, None)):
                 offset, batch = item
                 await _send_content(peer, offset, batch)
-                progress(make_progress_event("send", offset + len(batch), source.size))
+                progress(Progress("send", offset + len(batch), source.size))
         except (SourceChanged, NotPermitted) as error:
             await _abort_transfer(peer, error)
             raise
@@ -282,7 +278,7 @@ class StreamSource(ReplayBuffer):
 
 
 async def run_stream_sender(
-    peer: PeerConnection, source: StreamSource, progress: RawProgressCallback
+    peer: PeerConnection, source: StreamSource, progress: ProgressCallback
 ) -> str:
     """Send `source` to `peer` as its data arrives, and return the peer's name.
 
@@ -304,7 +300,7 @@ async def run_stream_sender(
             if part:
                 await _send_content(peer, position, part)
                 position += len(part)
-                progress(make_progress_event("send", position, None))
+                progress(Progress("send", position, 0))
     except SourceChanged as error:
         await _abort_transfer(peer, error)
         raise

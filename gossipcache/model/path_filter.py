@@ -14,7 +14,7 @@ Patterns = str | Iterable[str]
 """One glob pattern, or several."""
 
 
-class PathFilter(Struct, frozen=True):
+class PathFilter(Struct, frozen=True, omit_defaults=True):
     """Glob patterns for the paths within a directory.
 
     A path is selected if it matches an `include` pattern, or there are none, and no `exclude`

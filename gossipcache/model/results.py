@@ -230,19 +230,22 @@ class FetchResult(Struct, frozen=True):
     network_bytes: int = 0
     """See `ExportResult`."""
 
-    def to_export_result(self, path: str, seconds: float, method: str = "copy") -> ExportResult:
-        """Build the result of exporting this content to `path`."""
-        return ExportResult(
-            path=path,
-            size=self.size,
-            seconds=seconds,
-            resumed_bytes=self.resumed_bytes,
-            digest=self.digest,
-            sources=self.sources,
-            warnings=self.warnings,
-            method=method,
-            network_bytes=self.network_bytes,
-        )
+
+class ContentResult(Struct, frozen=True):
+    """The last line of a framed stream of content."""
+
+    size: int
+    """The number of bytes that were sent."""
+    total: int
+    """The size of the complete content."""
+    digest: str
+    version: int
+    blob_id: str
+    kind: str
+    is_cached: bool
+    sources: tuple[DownloadSource, ...]
+    resumed_bytes: int
+    network_bytes: int
 
 
 class ExportResult(Struct, frozen=True):
@@ -261,6 +264,52 @@ class ExportResult(Struct, frozen=True):
     """How the output was created from the cached copy: `link`, `reflink` or `copy`."""
     network_bytes: int = 0
     """The total of `sources`. It includes patches, and can be far less than `size`."""
+    version: int = 0
+    """The version of the content, as `history` lists it."""
+
+    @classmethod
+    def from_download(
+        cls, download: FetchResult | ContentResult, path: str, seconds: float, method: str = "copy"
+    ) -> ExportResult:
+        """Build the result of writing `download` to `path`."""
+        return cls(
+            path=path,
+            size=download.size,
+            seconds=seconds,
+            resumed_bytes=download.resumed_bytes,
+            digest=download.digest,
+            sources=download.sources,
+            warnings=download.warnings if isinstance(download, FetchResult) else (),
+            method=method,
+            network_bytes=sum(source.size_bytes for source in download.sources),
+            version=download.version,
+        )
+
+
+class ClaimResult(Struct, frozen=True):
+    """The outcome of waiting for an entry that one caller in the cluster creates."""
+
+    exists: bool
+    """If false, the caller may create the entry, and the others wait until it disconnects."""
+    if_digest: str | None = None
+    """The condition for the caller's import."""
+    warning: str | None = None
+    """Set if the entry exists, but only on members that are out of reach."""
+
+
+class PinResult(Struct, frozen=True):
+    """The result of `pin` and `unpin`."""
+
+    cid: str
+    tag: str
+    pinned: bool
+
+
+class UnfollowResult(Struct, frozen=True):
+    """The result of `unfollow`."""
+
+    cid: str
+    tag: str
 
 
 class DeletedCopy(Struct, frozen=True):
@@ -508,6 +557,13 @@ class JoinFailure(Struct, frozen=True):
     hint: str
 
 
+class MemberList(Struct, frozen=True):
+    """The result of `members`, and what this node has to warn about."""
+
+    members: tuple[MemberInfo, ...]
+    problems: tuple[JoinFailure, ...]
+
+
 class MemberUsage(Struct, frozen=True):
     """What a member reported about itself `age_s` ago. See `StatusResponse`."""
 
@@ -717,12 +773,20 @@ class UnreplicatedTasks(Struct, frozen=True):
     """The number of entries that were not checked before the timeout."""
 
 
+class StopResult(Struct, frozen=True, omit_defaults=True):
+    """The response of a node that is about to stop."""
+
+    stopping: bool
+    unreplicated: UnreplicatedTasks | None = None
+
+
 class Progress(Struct, frozen=True):
     """A progress report for a running operation."""
 
     phase: str
     done_bytes: int
     total_bytes: int
+    """0 if it is unknown."""
     sources: dict[str, int] = field(default_factory=dict)
     waits_for: str = ""
     """Which nodes the transfer is waiting for, and why. Empty while data is arriving."""

@@ -175,7 +175,9 @@ class SimNode(Node):
                 )
 
         method = await run_cancellable_in_thread(self.services.env, work)
-        return result.to_export_result(str(request.path), trio.current_time() - started, method)
+        return ExportResult.from_download(
+            result, str(request.path), trio.current_time() - started, method
+        )
 
     async def export_files(
         self, requests: Sequence[ExportRequest], on_outcome: OutcomeCallback
@@ -199,7 +201,9 @@ class SimNode(Node):
         )
         for index, (_, result) in small.items():
             path, seconds = str(requests[index].path), trio.current_time() - started
-            on_outcome(index, failed.get(index) or result.to_export_result(path, seconds))
+            on_outcome(
+                index, failed.get(index) or ExportResult.from_download(result, path, seconds)
+            )
 
         async def export_single(index: int) -> None:
             on_outcome(index, await result_or_error(lambda: self.export(requests[index])))

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from msgspec import structs
 
 from gossipcache.client.api import ControlClient
 from gossipcache.direct.sender import SendSource
@@ -17,6 +18,8 @@ from gossipcache.errors import NotPermitted, TaskNotFound, TimedOut, UsageError
 from gossipcache.home.directory import Home
 from gossipcache.model.ids import INTERNAL_PREFIX
 from gossipcache.model.path_filter import PathFilter
+from gossipcache.model.results import NamedNode
+from gossipcache.requests import ImportRequest
 from gossipcache.testing import LocalNode, cluster
 from tests.cli.conftest import FakeTerminal, RunCli
 
@@ -119,25 +122,26 @@ def test_delete_prefix_keeps_most_recently_written(
 def test_delete_prefix_keeps_entry_when_replaced_after_listing(
     publisher: LocalNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    delete = ControlClient.delete
+    list_tasks = ControlClient.list_cluster_tasks
 
-    def replace_and_delete(*args: Any) -> Any:
+    def list_and_replace(*args: Any) -> Any:
+        listing = list_tasks(*args)
         publisher.import_bytes(b"new", "late/a", replace=True)
-        return delete(*args)
+        return listing
 
     publisher.import_bytes(b"old", "late/a")
-    monkeypatch.setattr(ControlClient, "delete", replace_and_delete)
+    monkeypatch.setattr(ControlClient, "list_cluster_tasks", list_and_replace)
     assert [task.cid for task in publisher.delete_prefix("late/").kept] == ["late/a"]
     assert publisher.read("late/a") == b"new"
 
 
+@pytest.mark.parametrize("gap", [{"silent": (NamedNode("00", "c"),)}, {"degraded": True}])
 def test_delete_prefix_deletes_nothing_when_listing_is_incomplete(
-    publisher: LocalNode, monkeypatch: pytest.MonkeyPatch
+    publisher: LocalNode, monkeypatch: pytest.MonkeyPatch, gap: dict[str, object]
 ) -> None:
     publisher.import_bytes(b"data", "incomplete/a")
-    listing = publisher.client.list_cluster_tasks("incomplete/")
-    listing["silent"] = [{"node": "00", "name": "c"}]
-    monkeypatch.setattr(ControlClient, "list_cluster_tasks", lambda *_: listing)
+    listing = structs.replace(publisher.list_all("incomplete/"), **gap)
+    monkeypatch.setattr(ControlClient, "iter_cluster_task_pages", lambda *_: [listing])
     with pytest.raises(TimedOut):
         publisher.delete_prefix("incomplete/")
     assert publisher.exists("incomplete/a")
@@ -168,9 +172,9 @@ def test_reserved_names_and_fields_are_rejected(publisher: LocalNode) -> None:
     for method in (publisher.delete, publisher.rollback):
         with pytest.raises(NotPermitted):
             method(internal)
-    for query in ({"retention": "cache"}, {"indexed_size": 1}):
+    for request in (ImportRequest(retention="cache"), ImportRequest(indexed_size=1)):
         with pytest.raises(UsageError):
-            publisher.client.upload("/v1/tasks", query=query, parts=[b"data"])
+            publisher.client.upload(request, [b"data"])
 
 
 @pytest.fixture

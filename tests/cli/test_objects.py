@@ -379,6 +379,17 @@ def test_export_to_stdout_prints_json_summary_on_stderr(
     assert (summary["path"], summary["size"]) == ("-", 5000)
 
 
+def test_export_json_has_version(run: RunCli, daemon: EmbeddedDaemon, tmp_path: Path) -> None:
+    daemon.put("x", b"data")
+    version = daemon.cache.stat("x").version
+    assert version
+    to_file = run("--json", "export", "x", str(tmp_path / "out")).out
+    to_stdout = run("--json", "export", "x", "-").err
+    assert json.loads(to_file)["version"] == json.loads(to_stdout)["version"] == version
+    (batched,) = daemon.cache.export_files([("x", tmp_path / "batched")])
+    assert batched.get().version == version
+
+
 def test_export_treats_dev_stdout_as_stdout(run: RunCli, daemon: EmbeddedDaemon) -> None:
     daemon.put("x", b"0123456789")
     for path in ("/dev/stdout", "/dev/fd/1"):

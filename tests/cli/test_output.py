@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from gossipcache.cli.output import ProgressBar
+from gossipcache.model.results import Progress
 from tests.cli.conftest import RunCli
 from tests.embedded import EmbeddedDaemon
 
@@ -18,7 +19,7 @@ def test_progress_bar_reports_each_wait_once_when_disabled() -> None:
     messages: list[str] = []
     with ProgressBar("export", enabled=False, notify=messages.append) as bar:
         for waits_for in ("", "n0 (offline)", "n0 (offline)", "n1 (busy)", "", "n1 (busy)"):
-            bar({"phase": "export", "done_bytes": 0, "total_bytes": 1, "waits_for": waits_for})
+            bar(Progress("export", 0, 1, waits_for=waits_for))
     assert messages == [
         f"waiting for {item}" for item in ("n0 (offline)", "n1 (busy)", "n1 (busy)")
     ]
@@ -26,16 +27,15 @@ def test_progress_bar_reports_each_wait_once_when_disabled() -> None:
 
 def test_progress_bar_resets_when_phase_changes() -> None:
     with ProgressBar("import", enabled=True, notify=print) as bar:
-        bar({"phase": "import", "done_bytes": 9, "total_bytes": 9})
-        bar({"phase": "copying", "done_bytes": 0, "total_bytes": 9})
+        bar(Progress("import", 9, 9))
+        bar(Progress("copying", 0, 9))
         assert bar._progress is not None
         assert not bar._progress.finished
 
 
 def test_progress_bar_shows_transferred_bytes_when_progress_is_ahead() -> None:
-    event = {"phase": "export", "total_bytes": 2**20, "sources": {"a": 1024, "b": 1024}}
     with ProgressBar("export", enabled=True, notify=print) as bar:
         for done_bytes, expected in ((2048, "2 sources"), (2**19, "2.0 KiB transferred")):
-            bar(event | {"done_bytes": done_bytes})
+            bar(Progress("export", done_bytes, 2**20, {"a": 1024, "b": 1024}))
             assert bar._progress is not None
             assert bar._progress.tasks[0].fields["sources"] == expected

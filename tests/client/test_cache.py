@@ -31,10 +31,25 @@ from gossipcache import AsyncCache, Cache
 from gossipcache.client.api import ControlClient
 from gossipcache.client.arguments import AnyContent
 from gossipcache.client.batches import import_files
-from gossipcache.errors import Conflict, IntegrityError, NodeUnreachable, TaskNotFound, UsageError
+from gossipcache.errors import (
+    Conflict,
+    IntegrityError,
+    NodeUnreachable,
+    TaskNotFound,
+    TimedOut,
+    UsageError,
+)
 from gossipcache.home.directory import Home
 from gossipcache.model.ids import INTERNAL_PREFIX
-from gossipcache.model.results import ExportResult, HolderStatus, ImportResult, Progress, StatResult
+from gossipcache.model.results import (
+    ClusterTasks,
+    ExportResult,
+    HolderStatus,
+    ImportResult,
+    NamedNode,
+    Progress,
+    StatResult,
+)
 from gossipcache.requests import MAX_BATCH_ENTRIES, ExportRequest, ImportRequest, TaskQuery
 from tests.embedded import DOWNLOADED_BYTES, EmbeddedDaemon
 
@@ -520,8 +535,8 @@ def test_batch_import_checks_if_digest(cache: Cache, tmp_path: Path) -> None:
 def test_list_all_names_schedulers_when_silent_for_one_page_only(
     cache: Cache, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    silent = [{"node": name, "name": name} for name in "cd"]
-    pages = [{"tasks": [], "silent": nodes} for nodes in ([], silent, [])]
+    silent = tuple(NamedNode(name, name) for name in "cd")
+    pages = [ClusterTasks((), nodes) for nodes in ((), silent, ())]
     monkeypatch.setattr(ControlClient, "iter_cluster_task_pages", lambda *_: iter(pages))
     assert [node.name for node in cache.list_all().silent] == ["c", "d"]
 
@@ -576,3 +591,22 @@ def test_listings_hide_internal_tasks_and_index_members(
     member = replace(visible, cid="member", retention="indexed")
     monkeypatch.setattr(daemon.node, "list_tasks", lambda: (internal, member, visible))
     assert cache.tasks() == (visible,)
+
+
+def test_push_forwards_no_wait(daemon: EmbeddedDaemon, cache: Cache) -> None:
+    pushes = daemon.log_calls("push")
+    daemon.put("x", b"data")
+    cache.push("x", no_wait=True)
+    cache.push("x")
+    assert [request.no_wait for request in pushes.requests] == [True, False]
+
+
+def test_read_times_out_when_holder_is_frozen(daemon: EmbeddedDaemon, cache: Cache) -> None:
+    daemon.put_stalled("x")
+    with pytest.raises(TimedOut):
+        cache.read("x", timeout_s=0.2)
+
+
+def test_export_rejects_link_with_times(cache: Cache, tmp_path: Path) -> None:
+    with pytest.raises(UsageError):
+        cache.export("x", tmp_path / "out", link=True, times=True)

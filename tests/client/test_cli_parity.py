@@ -38,8 +38,6 @@ METHOD_OPTIONS = {
 RENAMED_OPTIONS = {
     ("import", "--input"): "path",
     ("export", "--output"): "path",
-    ("push", "--to"): "to",
-    ("push", "--no-wait"): "wait",
 }
 
 

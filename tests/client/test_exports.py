@@ -19,6 +19,7 @@ from gossipcache.client.cache import Cache
 from gossipcache.client.exports import export
 from gossipcache.errors import Conflict, IntegrityError, NoSpace, NotPermitted, UsageError
 from gossipcache.home.directory import Home
+from gossipcache.model.results import ExportResult, FetchResult
 from gossipcache.requests import ExportRequest, TaskQuery
 from tests.embedded import DOWNLOADED_BYTES, EmbeddedDaemon
 
@@ -42,7 +43,7 @@ def output_dir(tmp_path: Path) -> Path:
     return path
 
 
-def export_to(daemon: EmbeddedDaemon, target: str | Path, **options: Any) -> dict[str, Any]:
+def export_to(daemon: EmbeddedDaemon, target: str | Path, **options: Any) -> ExportResult:
     client = ControlClient(daemon.home)
     try:
         is_directory = str(target).endswith("/")
@@ -97,7 +98,7 @@ def test_export_applies_caller_umask(daemon: EmbeddedDaemon, output_dir: Path) -
     result = export_to(daemon, output_dir / "out")
     assert (output_dir / "out").read_bytes() == CONTENT
     assert (output_dir / "out").stat().st_mode & 0o777 == 0o640
-    assert (result["path"], result["size"]) == (str(output_dir / "out"), len(CONTENT))
+    assert (result.path, result.size) == (str(output_dir / "out"), len(CONTENT))
     with pytest.raises(Conflict, match="out already exists"):
         export_to(daemon, output_dir / "out")
     daemon.put("x", b"new")
@@ -183,7 +184,7 @@ def test_export_succeeds_when_store_frees_space_before_retry(
     """The node then serves the content from its store, and leaves the scratch file empty."""
     real, errors = ControlClient.fetch, [NoSpace("the store is full")]
 
-    def fetch(self: ControlClient, *args: Any) -> tuple[dict[str, Any], list[int]]:
+    def fetch(self: ControlClient, *args: Any) -> tuple[FetchResult, list[int]]:
         if errors:
             raise errors.pop()
         return real(self, *args)
@@ -277,7 +278,7 @@ def test_export_never_replaces_device_or_fifo(daemon: EmbeddedDaemon, output_dir
         assert reader.read() == CONTENT
     (output_dir / "null").symlink_to("/dev/null")
     for name in ("/dev/null", output_dir / "null"):
-        assert export_to(daemon, name, overwrite=True)["size"] == len(CONTENT)
+        assert export_to(daemon, name, overwrite=True).size == len(CONTENT)
     assert pipe.is_fifo()
     assert Path("/dev/null").is_char_device()
     assert (output_dir / "null").is_symlink()
@@ -290,7 +291,7 @@ def test_stream_export_uses_temporary_file_when_store_is_full(
     store_on_peer(full, is_tree=is_tree)
     monkeypatch.setenv("TMPDIR", str(output_dir))
     with tempfile.TemporaryFile() as log:
-        size = export_to(full, f"/dev/fd/{log.fileno()}")["size"]
+        size = export_to(full, f"/dev/fd/{log.fileno()}").size
         assert os.fstat(log.fileno()).st_size == size
         log.seek(0)
         if is_tree:
@@ -343,7 +344,7 @@ def test_export_warns_about_leftovers_unless_it_deletes_them(
 ) -> None:
     store_tree(daemon, a=CONTENT)
     (output_dir / "old.bin").touch()
-    (warning,) = export_to(daemon, output_dir)["warnings"]
+    (warning,) = export_to(daemon, output_dir).warnings
     assert "old.bin" in warning
     with Cache(daemon.home.path) as cache:
         assert not cache.export("x", output_dir, delete=True).warnings

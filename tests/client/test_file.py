@@ -115,6 +115,16 @@ def test_open_reads_tag_when_second_argument_is_not_mode(
         cache.open("x", "ab", tag="v1")
 
 
+@pytest.mark.parametrize("mode", ["r", "rt", "w", "ab", "r+b", "rb+"])
+def test_open_rejects_unsupported_mode_even_when_it_is_a_tag(
+    daemon: EmbeddedDaemon, cache: Cache, mode: str
+) -> None:
+    daemon.put("x", b"data", mode)
+    with pytest.raises(UsageError):
+        cache.open("x", mode)
+    assert cache.open("x", tag=mode).read() == b"data"
+
+
 async def test_async_open_publishes_unless_cancelled(daemon: EmbeddedDaemon) -> None:
     imports = daemon.log_calls("import_file")
     cache = AsyncCache(daemon.home.path)

@@ -12,11 +12,13 @@ from pathlib import Path
 
 import pytest
 
-from gossipcache.client.api import ControlClient, task_url_path
+from gossipcache.client.api import ControlClient
 from gossipcache.client.http import HttpConnection, MalformedResponse
 from gossipcache.errors import Busy, GossipcacheError, NodeUnreachable, TaskNotFound
 from gossipcache.home.directory import Home
-from gossipcache.requests import FetchRequest, ImportRequest, TaskQuery
+from gossipcache.httpd.ndjson import encode_line
+from gossipcache.model.results import ImportResult
+from gossipcache.requests import ContentRequest, FetchRequest, ImportRequest, StatRequest, TaskQuery
 from tests.embedded import EmbeddedDaemon
 from tests.fakes.forked import forked_child
 
@@ -90,19 +92,20 @@ REQUEST_TIMEOUT_RESPONSE = b"HTTP/1.1 408 \r\nContent-Length: 0\r\nConnection: c
 
 def test_request_is_retried_when_it_races_with_idle_close(tmp_path: Path) -> None:
     home = Home(tmp_path / "home")
-    result = b'HTTP/1.1 200 \r\nContent-Length: 14\r\n\r\n{"result": {}}'
+    result = ImportResult("x", "", "", 0, "", 0, 0, "", 0, False, 0.0)
+    line = encode_line({"result": result})
     continue_response = b"HTTP/1.1 100 \r\n\r\n"
     with scripted_server(
         home,
         (JSON_RESPONSE, REQUEST_TIMEOUT_RESPONSE),
         (JSON_RESPONSE, REQUEST_TIMEOUT_RESPONSE),
-        (continue_response, result.replace(b"14", b"15") + b"\n"),
+        (continue_response, b"HTTP/1.1 200 \r\nContent-Length: %d\r\n\r\n%b" % (len(line), line)),
     ) as request_counts:
         client = ControlClient(home)
         client.call("GET", "/health")
         client.call("POST", "/v1/gc")
         once = iter([b"a body ", b"that can be read once only"])
-        assert client.upload("/v1/tasks", query={}, parts=once) == {}
+        assert client.upload(ImportRequest(), once) == result
         assert request_counts == [2, 2, 2]
 
 
@@ -143,7 +146,7 @@ def test_queued_call_gets_first_free_slot(tmp_path: Path, monkeypatch: pytest.Mo
             yield b"content"
 
         client = ControlClient(daemon.home)
-        client.upload("/v1/tasks", query={"cid": "x"}, parts=parts())
+        client.upload(ImportRequest(cid="x"), parts())
         assert waiting[0].result(10) == {"status": "ok"}
 
 
@@ -159,7 +162,7 @@ def test_call_raises_busy_when_all_slots_are_in_use(
                 ControlClient(daemon.home).call("GET", "/health")
             yield b"content"
 
-        ControlClient(daemon.home).upload("/v1/tasks", query={"cid": "x"}, parts=parts())
+        ControlClient(daemon.home).upload(ImportRequest(cid="x"), parts())
 
 
 @pytest.mark.parametrize(
@@ -210,7 +213,7 @@ def test_connection_is_discarded_when_request_body_raises(tmp_path: Path) -> Non
     with EmbeddedDaemon(home):
         client = ControlClient(home)
         with pytest.raises(ValueError, match="no more"):
-            client.upload("/v1/tasks", query={"cid": "x"}, parts=parts())
+            client.upload(ImportRequest(cid="x"), parts())
         assert not client.has_idle_connection()
 
 
@@ -219,12 +222,12 @@ def test_connection_is_reusable_after_errors_and_large_responses(tmp_path: Path)
         daemon.put("x", bytes(3_000_000))
         client = ControlClient(daemon.home)
         with pytest.raises(TaskNotFound):
-            client.call("GET", task_url_path("y"))
+            client.send(StatRequest(TaskQuery("y")))
         assert client.has_idle_connection()
-        content = b"".join(client.stream_content(task_url_path("x", "content"), query={}))
+        content = b"".join(client.stream_content(ContentRequest(TaskQuery("x"))))
         assert content == bytes(3_000_000)
         assert client.has_idle_connection()
-        assert client.import_path(ImportRequest(Path(__file__)))["size"]
+        assert client.import_path(ImportRequest(Path(__file__))).size
         assert client.has_idle_connection()
         client.close()
 
@@ -246,7 +249,7 @@ def test_client_is_thread_safe(tmp_path: Path) -> None:
             daemon.put(cid, b"data")
         client = ControlClient(daemon.home)
         with ThreadPoolExecutor(8) as pool:
-            found = pool.map(lambda cid: client.call("GET", task_url_path(cid))["cid"], cids)
+            found = pool.map(lambda cid: client.send(StatRequest(TaskQuery(cid))).cid, cids)
             assert list(found) == cids
 
 
@@ -273,7 +276,7 @@ def test_interrupt_cancels_call_when_forked_child_holds_socket(tmp_path: Path) -
     with EmbeddedDaemon(Home(tmp_path / "home")) as daemon, ExitStack() as children:
         exports = daemon.put_stalled("x")
 
-        def interrupt(_event: dict[str, object]) -> None:
+        def interrupt(_event: object) -> None:
             children.enter_context(forked_child())
             raise KeyboardInterrupt
 

@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from gossipcache.home.directory import parse_ready_line
+from gossipcache.requests import PushRequest, TaskQuery
 from gossipcache.testing import cluster
 from tests.browser import Page, open_browser
 from tests.e2e.cluster import BackgroundCall, Node, create_cluster, wait_until
@@ -345,8 +346,8 @@ def test_transfers_and_changes_include_other_nodes(page: Page, nodes: dict[str, 
     fetching = next(name for name in nodes if name not in holders)
     for name in holders:
         nodes[name].limit(upload_rate="2MiB/s")
-    wanted = {"to": [fetching], "no_wait": True}
-    nodes["gpu-03"].client.run_operation("/v1/tasks/checkpoints%2Frun-42%2Flast/push", body=wanted)
+    push = PushRequest(TaskQuery("checkpoints/run-42/last"), (fetching,), no_wait=True)
+    nodes["gpu-03"].client.send(push)
     page.click("Transfers")
     page.wait_for_text("% of 30.0 MiB")
     page.click("Changes")

@@ -19,9 +19,8 @@ import pytest
 import trio
 from msgspec.structs import replace
 
-from gossipcache.client.api import ControlClient, request_fields, task_url_path
+from gossipcache.client.api import ControlClient
 from gossipcache.daemon.listeners import FIRST_REQUEST_GRACE_S, ControlServer
-from gossipcache.daemon.params import MAX_TIMEOUT_S
 from gossipcache.errors import (
     IntegrityError,
     Interrupted,
@@ -32,13 +31,18 @@ from gossipcache.errors import (
 )
 from gossipcache.home.directory import Home
 from gossipcache.httpd.body import BODY_BUFFER_BYTES
-from gossipcache.model.results import Progress, ProgressCallback
+from gossipcache.model.results import ImportResult, Progress, ProgressCallback
 from gossipcache.node.commands.read_cache import MAX_BUFFER_BYTES
 from gossipcache.node.node import Node
 from gossipcache.requests import (
+    MAX_TIMEOUT_S,
+    BatchImportRequest,
+    ContentRequest,
     DeleteRequest,
+    DrainRequest,
     FetchRequest,
     ImportRequest,
+    StatRequest,
     TaskQuery,
 )
 from gossipcache.system.concurrency import unwrap_single_error
@@ -71,12 +75,12 @@ def test_cid_with_special_characters_round_trips(
     daemon: EmbeddedDaemon, client: ControlClient, cid: str
 ) -> None:
     daemon.put(cid, b"data", "t/1")
-    assert client.call("GET", task_url_path(cid), query={"tag": "t/1"})["cid"] == cid
+    assert client.send(StatRequest(TaskQuery(cid, "t/1"))).cid == cid
 
 
 def test_client_raises_original_error_class(client: ControlClient) -> None:
     with pytest.raises(TaskNotFound) as caught:
-        client.call("GET", task_url_path("missing"))
+        client.send(StatRequest(TaskQuery("missing")))
     assert caught.value.hint
     with pytest.raises(TimedOut):
         client.call("GET", "/v1/members", query={"expect": 3, "timeout_s": 0.1})
@@ -84,8 +88,8 @@ def test_client_raises_original_error_class(client: ControlClient) -> None:
 
 def test_upload_streams_body(daemon: EmbeddedDaemon, client: ControlClient) -> None:
     parts = (bytes([n]) * 100_000 for n in range(20))
-    result = client.upload("/v1/tasks", query={"cid": "x", "pin": True}, parts=parts)
-    assert result["size"] == 2_000_000
+    result = client.upload(ImportRequest(cid="x", pin=True), parts)
+    assert result.size == 2_000_000
     assert daemon.cache.read("x")[-1] == 19
     assert daemon.cache.tasks()[0].pinned
 
@@ -122,17 +126,14 @@ def test_interrupted_upload_cancels_import(daemon: EmbeddedDaemon, client: Contr
         raise KeyboardInterrupt
 
     with pytest.raises(KeyboardInterrupt):
-        client.upload("/v1/tasks", query={"cid": "x"}, parts=parts())
+        client.upload(ImportRequest(cid="x"), parts())
     imports.wait_failed()
     assert not daemon.read_all()
 
 
 def test_stream_content_returns_all_bytes(daemon: EmbeddedDaemon, client: ControlClient) -> None:
     daemon.put("x", bytes(range(256)) * 20)
-    assert (
-        b"".join(client.stream_content(task_url_path("x", "content"), query={}))
-        == bytes(range(256)) * 20
-    )
+    assert b"".join(client.stream_content(ContentRequest(TaskQuery("x")))) == bytes(range(256)) * 20
 
 
 def test_stream_content_raises_integrity_error_midway(
@@ -143,7 +144,7 @@ def test_stream_content_raises_integrity_error_midway(
     daemon.corrupt(data[-32:])
     received = io.BytesIO()
     with pytest.raises(IntegrityError):
-        received.writelines(client.stream_content(task_url_path("x", "content"), query={}))
+        received.writelines(client.stream_content(ContentRequest(TaskQuery("x"))))
     assert received.getvalue()
     assert data[:-32].startswith(received.getvalue())
 
@@ -155,7 +156,7 @@ def test_slow_reader_gets_intact_data_then_timeout(
     daemon.put("x", data)
 
     def read_slowly() -> None:
-        content = client.stream_content(task_url_path("x", "content"), query={"timeout_s": 0.5})
+        content = client.stream_content(ContentRequest(TaskQuery("x"), timeout_s=0.5))
         time.sleep(1.0)  # The node reaches its deadline in the middle of a frame.
         received.writelines(content)
 
@@ -172,7 +173,7 @@ def test_range_request_matches_slice(
 ) -> None:
     data = bytes(n % 251 for n in range(5000))
     daemon.put("x", data)
-    content = client.stream_content(task_url_path("x", "content"), query={}, start=start, stop=stop)
+    content = client.stream_content(ContentRequest(TaskQuery("x")), start=start, stop=stop)
     assert b"".join(content) == data[start:stop]
     status, body = get_content(daemon, {"Range": f"bytes={start}-{stop - 1}"})
     assert (status, body) == ((206, data[start:stop]) if start < 5000 else (416, b""))
@@ -200,6 +201,8 @@ def test_conditional_requests_check_etag(daemon: EmbeddedDaemon) -> None:
     ("method", "path", "status"),
     [
         ("GET", "/nowhere", 404),
+        ("GET", "/v1%2Fstatus", 404),
+        ("GET", "/v1/tasks/x?version=1", 400),
         ("POST", "/v1/members", 400),
         ("GET", "/v1/members?exepct=3", 400),
         ("GET", "/v1/tasks/x?tag=%FF", 400),
@@ -251,19 +254,19 @@ def test_server_survives_malformed_requests(daemon: EmbeddedDaemon, client: Cont
 
 def test_invalid_request_body_is_rejected(client: ControlClient) -> None:
     with pytest.raises(UsageError, match="'overwrit'"):
-        client.run_operation(task_url_path("x", "fetch"), body={"overwrit": True})
+        client.call("POST", "/v1/tasks/x/fetch", body={"overwrit": True})
     with pytest.raises(UsageError, match="no content"):
-        client.run_operation("/v1/tasks", body={"cid": "x"})
+        client.send(ImportRequest(cid="x"))
 
 
 def test_request_fields_round_trip(daemon: EmbeddedDaemon, client: ControlClient) -> None:
     logs = [daemon.log_calls(name) for name in ("open_export", "import_file", "delete")]
     imported = ImportRequest(None, "x", pin=True, times=pack_mtimes([0]))
-    client.upload("/v1/tasks", query=request_fields(imported), parts=[b"data"])
+    client.upload(imported, [b"data"])
     digest = daemon.cache.stat("x").digest
     fetched = FetchRequest(TaskQuery("x", digest=digest), link=True, umask=0o022)
     client.fetch(replace(fetched, timeout_s=0.0))
-    client.call("DELETE", task_url_path("x"), query={"local": True, "force": True, "timeout_s": 0})
+    client.send(DeleteRequest(TaskQuery("x"), local=True, force=True, timeout_s=0))
     deleted = DeleteRequest(TaskQuery("x"), local=True, force=True, timeout_s=MAX_TIMEOUT_S)
     assert [log.requests for log in logs] == [[fetched], [imported], [deleted]]
 
@@ -281,7 +284,7 @@ def test_invalid_field_values_are_rejected(
     client: ControlClient, fields: dict[str, object]
 ) -> None:
     with pytest.raises(UsageError, match=next(iter(fields))):
-        client.run_operation("/v1/tasks", body=fields)
+        client.call("POST", "/v1/tasks", body=fields)
 
 
 def test_tag_without_cid_is_rejected(client: ControlClient) -> None:
@@ -305,22 +308,25 @@ def test_recovery_validates_key_and_accepts_names_with_spaces(tmp_path: Path) ->
         assert client.call("POST", "/v1/recovery", body=body)["peers"] == []
 
 
-def generate_batch(
-    sizes: list[int], line: dict[str, object]
-) -> Iterator[tuple[dict[str, object], bytes]]:
-    for number, size in enumerate(sizes):
-        yield line | {"cid": f"x{number}", "bytes": size}, b"\n{}"
-
-
-def test_batch_import_pairs_content_with_requests_and_enforces_limits(
+def test_batch_import_pairs_content_with_requests(
     daemon: EmbeddedDaemon, client: ControlClient
 ) -> None:
-    ended = list(client.run_batch("/v1/imports", generate_batch([3] * 250, {"pin": True})))
-    assert [line["result"]["cid"] for line, _ in ended] == [f"x{number}" for number in range(250)]
+    entries = [(ImportRequest(cid=f"x{number}", pin=True), b"\n{}") for number in range(250)]
+    replies = client.run_batch(BatchImportRequest(), entries)
+    cids = [result.cid for _, result, _ in replies if isinstance(result, ImportResult)]
+    assert cids == [f"x{number}" for number in range(250)]
     assert daemon.cache.read("x249") == b"\n{}"
-    for sizes in ([3] * 251, [4], [-1], [2**40]):
-        with pytest.raises(UsageError):
-            list(client.run_batch("/v1/imports", generate_batch(sizes, {})))
+
+
+@pytest.mark.parametrize("sizes", [[3] * 251, [4], [-1], [2**40], [None]])
+def test_batch_import_is_rejected_when_sizes_are_invalid(
+    daemon: EmbeddedDaemon, sizes: list[int | None]
+) -> None:
+    body = "".join(json.dumps({"cid": "x", "bytes": size}) + "\nabc" for size in sizes)
+    connection = open_raw_connection(daemon)
+    connection.request("POST", "/v1/imports", body)
+    assert connection.getresponse().status == 400
+    connection.close()
 
 
 def test_limits_can_be_read_and_changed(daemon: EmbeddedDaemon, client: ControlClient) -> None:
@@ -346,9 +352,9 @@ def test_metrics_use_prometheus_text_format(daemon: EmbeddedDaemon) -> None:
 
 def test_client_disconnect_cancels_command(daemon: EmbeddedDaemon, client: ControlClient) -> None:
     exports = daemon.put_stalled("x")
-    reply: list[dict[str, object]] = []
+    reply: list[Progress] = []
 
-    def leave(event: dict[str, object]) -> None:
+    def leave(event: Progress) -> None:
         reply.append(event)
         raise KeyboardInterrupt
 
@@ -369,12 +375,12 @@ def test_client_disconnect_cancels_drain(
         finally:
             cancelled.set()
 
-    def interrupt(_event: dict[str, object]) -> None:
+    def interrupt(_event: Progress) -> None:
         raise KeyboardInterrupt
 
     monkeypatch.setattr(daemon.node, "drain", drain)
     with pytest.raises(KeyboardInterrupt):
-        client.run_operation("/v1/drain", body={}, on_progress=interrupt)
+        client.send(DrainRequest(), interrupt)
     assert cancelled.wait(10)
     daemon.wait_until_idle()
     assert client.call("GET", "/health") == {"status": "ok"}
@@ -408,10 +414,10 @@ def test_descriptor_passing_does_not_leak(client: ControlClient, tmp_path: Path)
         assert os.pread(file, 10, 0) == b"data"
         os.close(file)
         with (tmp_path / "f").open("rb") as unwanted, pytest.raises(TaskNotFound):
-            client.run_operation(task_url_path("y", "fetch"), body={}, file=unwanted.fileno())
+            client.send(FetchRequest(TaskQuery("y")), file=unwanted.fileno())
         folder = os.open(tmp_path, os.O_RDONLY)
         with pytest.raises(UsageError, match="regular file"):
-            client.run_operation("/v1/tasks", body={}, file=folder)
+            client.send(ImportRequest(), file=folder)
         os.close(folder)
     assert len(os.listdir("/proc/self/fd")) <= before + 3, "a connection stays open"
 

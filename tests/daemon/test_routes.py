@@ -1,14 +1,16 @@
-"""Tests for the roles and parameter parsers declared in the route table."""
+"""Tests for the roles and bounds that the request types declare."""
 
 from __future__ import annotations
 
+from typing import Any
+
 import pytest
+from msgspec import inspect
 
 from gossipcache.client.api import ControlClient
-from gossipcache.daemon import api, handlers
-from gossipcache.daemon.api import ROUTES, ApiRoute
-from gossipcache.daemon.params import MembersParams, parse_seconds
+from gossipcache.daemon.handlers import HANDLERS
 from gossipcache.errors import NotPermitted
+from gossipcache.requests import Request
 from tests.embedded import EmbeddedDaemon
 
 USER_ROUTES = {
@@ -51,39 +53,39 @@ USER_ROUTES = {
 
 
 def test_user_routes_match_allowlist() -> None:
-    routes = {f"{route.method} {route.path}" for route in ROUTES if route.role == "user"}
-    assert routes == USER_ROUTES
+    assert {kind.route for kind in HANDLERS if kind.required_role == "user"} == USER_ROUTES
 
 
 def test_routes_are_unique() -> None:
-    assert len({(route.method, route.path) for route in ROUTES}) == len(ROUTES)
+    assert len({kind.route for kind in HANDLERS}) == len(HANDLERS)
 
 
-@pytest.mark.parametrize("method", ["GET", "POST"])
-def test_new_route_requires_admin_by_default(
-    daemon: EmbeddedDaemon, monkeypatch: pytest.MonkeyPatch, method: str
-) -> None:
-    monkeypatch.setattr(api, "ROUTES", (ApiRoute(method, "/v1/new", handlers.get_health),))
-    assert ControlClient(daemon.home).call(method, "/v1/new") == {"status": "ok"}
-    with pytest.raises(NotPermitted):
-        ControlClient(daemon.shared_home).call(method, "/v1/new")
+def test_new_request_requires_admin_by_default() -> None:
+    assert Request.required_role == "admin"
 
 
 def test_shared_socket_refuses_admin_routes_even_to_user_of_node(daemon: EmbeddedDaemon) -> None:
     client = ControlClient(daemon.shared_home)
     client.call("GET", "/v1/status")
-    for route in ROUTES:
-        if route.role == "admin":
+    for kind in HANDLERS:
+        if kind.required_role == "admin":
             with pytest.raises(NotPermitted) as caught:
-                client.call(route.method, route.path.format(cid="x"))
+                client.call(*kind.route.format(cid="x").split())
             assert f"--home {daemon.home.path}" in caught.value.hint
 
 
-def test_route_requires_parser_for_numeric_field() -> None:
-    with pytest.raises(TypeError, match=r"MembersParams\.expect"):
-        ApiRoute("GET", "/x", handlers.list_members, MembersParams, {"timeout_s": parse_seconds})
-
-
-def test_route_rejects_parser_for_unknown_field() -> None:
-    with pytest.raises(TypeError, match="'timeout_s'"):
-        ApiRoute("GET", "/x", handlers.get_health, parsers={"timeout_s": parse_seconds})
+@pytest.mark.parametrize("kind", HANDLERS)
+def test_numeric_and_binary_parameters_are_bounded(kind: type[Request[Any]]) -> None:
+    pending = [(kind.__name__, inspect.type_info(kind))]
+    while pending:
+        name, info = pending.pop()
+        if name in kind.reserved:
+            continue
+        if isinstance(info, inspect.StructType):
+            pending += [(field.name, field.type) for field in info.fields]
+        elif isinstance(info, inspect.UnionType):
+            pending += [(name, member) for member in info.types]
+        elif isinstance(info, inspect.IntType | inspect.FloatType):
+            assert None not in (info.ge, info.le), name
+        elif isinstance(info, inspect.BytesType):
+            assert info.max_length is not None, name

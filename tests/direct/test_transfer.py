@@ -48,6 +48,7 @@ from gossipcache.errors import (
     UsageError,
 )
 from gossipcache.model.ids import Address
+from gossipcache.model.results import Progress, ProgressCallback
 from gossipcache.protocol.messages.direct import (
     MAX_BATCH_BYTES,
     PART_SIZE_BYTES,
@@ -61,7 +62,6 @@ from gossipcache.transfer.files.atomic_write import OutputOptions
 from gossipcache.transfer.files.listing import SymlinkEntry, build_listing, encode_listing
 
 LIMIT_S = 20.0
-Progress = Callable[[dict[str, Any]], None]
 
 
 @pytest.fixture(autouse=True)
@@ -124,7 +124,7 @@ class ListeningSide:
         return self._result
 
 
-def send(path: Path, progress: Progress = ignore, **options: Any) -> ListeningSide:
+def send(path: Path, progress: ProgressCallback = ignore, **options: Any) -> ListeningSide:
     send_source = SendSource([str(path)], follow_links=False)
     return ListeningSide(partial(run_sender, source=send_source, progress=progress), **options)
 
@@ -132,7 +132,7 @@ def send(path: Path, progress: Progress = ignore, **options: Any) -> ListeningSi
 def get(
     code: TransferCode,
     output: Path | str | None,
-    progress: Progress = ignore,
+    progress: ProgressCallback = ignore,
     *,
     overwrite: bool = False,
     merge: bool = False,
@@ -144,11 +144,11 @@ def get(
     return connect_and_run(parse_transfer_code(str(code)), session, ignore, "", home=home)
 
 
-def interrupt_after(parts: int) -> Progress:
+def interrupt_after(parts: int) -> ProgressCallback:
     """Return a progress callback that simulates Ctrl-C after `parts` parts."""
 
-    def progress(event: dict[str, Any]) -> None:
-        if event["phase"] != "compare" and event["done_bytes"] >= parts * PART_SIZE_BYTES:
+    def progress(event: Progress) -> None:
+        if event.phase != "compare" and event.done_bytes >= parts * PART_SIZE_BYTES:
             raise KeyboardInterrupt
 
     return progress
@@ -275,8 +275,8 @@ def test_source_change_is_reported_for_non_utf8_name(tmp_path: Path) -> None:
     file = tmp_path / os.fsdecode(b"caf\xe9")
     write_random_file(file, 4 * PART_SIZE_BYTES)
 
-    def change(event: dict[str, Any]) -> None:
-        if event["phase"] == "send":
+    def change(event: Progress) -> None:
+        if event.phase == "send":
             file.write_bytes(b"other")
 
     sender = send(file, change)
@@ -511,8 +511,8 @@ def test_path_traversal_in_incoming_name_is_rejected(tmp_path: Path, name: bytes
 def interrupt_get(source: Path, output: Path) -> None:
     """Receive all of `source`, but stop both sides before the output is created."""
 
-    def stop_at_end(event: dict[str, Any]) -> None:
-        if event["phase"] == "get" and event["done_bytes"] == event["total_bytes"]:
+    def stop_at_end(event: Progress) -> None:
+        if event.phase == "get" and event.done_bytes == event.total_bytes:
             raise KeyboardInterrupt
 
     sender = send(source)
@@ -566,7 +566,7 @@ def test_code_refuses_second_sender_when_receiver_listens(tmp_path: Path) -> Non
         partial(run_receiver, output=output, options=options, progress=ignore), at_once=1
     )
 
-    def send_from(home: str, progress: Progress = ignore) -> None:
+    def send_from(home: str, progress: ProgressCallback = ignore) -> None:
         send_source = SendSource([str(tmp_path / "file")], follow_links=False)
         connect_and_run(
             receiver.code,
@@ -920,22 +920,24 @@ def pipe() -> Iterator[tuple[BinaryIO, BinaryIO]]:
         yield reader, writer
 
 
-def send_stream(descriptor: int, progress: Progress = ignore) -> ListeningSide:
+def send_stream(descriptor: int, progress: ProgressCallback = ignore) -> ListeningSide:
     session = partial(run_stream_sender, source=StreamSource(descriptor), progress=progress)
     return ListeningSide(session, at_once=1)
 
 
-def get_stream(code: TransferCode, descriptor: int, progress: Progress = ignore) -> dict[str, Any]:
+def get_stream(
+    code: TransferCode, descriptor: int, progress: ProgressCallback = ignore
+) -> dict[str, Any]:
     output = StreamOutput(descriptor, "-")
     session = partial(run_stream_receiver, output=output, progress=progress)
     return connect_and_run(code, session, ignore, "")
 
 
-def disconnect_once_after(size: int) -> Progress:
+def disconnect_once_after(size: int) -> ProgressCallback:
     disconnects = iter([True])
 
-    def progress(event: dict[str, Any]) -> None:
-        if event["done_bytes"] >= size and next(disconnects, False):
+    def progress(event: Progress) -> None:
+        if event.done_bytes >= size and next(disconnects, False):
             raise ConnectionLost("simulated")
 
     return progress
@@ -957,7 +959,7 @@ def test_stream_flows_before_eof_and_resumes_inside_part(
 ) -> None:
     reader, writer = pipe
     sender = send_stream(reader.fileno(), disconnect_once_after(6))
-    received: queue.Queue[dict[str, Any]] = queue.Queue()
+    received: queue.Queue[Progress] = queue.Queue()
     with open(tmp_path / "copy", "wb") as copy, ThreadPoolExecutor() as pool, writer:
         result = pool.submit(get_stream, sender.code, copy.fileno(), received.put)
         for word in (b"one", b"two", b"three"):

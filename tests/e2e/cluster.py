@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import signal
 import subprocess
@@ -12,13 +13,19 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
+from urllib.parse import quote
 
-from gossipcache.client.api import ControlClient, task_url_path
+from gossipcache.cli.output import format_json
+from gossipcache.client.api import ControlClient
 from gossipcache.client.autostart import wait_until_listening
 from gossipcache.client.exports import export
 from gossipcache.errors import NodeUnreachable
 from gossipcache.home.directory import Home
-from gossipcache.requests import ExportRequest, ImportRequest, TaskQuery
+from gossipcache.requests import (
+    ExportRequest,
+    ImportRequest,
+    TaskQuery,
+)
 from tests.forkserver import ForkedProcess, run_forked
 
 LIMIT_S = 60.0
@@ -122,19 +129,20 @@ class Node:
         return tasks
 
     def import_file(self, path: Path, cid: str | None = None, **more: Any) -> dict[str, Any]:
-        return self.client.import_path(ImportRequest(path, cid, **more))
+        return _to_json(self.client.import_path(ImportRequest(path, cid, **more)))
 
     def stat(self, cid: str, **more: object) -> dict[str, Any]:
         query = {"timeout_s": LIMIT_S, **more}
-        return self.client.call("GET", task_url_path(cid), query=query, timeout_s=LIMIT_S)
+        return self.client.call("GET", _format_task_path(cid), query=query, timeout_s=LIMIT_S)
 
     def export(
         self, cid: str, path: Path, tag: str = "", digest: str | None = None, **more: Any
     ) -> dict[str, Any]:
-        return export(self.client, ExportRequest(TaskQuery(cid, tag, digest), path, **more))
+        request = ExportRequest(TaskQuery(cid, tag, digest), path, **more)
+        return _to_json(export(self.client, request))
 
     def delete(self, cid: str, **more: object) -> dict[str, Any]:
-        return self.client.call("DELETE", task_url_path(cid), query=more, timeout_s=LIMIT_S)
+        return self.client.call("DELETE", _format_task_path(cid), query=more, timeout_s=LIMIT_S)
 
     def verify(self) -> dict[str, Any]:
         return self.client.call("POST", "/v1/verify", body={}, timeout_s=LIMIT_S)
@@ -287,3 +295,12 @@ def list_open_files(pid: int) -> list[str]:
 def random_file(path: Path, size: int) -> Path:
     path.write_bytes(os.urandom(size))
     return path
+
+
+def _format_task_path(cid: str) -> str:
+    return f"/v1/tasks/{quote(cid, safe='')}"
+
+
+def _to_json(result: object) -> dict[str, Any]:
+    """Return `result` as the CLI would print it with `--json`."""
+    return dict(json.loads(format_json(result)))

@@ -6,11 +6,38 @@ import json
 from pathlib import Path
 
 import pytest
+import trio
 
-from gossipcache import Cache
+from gossipcache import AsyncCache, Cache
 from gossipcache.errors import QuorumLost
 from gossipcache.model.warnings import PROVISIONAL_WRITE_WARNING, STALE_READ_WARNING
 from tests.e2e.cluster import create_cluster, random_file, wait_until
+
+READS = ("get", "read", "files", "exists", "stat", "history", "push", "list_all", "delete_prefix")
+
+
+def check_consistent_reads_fail(home: Path, output: Path) -> None:
+    cache = Cache(home, consistent=True)
+    for method in (*READS, "open"):
+        with pytest.raises(QuorumLost):
+            getattr(cache, method)("model")
+    with pytest.raises(QuorumLost):
+        cache.export("model", output)
+    with pytest.raises(QuorumLost):
+        cache.get_or_create("model", Path.touch)
+    assert [type(item.error) for item in cache.export_files([("model", output)])] == [QuorumLost]
+
+
+async def check_consistent_async_reads_fail(home: Path, output: Path) -> None:
+    cache = AsyncCache(home, consistent=True)
+    for method in READS:
+        with pytest.raises(QuorumLost):
+            await getattr(cache, method)("model")
+    errors = [type(item.error) async for item in cache.export_files([("model", output)])]
+    assert errors == [QuorumLost]
+    with trio.move_on_after(1) as scope:
+        await anext(cache.watch("model"))
+    assert scope.cancelled_caught, "the provisional version is not reported"
 
 
 @pytest.mark.slow
@@ -33,11 +60,12 @@ def test_survivor_warns_until_other_machine_is_forgotten(
             assert survivor.run(*command).stderr.count(STALE_READ_WARNING) == 1
         assert Cache(survivor.home.path).read("model") == new.read_bytes()
         assert STALE_READ_WARNING in caplog.messages
-        with pytest.raises(QuorumLost):
-            Cache(survivor.home.path, consistent=True).read("model")
+        check_consistent_reads_fail(survivor.home.path, tmp_path / "refused")
+        trio.run(check_consistent_async_reads_fail, survivor.home.path, tmp_path / "refused")
         for refused in ("stat model --consistent", "delete model", "mv model x"):
             assert survivor.run(*refused.split()).returncode == QuorumLost.exit_code
 
         assert survivor.run("cluster", "forget", lost.name).returncode == 0
         assert survivor.run("stat", "model", "--consistent").returncode == 0
+        assert next(Cache(survivor.home.path, consistent=True).watch("model")).digest
         assert survivor.run("delete", "model").returncode == 0

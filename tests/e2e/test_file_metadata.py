@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from gossipcache.requests import ImportRequest
 from tests.e2e.cluster import Cluster, Node, create_cluster
 
 MIB = 2**20
@@ -85,7 +86,7 @@ def test_times_updates_mtime_of_identical_file_in_place(
 def test_export_warns_that_stream_has_no_mtime(
     importer: Node, exporter: Node, tmp_path: Path
 ) -> None:
-    importer.client.upload("/v1/tasks", query={"cid": "stream"}, parts=[b"x"])
+    importer.client.upload(ImportRequest(cid="stream"), [b"x"])
     result = exporter.export("stream", tmp_path / "copy", times=True)
     assert "cannot restore modification times" in result["warnings"][0]
 

@@ -18,10 +18,14 @@ from typing import Any
 import pytest
 
 from gossipcache import Cache
-from gossipcache.client.api import task_url_path
 from gossipcache.client.exports import export, get_umask
 from gossipcache.errors import GossipcacheError, TaskNotFound, UsageError
-from gossipcache.requests import ExportRequest, TaskQuery
+from gossipcache.requests import (
+    ContentRequest,
+    ExportRequest,
+    ImportRequest,
+    TaskQuery,
+)
 from tests.e2e.cluster import (
     LARGE_FILE_BYTES,
     MANY_SMALL_PIECES,
@@ -164,16 +168,16 @@ def test_import_skips_fifo_and_rejects_escaping_symlink(a: Node, tmp_path: Path)
 
 
 def read_content(node: Node, cid: str) -> bytes:
-    return b"".join(node.client.stream_content(task_url_path(cid, "content"), query={}))
+    return b"".join(node.client.stream_content(ContentRequest(TaskQuery(cid))))
 
 
 def test_stream_round_trip(a: Node, b: Node, cid: str) -> None:
     parts = [os.urandom(70_000) for _ in range(5)]
-    a.client.upload("/v1/tasks", query={"cid": cid}, parts=parts)
+    a.client.upload(ImportRequest(cid=cid), parts)
     assert read_content(b, cid) == b"".join(parts)
     digest = hashlib.sha256(b"".join(parts)).hexdigest()
-    named = b.client.upload("/v1/tasks", query={}, parts=parts)
-    assert named["cid"] == f"sha256:{digest}"
+    named = b.client.upload(ImportRequest(), parts)
+    assert named.cid == f"sha256:{digest}"
 
 
 @pytest.mark.parametrize("kind", ["sha256", "tree"])
@@ -462,7 +466,7 @@ def test_concurrent_exports_share_one_download(a: Node, b: Node, tmp_path: Path,
     a.import_file(source, cid)
     before = b.metric("received_bytes_piece")
 
-    def interrupt(_event: dict[str, object]) -> None:
+    def interrupt(_event: object) -> None:
         raise KeyboardInterrupt
 
     with throttle_uploads(a):

@@ -126,7 +126,7 @@ def export_by(interface: str, node: Node, name: str, output: Path) -> int:
             return int(run_json(node, "export", name, "/dev/null")["network_bytes"])
         case "fetch":
             with node.client.open_fetch(FetchRequest(TaskQuery(name)), None) as (result, *_):
-                return int(result["network_bytes"])
+                return result.network_bytes
     with Cache(node.home.path) as client:
         if interface == "library":
             return client.export(name, output).network_bytes

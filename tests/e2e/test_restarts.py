@@ -17,6 +17,8 @@ import pytest
 
 from gossipcache.client.api import ControlClient
 from gossipcache.home.directory import Home
+from gossipcache.model.results import DrainResult
+from gossipcache.requests import DrainRequest
 from tests.e2e.cluster import LIMIT_S, Node, create_cluster, random_file, wait_until
 from tests.forkserver import run_forked
 
@@ -182,12 +184,12 @@ def test_concurrent_drains_leave_every_file_on_remaining_node(tmp_path: Path) ->
             node.expect_members(3)
             node.import_file(source, source.name, copies=2)
 
-        def drain(node: Node) -> dict[str, Any]:
-            return node.client.run_operation("/v1/drain", body={})
+        def drain(node: Node) -> DrainResult:
+            return node.client.send(DrainRequest())
 
         with ThreadPoolExecutor() as pool:
             results = list(pool.map(drain, leaving))
-        assert any(result["warnings"] for result in results), "only one copy can remain"
+        assert any(result.warnings for result in results), "only one copy can remain"
         wait_until(lambda: not any(node.is_running for node in leaving), "the nodes exit")
         for source in sources:
             staying.export(source.name, tmp_path / f"{source.name}.out")

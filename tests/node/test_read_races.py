@@ -12,6 +12,7 @@ from unittest.mock import patch
 
 import pytest
 from blake3 import blake3
+from msgspec import structs
 from msgspec.structs import replace
 
 from gossipcache import open_node
@@ -152,7 +153,7 @@ async def test_export_fails_when_linked_file_is_modified_after_verification(
             source.chmod(0o600)
             with source.open("r+b") as file:
                 file.write(b"edited")
-            yield result | {"is_verified": True}, fds, wait_until_verified
+            yield structs.replace(result, is_verified=True), fds, wait_until_verified
 
     async with open_node(tmp_path / "home") as cache:
         await cache.import_file(source, "weights", link=True)

@@ -17,6 +17,7 @@ from gossipcache.client.http import HttpConnection
 from gossipcache.direct.sender import SendSource, SourceReader
 from gossipcache.errors import NotPermitted, SourceChanged
 from gossipcache.home.directory import Home
+from gossipcache.requests import ImportRequest
 from gossipcache.system.disk import OsDisk
 from gossipcache.system.fd_passing import pack_fds
 from gossipcache.transfer.files.ingest_tree import scan_tree, serialize_tree
@@ -72,7 +73,7 @@ def test_connection_limit_is_per_user(tmp_path: Path, monkeypatch: pytest.Monkey
             assert ControlClient(daemon.home).call("GET", "/health") == {"status": "ok"}
             yield b"content"
 
-        ControlClient(daemon.home).upload("/v1/tasks", query={"cid": "x"}, parts=parts())
+        ControlClient(daemon.home).upload(ImportRequest(cid="x"), parts())
 
 
 def test_swapped_symlink_cannot_leak_private_file(tmp_path: Path) -> None:

@@ -13,7 +13,7 @@ import pytest
 from bench.netns import GOSSIPCACHE_COMMAND
 from gossipcache import Cache
 from gossipcache.client.api import ControlClient
-from gossipcache.daemon.api import ROUTES
+from gossipcache.daemon.handlers import HANDLERS
 from gossipcache.errors import NotPermitted
 from gossipcache.home.directory import Home
 
@@ -73,11 +73,12 @@ def test_container_cannot_read_credentials(home: Home, container: Home) -> None:
         signing_key.hex(),
         base64.b64encode(signing_key).decode(),
     )
-    for route in ROUTES:
-        describes_node = route.path.startswith("/v1/") and "{cid}" not in route.path
-        if (route.role, route.method) == ("user", "GET") and describes_node:
-            response = str(ControlClient(container).call("GET", route.path))
-            assert not [secret for secret in secrets if secret in response], route.path
+    for request_type in HANDLERS:
+        method, path = request_type.route.split()
+        describes_node = path.startswith("/v1/") and "{cid}" not in path
+        if (request_type.required_role, method) == ("user", "GET") and describes_node:
+            response = str(ControlClient(container).call("GET", path))
+            assert not [secret for secret in secrets if secret in response], path
 
 
 def test_container_shares_no_file_with_store(container: Home, tmp_path: Path) -> None:

@@ -117,7 +117,7 @@ class HealthChecker:
     async def _handle_path_probe(self, _peer: Peer, message: PathProbeRequest) -> PathProbeResponse:
         return PathProbeResponse(padding=message.padding)
 
-    async def check_paths(self) -> list[PathCheck]:
+    async def check_paths(self) -> tuple[PathCheck, ...]:
         """Look for MTU black holes (RFC 2923) on the paths to some members, schedulers first.
 
         Members that small packets do not reach either are omitted. Those that appear to be offline
@@ -151,7 +151,7 @@ class HealthChecker:
             if not membership.is_forgotten(saved.node_id)
         ]
         results = await map_concurrent(members, check, limit=MAX_SAVED_MEMBERS)
-        return [result for result in results if result is not None]
+        return tuple(result for result in results if result is not None)
 
     async def _accepts_tcp(self, address: Address) -> bool:
         with trio.move_on_after(PATH_PROBE_TIMEOUT_S), suppress(OSError):

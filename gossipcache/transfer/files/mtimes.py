@@ -9,14 +9,15 @@ import zlib
 from collections.abc import Sequence
 from contextlib import suppress
 
-MAX_PACKED_BYTES = 2048
+from gossipcache.requests import MAX_PACKED_MTIMES_BYTES
+
 _UNITS_NS = (1, 10**6, 10**9)
 _HEADER_BYTES = 9
 _MAX_TIMESTAMP_NS = 2**63
 
 
 def pack_mtimes(times_ns: Sequence[int]) -> bytes:
-    """Encode times in at most `MAX_PACKED_BYTES`, rounding to milliseconds or seconds if needed.
+    """Encode times in at most `MAX_PACKED_MTIMES_BYTES`, rounding to ms or seconds if needed.
 
     Returns empty bytes if they are still too large, as with thousands of distinct times, or if any
     time is outside the 64-bit nanosecond range.
@@ -34,7 +35,7 @@ def pack_mtimes(times_ns: Sequence[int]) -> bytes:
             packed += zlib.compress(
                 b"".join((time - first).to_bytes(width, "big") for time in times)
             )
-        if len(packed) <= MAX_PACKED_BYTES:
+        if len(packed) <= MAX_PACKED_MTIMES_BYTES:
             return packed
     return b""
 

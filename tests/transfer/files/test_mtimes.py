@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from gossipcache.transfer.files.mtimes import MAX_PACKED_BYTES, pack_mtimes, unpack_mtimes
+from gossipcache.requests import MAX_PACKED_MTIMES_BYTES
+from gossipcache.transfer.files.mtimes import pack_mtimes, unpack_mtimes
 
 SECOND = 10**9
 NOW = 1_700_000_000_123_456_789
@@ -22,7 +23,7 @@ NOW = 1_700_000_000_123_456_789
 )
 def test_mtimes_round_trip(times: list[int]) -> None:
     packed = pack_mtimes(times)
-    assert 0 < len(packed) <= MAX_PACKED_BYTES
+    assert 0 < len(packed) <= MAX_PACKED_MTIMES_BYTES
     assert unpack_mtimes(packed, len(times)) == times
 
 
