@@ -103,7 +103,8 @@ def _read_secrets(home: Home) -> list[str]:
     """Return the gateway's access tokens, so that they can be redacted if they were ever logged."""
     secrets = list[str]()
     with suppress(GossipcacheError, OSError):
-        if (tokens := read_settings(home, {})["gateway.tokens"]) is not None:
+        tokens = read_settings(home, {})["gateway.tokens"]
+        if tokens is not None:
             for line in Path(tokens).read_text(errors="replace").splitlines():
                 words = [] if line.lstrip().startswith("#") else line.split()
                 # In a malformed line the token could be any word. Skip short words, because

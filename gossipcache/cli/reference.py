@@ -48,7 +48,8 @@ def _render_command(ctx: click.Context) -> Iterator[str]:
         yield from ("", " ".join(paragraph.replace("\b", "").split()))
     examples = (command.epilog or "").splitlines()[2:]
     yield from ("", "```", *(line.strip() for line in examples), "```")
-    if options := list(_render_options(command, exclude=_GLOBAL_FLAGS)):
+    options = list(_render_options(command, exclude=_GLOBAL_FLAGS))
+    if options:
         yield from ("", *options)
 
 

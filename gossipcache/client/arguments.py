@@ -178,7 +178,8 @@ def _check_not_at_eof(file: Any) -> None:
     """Reject a file that produced no data only because it was already positioned at EOF."""
     # We do not seek to find the size, because a compressed stream would be read twice.
     with suppress(AttributeError, OSError):
-        if file.seekable() and (offset := file.tell()):
+        offset = file.tell() if file.seekable() else 0
+        if offset:
             raise UsageError(
                 f"cannot import the file: it is already at EOF (offset {offset})",
                 "call seek(0) on it first",

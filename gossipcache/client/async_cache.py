@@ -51,7 +51,8 @@ def _make_async(
     @wraps(sync_method)
     async def method(self: AsyncCache, /, *args: P.args, **options: P.kwargs) -> R:
         keywords: dict[str, Any] = options
-        if (progress := keywords.get("progress")) is not None:
+        progress = keywords.get("progress")
+        if progress is not None:
             keywords["progress"] = partial(from_thread.run_sync, progress)
         return await self._run_in_thread(lambda cache: sync_method(cache, *args, **options))
 

@@ -168,9 +168,10 @@ def find_matching_node(home: Home, settings: Settings) -> str | None:
         return None
     current = fetch_running_settings(home)
     flags = {setting.key: setting.json_value for setting in settings if setting.origin == "flag"}
-    if differing := [
+    differing = [
         f"{key}={json.dumps(new)}" for key, new in flags.items() if new != current.get(key)
-    ]:
+    ]
+    if differing:
         raise HomeInUse(
             f"a node is already running in {home.path} (pid {running.pid}),"
             f" but not with {', '.join(differing)}",
@@ -297,7 +298,8 @@ def _build_node_environment(*, has_s3_origins: bool) -> dict[str, str]:
         if name in _INHERITED_VARIABLES or name.startswith(prefixes)
     }
     for name in _INHERITED_PATH_VARIABLES & os.environ.keys():
-        if paths := os.environ[name]:
+        paths = os.environ[name]
+        if paths:
             environment[name] = os.pathsep.join(map(os.path.abspath, paths.split(os.pathsep)))
     return environment
 

@@ -83,7 +83,8 @@ class CheckoutCache:
         path, is_new = directory / _derive_file_name(task.cid), False
         try:
             with _lock_checkout_directory(directory, math.inf if timeout_s is None else timeout_s):
-                if is_new := not _is_intact(path):
+                is_new = not _is_intact(path)
+                if is_new:
                     staged = directory / ".staged"
                     _remove_file_or_tree(staged)  # A killed process may have left it behind.
                     write(staged)
@@ -130,7 +131,8 @@ class CheckoutCache:
     def _scan_task(self, task_id: str) -> list[Checkout]:
         checkouts = []
         for name in _list_directory(self.path / task_id):
-            if (match := re.fullmatch("([0-9a-f]+)-([0-9]+)", name)) is None:
+            match = re.fullmatch("([0-9a-f]+)-([0-9]+)", name)
+            if match is None:
                 continue
             directory, last_get_ns = self.path / task_id / name, 0
             with suppress(FileNotFoundError):

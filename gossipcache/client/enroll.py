@@ -91,10 +91,8 @@ def request_admission(home: Home, invite: InviteToken) -> tuple[Credentials, lis
         NotPermitted: If a scheduler rejects the invite.
         NodeUnreachable: If none of the invite's addresses responds.
     """
-    identity, deadline = (
-        Identity(home.ensure_node_key_seed()),
-        time.monotonic() + BUSY_RETRY_TIMEOUT_S,
-    )
+    identity = Identity(home.ensure_node_key_seed())
+    deadline = time.monotonic() + BUSY_RETRY_TIMEOUT_S
     while True:
         failures: dict[Address, OSError | GossipcacheError] = {}
         addresses = list(_resolve_addresses(invite.addresses))
@@ -111,24 +109,26 @@ def request_admission(home: Home, invite: InviteToken) -> tuple[Credentials, lis
                 return credentials, list(members or map(str, invite.addresses))
         is_busy = any(isinstance(error, Busy) for error in failures.values())
         if not is_busy or time.monotonic() > deadline:
-            break
+            raise _summarize_failures(failures)
         time.sleep(random.uniform(0.5, 2.0))
+
+
+def _summarize_failures(failures: dict[Address, OSError | GossipcacheError]) -> GossipcacheError:
+    """Return the error to report when no address has admitted us."""
     if any(isinstance(failure, _OtherSigningKey) for failure in failures.values()):
-        raise NotPermitted(
+        return NotPermitted(
             "invite token is no longer valid: the cluster has a different signing key",
             _NEW_INVITE_HINT,
         )
     mismatches = [failure for failure in failures.values() if isinstance(failure, ClusterMismatch)]
     if mismatches and len(mismatches) == len(failures):
-        raise mismatches[0]
+        return mismatches[0]
     reasons = [f"{address}: {_describe_failure(error)}" for address, error in failures.items()]
-    more = (
-        [f"and {len(reasons) - _MAX_REPORTED_FAILURES} more"]
-        if len(reasons) > _MAX_REPORTED_FAILURES
-        else []
-    )
-    raise NodeUnreachable(
-        f"cannot reach a scheduler: {'; '.join(reasons[:_MAX_REPORTED_FAILURES] + more)}",
+    listed = reasons[:_MAX_REPORTED_FAILURES]
+    if len(reasons) > len(listed):
+        listed.append(f"and {len(reasons) - len(listed)} more")
+    return NodeUnreachable(
+        f"cannot reach a scheduler: {'; '.join(listed)}",
         "check that a node is running there and that the firewall allows its port (TCP and UDP);"
         " if those machines are gone, create an invite with '--address DNS-NAME:PORT'",
     )
@@ -334,7 +334,8 @@ _NEW_INVITE_HINT = "run 'gossipcache cluster invite' on a scheduler to get a new
 def _receive_exactly(stream: ssl.SSLSocket, size: int, deadline: float) -> bytes:
     data = b""
     while len(data) < size:
-        if (remaining_s := deadline - time.monotonic()) <= 0:
+        remaining_s = deadline - time.monotonic()
+        if remaining_s <= 0:
             raise TimeoutError(errno.ETIMEDOUT, os.strerror(errno.ETIMEDOUT))
         stream.settimeout(remaining_s)
         chunk = stream.recv(size - len(data))

@@ -69,7 +69,8 @@ def export(
     if request.delete and target != "-":
         _check_no_foreign_links(request.path)
     try:
-        if (stream := open_output_stream(target, overwrite=request.overwrite)) is not None:
+        stream = open_output_stream(target, overwrite=request.overwrite)
+        if stream is not None:
             with open(stream, "wb") as file:
                 result, method = _export_to_stream(client, file, request, on_progress), "copy"
                 if request.sync and stat.S_ISBLK(os.fstat(stream).st_mode):

@@ -417,7 +417,8 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
         if recursive:
             for item in literals:
                 expanded |= set(self.find(item, maxdepth=maxdepth, withdirs=True))
-        if others := [item for item in paths if item not in literals]:
+        others = [item for item in paths if item not in literals]
+        if others:
             expanded |= set(super().expand_path(others, recursive, maxdepth, **options))
         return sorted(expanded)
 

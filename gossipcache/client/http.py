@@ -314,7 +314,8 @@ class HttpResponse:
             raise MalformedResponse("invalid status line")
         self.status = int(words[1])
         headers = _read_headers(reader)
-        if warning := headers.get(WARNING_HEADER.encode()):
+        warning = headers.get(WARNING_HEADER.encode())
+        if warning:
             warning_handler.get()(warning.decode(errors="replace"))
         self.will_close = headers.get(b"connection", b"").lower() == b"close"
         self._chunked = headers.get(b"transfer-encoding", b"").lower() == b"chunked"

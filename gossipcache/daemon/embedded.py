@@ -28,6 +28,7 @@ from gossipcache.dht.records.wal import format_journal_name
 from gossipcache.errors import GossipcacheError, NotPermitted, UsageError, from_os_error
 from gossipcache.home.directory import Home, RunningNode, resolve_home
 from gossipcache.home.settings import Settings, check_network_settings
+from gossipcache.model.config import NodeConfig
 from gossipcache.model.ids import Address, parse_address
 from gossipcache.node.node import Node
 from gossipcache.protocol.policy import decode_unverified_admission
@@ -82,19 +83,7 @@ async def running_node(
             f"cannot start as {requested}: the cluster admitted this node only as {granted}",
             f"pass --role {granted}, or join again with a token from 'gossipcache cluster invite'",
         )
-    if config.listen is not None:
-        if settings["forget_members"]:
-            home.forget_members()
-            # The ring would keep waiting for them. Our own files are replayed into a new one.
-            (home.path / format_journal_name(LOOPBACK_CLUSTER.cluster_id)).unlink(missing_ok=True)
-        if settings.origin("listen") in ("file", "default"):
-            config = replace(config, listen=await _reuse_previous_port(home, config.listen))
-        if credentials is not None:
-            if settings["forget_members"]:
-                home.write_invite_hosts(credentials.cluster_id, ())
-            seeds = config.join or map(parse_address, home.read_seed_addresses())
-            hosts = map(parse_address, home.read_invite_hosts(credentials.cluster_id))
-            config = replace(config, join=tuple(dict.fromkeys((*seeds, *hosts))))
+    config = await _apply_saved_addresses(home, settings, config, credentials)
     node = Node(create_real_env(), config, identity, credentials)
     async with trio.open_nursery() as nursery:
         try:
@@ -117,6 +106,27 @@ async def running_node(
             nursery.cancel_scope.cancel()
 
 
+async def _apply_saved_addresses(
+    home: Home, settings: Settings, config: NodeConfig, credentials: Credentials | None
+) -> NodeConfig:
+    """Add the port and the seeds that `home` remembers, after applying `forget_members`."""
+    if config.listen is None:
+        return config
+    if settings["forget_members"]:
+        home.forget_members()
+        # The ring would keep waiting for them. Our own files are replayed into a new one.
+        (home.path / format_journal_name(LOOPBACK_CLUSTER.cluster_id)).unlink(missing_ok=True)
+    if settings.origin("listen") in ("file", "default"):
+        config = replace(config, listen=await _reuse_previous_port(home, config.listen))
+    if credentials is not None:
+        if settings["forget_members"]:
+            home.write_invite_hosts(credentials.cluster_id, ())
+        seeds = config.join or map(parse_address, home.read_seed_addresses())
+        hosts = map(parse_address, home.read_invite_hosts(credentials.cluster_id))
+        config = replace(config, join=tuple(dict.fromkeys((*seeds, *hosts))))
+    return config
+
+
 async def _measure_event_loop_lag(node: Node) -> None:
     """Record how late timers fire, as a measure of event loop congestion."""
     while True:
@@ -134,14 +144,18 @@ async def _prune_checkouts_periodically(home: Home, node: Node) -> None:
         await trio.sleep(PRUNE_CHECKOUTS_INTERVAL_S)
         for path in (home.checkouts_path, home.checkouts_link_path):
             checkouts = CheckoutCache(path)
-            if found := await trio.to_thread.run_sync(checkouts.scan, abandon_on_cancel=True):
+            found = await trio.to_thread.run_sync(checkouts.scan, abandon_on_cancel=True)
+            if found:
                 store = await node.look_up_stored_tasks(list_task_ids(found))
                 await trio.to_thread.run_sync(checkouts.prune, found, store, abandon_on_cancel=True)
 
 
 async def _reuse_previous_port(home: Home, listen: Address) -> Address:
     """Replace port 0 in `listen` with the previous run's port, if it is still available."""
-    if listen.port or not (port := home.read_port()):
+    if listen.port:
+        return listen
+    port = home.read_port()
+    if not port:
         return listen
     if await _is_address_in_use(replace(listen, port=port)):
         _log.warning("previous port %d is in use, picking a new one", port)

@@ -434,7 +434,8 @@ async def _open_received_file(
 @contextmanager
 def _borrow_or_copy_fd(file: DiskFile) -> Iterator[int]:
     """Yield the descriptor of `file`, or of a memfd copy if `file` has no descriptor."""
-    if (fd := file.fileno()) is not None:
+    fd = file.fileno()
+    if fd is not None:
         yield fd
         return
     with closing(OsFile(create_memory_file(), PurePath("content"))) as copy:

@@ -201,7 +201,8 @@ class _RateLimitingHandler(logging.Handler):
         message, fields = record.getMessage(), _get_extra_fields(record)
         error = record.exc_info[1] if record.exc_info else None
         event = record.pathname, record.lineno, message, repr((fields, error))
-        if (repeated := self._repeated.get(event)) is not None:
+        repeated = self._repeated.get(event)
+        if repeated is not None:
             repeated.count += 1
             summary = {"msg": message, "fields": {**fields, "repeated": repeated.count}}
             # Drop the exception, because its traceback would keep every frame's locals alive.
