@@ -179,7 +179,8 @@ class TaskFile(io.RawIOBase):
         buffer = io.BytesIO()
         stop = self._offset + self._window_bytes
         self._request_range(buffer.write, self._offset, stop, only_if_cached=only_if_cached)
-        self._window, self._window_start = buffer.getbuffer(), self._offset
+        # A view from getbuffer() would make closing `buffer` fail when both are collected together.
+        self._window, self._window_start = memoryview(buffer.getvalue()), self._offset
 
     def _request_range(
         self,
@@ -225,6 +226,7 @@ class TaskWriter(io.BufferedIOBase):
         self._buffer = bytearray()
         self._size = 0
         self._is_finished = False
+        self._is_abandoned = False
         self._has_failed = False
         self._error_at_open = sys.exc_info()[1]
 
@@ -275,8 +277,11 @@ class TaskWriter(io.BufferedIOBase):
         self.discard()  # The base class would call `close`, and publish a truncated file.
 
     def _dealloc_warn(self, _wrapper: object) -> None:
-        """Discard the content. The `io` wrappers call this when they are collected unclosed."""
-        self.discard()
+        """Make `close` discard the content.
+
+        The `io` wrappers call this when they are collected unclosed, and then flush and close us.
+        """
+        self._is_abandoned = True
 
     def commit(self) -> None:
         """Publish the content, unless it has been discarded."""
@@ -296,7 +301,7 @@ class TaskWriter(io.BufferedIOBase):
         super().close()
 
     def _close(self, error: BaseException | None) -> None:
-        if error is not None:
+        if error is not None or self._is_abandoned:
             self.discard()
         elif self._autocommit:
             self.commit()
