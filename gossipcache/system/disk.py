@@ -642,7 +642,10 @@ def _fchmod_if_supported(descriptor: int, mode: int) -> None:
     try:
         os.fchmod(descriptor, mode)
     except OSError as error:
-        if error.errno not in _CHMOD_UNSUPPORTED_ERRNOS:
+        if error.errno == errno.EBADF:
+            # A directory that the umask has made unreadable is opened with O_PATH.
+            os.chmod(f"/proc/self/fd/{descriptor}", mode)
+        elif error.errno not in _CHMOD_UNSUPPORTED_ERRNOS:
             raise
 
 
