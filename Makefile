@@ -17,7 +17,7 @@ LOCKED := --constraint constraints.txt
 demo: $(VENV)/.installed
 	$(BIN)/gossipcache demo
 
-# Run the fast tests, which take under four minutes on two cores.
+# Run the fast tests.
 test: $(VENV)/.installed-dev
 	$(BIN)/python -m pytest -n $(JOBS) --dist worksteal
 
