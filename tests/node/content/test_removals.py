@@ -39,11 +39,11 @@ def test_only_known_callers_remove_tasks() -> None:
     """A new caller may remove a last copy only for a delete, a TTL or a chosen retention."""
     callers = find_callers(r"store\.(evict|update_references)$|reconciler\.update$")
     assert set(callers) == {
-        "node.commands.delete:_delete_local_copy",
-        "node.commands.delete:drop",
+        "node.content.deleter:_delete_local_copy",
+        "node.content.deleter:drop",
         "node.commands.follow:_fetch_or_displace",
-        "node.content.eviction:_remove_blobs",
-        "node.content.fetch:verify_digest",
+        "node.content.evictor:_remove_blobs",
+        "node.content.fetcher:verify_digest",
         "node.content.maintenance:pin",
         "node.content.migration:migrate_local_tasks",
         "node.content.reconciler:apply",
