@@ -318,6 +318,7 @@ class NodeServices:
             config.transfer,
             transport,
             membership,
+            trust,
             announcer,
             reconciler,
             background,

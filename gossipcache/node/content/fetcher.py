@@ -31,7 +31,6 @@ from gossipcache.transfer.download.manager import DownloadHandle, DownloadManage
 from gossipcache.transfer.download.progress import (
     DownloadProgress,
     DownloadResult,
-    abort_on_timeout,
 )
 from gossipcache.transfer.store.catalog import Catalog
 from gossipcache.transfer.store.integrity import make_corruption_error
@@ -131,7 +130,7 @@ class Fetcher:
             async with self.downloads.join(
                 reference,
                 on_progress=on_progress,
-                on_stall=abort_on_timeout if source else self.stalls.on_stall,
+                on_stall=self.stalls.on_source_stall if source else self.stalls.on_stall,
                 compute_digest=scheme if hashes else None,
                 reclaim_space=reclaim_space,
                 fetch_all=fetch_all,

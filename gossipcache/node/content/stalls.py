@@ -17,6 +17,7 @@ from math import inf
 
 import trio
 
+from gossipcache.auth.trust import TrustStore
 from gossipcache.dht.membership.service import MembershipService
 from gossipcache.dht.records.reads import Unreachable
 from gossipcache.errors import (
@@ -44,7 +45,7 @@ from gossipcache.node.content.replicator import CopyGoal, Replicator
 from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.schedule.client import HolderInfo, HolderLookup, SchedulerClient
 from gossipcache.system.concurrency import BackgroundTasks
-from gossipcache.transfer.download.progress import Stall
+from gossipcache.transfer.download.progress import Stall, abort_on_timeout
 
 RELAY_REQUEST_TIMEOUT_S = 10.0
 UNREACHABLE_TTL_S = 60.0
@@ -57,6 +58,7 @@ class StallHandler:
     config: TransferConfig
     transport: RpcTransport
     membership: MembershipService
+    trust: TrustStore
     announcer: SchedulerClient
     reconciler: Reconciler
     background: BackgroundTasks
@@ -72,6 +74,17 @@ class StallHandler:
         """Explain or abort a stalled download, in the background."""
         may_relay = stall.signed.blob_id not in self._unrelayed_blobs
         self.background.start_soon("a stall", self._handle_stall, stall, may_relay)
+
+    def on_source_stall(self, stall: Stall) -> None:
+        """Handle the stall of a download from one given node, for which no other can stand in."""
+        if self._must_give_way(stall):
+            stall.abort(NodeUnreachable("cannot download the copy: its source is sending no data"))
+        else:
+            abort_on_timeout(stall)
+
+    def _must_give_way(self, stall: Stall) -> bool:
+        # A peer could otherwise block any file, by giving its blob a name that nobody serves.
+        return stall.has_waiters and not self.trust.is_trusted(stall.signed.publisher)
 
     @contextmanager
     def forbid_relay(self, blob_id: BlobId) -> Iterator[None]:
@@ -91,6 +104,8 @@ class StallHandler:
     async def _try_to_recover(self, stall: Stall, may_relay: bool) -> str:
         """Return what the download is waiting for, or raise the error to abort it with."""
         signed = stall.signed
+        if self._must_give_way(stall):
+            raise make_unavailable_error(signed.manifest.cid, signed.manifest.tag, [])
         try:
             holders = await self.announcer.find_holders(
                 signed.task_id, HOLDER_LOOKUP_TIMEOUT_S, signed.blob_id

@@ -12,7 +12,7 @@ from collections.abc import (
     Mapping,
 )
 from contextlib import asynccontextmanager, nullcontext
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 
 import trio
@@ -294,7 +294,7 @@ class _SharedDownload:
     def _on_stall(self, stall: Stall) -> None:
         """Report a stall only to the oldest caller, because each would ask the same holders."""
         on_stall = self._callers[0].on_stall if self._callers else abort_on_timeout
-        on_stall(stall)
+        on_stall(replace(stall, has_waiters=bool(self._waiters)))
 
     def _on_written(self, result: DownloadResult) -> None:
         self.cancel_if_removed()

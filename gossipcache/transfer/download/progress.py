@@ -53,6 +53,8 @@ class Stall:
     """Sets `DownloadProgress.waits_for`."""
     abort: Callable[[GossipcacheError], None]
     """Fails the download for all of its callers."""
+    has_waiters: bool = False
+    """Whether someone needs the blob under another name, and so waits for this download to end."""
 
 
 def abort_on_timeout(stall: Stall) -> None:
