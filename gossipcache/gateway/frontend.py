@@ -38,6 +38,10 @@ from gossipcache.gateway.objects import ObjectStore
 from gossipcache.httpd.connection import Headers
 from gossipcache.httpd.exchange import Exchange, HttpRequest, status_for_error
 from gossipcache.model.config import GatewayConfig
+from gossipcache.node.commands.single_flight import SingleFlight
+from gossipcache.node.content.availability import AvailabilityChecker
+from gossipcache.node.content.indexes import IndexService
+from gossipcache.node.content.spool import SpoolRegistry
 from gossipcache.node.members import Members
 from gossipcache.node.node import Node
 from gossipcache.system.concurrency import BackgroundTasks
@@ -57,6 +61,10 @@ class FrontendContext:
     trust: TrustStore
     members: Members
     clock: ClusterClock
+    availability: AvailabilityChecker
+    indexes: IndexService
+    single_flight: SingleFlight
+    spools: SpoolRegistry
     access: AccessPolicy
     objects: ObjectStore
     background: BackgroundTasks

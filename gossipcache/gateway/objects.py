@@ -43,6 +43,8 @@ from gossipcache.model.ids import (
 from gossipcache.model.results import ClusterTask, ClusterTasks, ImportResult
 from gossipcache.model.timeouts import LOOKUP_TIMEOUT_S
 from gossipcache.node.commands.read import TaskReader
+from gossipcache.node.content.indexes import IndexService
+from gossipcache.node.content.sweeper import Sweeper
 from gossipcache.node.node import Node
 from gossipcache.protocol.manifest import SignedManifest, is_digest_cid
 from gossipcache.requests import (
@@ -54,7 +56,8 @@ from gossipcache.requests import (
 )
 from gossipcache.system.concurrency import result_or_error, run_with_background, unwrap_single_error
 from gossipcache.system.filesystem import Buffer
-from gossipcache.transfer.store.store import Store
+from gossipcache.transfer.store.catalog import Catalog
+from gossipcache.transfer.store.quota import SpaceQuota
 
 DEFAULT_CONTENT_TYPE = "application/octet-stream"
 SANDBOX_HEADER = ("content-security-policy", "sandbox")
@@ -82,15 +85,25 @@ class ObjectStore:
 
     Args:
         node: The node that runs the gateway.
-        records: Its record client.
-        store: Its store.
         copies: The minimum number of copies for a write that does not specify one.
     """
 
-    def __init__(self, node: Node, records: RecordClient, store: Store, copies: int) -> None:
+    def __init__(
+        self,
+        node: Node,
+        records: RecordClient,
+        catalog: Catalog,
+        quota: SpaceQuota,
+        indexes: IndexService,
+        sweeper: Sweeper,
+        copies: int,
+    ) -> None:
         self._node = node
         self._records = records
-        self._store = store
+        self._catalog = catalog
+        self._quota = quota
+        self._indexes = indexes
+        self._sweeper = sweeper
         self._copies = copies
 
     async def put(
@@ -132,9 +145,7 @@ class ObjectStore:
     ) -> ImportResult:
         """Import content under its digest, for an index that will list it."""
         result = await self.put(ImportRequest(None, digest, retention="indexed"), content)
-        if result.already_present and not await self._node.services.indexes.renew_member(
-            result.digest
-        ):
+        if result.already_present and not await self._indexes.renew_member(result.digest):
             raise Busy(f"cannot store {result.digest}: it was deleted meanwhile", "upload it again")
         return result
 
@@ -142,7 +153,7 @@ class ObjectStore:
         """Return whether a client may skip the upload of a member, and if so renew it."""
         return (
             await self.find_verified(digest) is not None
-            and await self._node.services.indexes.renew_member(digest) is not None
+            and await self._indexes.renew_member(digest) is not None
         )
 
     async def copy(self, request: CopyRequest) -> ImportResult:
@@ -164,7 +175,7 @@ class ObjectStore:
     async def delete_member(self, digest: str) -> bool:
         """Delete a member unless an index lists it, and return whether it was deleted."""
         check_name(digest)
-        return await self._node.services.sweeper.delete_member(digest)
+        return await self._sweeper.delete_member(digest)
 
     async def find(self, query: TaskQuery) -> SignedManifest | None:
         """Return a task's manifest, or None if there is none. No content is fetched."""
@@ -198,16 +209,16 @@ class ObjectStore:
         Another member's manifest is only a claim, so this node must have verified the digest.
         """
         signed = await self.find(TaskQuery(digest))
-        blob = None if signed is None else self._store.catalog.find_blob(signed.blob_id)
+        blob = None if signed is None else self._catalog.find_blob(signed.blob_id)
         return signed if blob is not None and digest in blob.digests else None
 
     def is_cached(self, signed: SignedManifest) -> bool:
         """Return whether this node has all of a task's content."""
-        return self._store.catalog.has_complete_blob(signed.blob_id)
+        return self._catalog.has_complete_blob(signed.blob_id)
 
     def check_fits(self, size_bytes: int) -> None:
         """Raise `NoSpace` for a file that would not fit even if everything else were evicted."""
-        if size_bytes > self._store.quota.limit_bytes:
+        if size_bytes > self._quota.limit_bytes:
             raise NoSpace("the file is larger than the cache")
 
     async def verify(self, reader: TaskReader) -> None:

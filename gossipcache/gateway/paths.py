@@ -107,7 +107,7 @@ class PathResolver:
     """Looks up, lists and deletes paths."""
 
     def __init__(self, context: FrontendContext) -> None:
-        self._node = context.node
+        self._availability = context.availability
         self._objects = context.objects
 
     @asynccontextmanager
@@ -132,7 +132,7 @@ class PathResolver:
         if request.method == "HEAD" and not is_digest_cid(path):
             info = await self.stat(path)
             if info.signed is not None:
-                await self._node.services.availability.check_not_evicted(info.signed)
+                await self._availability.check_not_evicted(info.signed)
             yield info, None
             return
         async with self.open(path) as (info, reader):

@@ -51,6 +51,15 @@ class Gateway:
         self._access = AccessPolicy(None if load_tokens is None else (), address)
         self._background = BackgroundTasks(node.metrics)
         services, config = node.services, node.config.gateway
+        objects = ObjectStore(
+            node,
+            services.records,
+            services.catalog,
+            services.store.quota,
+            services.indexes,
+            services.sweeper,
+            config.copies,
+        )
         context = FrontendContext(
             node=node,
             env=services.env,
@@ -58,8 +67,12 @@ class Gateway:
             trust=services.policy.trust,
             members=services.members,
             clock=services.records.clock,
+            availability=services.availability,
+            indexes=services.indexes,
+            single_flight=services.single_flight,
+            spools=services.spools,
             access=self._access,
-            objects=ObjectStore(node, services.records, services.store, config.copies),
+            objects=objects,
             background=self._background,
         )
         factories: dict[str, FrontendFactory] = {**FRONTENDS, **extra_frontends}

@@ -45,7 +45,15 @@ class ListingNode(Node):
 
 def make_resolver(*cids: str, silent: tuple[str, ...] = ()) -> PathResolver:
     node = ListingNode(cids, silent)
-    objects = ObjectStore(node, node.services.records, node.services.store, copies=1)
+    objects = ObjectStore(
+        node,
+        node.services.records,
+        catalog=Mock(),
+        quota=Mock(),
+        indexes=Mock(),
+        sweeper=Mock(),
+        copies=1,
+    )
     return PathResolver(Mock(node=node, objects=objects))
 
 

@@ -26,7 +26,9 @@ def make_slow_store(stat_error: GossipcacheError) -> ObjectStore:
         yield Mock(is_cached=True)
 
     node = cast(Node, Mock(stat=stat, open_reader=open_reader))
-    return ObjectStore(node, records=Mock(), store=Mock(), copies=1)
+    return ObjectStore(
+        node, records=Mock(), catalog=Mock(), quota=Mock(), indexes=Mock(), sweeper=Mock(), copies=1
+    )
 
 
 async def test_open_keeps_waiting_when_holder_lookup_times_out(autojump_clock: object) -> None:

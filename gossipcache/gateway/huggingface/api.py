@@ -235,7 +235,7 @@ class HubFrontend(Frontend):
                 is_large=len(files) > OFFLOAD_THRESHOLD_FILES,
             )
         elif commit is None:
-            data = await self.context.node.services.indexes.read_document(select_blob(signed))
+            data = await self.context.indexes.read_document(select_blob(signed))
             commit = await self._offload(
                 partial(decode_commit, data), is_large=len(data) > MAX_BATCHED_FILE_BYTES
             )

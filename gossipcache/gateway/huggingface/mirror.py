@@ -143,7 +143,7 @@ class HubMirror:
 
             fetch = partial(self._fetch_revision, origin, repository, revision, token)
             job = partial(
-                self._context.node.services.single_flight.run_once,
+                self._context.single_flight.run_once,
                 build_mirror_name(key),
                 find,
                 fetch,

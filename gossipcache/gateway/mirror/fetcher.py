@@ -84,9 +84,7 @@ class FileFetcher:
             return FetchResult(await self._import(file), "origin")
 
         limiter = self._limiter if file.is_spooled else None
-        return await self._context.node.services.single_flight.run_once(
-            file.name, find, create, limiter=limiter
-        )
+        return await self._context.single_flight.run_once(file.name, find, create, limiter=limiter)
 
     async def _find_available_copy(self, file: MirroredFile) -> SignedManifest | None:
         """Return the file's manifest if its first byte can be read."""

@@ -170,7 +170,7 @@ class _RangeCopier:
 
     async def _read_spool(self, done: trio.Event) -> tuple[bytes, ByteSource]:
         """Wait for the next bytes. They are empty if `done` is set first."""
-        services, members, file = self._context.node.services, self._context.members, self._file
+        context, members, file = self._context, self._context.members, self._file
 
         async def cancel_when_done() -> None:
             await done.wait()
@@ -178,11 +178,11 @@ class _RangeCopier:
 
         async def read() -> tuple[bytes, ByteSource]:
             while True:
-                node = services.single_flight.find_claimant(file.name)
+                node = context.single_flight.find_claimant(file.name)
                 if node is None or not members.is_trusted(node):
                     await trio.sleep(CLAIMANT_POLL_INTERVAL_S)
                     continue
-                data = await services.spools.read(node, file.task_id, self._offset, self._stop)
+                data = await context.spools.read(node, file.task_id, self._offset, self._stop)
                 if data:
                     return data, "origin" if node == members.node_id else "peer"
 

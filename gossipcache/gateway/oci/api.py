@@ -247,7 +247,7 @@ class RegistryFrontend(Frontend):
             subject = _parse_digest(manifest.subject.digest)
             names.append((_build_referrers_cid(repository, subject), digest))
             headers.append(("oci-subject", subject))
-        size = await self.context.node.services.indexes.renew_members(data)
+        size = await self.context.indexes.renew_members(data)
         metadata = (("content-type", manifest.type),)
         request = ImportRequest(None, digest, metadata=metadata, indexed_size=size)
         await self.objects.put(replace(request, retention="indexed"), data)
@@ -359,7 +359,7 @@ class RegistryFrontend(Frontend):
             return
         # A pull works without a quorum, and on a read-only member.
         with suppress(NotPermitted, TimedOut):
-            if await self.context.node.services.indexes.renew_member(digest) is None:
+            if await self.context.indexes.renew_member(digest) is None:
                 raise TaskNotFound("it has just been deleted")
 
     async def _start_upload(self, exchange: Exchange, repository: str) -> None:

@@ -47,7 +47,16 @@ async def put_member(world: SimCluster, on: str, data: bytes) -> str:
 
 
 def make_object_store(node: Node) -> objects.ObjectStore:
-    return objects.ObjectStore(node, node.services.records, node.services.store, copies=1)
+    services = node.services
+    return objects.ObjectStore(
+        node,
+        services.records,
+        services.catalog,
+        services.store.quota,
+        services.indexes,
+        services.sweeper,
+        copies=1,
+    )
 
 
 def encode_image(*contents: bytes) -> bytes:
