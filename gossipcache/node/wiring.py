@@ -239,7 +239,7 @@ class NodeServices:
             repair_grace_period_s=config.store.repair_grace_period_s,
             iter_trusted_machines=membership.iter_trusted_machines,
         )
-        replayer = Replayer(env, cluster.cluster_id, store, records)
+        replayer = Replayer(env, cluster.cluster_id, catalog, records)
         self.announcer = announcer = SchedulerClient(
             env,
             identity,
@@ -257,6 +257,7 @@ class NodeServices:
             config.transfer,
             transport,
             store,
+            catalog,
             metrics,
             limits,
         )
@@ -264,6 +265,7 @@ class NodeServices:
             identity.node_id,
             env,
             store,
+            catalog,
             metrics,
             downloader.live_pieces,
             limits,
@@ -278,6 +280,7 @@ class NodeServices:
         self.reconciler = reconciler = Reconciler(
             env,
             store,
+            catalog,
             records,
             replayer,
             announcer,
@@ -600,7 +603,8 @@ class NodeServices:
             members,
             records,
             record_server,
-            store,
+            catalog,
+            store.quota,
             downloads,
             limits,
             conflicts.list_recent,
@@ -632,7 +636,7 @@ class NodeServices:
         Calls `task_status.started()` when the node is ready to accept commands.
         """
         await self.env.workers.run(
-            partial(self.catalog.forget_foreign_deletions, self.cluster.cluster_id)
+            partial(self.store.forget_foreign_deletions, self.cluster.cluster_id)
         )
         async with trio.open_nursery() as nursery:
             await self.start_networking(nursery, port)

@@ -49,12 +49,13 @@ class SwarmNode:
         self.limits = TransferLimits(self.config)
         env = fake_env(self.harness.disk, wall_time=lambda: self.harness.now)
         self.downloader = Downloader(
-            env, self.config, self.links, self.store, self.metrics, self.limits
+            env, self.config, self.links, self.store, self.store.catalog, self.metrics, self.limits
         )
         self.server = PieceServer(
             self.node_id,
             env,
             self.store,
+            self.store.catalog,
             self.metrics,
             self.downloader.live_pieces,
             self.limits,

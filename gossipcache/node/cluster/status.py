@@ -38,7 +38,8 @@ from gossipcache.system.env import Env
 from gossipcache.system.metrics import Metrics
 from gossipcache.transfer.download.manager import DownloadManager
 from gossipcache.transfer.limits import TransferLimits
-from gossipcache.transfer.store.store import Store
+from gossipcache.transfer.store.catalog import Catalog
+from gossipcache.transfer.store.quota import SpaceQuota
 
 
 @dataclass
@@ -53,7 +54,8 @@ class StatusReporter:
     members: Members
     records: RecordClient
     record_server: RecordServer
-    store: Store
+    catalog: Catalog
+    quota: SpaceQuota
     downloads: DownloadManager
     limits: TransferLimits
     list_recent_conflicts: Callable[[], list[TaskName]]
@@ -150,7 +152,7 @@ class StatusReporter:
 
     async def collect_metrics(self) -> Metrics:
         """Refresh the gauges and return all metrics. Free disk space is NaN if it is unknown."""
-        metrics, config, store = self.metrics, self.config, self.store
+        metrics, config = self.metrics, self.config
         roles = ",".join(sorted(self.membership.me.claimed_roles))
         metrics.build_info.info({"version": __version__})
         metrics.node_info.info(
@@ -161,9 +163,9 @@ class StatusReporter:
                 "roles": roles,
             }
         )
-        metrics.tasks.set(store.catalog.task_count)
-        metrics.store_used_bytes.set(store.catalog.used_bytes)
-        metrics.store_quota_bytes.set(store.quota.limit_bytes)
+        metrics.tasks.set(self.catalog.task_count)
+        metrics.store_used_bytes.set(self.catalog.used_bytes)
+        metrics.store_quota_bytes.set(self.quota.limit_bytes)
         members = Counter(member.state for member in self.membership.members())
         for state in get_args(MemberState):
             metrics.members.labels(state).set(members[state])
@@ -186,9 +188,9 @@ class StatusReporter:
             listen=None if address is None else str(address),
             roles=tuple(sorted(self.membership.me.claimed_roles)),
             members_alive=self._count_alive_members(),
-            tasks=self.store.catalog.task_count,
-            store_bytes=self.store.catalog.used_bytes,
-            quota_bytes=self.store.quota.limit_bytes,
+            tasks=self.catalog.task_count,
+            store_bytes=self.catalog.used_bytes,
+            quota_bytes=self.quota.limit_bytes,
             uptime_s=trio.current_time() - self._started_at,
             pid=0,
             metrics=self.metrics.snapshot(),
@@ -212,8 +214,8 @@ class StatusReporter:
         metrics = self.metrics
         return StatusResponse(
             version=__version__,
-            store_bytes=self.store.catalog.used_bytes,
-            quota_bytes=self.store.quota.limit_bytes,
+            store_bytes=self.catalog.used_bytes,
+            quota_bytes=self.quota.limit_bytes,
             disk_free_bytes=await self._measure_free_disk_bytes(),
             send_rates=metrics.sent.list_rates(),
             receive_rates=metrics.received.list_rates(),

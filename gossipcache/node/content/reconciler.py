@@ -39,7 +39,7 @@ from gossipcache.schedule.client import SchedulerClient
 from gossipcache.system.concurrency import Wakeup, for_each_concurrent, supervise
 from gossipcache.system.env import Env
 from gossipcache.system.metrics import Metrics
-from gossipcache.transfer.store.catalog import Durability
+from gossipcache.transfer.store.catalog import Catalog, Durability
 from gossipcache.transfer.store.rows import (
     Reference,
     ReferenceState,
@@ -90,6 +90,7 @@ class Reconciler:
         self,
         env: Env,
         store: Store,
+        catalog: Catalog,
         records: RecordClient,
         replayer: Replayer,
         announcer: SchedulerClient,
@@ -98,7 +99,7 @@ class Reconciler:
     ) -> None:
         self._workers = env.workers
         self._store = store
-        self._catalog = store.catalog
+        self._catalog = catalog
         self._records = records
         self._replayer = replayer
         self._announcer = announcer

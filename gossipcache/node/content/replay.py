@@ -16,8 +16,8 @@ from gossipcache.model.ids import BlobId, TaskId
 from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.system.concurrency import Wakeup, for_each_concurrent
 from gossipcache.system.env import Env
+from gossipcache.transfer.store.catalog import Catalog
 from gossipcache.transfer.store.rows import Reference
-from gossipcache.transfer.store.store import Store
 
 MAX_CONCURRENT_REPLAYS = 16
 
@@ -25,10 +25,12 @@ MAX_CONCURRENT_REPLAYS = 16
 class Replayer:
     """The writer of replays and offers. It changes no reference, and `Reconciler` drives it."""
 
-    def __init__(self, env: Env, cluster_id: bytes, store: Store, records: RecordClient) -> None:
+    def __init__(
+        self, env: Env, cluster_id: bytes, catalog: Catalog, records: RecordClient
+    ) -> None:
         self._workers = env.workers
         self._cluster_id = cluster_id
-        self._catalog = store.catalog
+        self._catalog = catalog
         self._records = records
         self.conflicts: dict[tuple[TaskId, BlobId], bool] = {}
         """The provisional references whose replay was refused, and whether to try to copy each."""

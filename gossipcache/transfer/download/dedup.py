@@ -22,6 +22,7 @@ from gossipcache.protocol.manifest import Manifest, SignedManifest
 from gossipcache.system.filesystem import DiskFile
 from gossipcache.transfer.files.listing import read_listing
 from gossipcache.transfer.merkle import DigestTree
+from gossipcache.transfer.store.catalog import Catalog
 from gossipcache.transfer.store.rows import Blob
 from gossipcache.transfer.store.store import Store
 
@@ -55,16 +56,17 @@ class LocalDedup:
     with the number of small files in the store. All methods block.
     """
 
-    def __init__(self, store: Store, signed: SignedManifest) -> None:
+    def __init__(self, store: Store, catalog: Catalog, signed: SignedManifest) -> None:
         """Check whether the download is a file that a stored directory contains."""
         self._store = store
+        self._catalog = catalog
         self._manifest = manifest = signed.manifest
         self._blob = manifest.blob
         self._extents: list[_Extent] = []
         self._piece_extents: dict[int, list[_Extent]] = {}
         """The leaves of each piece that was matched by digest. These may overlap `_extents`."""
         self._buffer = memoryview(b"")
-        self._candidates = _list_candidates(store, signed)
+        self._candidates = _list_candidates(catalog, signed)
         scheme, _, digest = manifest.digest.partition(":")
         if scheme == "blake3":
             self._add_file_extents([(bytes.fromhex(digest), manifest.size, 0)])
@@ -98,7 +100,7 @@ class LocalDedup:
                 ]
 
     def _has_same_cid(self, blob: Blob) -> bool:
-        referrers = self._store.catalog.list_referrers(blob.blob_id)
+        referrers = self._catalog.list_referrers(blob.blob_id)
         return any(item.cid == self._manifest.cid for item in referrers)
 
     def find_duplicate_files(self, file: DiskFile) -> None:
@@ -190,7 +192,7 @@ class LocalDedup:
 
     def _find_manifest(self, blob: Blob, *, may_be_file: bool) -> Manifest | None:
         """Return a manifest that gives the BLAKE3 digests of the files in `blob`."""
-        for item in self._store.catalog.list_referrers(blob.blob_id):
+        for item in self._catalog.list_referrers(blob.blob_id):
             if item.digest_scheme == "tree" or (may_be_file and item.digest_scheme == "blake3"):
                 return item.signed.manifest
         return None
@@ -211,9 +213,8 @@ class LocalDedup:
                 yield entry.digest, offset
 
 
-def _list_candidates(store: Store, signed: SignedManifest) -> list[Blob]:
+def _list_candidates(catalog: Catalog, signed: SignedManifest) -> list[Blob]:
     """Return the complete blobs to search: the task's own, and then the most recently used."""
-    catalog = store.catalog
     own = [item.blob_id for item in catalog.get_references(signed.task_id)]
     found = map(catalog.find_blob, dict.fromkeys([*own, *list(catalog.large_blobs)]))
     blobs = [blob for blob in found if blob and blob.is_complete and blob.blob_id != signed.blob_id]

@@ -61,6 +61,7 @@ from gossipcache.transfer.download.writer import IncomingPiece, PieceWriter
 from gossipcache.transfer.limits import TransferLimits
 from gossipcache.transfer.merkle import DigestTree
 from gossipcache.transfer.patch.route import open_chain
+from gossipcache.transfer.store.catalog import Catalog
 from gossipcache.transfer.store.rows import Reference
 from gossipcache.transfer.store.store import Store
 
@@ -256,6 +257,7 @@ class Downloader:
         config: TransferConfig,
         transport: RpcTransport,
         store: Store,
+        catalog: Catalog,
         metrics: Metrics,
         limits: TransferLimits,
     ) -> None:
@@ -263,7 +265,7 @@ class Downloader:
         self.config = config
         self.transport = transport
         self.store = store
-        self.catalog = store.catalog
+        self.catalog = catalog
         self.metrics = metrics
         self.limits = limits
         self.live_pieces = LivePieces()
@@ -352,7 +354,9 @@ class _DownloadRunner:
         )
         self._digest_tree = SharedDigestTree(self._blob)
         self._stats = DownloadStats(self._blob, demand.patch_sources)
-        self._writer = PieceWriter(self._workers, downloader.store, self._blob, into)
+        self._writer = PieceWriter(
+            self._workers, downloader.store, downloader.catalog, self._blob, into
+        )
         self._is_cached = into is None
         self._live_pieces = downloader.live_pieces if self._is_cached else LivePieces()
         self._connections: dict[NodeId, ParentConnection] = {}
@@ -514,7 +518,13 @@ class _DownloadRunner:
         with ExitStack() as files:
             try:
                 chain = await self._workers.run(
-                    partial(open_chain, self._downloader.store, self._signed, files)
+                    partial(
+                        open_chain,
+                        self._downloader.store,
+                        self._downloader.catalog,
+                        self._signed,
+                        files,
+                    )
                 )
             except (IntegrityError, OSError):
                 self._metrics.patch_failures.labels("invalid").inc()
@@ -556,7 +566,7 @@ class _DownloadRunner:
         return (1 << -(-self._signed.manifest.listing_size // self._blob.piece_size)) - 1
 
     def _find_local_duplicates(self) -> LocalDedup:
-        dedup = LocalDedup(self._downloader.store, self._signed)
+        dedup = LocalDedup(self._downloader.store, self._downloader.catalog, self._signed)
         dedup.find_duplicate_pieces(self._digest_tree.tree)
         return dedup
 

@@ -3,8 +3,8 @@
 Rows stay encoded in memory, where they take less than half of the space of Python objects, and are
 decoded on each lookup. All references of a task share one journal entry, so they change atomically.
 
-Lookups never block, so the event loop may call them. Changes are made by `Store`, which serializes
-them and runs in worker threads.
+Lookups never block, so the event loop may call them. Only `Store` holds the `WritableCatalog`. It
+serializes the changes, and runs in worker threads.
 
 An addition reaches the journal before it becomes visible. A removal takes effect even if the
 journal cannot be written, because removals are how a full disk recovers. If we crash before the
@@ -19,7 +19,7 @@ from collections.abc import Collection, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from itertools import islice
 from pathlib import PurePath
-from typing import Literal, TypeVar
+from typing import Final, Literal, TypeVar
 
 import msgspec
 from msgspec.structs import replace
@@ -52,14 +52,12 @@ _decode_deletion = msgspec.msgpack.Decoder(Deletion).decode
 
 
 class Catalog:
-    """The blobs, references, protections and known deletions of a store.
+    """A read-only view of the blobs, references and known deletions of a store.
 
-    The lookup tables are dicts used as ordered sets. Worker threads modify them, so copy one
-    with `list` before iterating.
+    Its users can protect a blob and record a use, but cannot change a row. The attributes are live
+    views that worker threads update, so copy one with `list` before iterating.
 
     Attributes:
-        used_bytes: The space that is charged to all blobs.
-        task_count: The number of tasks with a reference.
         incomplete_blobs: The blobs in any state but "complete".
         large_blobs: The blobs with more than one leaf.
         superseded_tasks: The tasks with a reference that is pending or not current.
@@ -67,15 +65,15 @@ class Catalog:
         indexed_tasks: The tasks with a reference whose retention is "indexed".
     """
 
-    def __init__(self, disk: Disk, path: PurePath) -> None:
-        """Load or create the journal at `path`. Raises the errors of `Journal.open`."""
-        self.used_bytes = 0
-        self.task_count = 0
-        self.incomplete_blobs: dict[BlobId, None] = {}
-        self.large_blobs: dict[BlobId, None] = {}
-        self.superseded_tasks: dict[TaskId, None] = {}
-        self.cache_tasks: dict[TaskId, None] = {}
-        self.indexed_tasks: dict[TaskId, None] = {}
+    def __init__(self, journal: Journal) -> None:
+        self._journal = journal
+        self._used_bytes = 0
+        self._task_count = 0
+        self._incomplete_blobs: dict[BlobId, None] = {}
+        self._large_blobs: dict[BlobId, None] = {}
+        self._superseded_tasks: dict[TaskId, None] = {}
+        self._cache_tasks: dict[TaskId, None] = {}
+        self._indexed_tasks: dict[TaskId, None] = {}
         self._expiring_tasks: dict[int, dict[TaskId, None]] = {}
         """The tasks with a TTL, grouped by `_get_expiry_bucket`."""
         self._referrers: dict[bytes, bytes | dict[bytes, None] | None] = {}
@@ -88,18 +86,23 @@ class Catalog:
         self._unsaved_uses: dict[BlobId, float] = {}
         self._deferred: dict[bytes, bytes | None] = {}
         """Changes that the journal could not take."""
-        self._path = path
-        self._journal = Journal.open(disk, path, reserve=True)
-        for key, value in self._journal.items():
-            self._update_lookups(key, None, value)
-
-    def close(self) -> None:
-        try:
-            self.flush()
-        finally:
-            self._journal.close()
+        self.incomplete_blobs: Final = self._incomplete_blobs.keys()
+        self.large_blobs: Final = self._large_blobs.keys()
+        self.superseded_tasks: Final = self._superseded_tasks.keys()
+        self.cache_tasks: Final = self._cache_tasks.keys()
+        self.indexed_tasks: Final = self._indexed_tasks.keys()
 
     # Lookups
+
+    @property
+    def used_bytes(self) -> int:
+        """The space that is charged to all blobs."""
+        return self._used_bytes
+
+    @property
+    def task_count(self) -> int:
+        """The number of tasks with a reference."""
+        return self._task_count
 
     @property
     def is_initialized(self) -> bool:
@@ -221,6 +224,20 @@ class Catalog:
         """Return the tasks with a known deletion, in the order of their first deletion."""
         return list(map(TaskId, self._list_ids(_DELETION)))
 
+    def _find_deletion(self, task_id: TaskId) -> Deletion | None:
+        value = self._get_value(_DELETION + task_id)
+        return None if value is None else _decode_deletion(value)
+
+    def _get_value(self, key: bytes) -> bytes | None:
+        deferred = self._deferred  # A write replaces it only after it has updated the journal.
+        return deferred[key] if key in deferred else self._journal.get(key)
+
+    def _list_ids(self, kind: bytes) -> list[bytes]:
+        deferred = dict(self._deferred)
+        keys = [key for key in self._journal.list_keys() if key not in deferred]
+        keys += [key for key, value in deferred.items() if value is not None]
+        return [key[1:] for key in keys if key.startswith(kind)]
+
     # Protections and uses, which the event loop may change
 
     @contextmanager
@@ -256,7 +273,22 @@ class Catalog:
         """Whether some blob is neither referenced nor protected."""
         return not all(map(self.is_protected, list(self._unreferenced)))
 
-    # Changes, for `Store` only
+
+class WritableCatalog(Catalog):
+    """The catalog as its `Store` sees it, with the methods that change rows."""
+
+    def __init__(self, disk: Disk, path: PurePath) -> None:
+        """Load or create the journal at `path`. Raises the errors of `Journal.open`."""
+        super().__init__(Journal.open(disk, path, reserve=True))
+        self._path = path
+        for key, value in self._journal.items():
+            self._update_lookups(key, None, value)
+
+    def close(self) -> None:
+        try:
+            self.flush()
+        finally:
+            self._journal.close()
 
     def write(
         self,
@@ -363,20 +395,6 @@ class Catalog:
             if self._unsaved_uses[blob_id] == used_at:
                 del self._unsaved_uses[blob_id]
 
-    def _find_deletion(self, task_id: TaskId) -> Deletion | None:
-        value = self._get_value(_DELETION + task_id)
-        return None if value is None else _decode_deletion(value)
-
-    def _get_value(self, key: bytes) -> bytes | None:
-        deferred = self._deferred  # A write replaces it only after it has updated the journal.
-        return deferred[key] if key in deferred else self._journal.get(key)
-
-    def _list_ids(self, kind: bytes) -> list[bytes]:
-        deferred = dict(self._deferred)
-        keys = [key for key in self._journal.list_keys() if key not in deferred]
-        keys += [key for key, value in deferred.items() if value is not None]
-        return [key[1:] for key in keys if key.startswith(kind)]
-
     def _write_if_any(self, changes: dict[bytes, bytes | None], durability: Durability) -> None:
         if changes:
             self._write_journal(changes, durability)
@@ -407,14 +425,14 @@ class Catalog:
 
     def _track_blob(self, key: bytes, old: Blob | None, new: Blob | None) -> None:
         blob_id = BlobId(key[1:])
-        self.used_bytes += (new.disk_bytes if new else 0) - (old.disk_bytes if old else 0)
+        self._used_bytes += (new.disk_bytes if new else 0) - (old.disk_bytes if old else 0)
         # Insert the journal's own key object, because an equal copy would cost 80 bytes.
         is_referenced = self._referrers.setdefault(key, None) is not None
         if new is None and not is_referenced:
             del self._referrers[key]
         self._replace_segments(blob_id, old.segments if old else (), new.segments if new else ())
-        _set_member(self.incomplete_blobs, blob_id, new is not None and new.state != "complete")
-        _set_member(self.large_blobs, blob_id, new is not None and new.info.leaf_count > 1)
+        _set_member(self._incomplete_blobs, blob_id, new is not None and new.state != "complete")
+        _set_member(self._large_blobs, blob_id, new is not None and new.info.leaf_count > 1)
         _set_member(self._unreferenced, blob_id, new is not None and not is_referenced)
 
     def _replace_segments(
@@ -430,7 +448,7 @@ class Catalog:
                 counts[number] += sign
                 if not counts[number]:
                     del counts[number]
-                self.used_bytes += ((number in counts) - was_stored) * item.disk_bytes
+                self._used_bytes += ((number in counts) - was_stored) * item.disk_bytes
         keys = {item.key for item in new}
         for key in dict.fromkeys(item.key for item in (*old, *new)):
             holders = self._segment_holders.setdefault(key, {})
@@ -442,16 +460,16 @@ class Catalog:
         self, key: bytes, old: tuple[Reference, ...], references: tuple[Reference, ...]
     ) -> None:
         task_id = TaskId(key[1:])
-        self.task_count += bool(references) - bool(old)
+        self._task_count += bool(references) - bool(old)
         had, has = ([item.blob_id for item in items] for items in (old, references))
         for blob_id in (*had, *has):
             if (blob_id in had) != (blob_id in has):
                 self._set_referrer(blob_id, key, blob_id in has)
         is_superseded = any(item.is_pending or not item.is_current for item in references)
-        _set_member(self.superseded_tasks, task_id, is_superseded)
+        _set_member(self._superseded_tasks, task_id, is_superseded)
         retentions = [item.retention for item in references]
-        _set_member(self.cache_tasks, task_id, "cache" in retentions)
-        _set_member(self.indexed_tasks, task_id, "indexed" in retentions)
+        _set_member(self._cache_tasks, task_id, "cache" in retentions)
+        _set_member(self._indexed_tasks, task_id, "indexed" in retentions)
         self._move_expiring_task(task_id, _get_expiry_bucket(old), _get_expiry_bucket(references))
 
     def _move_expiring_task(self, task_id: TaskId, old: int | None, new: int | None) -> None:

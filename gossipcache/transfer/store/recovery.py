@@ -25,6 +25,7 @@ from gossipcache.protocol.manifest import Manifest, SignedManifest, verify_manif
 from gossipcache.protocol.signing import Signed
 from gossipcache.system.filesystem import Disk, write_file_atomically
 from gossipcache.system.journal import MAX_READ_ATTEMPTS
+from gossipcache.transfer.store.catalog import WritableCatalog
 from gossipcache.transfer.store.files import may_be_linked, round_up_to_block
 from gossipcache.transfer.store.integrity import find_corrupt_pieces, match_content
 from gossipcache.transfer.store.rows import Blob, LinkStamp, Location, Reference, Segment
@@ -54,26 +55,27 @@ def open_store(
     store_format = _load_format(disk, root)
     disk.make_dirs(root / "content")
     try:
-        store = Store(disk, root, wall_time, config)
+        catalog = WritableCatalog(disk, root / "index")
     except IntegrityError:
-        store = Store(disk, root, wall_time, config)  # The corrupt journal has been moved aside.
-    if not store.catalog.is_initialized:
-        _rebuild_catalog(store, wall_time())
-    for blob in map(store.catalog.get_blob, store.catalog.incomplete_blobs):
+        catalog = WritableCatalog(disk, root / "index")  # The corrupt journal has been moved aside.
+    store = Store(disk, root, catalog, wall_time, config)
+    if not catalog.is_initialized:
+        _rebuild_catalog(store, catalog, wall_time())
+    for blob in map(catalog.get_blob, catalog.incomplete_blobs):
         for number in blob.file_numbers:
             store.files.recover_detached(number, is_needed=blob.state == "written")
-    _remove_inconsistent_rows(store)
+    _remove_inconsistent_rows(store, catalog)
     default_bytes = store_format.default_quota_bytes or (
-        store.catalog.used_bytes + _compute_default_quota(disk, root)
+        catalog.used_bytes + _compute_default_quota(disk, root)
     )
     store.set_quota(default_bytes if config.quota_bytes is None else config.quota_bytes)
-    for blob_id in list(store.catalog.incomplete_blobs):
-        _detect_link(store, store.catalog.get_blob(blob_id))
-        blob = store.catalog.get_blob(blob_id)
+    for blob_id in list(catalog.incomplete_blobs):
+        _detect_link(store, catalog, catalog.get_blob(blob_id))
+        blob = catalog.get_blob(blob_id)
         if store.is_detached(blob_id):
             store.unsynced[blob_id] = None  # Copying it now could delay the start by minutes.
         elif blob.state == "written":
-            _recover_download(store, blob)
+            _recover_download(store, catalog, blob)
     return store
 
 
@@ -109,7 +111,7 @@ def _compute_default_quota(disk: Disk, root: PurePath) -> int:
     return int(disk.free_bytes(root) * DEFAULT_QUOTA_FRACTION)
 
 
-def _rebuild_catalog(store: Store, now_s: float) -> None:
+def _rebuild_catalog(store: Store, catalog: WritableCatalog, now_s: float) -> None:
     """Recreate rows from the sidecars. Every blob is suspect until it has been verified."""
     blobs: dict[BlobId, Blob] = {}
     references: dict[tuple[TaskId, BlobId], Reference] = {}
@@ -137,8 +139,8 @@ def _rebuild_catalog(store: Store, now_s: float) -> None:
                 references[key] = reference
             else:
                 references.setdefault(key, replace(reference, is_pending=True))
-    store.catalog.write("best_effort", blobs=blobs.values(), references=references.values())
-    store.catalog.mark_initialized()
+    catalog.write("best_effort", blobs=blobs.values(), references=references.values())
+    catalog.mark_initialized()
 
 
 def _read_sidecar(store: Store, number: int) -> list[SidecarEntry]:
@@ -189,9 +191,8 @@ def _rebuild_blob(
     return blob
 
 
-def _remove_inconsistent_rows(store: Store) -> None:
+def _remove_inconsistent_rows(store: Store, catalog: WritableCatalog) -> None:
     """Finish the changes that a crash interrupted, and delete the files that no row names."""
-    catalog = store.catalog
     missing = store.files.remove_orphans(catalog.iter_blobs())
     removed: list[Reference] = []
     for task_id in catalog.list_task_ids():
@@ -206,7 +207,7 @@ def _remove_inconsistent_rows(store: Store) -> None:
     store.collect_garbage()
 
 
-def _detect_link(store: Store, blob: Blob) -> None:
+def _detect_link(store: Store, catalog: WritableCatalog, blob: Blob) -> None:
     """Record a hard link that was lost with the tail of the journal, or with all of it."""
     if blob.is_packed or blob.link is not None:
         return
@@ -214,12 +215,10 @@ def _detect_link(store: Store, blob: Blob) -> None:
     link = LinkStamp.from_stat(stat) if stat is not None and may_be_linked(stat) else None
     if link or not all(item.stamp or store.segments.is_private(item) for item in blob.segments):
         # The file may have been edited since it was linked.
-        store.catalog.write(
-            "lazy", blobs=[replace(blob, link=link, state="suspect", checkpoint=b"")]
-        )
+        catalog.write("lazy", blobs=[replace(blob, link=link, state="suspect", checkpoint=b"")])
 
 
-def _recover_download(store: Store, blob: Blob) -> None:
+def _recover_download(store: Store, catalog: WritableCatalog, blob: Blob) -> None:
     """Verify and sync a download that had finished but was not yet durable."""
     lost = _find_lost_pieces(store, blob)
     try:
@@ -233,7 +232,7 @@ def _recover_download(store: Store, blob: Blob) -> None:
         blob = replace(blob, state="partial", checkpoint=blob.have.without_pieces(lost).to_bytes())
     else:
         blob = replace(blob, state="complete", checkpoint=b"")
-    store.catalog.write("lazy", blobs=[blob])
+    catalog.write("lazy", blobs=[blob])
 
 
 def _find_lost_pieces(store: Store, blob: Blob) -> Collection[int]:

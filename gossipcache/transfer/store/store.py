@@ -31,7 +31,7 @@ from gossipcache.protocol.manifest import Manifest, SignedTombstone
 from gossipcache.system.filesystem import Disk, DiskFile, FileStat
 from gossipcache.transfer.merkle import DigestTree
 from gossipcache.transfer.store import integrity
-from gossipcache.transfer.store.catalog import Catalog, Durability
+from gossipcache.transfer.store.catalog import Catalog, Durability, WritableCatalog
 from gossipcache.transfer.store.files import ContentFiles, Staging, may_be_linked, round_up_to_block
 from gossipcache.transfer.store.quota import SpaceQuota
 from gossipcache.transfer.store.rows import (
@@ -74,13 +74,18 @@ class NewBlob:
 class Store:
     """A node's blobs and references. Use `recovery.open_store` to create one.
 
-    Look rows up through `catalog`. Except for `protect`, all methods block and are thread-safe.
+    Look rows up in a `Catalog`. Except for `protect`, all methods block and are thread-safe.
     Protect a blob from before it is looked up until its file is closed. Methods raise
     `TaskNotFound` if the blob is not stored.
     """
 
     def __init__(
-        self, disk: Disk, root: PurePath, wall_time: Callable[[], float], config: StoreConfig
+        self,
+        disk: Disk,
+        root: PurePath,
+        catalog: WritableCatalog,
+        wall_time: Callable[[], float],
+        config: StoreConfig,
     ) -> None:
         self._disk = disk
         self._wall_time = wall_time
@@ -94,24 +99,26 @@ class Store:
         self._movable: dict[BlobId, dict[int, PurePath]] = {}
         """The detached files that no export has claimed yet, by their offset in the blob."""
         self.files = ContentFiles(disk, root / "content")
-        self.catalog = Catalog(disk, root / "index")
-        self.sidecars = Sidecars(disk, self.files, self.catalog)
-        self.segments = Segments(disk, self.files, self.catalog)
+        self._catalog = catalog
+        self.catalog: Catalog = catalog
+        """The read-only view, for the node to hand to the services that look rows up."""
+        self.sidecars = Sidecars(disk, self.files, self._catalog)
+        self.segments = Segments(disk, self.files, self._catalog)
         self.quota = SpaceQuota(
-            disk, root, config.min_free, lambda: self.catalog.used_bytes, self._measure_unallocated
+            disk, root, config.min_free, lambda: self._catalog.used_bytes, self._measure_unallocated
         )
 
     def close(self) -> None:
         with self._lock:
             self.collect_garbage()
             self.files.close()
-            self.catalog.close()
+            self._catalog.close()
 
     def set_quota(self, limit_bytes: int) -> None:
         self.quota.limit_bytes = limit_bytes
 
     def _measure_unallocated(self) -> int:
-        blobs = filter(None, map(self.catalog.find_blob, list(self.catalog.incomplete_blobs)))
+        blobs = filter(None, map(self._catalog.find_blob, list(self._catalog.incomplete_blobs)))
         files = []
         for blob in blobs:
             if blob.state == "partial":
@@ -123,7 +130,7 @@ class Store:
 
     def protect(self, blob_id: BlobId) -> AbstractContextManager[None]:
         """Protect a blob from removal; see `Catalog.protect`."""
-        return self.catalog.protect(blob_id)
+        return self._catalog.protect(blob_id)
 
     def open(self, blob_id: BlobId, *, for_download: bool = False) -> DiskFile:
         """Open a blob's content. With `for_download`, a partial blob is opened for writing too.
@@ -142,7 +149,7 @@ class Store:
     def _check_files(self, blob_id: BlobId) -> tuple[Blob, FileStat | None]:
         """Return a blob and the metadata of its file, marking it as suspect if they disagree."""
         while True:
-            blob = self.catalog.get_blob(blob_id)
+            blob = self._catalog.get_blob(blob_id)
             stat = self.files.stat(blob)
             if blob.state == "suspect" or (
                 _is_unmodified(blob, stat) and all(map(self.segments.is_unmodified, blob.segments))
@@ -152,14 +159,14 @@ class Store:
 
     def open_complete(self, blob_id: BlobId) -> DiskFile:
         """Open a blob like `open`, but raise `TaskNotFound` if it is partial."""
-        if self.catalog.get_blob(blob_id).state == "partial":
+        if self._catalog.get_blob(blob_id).state == "partial":
             raise TaskNotFound("the content is not fully cached on this node")
         return self.open(blob_id)
 
     def read_small(self, blob_id: BlobId) -> bytes:
         """Read and verify a whole blob. Raises `IntegrityError` if it is corrupt."""
         with self.protect(blob_id), closing(self.open_complete(blob_id)) as file:
-            info = self.catalog.get_blob(blob_id).info
+            info = self._catalog.get_blob(blob_id).info
             data = file.read_at(0, info.size)
         if integrity.match_content(info, data) is None:
             raise integrity.make_corruption_error("the file")
@@ -167,11 +174,11 @@ class Store:
 
     def load_tree(self, blob_id: BlobId) -> DigestTree:
         """Return a blob's Merkle tree. Raises `IntegrityError` if it is corrupt or unreadable."""
-        return self.sidecars.load_tree(self.catalog.get_blob(blob_id))
+        return self.sidecars.load_tree(self._catalog.get_blob(blob_id))
 
     def open_with_tree(self, blob_id: BlobId) -> tuple[DigestTree, DiskFile]:
         """Call `load_tree` and `open`. A corrupt tree makes the blob suspect, which rebuilds it."""
-        blob = self.catalog.get_blob(blob_id)
+        blob = self._catalog.get_blob(blob_id)
         try:
             tree = self.load_tree(blob_id)
         except IntegrityError as error:
@@ -188,7 +195,7 @@ class Store:
                 permissions. All links to a file share one mode.
         """
         with self._lock:
-            blob, stat = self.catalog.get_blob(blob_id), file.stat()
+            blob, stat = self._catalog.get_blob(blob_id), file.stat()
             current = self.files.stat(blob)
             if blob.is_packed or blob.segments or not current or current.file_id != stat.file_id:
                 raise OSError(errno.EXDEV, "the content has no file of its own")
@@ -197,7 +204,7 @@ class Store:
                 # Syncing the journal would wait for a new blob's data. Instead, `recovery`
                 # recognizes a linked file by its mode.
                 durability: Durability = "required" if blob.state == "complete" else "lazy"
-                self.catalog.write(
+                self._catalog.write(
                     durability, blobs=[replace(blob, link=LinkStamp.from_stat(stat))]
                 )
             elif stat.mode & 0o555 != mode & 0o555:
@@ -210,7 +217,7 @@ class Store:
         """
         with self._lock:
             stat = file.stat()
-            for segment in self.catalog.get_blob(blob_id).segments:
+            for segment in self._catalog.get_blob(blob_id).segments:
                 if segment.offset == offset and segment.stamp == LinkStamp.from_stat(stat):
                     break
             else:
@@ -259,7 +266,7 @@ class Store:
                 locked.enter_context(self._lock)
                 # New blobs are synced along with the journal, which saves waiting twice. Nothing
                 # is lost if they turn out to be torn, whereas a replaced file would be.
-                is_new = bool(rows) and not any(map(self.catalog.find_blob, by_blob))
+                is_new = bool(rows) and not any(map(self._catalog.find_blob, by_blob))
                 if is_new:
                     rows = {key: replace(blob, state="written") for key, blob in rows.items()}
                 elif rows:
@@ -281,18 +288,18 @@ class Store:
     def _sync_new(self, blobs: Collection[Blob], references: Sequence[Reference]) -> None:
         """Make written blobs and their references durable, or else remove the references."""
         try:
-            with self.catalog.sync_externally(self._lock) as journal_path:
+            with self._catalog.sync_externally(self._lock) as journal_path:
                 self.files.sync(blobs, journal_path)
         except (NoSpace, OSError):
             with self._lock:
                 for blob in blobs:
                     self._update_blob(blob, "lazy", state="partial")
-                stored = (self.catalog.find_reference(r.task_id, r.blob_id) for r in references)
-                self.catalog.write("best_effort", removed=list(filter(None, stored)))
+                stored = (self._catalog.find_reference(r.task_id, r.blob_id) for r in references)
+                self._catalog.write("best_effort", removed=list(filter(None, stored)))
             raise
         with self._lock:
-            latest = (self.catalog.get_blob(blob.blob_id) for blob in blobs)
-            self.catalog.write(
+            latest = (self._catalog.get_blob(blob.blob_id) for blob in blobs)
+            self._catalog.write(
                 "lazy",
                 blobs=[
                     replace(now, state="complete")
@@ -315,7 +322,7 @@ class Store:
         return accepted, failures
 
     def _check_not_deleted(self, reference: Reference) -> TaskNotFound | None:
-        if reference.generation > self.catalog.get_deleted_generation(reference.task_id):
+        if reference.generation > self._catalog.get_deleted_generation(reference.task_id):
             return None
         return TaskNotFound(f"{reference.signed.manifest.cid!r} was deleted")
 
@@ -324,7 +331,7 @@ class Store:
 
         The copy is verified first, because importing a file again is how users repair it.
         """
-        blob = self.catalog.find_blob(new.info.blob_id)
+        blob = self._catalog.find_blob(new.info.blob_id)
         if blob is None or blob.state != "complete":
             return False
         if new.link is None and blob.is_borrowed:
@@ -340,7 +347,7 @@ class Store:
         return True
 
     def _has_many_names(self, blob: Blob, added: Sequence[Reference]) -> bool:
-        references = (*self.catalog.list_referrers(blob.blob_id), *added)
+        references = (*self._catalog.list_referrers(blob.blob_id), *added)
         return len({item.task_id for item in references}) > 1
 
     def _prepare_sharing(
@@ -351,7 +358,7 @@ class Store:
         A user's file is copied before it gets a second name, which that user's edits must not harm.
         """
         try:
-            blob = self.catalog.get_blob(blob_id)
+            blob = self._catalog.get_blob(blob_id)
             if blob.is_borrowed and self._has_many_names(blob, added):
                 self._rewrite(blob, self.load_tree(blob_id))
                 self.open_complete(blob_id).close()
@@ -436,7 +443,7 @@ class Store:
         """Write new blob rows and merge references into the catalog. The caller holds the lock."""
         blobs, replaced = dict(rows), []
         for blob_id, new in supplied.items():
-            old = self.catalog.find_blob(blob_id)
+            old = self._catalog.find_blob(blob_id)
             if old is not None:
                 digests = tuple(dict.fromkeys((*old.digests, *new.digests)))
                 blobs[blob_id] = replace(
@@ -446,16 +453,16 @@ class Store:
                     replaced.append(old)
         merged: dict[TaskId, list[Reference]] = {}
         for item in references:
-            existing = merged.get(item.task_id) or self.catalog.get_references(item.task_id)
+            existing = merged.get(item.task_id) or self._catalog.get_references(item.task_id)
             merged[item.task_id] = merge_reference(existing, item)
         changed = [
             item
             for task_id, items in merged.items()
             for item in items
-            if item != self.catalog.find_reference(task_id, item.blob_id)
+            if item != self._catalog.find_reference(task_id, item.blob_id)
         ]
         self.sidecars.add_references(item for item in changed if item.blob_id not in rows)
-        self.catalog.write(durability, blobs=blobs.values(), references=changed)
+        self._catalog.write(durability, blobs=blobs.values(), references=changed)
         self._retired += replaced
 
     # Downloads. The caller protects the blob throughout.
@@ -482,13 +489,13 @@ class Store:
         if tree.root != info.root or tree.leaf_count != info.leaf_count:
             raise IntegrityError("the digest tree does not match the manifest")
         blob = None
-        if self.catalog.find_blob(blob_id) is None:
+        if self._catalog.find_blob(blob_id) is None:
             blob = self._create_partial(reference, tree)
         if blob is None:
             self._prepare_resume(reference, tree)
-            is_complete = self.catalog.has_complete_blob(blob_id)
+            is_complete = self._catalog.has_complete_blob(blob_id)
             self._add_reference(reference, {}, "required" if is_complete else "lazy")
-        return self.catalog.get_blob(blob_id)
+        return self._catalog.get_blob(blob_id)
 
     def _add_reference(
         self, reference: Reference, rows: Mapping[BlobId, Blob], durability: Durability
@@ -517,7 +524,7 @@ class Store:
             )
             self.sidecars.create([(blob, tree, [reference])])
             with self._lock:
-                if self.catalog.find_blob(blob.blob_id) is not None:
+                if self._catalog.find_blob(blob.blob_id) is not None:
                     return None
                 self._add_reference(reference, {blob.blob_id: blob}, "lazy")
                 staging.mark_committed(blob)
@@ -536,7 +543,7 @@ class Store:
         )
         if not can_stay or (blob.is_borrowed and self._has_many_names(blob, [reference])):
             self._rewrite(blob, tree)
-        blob = self.catalog.get_blob(blob.blob_id)
+        blob = self._catalog.get_blob(blob.blob_id)
         if blob.state != "partial":
             return
         segments = tuple(
@@ -562,7 +569,7 @@ class Store:
         info, staging = old.info, self.stage()
         with self._rewrite_lock, ExitStack() as stack:
             stack.callback(staging.discard)
-            if self.catalog.get_blob(old.blob_id).location != old.location:
+            if self._catalog.get_blob(old.blob_id).location != old.location:
                 return
             segments, extra_bytes = self._plan_rewrite(old, tree)
             if extra_bytes > 0:
@@ -590,11 +597,11 @@ class Store:
             self.sidecars.create([(blob, tree, ())])
             self.files.sync([blob])
             with self._lock:
-                current = self.catalog.get_blob(old.blob_id)
+                current = self._catalog.get_blob(old.blob_id)
                 if current.location != old.location:
                     return
                 blob = replace(blob, digests=current.digests, last_use=current.last_use)
-                self.catalog.write("required", blobs=[blob])
+                self._catalog.write("required", blobs=[blob])
                 staging.mark_committed(blob)
                 self._retired.append(current)
                 self.unsynced.pop(blob.blob_id, None)
@@ -606,7 +613,7 @@ class Store:
         """
         segments, extra_bytes = [], old.base_size - old.disk_bytes
         for item in old.segments:
-            is_shared = self.catalog.is_shared(item)
+            is_shared = self._catalog.is_shared(item)
             is_synced = is_shared or old.blob_id not in self.unsynced
             is_durable = is_synced and not self.files.is_detached(item.file_number)
             if is_durable and self.segments.can_keep(item, old, tree):
@@ -619,18 +626,18 @@ class Store:
     def _update_blob(self, seen: Blob, durability: Durability, **changes: object) -> None:
         """Change a row, unless its blob has moved or changed state since `seen` was read."""
         with self._lock:
-            blob = self.catalog.get_blob(seen.blob_id)
+            blob = self._catalog.get_blob(seen.blob_id)
             has_same_files = (blob.location, blob.segments) == (seen.location, seen.segments)
             if has_same_files and blob.state == seen.state:
-                self.catalog.write(durability, blobs=[replace(blob, **changes)])
+                self._catalog.write(durability, blobs=[replace(blob, **changes)])
 
     def checkpoint_pieces(self, blob_id: BlobId, pieces: Collection[int]) -> None:
         """Sync a partial blob, and then record that `pieces` are durable."""
-        blob = self.catalog.get_blob(blob_id)
+        blob = self._catalog.get_blob(blob_id)
         if blob.state == "partial":
             self.files.sync([blob])
             with self._lock:
-                durable = self.catalog.get_blob(blob_id).durable.with_pieces(pieces)
+                durable = self._catalog.get_blob(blob_id).durable.with_pieces(pieces)
                 self._update_blob(blob, "required", checkpoint=durable.to_bytes())
 
     def finish_download(
@@ -659,7 +666,7 @@ class Store:
                     link=LinkStamp.from_stat(stat) if is_detached else blob.link,
                     segments=segments,
                 )
-        if not self.catalog.has_complete_blob(blob_id):
+        if not self._catalog.has_complete_blob(blob_id):
             raise IntegrityError("the cached file was modified during the download", "try again")
 
     def _detach(self, blob: Blob, device: int) -> None:
@@ -689,7 +696,7 @@ class Store:
 
     def is_detached(self, blob_id: BlobId) -> bool:
         """Return whether a blob is read from files that may be a user's. This does not block."""
-        blob = self.catalog.find_blob(blob_id)
+        blob = self._catalog.find_blob(blob_id)
         return blob is not None and any(map(self.files.is_detached, blob.file_numbers))
 
     def claim_movable_files(self, blob_id: BlobId) -> dict[int, PurePath]:
@@ -705,12 +712,12 @@ class Store:
             raise
         finally:
             self._movable.pop(blob.blob_id, None)
-        if not self.catalog.has_complete_blob(blob.blob_id):
+        if not self._catalog.has_complete_blob(blob.blob_id):
             raise IntegrityError("the exported file was modified before it could be cached")
 
     def sync_download(self, blob_id: BlobId) -> None:
         """Make a written blob durable. If that fails, it becomes partial again."""
-        blob = self.catalog.get_blob(blob_id)
+        blob = self._catalog.get_blob(blob_id)
         if self.is_detached(blob_id):
             self._copy_detached(blob)
         elif blob.state == "written" and blob_id in self.unsynced:
@@ -727,7 +734,7 @@ class Store:
 
     def abort_download(self, blob_id: BlobId) -> None:
         """Undo `finish_download` after a failed sync, keeping only the checkpointed pieces."""
-        blob = self.catalog.get_blob(blob_id)
+        blob = self._catalog.get_blob(blob_id)
         if self.is_detached(blob_id):
             # A later download must not write to the user's files, so we forget them.
             self._movable.pop(blob_id, None)
@@ -746,7 +753,7 @@ class Store:
         Raises `IntegrityError` if a linked file is being modified at this moment.
         """
         with self.protect(blob_id):
-            blob = self.catalog.get_blob(blob_id)
+            blob = self._catalog.get_blob(blob_id)
             pieces = _get_claimed_pieces(blob)
             before = self.files.stat(blob)
             segments = self._restamp_segments(blob)
@@ -768,7 +775,7 @@ class Store:
             self._update_blob(blob, "best_effort" if "state" in changes else "lazy", **changes)
             if is_intact and not has_right_size:  # Something was appended to the file.
                 with suppress(IntegrityError, NoSpace, OSError):
-                    self._rewrite(self.catalog.get_blob(blob_id), self.load_tree(blob_id))
+                    self._rewrite(self._catalog.get_blob(blob_id), self.load_tree(blob_id))
         return corrupt
 
     def _settle_state(
@@ -835,7 +842,7 @@ class Store:
         """
         blob_id = manifest.blob.blob_id
         with self.protect(blob_id):
-            if manifest.digest in self.catalog.get_blob(blob_id).digests:
+            if manifest.digest in self._catalog.get_blob(blob_id).digests:
                 return
             tree = self.load_tree(blob_id)
             with closing(self.open_complete(blob_id)) as file:
@@ -843,7 +850,7 @@ class Store:
                 # The digest describes the blob only if the file still is the blob.
                 integrity.verify_all_pieces(file, manifest.blob, tree)
             with self._lock:
-                blob = self.catalog.get_blob(blob_id)
+                blob = self._catalog.get_blob(blob_id)
                 digests = tuple(dict.fromkeys((*blob.digests, manifest.digest)))
                 self._update_blob(blob, "lazy", digests=digests)
 
@@ -861,7 +868,7 @@ class Store:
         removed: list[tuple[Reference, RemovalReason]] = []
         with self._lock:
             for task_id in dict.fromkeys(task_ids):
-                before = self.catalog.get_references(task_id)
+                before = self._catalog.get_references(task_id)
                 for old, new in zip(before, update(task_id, before), strict=True):
                     if not isinstance(new, Reference):
                         removed.append((old, new))
@@ -882,8 +889,8 @@ class Store:
             evicted = [
                 blob_id
                 for blob_id, removals in blobs.items()
-                if not self.catalog.is_protected(blob_id)
-                and self.catalog.list_referrers(blob_id) == [item for item, _ in removals]
+                if not self._catalog.is_protected(blob_id)
+                and self._catalog.list_referrers(blob_id) == [item for item, _ in removals]
             ]
             removed = [removal for blob_id in evicted for removal in blobs[blob_id]]
             self._write_references([], removed, "lazy")
@@ -897,7 +904,7 @@ class Store:
     ) -> None:
         if removed and durability == "lazy":
             durability = "best_effort"
-        self.catalog.write(durability, references=changed, removed=[item for item, _ in removed])
+        self._catalog.write(durability, references=changed, removed=[item for item, _ in removed])
         for item, reason in removed:
             if reason != "spare" and item.state != "patch":
                 _log_removal(item, reason)
@@ -908,9 +915,9 @@ class Store:
         """Whether `collect_garbage` has work to do. This does not block."""
         retired = [blob.blob_id for blob in self._retired]
         has_unused_files = bool(self.files.undeleted) or not all(
-            map(self.catalog.is_protected, retired)
+            map(self._catalog.is_protected, retired)
         )
-        return has_unused_files or self.catalog.has_garbage
+        return has_unused_files or self._catalog.has_garbage
 
     def collect_garbage(self) -> None:
         """Free the content that is neither referenced nor protected."""
@@ -920,38 +927,42 @@ class Store:
             retired, self._retired = self._retired, []
             unused: list[Blob] = []
             for blob in retired:
-                (self._retired if self.catalog.is_protected(blob.blob_id) else unused).append(blob)
-            for blob in self.catalog.remove_garbage():
+                (self._retired if self._catalog.is_protected(blob.blob_id) else unused).append(blob)
+            for blob in self._catalog.remove_garbage():
                 self.unsynced.pop(blob.blob_id, None)
                 unused.append(blob)
             protected = {item.file_number for blob in self._retired for item in blob.segments}
             for blob in unused:
                 try:
                     for item in blob.segments:
-                        if not self.catalog.is_stored(item) and item.file_number not in protected:
+                        if not self._catalog.is_stored(item) and item.file_number not in protected:
                             self.files.remove(item.file_number)
                     self.files.free(blob)
                 except OSError as error:
                     _log.warning("cannot free the space of a removed file: %s", error)
                     self._retired.append(blob)
 
-    # Bookkeeping. See the methods of `Catalog` with the same names.
+    # Bookkeeping. See the methods of `WritableCatalog` with the same names.
 
     def flush(self) -> None:
         with self._lock:
-            self.catalog.flush()
+            self._catalog.flush()
 
     def add_deletions(self, tombstones: Iterable[SignedTombstone]) -> None:
         with self._lock:
-            self.catalog.add_deletions(tombstones)
+            self._catalog.add_deletions(tombstones)
 
     def read_tombstone(self, task_id: TaskId, cluster_id: bytes) -> SignedTombstone | None:
         with self._lock:
-            return self.catalog.read_tombstone(task_id, cluster_id)
+            return self._catalog.read_tombstone(task_id, cluster_id)
 
     def compact_deletions(self, before_s: float) -> None:
         with self._lock:
-            self.catalog.compact_deletions(before_s)
+            self._catalog.compact_deletions(before_s)
+
+    def forget_foreign_deletions(self, cluster_id: bytes) -> None:
+        with self._lock:
+            self._catalog.forget_foreign_deletions(cluster_id)
 
 
 def _count_base_bytes(info: BlobInfo, tree: DigestTree, segments: Iterable[Segment]) -> int:

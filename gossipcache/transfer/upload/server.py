@@ -17,6 +17,7 @@ from gossipcache.system.env import Env
 from gossipcache.system.metrics import Metrics
 from gossipcache.transfer.download.runner import LivePieces
 from gossipcache.transfer.limits import TransferLimits
+from gossipcache.transfer.store.catalog import Catalog
 from gossipcache.transfer.store.store import Store
 from gossipcache.transfer.upload.channel import ServedBlob, SuperSeedingCoordinator, UploadSession
 
@@ -44,6 +45,7 @@ class PieceServer:
         node_id: NodeId,
         env: Env,
         store: Store,
+        catalog: Catalog,
         metrics: Metrics,
         live_pieces: LivePieces,
         limits: TransferLimits,
@@ -58,6 +60,7 @@ class PieceServer:
         self._node_id = node_id
         self._env = env
         self._store = store
+        self._catalog = catalog
         self._metrics = metrics
         self._live_pieces = live_pieces
         self._limits = limits
@@ -129,7 +132,7 @@ class PieceServer:
             if not isinstance(opened, ServedBlob):
                 await channel.send(BlobRefused(code=opened))
                 return
-            self._store.catalog.touch(blob_id, self._scheduler_time())
+            self._catalog.touch(blob_id, self._scheduler_time())
             seeder = stack.enter_context(
                 self._register_for_super_seeding(
                     opened, channel.peer.node_id, follow=request.follow
@@ -154,12 +157,11 @@ class PieceServer:
 
         Otherwise a slow or idle child could keep the blob from being evicted forever.
         """
-        catalog = self._store.catalog
         await trio.sleep(UPLOAD_PROTECTION_S)
         protection.close()
-        while catalog.is_referenced(blob_id):
+        while self._catalog.is_referenced(blob_id):
             # A replaced version that is in use stays until its space is needed.
-            catalog.touch(blob_id, self._scheduler_time())
+            self._catalog.touch(blob_id, self._scheduler_time())
             await trio.sleep(REMOVAL_POLL_INTERVAL_S)
         channel_scope.cancel()  # The disk space is not free while we have the file open.
 
@@ -180,7 +182,7 @@ class PieceServer:
             yield seeder if seeder is not None and seeder.core.has_child(child) else None
             return
         # The publisher starts at piece 0, so that a sole child can hash the content in order.
-        referrers = self._store.catalog.list_referrers(blob_id)
+        referrers = self._catalog.list_referrers(blob_id)
         is_publisher = any(item.signed.publisher == self._node_id for item in referrers)
         start = 0 if is_publisher else self._env.rng.randrange(total)
         seeder = self._seeders.setdefault(blob_id, SuperSeedingCoordinator(total, start))
@@ -194,16 +196,16 @@ class PieceServer:
 
     async def _open_blob(self, blob_id: BlobId, stack: ExitStack) -> ServedBlob | BlobRefusalCode:
         """Open a protected blob, or return a refusal code if it cannot be served."""
-        store = self._store
+        store, catalog = self._store, self._catalog
         if trio.current_time() < self._unreadable_until.get(blob_id, 0.0):
             return "unreadable"
-        found = store.catalog.find_blob(blob_id)
-        if found is None or not store.catalog.is_referenced(blob_id):
+        found = catalog.find_blob(blob_id)
+        if found is None or not catalog.is_referenced(blob_id):
             return "not_found"
         try:
             tree, file = await self._env.workers.run(lambda: store.open_with_tree(blob_id))
         except IntegrityError as error:
-            if store.catalog.get_blob(blob_id).state == "suspect":
+            if catalog.get_blob(blob_id).state == "suspect":
                 return "busy"  # The content is being verified again, and may turn out to be intact.
             cause = error.__cause__
             is_disk = isinstance(cause, OSError) and not isinstance(cause, FileNotFoundError)
@@ -211,7 +213,8 @@ class PieceServer:
         except OSError:
             self._metrics.piece_read_errors.inc()
             return "unreadable"
-        return stack.enter_context(closing(ServedBlob(store, self._live_pieces, tree, file, found)))
+        served = ServedBlob(store, catalog, self._live_pieces, tree, file, found)
+        return stack.enter_context(closing(served))
 
 
 async def _receive_open_request(channel: PieceChannel) -> OpenBlobRequest:

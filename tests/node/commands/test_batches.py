@@ -249,7 +249,7 @@ def test_batch_import_announces_repaired_blob_once() -> None:
         services, path = world.node("n0").services, write_source(world, "n0", 0)
         await import_all(world, "n0", [make_import_request(path, "first")])
         (reference,) = services.store.catalog.iter_current()
-        services.store.catalog.incomplete_blobs[reference.blob_id] = None
+        services.catalog._incomplete_blobs[reference.blob_id] = None
         with patch.object(services.reconciler, "announce_blob") as announce_blob:
             await import_all(world, "n0", [make_import_request(path, f"{n}") for n in range(5)])
         announce_blob.assert_called_once()

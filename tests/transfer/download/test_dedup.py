@@ -37,7 +37,7 @@ def find_local_matches(
     local_store: StoreHarness, remote_store: StoreHarness, signed: SignedManifest
 ) -> LocalDedup:
     """Return the local matches for a task, as they are once its listing has been fetched."""
-    local = LocalDedup(local_store.store, signed)
+    local = LocalDedup(local_store.store, local_store.store.catalog, signed)
     if local.may_share_files:
         with closing(remote_store.store.open(signed.blob_id)) as file:
             local.find_duplicate_files(file)
@@ -99,11 +99,15 @@ def test_dedup_finds_pieces_of_other_version(local_store: StoreHarness) -> None:
     new = old[: 2 * PIECE] + CHANGED[:PIECE] + old[5 * PIECE :]
     local_store.import_bytes(old, cid="model", tag="1")
     local_store.import_bytes(old, cid="something else")
-    local = LocalDedup(local_store.store, manifest_for(new, cid="model", tag="2"))
+    local = LocalDedup(
+        local_store.store, local_store.store.catalog, manifest_for(new, cid="model", tag="2")
+    )
     assert read_copyable_pieces(local) == {}
     local.find_duplicate_pieces(build_digest_tree(new))
     assert read_copyable_pieces(local) == split_pieces(new, [0, 1, 3, 4, 5, 6, 7])
-    unrelated = LocalDedup(local_store.store, manifest_for(new, cid="other"))
+    unrelated = LocalDedup(
+        local_store.store, local_store.store.catalog, manifest_for(new, cid="other")
+    )
     unrelated.find_duplicate_pieces(build_digest_tree(new))
     assert read_copyable_pieces(unrelated) == {}
 
@@ -118,7 +122,9 @@ def test_dedup_ignores_incomplete_blob(
 
 def test_dedup_reads_nothing_from_removed_blob(local_store: StoreHarness) -> None:
     task_id = local_store.import_directory("old", OLD).task_id
-    local = LocalDedup(local_store.store, manifest_for(OLD["a"], cid="other"))
+    local = LocalDedup(
+        local_store.store, local_store.store.catalog, manifest_for(OLD["a"], cid="other")
+    )
     local_store.delete(task_id)
     assert set(read_copyable_pieces(local).values()) == {None}
 
@@ -128,7 +134,7 @@ def test_dedup_ignores_small_blobs_of_other_tasks(
 ) -> None:
     local_store.import_bytes(b"small", cid="alone")
     signed = remote_store.import_directory("old", OLD)
-    assert not LocalDedup(local_store.store, signed).may_share_files
+    assert not LocalDedup(local_store.store, local_store.store.catalog, signed).may_share_files
 
 
 def test_dedup_finds_nothing_when_listing_digest_is_false(
@@ -152,7 +158,9 @@ def test_dedup_scans_only_most_recently_used_listings(
     (listing_size,) = sizes
     monkeypatch.setattr(dedup, "MAX_SCANNED_LISTING_BYTES", 2 * listing_size)
     for name, is_found in (("a", False), ("b", True), ("c", True)):
-        local = LocalDedup(local_store.store, manifest_for(OLD[name], cid="other"))
+        local = LocalDedup(
+            local_store.store, local_store.store.catalog, manifest_for(OLD[name], cid="other")
+        )
         assert bool(local.copyable_pieces) is is_found
 
 

@@ -135,6 +135,6 @@ def test_latest_deletion_outlives_its_proof(sim: SimHarness) -> None:
 
 def test_deletions_of_other_cluster_are_forgotten(sim: SimHarness) -> None:
     sim.store.add_deletions([make_tombstone("a cid"), make_tombstone("other", cluster_id=bytes(8))])
-    sim.store.catalog.forget_foreign_deletions(CLUSTER_ID)
+    sim.store.forget_foreign_deletions(CLUSTER_ID)
     sim.crash()
     assert get_deleted_generations(sim) == {TASK: 1}
