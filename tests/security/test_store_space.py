@@ -20,11 +20,13 @@ from tests.node.harness import PIECE_BYTES, query
 from tests.security.scenario import AttackScenario, run_scenario
 
 SIZE = 2 * PIECE_BYTES
-QUOTA = StoreConfig(quota_bytes=16 * SIZE)
+CAPACITY = 4
+"""How many tasks of `SIZE` bytes fill the small store."""
+QUOTA = StoreConfig(quota_bytes=CAPACITY * SIZE)
 
 
 async def start_with_peers(cluster: AttackScenario, count: int) -> tuple[str, list[str]]:
-    """Start a scheduler with capacity for 16 tasks, and `count` peers with a few prefixes."""
+    """Start a scheduler with a small store, and `count` peers with a few prefixes."""
     await cluster.start(3)
     small = cluster.world.add_machine(store=QUOTA).name
     peers = [cluster.add_member(("peer",), ["alias", "team/"]).name for _ in range(count)]
@@ -61,7 +63,7 @@ async def request_copy(
 def test_copy_for_untrusted_member_uses_free_space() -> None:
     async def test(cluster: AttackScenario) -> None:
         small, (peer,) = await start_with_peers(cluster, 1)
-        await cluster.world.import_content(peer, "team/model", 16 * SIZE)
+        await cluster.world.import_content(peer, "team/model", CAPACITY * SIZE)
         signed = get_current(cluster.world, peer, "team/model").signed
         assert await request_copy(cluster, peer, small, signed) == ""
         assert list_complete(cluster.world, small) == ["team/model"]
@@ -70,7 +72,7 @@ def test_copy_for_untrusted_member_uses_free_space() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("size", [100, 8 * SIZE])
+@pytest.mark.parametrize("size", [100, 2 * SIZE])
 @pytest.mark.parametrize(
     ("publisher_is_trusted", "requester_is_trusted", "mode", "code"),
     [
@@ -92,7 +94,7 @@ def test_copy_evicts_only_when_trusted_member_wants_it(
     async def test(cluster: AttackScenario) -> None:
         world = cluster.world
         small, (peer,) = await start_with_peers(cluster, 1)
-        spare = await fill_with_spare_copies(cluster, small, 16)
+        spare = await fill_with_spare_copies(cluster, small, CAPACITY)
         publisher = "n1" if publisher_is_trusted else peer
         requester = "n1" if requester_is_trusted else peer
         await world.import_content(publisher, "team/model", size)
@@ -110,7 +112,7 @@ def test_upload_protects_blob_from_eviction_for_limited_time() -> None:
     async def test(cluster: AttackScenario) -> None:
         world = cluster.world
         small, (peer,) = await start_with_peers(cluster, 1)
-        await world.import_content("n0", "model", 16 * SIZE)
+        await world.import_content("n0", "model", CAPACITY * SIZE)
         await world.export(small, "model", sync=True)
         blob_id = get_current(world, small, "model").blob_id
 
@@ -138,13 +140,13 @@ def test_import_keeps_copy_when_local_reader_has_it_open() -> None:
     async def test(cluster: AttackScenario) -> None:
         world = cluster.world
         small, _ = await start_with_peers(cluster, 0)
-        await world.import_content("n0", "model", 16 * SIZE)
+        await world.import_content("n0", "model", CAPACITY * SIZE)
         await world.export(small, "model", sync=True)
 
         async def read_slowly(node: SimNode) -> None:
             async with node.open_reader(query("model")) as reader:
                 await trio.sleep(2 * UPLOAD_PROTECTION_S)
-                assert len(await reader.read(0, reader.size)) == 16 * SIZE
+                assert len(await reader.read(0, reader.size)) == CAPACITY * SIZE
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(world.run_on_node, small, read_slowly)
