@@ -8,12 +8,15 @@ import os
 import signal
 from collections.abc import Iterator
 from pathlib import Path
+from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 from hypothesis import HealthCheck, settings
 
 from gossipcache.home.directory import Home
 from tests.embedded import EmbeddedDaemon
+from tests.forkserver import ForkedProcess
 
 GC_THRESHOLDS = (50_000, 20, 20)
 """Higher than Python's defaults, because simulations and syntax trees hold many live objects."""
@@ -55,6 +58,13 @@ def bugs() -> Iterator[list[str]]:
     yield handler.errors
     logger.removeHandler(handler)
     assert not handler.errors, handler.errors[0]
+
+
+@pytest.fixture(scope="module", autouse=True)
+def forked_nodes() -> Iterator[None]:
+    """Start the nodes of `gossipcache.testing.cluster` through the fork server."""
+    with mock.patch("gossipcache.testing.subprocess", SimpleNamespace(Popen=ForkedProcess)):
+        yield
 
 
 @pytest.fixture

@@ -27,6 +27,11 @@ with cluster(nodes=2):
 """
 
 
+@pytest.fixture(scope="module")
+def forked_nodes() -> None:
+    """Start nodes as users do, without the fork server."""
+
+
 @pytest.fixture(autouse=True)
 def temp_root(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     monkeypatch.setattr(tempfile, "tempdir", None)

@@ -27,6 +27,7 @@ from gossipcache.model.ids import derive_task_id
 from gossipcache.model.results import StoreLookup
 from gossipcache.requests import TaskQuery
 from gossipcache.testing import cluster
+from tests.forkserver import PYTHON_MODULE_COMMAND, run_forked
 
 BIG = os.urandom(2 * 2**20)
 """Large enough to be stored in its own file, which can be hard-linked."""
@@ -181,8 +182,10 @@ def test_checkout_root_is_in_home_when_hosts_share_user_directory(tmp_path: Path
 
 
 def run_json(home: Path, *arguments: str) -> Any:
-    command = [sys.executable, "-m", "gossipcache", "--home", str(home), "--json", *arguments]
-    return json.loads(subprocess.run(command, capture_output=True, check=True).stdout)
+    command = [*PYTHON_MODULE_COMMAND, "gossipcache", "--home", str(home), "--json", *arguments]
+    done = run_forked(command)
+    assert done.returncode == 0, done.stderr
+    return json.loads(done.stdout)
 
 
 @pytest.mark.parametrize("is_directory", [False, True])

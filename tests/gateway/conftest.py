@@ -6,15 +6,12 @@ import http.client
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from types import SimpleNamespace
-from unittest import mock
 
 import pytest
 
 from gossipcache.home.directory import Home, parse_ready_line
 from gossipcache.testing import LocalNode, cluster
 from tests.e2e.cluster import wait_until
-from tests.forkserver import ForkedProcess
 
 LIMIT_S = 30.0
 READ_TOKEN = "token-for-reading"
@@ -63,13 +60,6 @@ class GatewayClient:
             return GatewayResponse(response.status, found, response.read(), response.reason)
         finally:
             connection.close()
-
-
-@pytest.fixture(scope="module", autouse=True)
-def forked_nodes() -> Iterator[None]:
-    """Start the nodes of `gossipcache.testing.cluster` through the fork server."""
-    with mock.patch("gossipcache.testing.subprocess", SimpleNamespace(Popen=ForkedProcess)):
-        yield
 
 
 @pytest.fixture(scope="module")

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import socket
 import ssl
-import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import suppress
@@ -30,7 +29,7 @@ from tests.e2e.cluster import (
 )
 from tests.e2e.cluster import Cluster as Nodes
 from tests.fakes.authority import FakeCluster
-from tests.forkserver import run_forked
+from tests.forkserver import PYTHON_MODULE_COMMAND, run_forked
 from tests.security.attacker import (
     connect_as,
     encode_gossip,
@@ -217,11 +216,8 @@ def test_unauthenticated_datagrams_are_dropped_and_counted(recorded: RecordedClu
 @pytest.mark.parametrize("address", ["0.0.0.0:0", "192.0.2.1:0", "[::]:0"])
 def test_standalone_node_refuses_non_loopback_address(tmp_path: Path, address: str) -> None:
     home = str(tmp_path / "home")
-    refused = subprocess.run(
-        [sys.executable, "-P", "-m", "gossipcache", "--home", home, "node", "run",
-         "--listen", address],
-        capture_output=True, text=True, timeout=LIMIT_S,
-    )  # fmt: skip
+    command = [*PYTHON_MODULE_COMMAND, "gossipcache", "--home", home]
+    refused = run_forked([*command, "node", "run", "--listen", address])
     assert refused.returncode == 10
     assert "cluster init" in refused.stderr
 
