@@ -69,6 +69,7 @@ def test_cluster_cleans_up_when_test_is_killed(temp_root: Path) -> None:
     assert list(temp_root.iterdir()) == []
 
 
+@pytest.mark.slow
 def test_cluster_reports_cause_when_node_cannot_start(temp_root: Path) -> None:
     with (
         pytest.raises(NodeUnreachable, match="quota"),

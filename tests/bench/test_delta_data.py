@@ -36,12 +36,14 @@ def test_header_pair_moves_weights(dataset: Dataset) -> None:
     assert new.stat().st_size > old.stat().st_size
 
 
+@pytest.mark.slow
 def test_tar_pair_adds_files(dataset: Dataset) -> None:
     old, new = dataset.pairs["site-tar"]
     with tarfile.open(old) as old_tar, tarfile.open(new) as new_tar:
         assert set(old_tar.getnames()) < set(new_tar.getnames())
 
 
+@pytest.mark.slow
 def test_sqlite_pair_updates_one_percent_of_rows(dataset: Dataset) -> None:
     tables = []
     for path in dataset.pairs["sqlite"]:
@@ -51,6 +53,7 @@ def test_sqlite_pair_updates_one_percent_of_rows(dataset: Dataset) -> None:
     assert len(new - old) == len(old) // 100
 
 
+@pytest.mark.slow
 def test_prepare_dataset_loads_existing_layout(dataset: Dataset, tmp_path: Path) -> None:
     assert prepare_dataset(tmp_path, MIB, dataset.versions[0].parent.parent, print) == dataset
 

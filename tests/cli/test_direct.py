@@ -48,6 +48,7 @@ def test_get_reads_command_line_from_file(run: RunCli, tmp_path: Path) -> None:
     assert "127.0.0.1:1" in result.err
 
 
+@pytest.mark.slow
 def test_send_reports_cancellation_without_error_when_interrupted(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "gossipcache", "--home", str(tmp_path), "send", __file__]
     with subprocess.Popen(

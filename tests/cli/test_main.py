@@ -29,6 +29,7 @@ def run_shell(daemon: EmbeddedDaemon, line: str) -> subprocess.CompletedProcess[
     )  # fmt: skip
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("closed", [">&-", "2>&-", "<&-", ">&- 2>&- <&-"])
 def test_closed_stdio_does_not_change_exit_code(daemon: EmbeddedDaemon, closed: str) -> None:
     daemon.put("x", b"data")
@@ -44,6 +45,7 @@ def test_import_fails_when_stdin_is_closed(daemon: EmbeddedDaemon) -> None:
     assert daemon.read_all() == {}
 
 
+@pytest.mark.slow
 def test_full_disk_is_error_for_stdout_but_not_stderr(daemon: EmbeddedDaemon) -> None:
     daemon.put("x", b"data")
     full = run_shell(daemon, "GC stat x > /dev/full")
@@ -119,6 +121,7 @@ def test_os_error_maps_to_error_class() -> None:
     assert type(from_os_error(OSError(errno.EIO, "I/O error"))).exit_code == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", [("import", "-i", "x"), ("send", "--listen", "127.0.0.1:0")])
 def test_command_refuses_stdin_when_positioned_at_end(
     daemon: EmbeddedDaemon, tmp_path: Path, command: tuple[str, ...]

@@ -67,6 +67,7 @@ def test_cp_requires_replace_when_destination_exists(run: RunCli, publisher: Loc
     assert publisher.read("conflict/b") == b"a"
 
 
+@pytest.mark.slow
 def test_previous_version_can_be_exported_and_restored(
     run: RunCli, nodes: list[LocalNode], tmp_path: Path
 ) -> None:
@@ -85,6 +86,7 @@ def test_previous_version_can_be_exported_and_restored(
     assert nodes[0].read("versions") == b"new"
 
 
+@pytest.mark.slow
 def test_get_returns_resolved_version_when_replaced_before_download(
     nodes: list[LocalNode], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -101,6 +103,7 @@ def test_get_returns_resolved_version_when_replaced_before_download(
     assert reader.get("race").read_bytes() == content
 
 
+@pytest.mark.slow
 def test_delete_prefix_keeps_most_recently_written(
     run: RunCli, nodes: list[LocalNode], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -334,6 +334,7 @@ def test_sequential_reads_make_few_requests(
     assert len(reads) <= 4
 
 
+@pytest.mark.slow
 def test_large_read_is_not_split_into_requests(daemon: EmbeddedDaemon, cache: Cache) -> None:
     data = os.urandom(3_000_000)
     cache.import_bytes(data, "x")
@@ -513,6 +514,7 @@ def test_import_bytes_refuses_stream_when_positioned_at_end(
         assert cache.import_bytes(stream, "tail").size == 1
 
 
+@pytest.mark.slow
 def test_content_parts_do_not_crash_interpreter_when_collected_in_cycle() -> None:
     code = (
         "import gc, pickle; from gossipcache.client.arguments import iter_content_chunks;"

@@ -90,6 +90,7 @@ async def test_directory_checkout_has_read_only_files_and_writable_directories(
     assert await cache.get("dataset") == path
 
 
+@pytest.mark.slow
 async def test_concurrent_processes_share_one_checkout(cache: AsyncCache, tmp_path: Path) -> None:
     source = tmp_path / "source"
     source.mkdir()
@@ -188,6 +189,7 @@ def run_json(home: Path, *arguments: str) -> Any:
     return json.loads(done.stdout)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_directory", [False, True])
 async def test_get_keeps_current_and_previous_version_only(
     cache: AsyncCache, tmp_path: Path, is_directory: bool

@@ -46,6 +46,7 @@ def test_writer_streams_content_and_publishes_on_close(
         file.write(b"late")
 
 
+@pytest.mark.slow
 def test_writer_supports_zipfile(cache: Cache) -> None:
     with cache.open("x", "wb") as file, zipfile.ZipFile(file, "w") as archive:
         archive.writestr("member", LARGE)
@@ -97,6 +98,7 @@ def test_writer_publishes_nothing_when_collected_unclosed(
     assert not daemon.read_all()
 
 
+@pytest.mark.slow
 def test_writer_raises_node_error_and_stays_failed(tmp_path: Path) -> None:
     with EmbeddedDaemon(Home(tmp_path / "home"), {"store.quota_bytes": "1MiB"}) as daemon:
         file = daemon.cache.open("x", "wb")
@@ -162,6 +164,7 @@ def read_rest(file: io.BufferedReader) -> bytes:
     return b"".join(iter(lambda: file.read(100_000), b""))
 
 
+@pytest.mark.slow
 def test_reader_sends_no_more_requests_when_access_is_sequential(
     daemon: EmbeddedDaemon, streaming: io.BufferedReader, content: bytes
 ) -> None:
@@ -170,6 +173,7 @@ def test_reader_sends_no_more_requests_when_access_is_sequential(
     assert not reads
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("offset", [5, STREAM_START + 5 * 2**20])
 def test_reader_drops_stream_when_seeking(
     streaming: io.BufferedReader, content: bytes, offset: int
@@ -178,6 +182,7 @@ def test_reader_drops_stream_when_seeking(
     assert read_rest(streaming) == content[offset:]
 
 
+@pytest.mark.slow
 def test_reader_resumes_when_node_closes_paused_stream(
     daemon: EmbeddedDaemon, cache: Cache, content: bytes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -191,6 +196,7 @@ def test_reader_resumes_when_node_closes_paused_stream(
     assert reads
 
 
+@pytest.mark.slow
 def test_reader_raises_node_error_when_stream_fails(
     daemon: EmbeddedDaemon, cache: Cache, content: bytes
 ) -> None:

@@ -155,6 +155,7 @@ def test_slashes_in_names_form_directories(files: Any) -> None:
         files.rm("data")
 
 
+@pytest.mark.slow
 def test_directory_is_copied_and_moved_recursively(
     files: Any, node: LocalNode, tmp_path: Path
 ) -> None:
@@ -183,6 +184,7 @@ def test_files_in_imported_directory_are_accessible(
     assert (tmp_path / "copy" / "sub" / "b").read_bytes() == b"23"
 
 
+@pytest.mark.slow
 def test_whole_file_cache_detects_replaced_content(
     files: Any, node: LocalNode, tmp_path: Path
 ) -> None:
@@ -327,6 +329,7 @@ def test_find_descends_into_directory_entry(tree: Any) -> None:
     assert tree.find("d") == ["d/a", "d/set/c", "d/sub/b"]
 
 
+@pytest.mark.slow
 def test_written_file_takes_precedence_over_directory_entry(tree: Any) -> None:
     assert tree.cat_file("d/set/c") == b"3"
     tree.pipe({"d/set/c": b"new", "d/set/more/e": b"5"})
@@ -354,6 +357,7 @@ def test_get_rejects_name_that_escapes_destination(files: Any, tmp_path: Path) -
     assert not list(tmp_path.iterdir())
 
 
+@pytest.mark.slow
 def test_recursive_copy_and_move_read_no_content(
     tree: Any, node: LocalNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -363,11 +367,13 @@ def test_recursive_copy_and_move_read_no_content(
     assert list_names(node) == ["e/a", "e/set", "e/sub/b", "f/a", "f/set", "f/sub/b"]
 
 
+@pytest.mark.slow
 def test_copy_merges_directory_entry_when_destination_exists(tree: Any) -> None:
     tree.copy("d/set/", "d/sub", recursive=True)
     assert tree.cat("d/sub/*") == {"d/sub/b": b"2", "d/sub/c": b"3"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("source", "target", "options", "expected"),
     [

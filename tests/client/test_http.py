@@ -217,6 +217,7 @@ def test_connection_is_discarded_when_request_body_raises(tmp_path: Path) -> Non
         assert not client.has_idle_connection()
 
 
+@pytest.mark.slow
 def test_connection_is_reusable_after_errors_and_large_responses(tmp_path: Path) -> None:
     with EmbeddedDaemon(Home(tmp_path / "home")) as daemon:
         daemon.put("x", bytes(3_000_000))

@@ -74,6 +74,7 @@ async def test_metrics_listener_serves_no_other_routes(tmp_path: Path, path: str
         assert (await get(address, path))[0] == 404
 
 
+@pytest.mark.slow
 def test_clients_do_not_import_prometheus_client() -> None:
     """It is slow to load, and only a node needs it."""
     code = """

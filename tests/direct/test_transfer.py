@@ -255,6 +255,7 @@ def test_interrupted_get_resumes(tmp_path: Path) -> None:
     assert "disconnected early" in sender.messages[0]
 
 
+@pytest.mark.slow
 def test_resume_from_new_sender_refetches_changed_parts(tmp_path: Path) -> None:
     data = bytearray(write_random_file(tmp_path / "file", 6 * PART_SIZE_BYTES))
     first = send(tmp_path / "file")
@@ -295,6 +296,7 @@ def test_fully_received_content_is_not_sent_again(tmp_path: Path) -> None:
     assert (tmp_path / "copy").read_bytes() == data
 
 
+@pytest.mark.slow
 def test_receiver_reconnects_after_connection_loss(tmp_path: Path) -> None:
     data = write_random_file(tmp_path / "file", MAX_BATCH_BYTES + 1)
     break_once = disconnect_once_after(MAX_BATCH_BYTES)
@@ -423,6 +425,7 @@ def test_sender_connects_to_listening_receiver(tmp_path: Path) -> None:
     assert (tmp_path / "copy").read_bytes() == data
 
 
+@pytest.mark.slow
 def test_sender_reconnects_after_connection_loss(tmp_path: Path) -> None:
     data = write_random_file(tmp_path / "file", MAX_BATCH_BYTES + 1)
     break_once = disconnect_once_after(MAX_BATCH_BYTES)
@@ -439,6 +442,7 @@ def test_sender_reconnects_after_connection_loss(tmp_path: Path) -> None:
     assert (tmp_path / "copy").read_bytes() == data
 
 
+@pytest.mark.slow
 def test_only_one_of_concurrent_receivers_succeeds(tmp_path: Path) -> None:
     data = write_random_file(tmp_path / "file", 4 * PART_SIZE_BYTES)
     sender = send(tmp_path / "file")
@@ -522,6 +526,7 @@ def interrupt_get(source: Path, output: Path) -> None:
     sender.result()
 
 
+@pytest.mark.slow
 def test_code_refuses_second_receiver_when_first_is_unfinished(
     tmp_path: Path, key_directory: Path
 ) -> None:
@@ -724,6 +729,7 @@ def test_transfer_keeps_connection_when_step_outlasts_timeout(
     assert sender.messages == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "size"),
     [("a.log", 2000), ("a.log", 1000), ("a.log", 1), ("a.log", None), ("c.new", 9), ("z.log", 9)],
@@ -750,6 +756,7 @@ def test_get_reuses_unchanged_files_when_one_file_changed(
     assert os.listdir(output.parent) == ["run"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("can_punch", [True, False])
 @pytest.mark.parametrize(
     "zeros",
@@ -986,6 +993,7 @@ def test_stream_resumes_when_start_was_discarded(
     assert (tmp_path / "copy").read_bytes() == data
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("damage", ["corrupt", "remove"])
 @pytest.mark.usefixtures("small_replay_window")
 def test_stream_fails_on_both_sides_when_receiver_lacks_discarded_part(
@@ -1050,6 +1058,7 @@ def test_pipe_receives_zeros_when_batch_contains_holes(tmp_path: Path) -> None:
     assert (tmp_path / "copy").read_bytes() == data
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("idle_timeout_s")
 def test_receive_chunks_times_out_when_sender_freezes_inside_batch() -> None:
     thawed = threading.Event()

@@ -96,6 +96,7 @@ def test_export_continues_when_owner_is_killed(
     assert child.metric("pieces_received") == LARGE_FILE_BYTES // PIECE_BYTES
 
 
+@pytest.mark.slow
 def test_export_continues_when_parent_is_killed(
     cluster: Cluster, large_file: Path, tmp_path: Path
 ) -> None:
@@ -201,6 +202,7 @@ def test_sigkill_during_import_leaves_no_partial_task(
     assert has_same_content(small_file, tmp_path / "out")
 
 
+@pytest.mark.slow
 def test_content_survives_killing_all_nodes(
     cluster: Cluster, small_file: Path, tmp_path: Path
 ) -> None:

@@ -94,6 +94,7 @@ def test_node_starts_on_read_only_disk_and_writes_after_remount(
             assert node.home.wait_until_unlocked(LIMIT_S)
 
 
+@pytest.mark.slow
 def test_export_bypasses_full_store(
     tmp_path: Path,
 ) -> None:

@@ -91,6 +91,7 @@ def test_export_warns_that_stream_has_no_mtime(
     assert "cannot restore modification times" in result["warnings"][0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("in_folder", [False, True])
 def test_sparse_file_stays_sparse_on_every_node(
     importer: Node, exporter: Node, tmp_path: Path, in_folder: bool

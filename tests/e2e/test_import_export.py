@@ -252,6 +252,7 @@ cat "$OUT/file" "$OUT/f" "$OUT/source" && ls -A "$OUT"
 """
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can mount")
 def test_output_path_is_resolved_in_caller_mount_namespace(
     a: Node, b: Node, tmp_path: Path
@@ -395,6 +396,7 @@ def test_end_of_file_is_readable_before_download_completes(
     assert has_same_content(source, tmp_path / "copy")
 
 
+@pytest.mark.slow
 def test_single_file_can_be_read_from_directory(a: Node, b: Node, tmp_path: Path) -> None:
     directory = tmp_path / "folder"
     (directory / "data").mkdir(parents=True)
@@ -431,6 +433,7 @@ def test_range_read_fetches_only_needed_pieces(a: Node, b: Node, tmp_path: Path,
     assert b.metric("pieces_received") == before + 3
 
 
+@pytest.mark.slow
 def test_tensors_example_loads_from_partial_download(
     a: Node, b: Node, tmp_path: Path, cid: str
 ) -> None:
@@ -488,6 +491,7 @@ def list_staging_dirs(directory: Path) -> list[Path]:
     return list(directory.glob(".gossipcache-*"))
 
 
+@pytest.mark.slow
 def test_delete_aborts_running_export(a: Node, b: Node, tmp_path: Path, cid: str) -> None:
     a.import_file(random_file(tmp_path / "f", LARGE_FILE_BYTES), cid)
     with throttle_uploads(a):
@@ -500,6 +504,7 @@ def test_delete_aborts_running_export(a: Node, b: Node, tmp_path: Path, cid: str
     assert all(task["cid"] != cid for task in b.list())
 
 
+@pytest.mark.slow
 def test_timed_out_export_is_cleaned_up_and_can_resume(
     a: Node, b: Node, tmp_path: Path, cid: str
 ) -> None:

@@ -80,6 +80,7 @@ def test_job_replaces_its_names_when_it_has_moved_to_another_machine(
     run(founder, "doctor")
 
 
+@pytest.mark.slow
 def test_peer_writes_only_what_its_invite_allows(
     create_node: Callable[[], Node], founder: Node, files: list[str]
 ) -> None:

@@ -35,6 +35,7 @@ def add_node(cluster: Cluster, *options: str) -> Node:
     return node
 
 
+@pytest.mark.slow
 def test_export_error_identifies_frozen_holder(cluster: Cluster, tmp_path: Path) -> None:
     reader = cluster.nodes[0]
     holder = add_node(cluster)

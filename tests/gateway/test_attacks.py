@@ -116,6 +116,7 @@ def test_cross_site_subresource_request_is_refused(gateways: Gateways, site: str
     assert one("GET", "/cache/settings.js", headers=link).status == 200
 
 
+@pytest.mark.slow
 def test_stored_html_is_served_with_sandbox_csp(gateways: Gateways) -> None:
     one, _ = gateways
     page = b"<script>fetch('/cache/x', {method: 'DELETE'})</script>"
@@ -211,6 +212,7 @@ def test_overlong_path_does_not_affect_other_requests(gateways: Gateways) -> Non
     assert one("GET", "/cache/other").body == b"data"
 
 
+@pytest.mark.slow
 def test_disk_error_during_upload_does_not_crash_node() -> None:
     with cluster(nodes=1, settings={"gateway.listen": "127.0.0.1:0"}) as (node,):
         gateway = GatewayClient(node)
@@ -354,6 +356,7 @@ def test_stalled_client_is_disconnected_after_idle_timeout(
     serve(client)
 
 
+@pytest.mark.slow
 def test_pipelined_requests_do_not_exhaust_memory(gateways: Gateways) -> None:
     one, _ = gateways
     request = f"GET /cache/none HTTP/1.1\r\nHost: {one.address}\r\n\r\n".encode()

@@ -65,6 +65,7 @@ def test_tokenless_gateway_refuses_foreign_host_and_origin(
     )
 
 
+@pytest.mark.slow
 def test_every_listener_refuses_cross_site_requests() -> None:
     settings = dict.fromkeys(("gateway.listen", "metrics"), "127.0.0.1:0")
     frame = {"Sec-Fetch-Mode": "navigate", "Sec-Fetch-Dest": "iframe"}

@@ -57,6 +57,7 @@ def test_file_is_readable_through_every_interface(gateways: Gateways, writer: st
     assert [task.size for task in two.node.list_all(cid).tasks] == [len(data)]
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("directory")
 @pytest.mark.parametrize("frontend", ["cache", "s3"])
 def test_get_serves_file_inside_directory(gateways: Gateways, frontend: str) -> None:
@@ -83,6 +84,7 @@ def test_listing_expands_directory_only_when_prefix_is_inside(gateways: Gateways
     assert b'href="./deep/"' in two("GET", "/cache/trees/model/sub/").body
 
 
+@pytest.mark.slow
 def test_image_manifest_is_file_and_not_directory(gateways: Gateways, tmp_path: Path) -> None:
     one, two = gateways
     assert one("PUT", "/v2/app/manifests/v1", b"{}").status == 201

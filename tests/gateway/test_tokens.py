@@ -178,6 +178,7 @@ def has_logged(node: LocalNode, text: str) -> bool:
     return text in Home(node.home).log_path.read_text()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("label", "method", "path", "headers"),
     [

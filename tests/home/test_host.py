@@ -142,6 +142,7 @@ def test_unpickled_cache_uses_home_of_its_own_host(
     assert repr(pickle.loads(pickled)) == repr(Cache(default_home / "host-two"))
 
 
+@pytest.mark.slow
 def test_store_warning_is_logged_when_on_network_file_system(
     default_home: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -85,6 +85,7 @@ def split_at(data: bytes, at: list[int]) -> list[bytes]:
     return [data[start:end] for start, end in pairwise(edges)]
 
 
+@pytest.mark.slow
 @given(
     st.lists(st.binary(max_size=300), max_size=8),
     st.lists(st.integers(0, 2**20), max_size=30),
@@ -104,6 +105,7 @@ def test_scanner_output_is_independent_of_chunking(
     assert scanned.pieces == [(request_id, len(messages), body)]
 
 
+@pytest.mark.slow
 @given(
     st.lists(st.binary(max_size=300), max_size=8),
     st.lists(st.integers(0, 2**12), max_size=30),

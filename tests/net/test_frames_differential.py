@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from itertools import pairwise
 
 import cbor2
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from wsproto.connection import Connection, ConnectionType
@@ -86,6 +87,7 @@ def split_at(data: bytes, offsets: Sequence[int]) -> list[bytes]:
     return [data[start:end] for start, end in pairwise(edges)]
 
 
+@pytest.mark.slow
 @given(
     st.lists(step_strategy, max_size=6),
     st.lists(st.integers(0, 2**20), max_size=40),
@@ -105,6 +107,7 @@ def test_scanner_agrees_with_wsproto_on_valid_streams(
     assert parse_with_wsproto(bytes(scanned.forwarded)) == controls
 
 
+@pytest.mark.slow
 @given(st.binary(max_size=400), st.lists(st.integers(0, 400), max_size=8))
 def test_scanner_rejects_noise_or_agrees_with_wsproto(noise: bytes, offsets: list[int]) -> None:
     try:
@@ -122,6 +125,7 @@ def test_scanner_rejects_noise_or_agrees_with_wsproto(noise: bytes, offsets: lis
     assert not scanned.pieces
 
 
+@pytest.mark.slow
 @given(st.lists(step_strategy, min_size=1, max_size=4), st.data())
 def test_corrupt_byte_never_yields_more_output_than_input(
     steps: list[Step], data: st.DataObject

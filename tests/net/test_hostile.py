@@ -97,6 +97,7 @@ HOSTILE_INPUTS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", HOSTILE_INPUTS)
 async def test_hostile_input_closes_only_that_connection(case: str) -> None:
     node, honest = make_node(1), make_node(2)
@@ -123,6 +124,7 @@ async def send_ignoring_errors(stream: ByteStream, data: bytes) -> None:
         pass
 
 
+@pytest.mark.slow
 @settings(max_examples=15, suppress_health_check=list(HealthCheck))
 @given(st.lists(st.binary(max_size=400), max_size=5), st.booleans(), st.booleans())
 def test_node_survives_random_bytes(chunks: list[bytes], upgraded: bool, framed: bool) -> None:
@@ -340,6 +342,7 @@ async def test_each_connection_over_limit_evicts_different_connection() -> None:
         ended.set()
 
 
+@pytest.mark.slow
 async def test_failed_redials_are_rate_limited(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -381,6 +384,7 @@ class UncancellableRequest(Message, frozen=True, kw_only=True, tag="test_uncance
     """A message whose handler cannot be cancelled."""
 
 
+@pytest.mark.slow
 async def test_rapid_cancellation_does_not_bypass_concurrency_limit() -> None:
     node, honest = make_node(1), make_node(2)
     running = peak = 0

@@ -309,6 +309,7 @@ async def test_node_revoked_during_handshake_is_rejected(
         assert one.received == []
 
 
+@pytest.mark.slow
 async def test_closed_connection_is_freed_without_gc() -> None:
     """A node rarely runs a full garbage collection, so reference counting has to suffice."""
 
@@ -500,6 +501,7 @@ async def test_dialling_own_address_raises_self_connection(cluster: FakeCluster 
             await one.pool.request_address(one.address, EchoRequest(text="x"), EchoResponse, 5)
 
 
+@pytest.mark.slow
 async def test_request_raises_unreachable_when_shutdown_races_dial() -> None:
     # Trio runs the tasks of one batch in random order, so repeat to cover both orders.
     for _ in range(30):

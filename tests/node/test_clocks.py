@@ -53,6 +53,7 @@ def run_with_node(role: str, test: Callable[[SimCluster, str], Awaitable[None]])
     run_in_cluster(main, store=STORE)
 
 
+@pytest.mark.slow
 @either_role
 @pytest.mark.parametrize("restarts", [False, True])
 def test_only_copy_is_kept_and_served_when_clock_is_ahead(role: str, restarts: bool) -> None:
@@ -73,6 +74,7 @@ def test_only_copy_is_kept_and_served_when_clock_is_ahead(role: str, restarts: b
     run_with_node(role, test)
 
 
+@pytest.mark.slow
 @either_role
 @pytest.mark.parametrize("restarts", [False, True])
 def test_only_copy_is_kept_when_clock_is_ahead_in_isolation(role: str, restarts: bool) -> None:
@@ -90,6 +92,7 @@ def test_only_copy_is_kept_when_clock_is_ahead_in_isolation(role: str, restarts:
     run_with_node(role, test)
 
 
+@pytest.mark.slow
 @either_role
 @either_direction
 @pytest.mark.parametrize("in_batch", [False, True])
@@ -146,6 +149,7 @@ def test_drain_replicates_file_with_ttl_when_clock_is_ahead() -> None:
     run_in_cluster(test, nodes=1)
 
 
+@pytest.mark.slow
 @either_direction
 def test_idle_time_ignores_local_clock(skew_s: float) -> None:
     async def test(world: SimCluster) -> None:
@@ -163,6 +167,7 @@ def test_idle_time_ignores_local_clock(skew_s: float) -> None:
     run_in_cluster(test, store=StoreConfig(gc_interval_s=2.0, idle_ttl_s=20.0))
 
 
+@pytest.mark.slow
 @either_direction
 @either_role
 def test_local_files_are_published_when_node_joins_with_wrong_clock(

@@ -155,6 +155,7 @@ def test_small_export_bypasses_full_store() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [{}, {"link": True}, {"sync": True}], ids=str)
 def test_large_export_bypasses_full_store(options: Options) -> None:
     async def test(world: SimCluster) -> None:
@@ -193,6 +194,7 @@ def test_directory_export_bypasses_full_store(exists: bool) -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_concurrent_exports_bypass_full_store() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
@@ -204,6 +206,7 @@ def test_concurrent_exports_bypass_full_store() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_export_with_pinned_digest_bypasses_full_store() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
@@ -231,6 +234,7 @@ def test_export_error_blames_destination_when_its_disk_is_full() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["write", "sync"])
 def test_node_survives_temporary_disk_failure(kind: str) -> None:
     async def test(world: SimCluster) -> None:
@@ -265,6 +269,7 @@ def test_node_serves_and_restarts_on_read_only_disk() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_node_keeps_content_when_index_is_unreadable_at_startup() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n1", "report", SIZE)
@@ -278,6 +283,7 @@ def test_node_keeps_content_when_index_is_unreadable_at_startup() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_running_scheduler_recovers_from_journal_corruption() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "old", SIZE)
@@ -305,6 +311,7 @@ async def assert_delete_waits_for_durable_copy(
     await world.delete("n0", "report", local=True)
 
 
+@pytest.mark.slow
 def test_node_starts_on_read_only_disk_when_moved_export_is_gone() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
@@ -320,6 +327,7 @@ def test_node_starts_on_read_only_disk_when_moved_export_is_gone() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_unsynced_copy_counts_once_read_only_disk_recovers() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE // 2)  # Too small for an export to move.
@@ -335,6 +343,7 @@ def test_unsynced_copy_counts_once_read_only_disk_recovers() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_unsynced_copy_does_not_count_for_last_copy_check() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)

@@ -118,6 +118,7 @@ def test_expired_task_is_not_found_on_any_node(ahead_s: float) -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_restarted_holder_does_not_serve_expired_content() -> None:
     async def test(world: SimCluster) -> None:
         await put(world, "n1", OLD, ttl_s=TTL_S)
@@ -214,6 +215,7 @@ def test_list_cluster_shows_publishers_and_holders() -> None:
     run_in_cluster(test, nodes=4)
 
 
+@pytest.mark.slow
 def test_last_copy_is_kept_when_record_is_lost_before_expiry() -> None:
     async def test(world: SimCluster) -> None:
         owner, replicas, (holder, *_) = await world.find_record_replicas("n0", "report")

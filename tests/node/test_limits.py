@@ -27,6 +27,7 @@ async def time_export(world: SimCluster, machine: str, cid: str) -> float:
     return trio.current_time() - before
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("limit", ["upload_rate", "download_rate"])
 def test_node_rate_limit_is_accurate(limit: str) -> None:
     async def test(world: SimCluster) -> None:
@@ -36,6 +37,7 @@ def test_node_rate_limit_is_accurate(limit: str) -> None:
     run_in_cluster(test, transfer=make_transfer_config(**{limit: MIB}))
 
 
+@pytest.mark.slow
 def test_children_share_parent_upload_rate() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
@@ -59,6 +61,7 @@ def test_low_rate_limit_is_not_treated_as_stall() -> None:
     run_in_cluster(test, transfer=TransferConfig(leaf_size_bytes=MIB, upload_rate=32 * KIB))
 
 
+@pytest.mark.slow
 def test_control_messages_bypass_rate_limit() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
@@ -78,6 +81,7 @@ def test_control_messages_bypass_rate_limit() -> None:
     run_in_cluster(test, transfer=make_transfer_config(upload_rate=MIB, download_rate=MIB))
 
 
+@pytest.mark.slow
 def test_limit_change_applies_to_running_transfer() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)

@@ -48,6 +48,7 @@ def test_equal_content_is_stored_once(size: int) -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_equal_content_is_downloaded_once_when_read_concurrently() -> None:
     async def test(world: SimCluster) -> None:
         await import_twice(world)
@@ -70,6 +71,7 @@ def test_blob_is_freed_only_with_its_last_name() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("deleted", ["a", "b"], ids=["first reader", "second reader"])
 def test_delete_interrupts_only_readers_of_that_name(deleted: str) -> None:
     async def test(world: SimCluster) -> None:
@@ -93,6 +95,7 @@ def test_delete_interrupts_only_readers_of_that_name(deleted: str) -> None:
     run_in_cluster(test, transfer=SLOW)
 
 
+@pytest.mark.slow
 def test_editing_linked_import_does_not_harm_other_name() -> None:
     async def test(world: SimCluster) -> None:
         machine = world.machines["n0"]
@@ -106,6 +109,7 @@ def test_editing_linked_import_does_not_harm_other_name() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_started", [False, True])
 def test_stalled_download_finishes_when_import_completes_its_blob(is_started: bool) -> None:
     async def test(world: SimCluster) -> None:

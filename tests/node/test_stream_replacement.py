@@ -36,6 +36,7 @@ def test_reader_returns_new_version_when_old_one_is_partly_downloaded() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_reader_returns_new_version_when_another_reader_uses_old_one() -> None:
     async def test(world: SimCluster) -> None:
         async def hold_old_version(

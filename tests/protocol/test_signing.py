@@ -75,6 +75,7 @@ def test_verify_batched_rejects_wrong_domain_payload_or_key() -> None:
     assert_rejected(replace(signed[1], payload=bytes(32)))
 
 
+@pytest.mark.slow
 @given(st.integers(0, 4), st.integers(0, 8 * (64 + 1 + 3 * 32) - 1))
 def test_verify_batched_rejects_any_flipped_bit(which: int, bit: int) -> None:
     statement = SIGNER.sign_batch(DOMAIN, make_payloads(5))[which]

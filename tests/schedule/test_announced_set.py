@@ -46,6 +46,7 @@ def test_digest_is_independent_of_update_history(history: list[AnnouncedTask], r
     assert incremental.digest == bytes(16)
 
 
+@pytest.mark.slow
 @given(st.sets(entries, max_size=4), st.sets(entries, max_size=4))
 @settings(max_examples=50)
 def test_digests_are_equal_only_for_equal_sets(

@@ -231,6 +231,7 @@ def test_ring_change_announces_to_new_replica_and_withdraws_from_old(
     assert REPLICA_2 not in batches
 
 
+@pytest.mark.slow
 def test_rebalance_after_ring_change_covers_more_than_one_batch() -> None:
     holder = AnnouncerHarness()
     holder.default_replicas = (REPLICA_1,)

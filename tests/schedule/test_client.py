@@ -500,6 +500,7 @@ async def test_dead_parent_is_removed_immediately(
             assert await swarm.next_parents() == ()
 
 
+@pytest.mark.slow
 async def test_change_backlog_drains_within_one_heartbeat_interval(
     nursery: trio.Nursery, autojump_clock: MockClock
 ) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -55,6 +56,7 @@ def test_slow_threshold_scales_with_unit(rates: list[float], unit: float) -> Non
     )
 
 
+@pytest.mark.slow
 @given(RATES)
 def test_slow_threshold_is_independent_of_order(rates: list[float]) -> None:
     assert compute_slow_threshold(rates[::-1]) == compute_slow_threshold(rates)

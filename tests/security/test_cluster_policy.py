@@ -171,6 +171,7 @@ async def _revoke(cluster: AttackScenario, on: str, node: bytes) -> None:
     )
 
 
+@pytest.mark.slow
 def test_forged_and_replayed_policies_are_ignored() -> None:
     async def test(cluster: AttackScenario) -> None:
         attacker = await start_with_untrusted_scheduler(cluster)
@@ -189,6 +190,7 @@ def test_forged_and_replayed_policies_are_ignored() -> None:
     run_scenario(test)
 
 
+@pytest.mark.slow
 def test_peer_cannot_change_policy_or_invite() -> None:
     async def test(cluster: AttackScenario) -> None:
         peer = await start_with_peer(cluster)

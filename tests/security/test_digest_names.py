@@ -55,6 +55,7 @@ async def find_publisher(world: SimCluster, cid: str) -> str:
     return world.name_of((await world.stat("n0", cid)).publisher)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_trusted", [True, False])
 def test_publisher_keeps_directory_when_peer_disputes_it_with_other_padding(
     is_trusted: bool,

@@ -107,6 +107,7 @@ def test_import_finishes_when_peer_overstates_progress(monkeypatch: pytest.Monke
     run_scenario(test)
 
 
+@pytest.mark.slow
 def test_overview_omits_conflict_when_peer_names_ordinary_entry() -> None:
     async def test(scenario: AttackScenario) -> None:
         attacker = await start_with_attacker(scenario, ("peer",))

@@ -38,6 +38,7 @@ def make_announcement(holder: Identity, replica: NodeId, *held: AnnouncedTask) -
     return sign_announcement(batch, holder, cluster_id=LOOPBACK_CLUSTER.cluster_id, replica=replica)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("host", HOSTS)
 def test_member_record_with_invalid_address_is_rejected(target: Target, host: str) -> None:
     attacker = make_identity(1)

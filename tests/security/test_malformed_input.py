@@ -39,6 +39,7 @@ HTTP = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "what", [what for what in HOSTILE_INPUTS if UPGRADE not in HOSTILE_INPUTS[what]]
 )
@@ -49,6 +50,7 @@ def test_node_port_survives_hostile_input(target: Target, what: str) -> None:
             read_until_closed(connection)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("what", HTTP)
 def test_control_api_survives_malformed_http(target: Target, what: str) -> None:
     for _ in range(3):

@@ -94,6 +94,7 @@ def test_repeated_accusations_from_one_member_do_not_kill_node(verdict: Verdict)
     run_scenario(test)
 
 
+@pytest.mark.slow
 def test_accusation_with_forged_accuser_is_rejected() -> None:
     async def test(cluster: AttackScenario) -> None:
         attacker = await start_with_attacker(cluster)
@@ -109,6 +110,7 @@ def test_accusation_with_forged_accuser_is_rejected() -> None:
     run_scenario(test)
 
 
+@pytest.mark.slow
 def test_member_cannot_change_address_of_other_member() -> None:
     async def test(cluster: AttackScenario) -> None:
         attacker = await start_with_attacker(cluster)
@@ -130,6 +132,7 @@ def test_member_cannot_change_address_of_other_member() -> None:
     run_scenario(test)
 
 
+@pytest.mark.slow
 def test_stolen_credentials_are_useless_without_private_key() -> None:
     async def test(cluster: AttackScenario) -> None:
         await cluster.start(3)
@@ -176,6 +179,7 @@ def test_unadmitted_node_cannot_join() -> None:
     run_scenario(test)
 
 
+@pytest.mark.slow
 def test_peer_cannot_send_paxos_proposals() -> None:
     async def test(cluster: AttackScenario) -> None:
         attacker = await start_with_attacker(cluster, ("peer",))
@@ -190,6 +194,7 @@ def test_peer_cannot_send_paxos_proposals() -> None:
     run_scenario(test)
 
 
+@pytest.mark.slow
 def test_accusations_from_unadmitted_keys_are_ignored() -> None:
     async def test(cluster: AttackScenario) -> None:
         attacker = await start_with_attacker(cluster)
@@ -229,6 +234,7 @@ async def read_manifest(cluster: AttackScenario) -> SignedManifest:
     return record.manifest
 
 
+@pytest.mark.slow
 def test_member_cannot_overwrite_task_of_other_publisher() -> None:
     async def test(cluster: AttackScenario) -> None:
         attacker = await start_with_attacker(cluster)
@@ -291,6 +297,7 @@ async def assert_task_intact(cluster: AttackScenario, attacker: SimMachine) -> N
     await cluster.world.export("n2", CID)
 
 
+@pytest.mark.slow
 def test_peer_cannot_delete_task_of_another_publisher() -> None:
     async def test(cluster: AttackScenario) -> None:
         attacker = await start_with_attacker(cluster, ("peer",))

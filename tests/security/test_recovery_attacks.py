@@ -101,6 +101,7 @@ def test_join_keeps_credentials_when_issuer_has_retired_key() -> None:
     assert can_keep_credentials(from_thief, current, node.node_id)
 
 
+@pytest.mark.slow
 def test_recover_reports_member_as_peer_when_it_keeps_credentials_and_refuses(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -140,6 +141,7 @@ def test_recover_retires_old_key_in_two_minutes_when_thief_has_added_members(
     run_scenario(test)
 
 
+@pytest.mark.slow
 def test_recover_keeps_members_when_thief_has_filled_member_table(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -181,6 +183,7 @@ async def poison_records(cluster: AttackScenario, field: str) -> None:
         await send(accept, PaxosResponse)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("field", ["epoch", "number", "ballot_floor", "max_purged_version"])
 def test_recover_restores_writes_when_thief_has_maximized_counter(
     field: str, bugs: list[str]

@@ -54,6 +54,7 @@ async def import_on(cluster: AttackScenario, machine: str, cid: str) -> SignedMa
     return get_current(cluster.world, machine, cid).signed
 
 
+@pytest.mark.slow
 def test_unpublished_manifest_is_refused_unless_sender_may_publish_it() -> None:
     async def test(cluster: AttackScenario) -> None:
         victim, (peer, other) = await start_with_peers(cluster, 2)
@@ -86,6 +87,7 @@ def test_unpublished_reference_is_invisible_and_expires() -> None:
     run_scenario(test)
 
 
+@pytest.mark.slow
 def test_reconcile_request_ends_only_publish_of_sender() -> None:
     async def test(cluster: AttackScenario) -> None:
         victim, (peer, honest) = await start_with_peers(cluster, 2)
@@ -151,6 +153,7 @@ def test_false_digest_claim_on_stored_blob_is_never_served() -> None:
     run_scenario(test)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [1, SIZE - 1, 16 * SIZE])
 def test_false_size_neither_links_nor_evicts_stored_blob(size: int) -> None:
     async def test(cluster: AttackScenario) -> None:

@@ -32,6 +32,7 @@ async def read_manifest(world: SimCluster) -> Manifest:
     return signed.manifest
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("expires_at", "copies"), [(0, 2), (None, 1)])
 def test_scheduler_refuses_renewal_when_it_reduces_ttl_or_copies(
     expires_at: int | None, copies: int

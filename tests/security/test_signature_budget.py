@@ -55,6 +55,7 @@ async def send(datagram: SendDatagram, node: SimNode) -> None:
     await trio.sleep(0.001)
 
 
+@pytest.mark.slow
 def test_invalid_member_records_exhaust_signature_budget() -> None:
     async def test(cluster: AttackScenario) -> None:
         attacker = await start_with_attacker(cluster)

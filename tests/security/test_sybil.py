@@ -17,6 +17,7 @@ from tests.security.scenario import AttackScenario, run_scenario
 from tests.security.test_malicious_members import get_member, make_accusation
 
 
+@pytest.mark.slow
 def test_sybil_accusations_do_not_kill_node() -> None:
     async def test(cluster: AttackScenario) -> None:
         await cluster.start(3)
@@ -72,6 +73,7 @@ def test_announcement_flood_leaves_capacity_for_others(monkeypatch: pytest.Monke
     assert len(replica.announce(honest, *tasks).refused) == 10
 
 
+@pytest.mark.slow
 def test_fake_announcements_do_not_allow_evicting_last_copy() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "model", 10_000)

@@ -83,6 +83,7 @@ async def write(
     return response.results[0].code
 
 
+@pytest.mark.slow
 def test_confined_peer_replaces_names_under_its_prefix_when_job_has_moved() -> None:
     async def test(cluster: AttackScenario) -> None:
         world = cluster.world
@@ -99,6 +100,7 @@ def test_confined_peer_replaces_names_under_its_prefix_when_job_has_moved() -> N
     run_scenario(test)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_replay", [False, True])
 @pytest.mark.parametrize(
     ("invite", "cids"),
@@ -121,6 +123,7 @@ def test_scheduler_refuses_write_when_peer_lacks_permission(
     run_scenario(test)
 
 
+@pytest.mark.slow
 def test_scheduler_refuses_renewal_when_peer_is_read_only() -> None:
     async def test(cluster: AttackScenario) -> None:
         genuine, peer = await start_cluster(cluster), await start_peer(cluster, READER)
@@ -130,6 +133,7 @@ def test_scheduler_refuses_renewal_when_peer_is_read_only() -> None:
     run_scenario(test)
 
 
+@pytest.mark.slow
 def test_manifest_of_non_member_fills_only_vacant_name_by_replay() -> None:
     async def test(cluster: AttackScenario) -> None:
         genuine, peer = await start_cluster(cluster), await start_peer(cluster, WRITER)
@@ -157,6 +161,7 @@ def test_scheduler_refuses_offer_when_peer_lacks_permission() -> None:
     run_scenario(test)
 
 
+@pytest.mark.slow
 def test_read_only_holder_gets_conflict_copy_only_when_version_is_unknown() -> None:
     async def test(cluster: AttackScenario) -> None:
         world = cluster.world
@@ -234,6 +239,7 @@ def test_trusted_member_becomes_publisher_when_it_imports_content_of_peer() -> N
     run_scenario(test)
 
 
+@pytest.mark.slow
 def test_trusted_member_needs_replace_when_content_of_peer_differs() -> None:
     async def test(cluster: AttackScenario) -> None:
         await start_cluster(cluster)

@@ -80,6 +80,7 @@ Changes = st.lists(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=80)
 @given(changes=Changes, seed=st.integers(0, 10**6))
 def test_crash_loses_only_unsynced_tail(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -102,6 +103,7 @@ def test_retransmit_limit_grows_logarithmically() -> None:
     assert [retransmit_limit(count) for count in (1, 2, 9, 99, 999)] == [2, 2, 4, 8, 12]
 
 
+@pytest.mark.slow
 @settings(max_examples=50)
 @given(
     st.lists(st.tuples(st.integers(0, 5), st.booleans()), max_size=30),

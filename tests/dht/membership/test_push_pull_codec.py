@@ -71,6 +71,7 @@ def test_exchange_sends_only_missing_records() -> None:
     assert cluster.cores[0].table.digest() == cluster.cores[1].table.digest()
 
 
+@pytest.mark.slow
 def test_large_table_is_pulled_in_bounded_pages() -> None:
     cluster = VirtualCluster()
     cluster.start(0)
@@ -130,6 +131,7 @@ def test_digest_mismatch_triggers_push_pull_when_gossip_is_idle(
     assert any(isinstance(effect, StartPushPull) for _, _, effect in cluster.log)
 
 
+@pytest.mark.slow
 def test_push_pull_is_skipped_when_tables_match() -> None:
     cluster = VirtualCluster()
     cluster.start_converged(6)

@@ -674,6 +674,7 @@ def test_sender_key_cache_evicts_least_recently_used(monkeypatch: pytest.MonkeyP
     assert list(transport._sender_keys) == [address(3), address(5)]
 
 
+@pytest.mark.slow
 async def test_duplicate_key_is_reported_by_both_nodes_without_flapping(
     autojump_clock: trio.testing.MockClock,
 ) -> None:

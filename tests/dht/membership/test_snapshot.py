@@ -208,6 +208,7 @@ async def test_loopback_node_ignores_other_node_at_saved_address(
     nursery.cancel_scope.cancel()
 
 
+@pytest.mark.slow
 async def test_loopback_clusters_do_not_merge_when_port_is_reused(
     autojump_clock: trio.testing.MockClock, nursery: trio.Nursery
 ) -> None:

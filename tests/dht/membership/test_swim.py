@@ -89,6 +89,7 @@ def test_cluster_converges_with_chained_and_late_seeds() -> None:
     cluster.run_until(lambda: cluster.is_converged(range(6)), limit_s=20)
 
 
+@pytest.mark.slow
 def test_packet_loss_causes_no_false_deaths() -> None:
     cluster = VirtualCluster(loss=0.05)
     cluster.start_converged(10)
@@ -99,6 +100,7 @@ def test_packet_loss_causes_no_false_deaths() -> None:
     assert buried == []
 
 
+@pytest.mark.slow
 def test_isolated_node_probes_many_members() -> None:
     cluster = VirtualCluster()
     cluster.start_converged(16)
@@ -233,6 +235,7 @@ def test_helpers_accuse_immediately_when_port_is_unreachable(seed: int) -> None:
     assert cluster.is_converged(set(range(8)) - {3})
 
 
+@pytest.mark.slow
 def test_node_stays_alive_when_only_udp_is_blocked() -> None:
     cluster = VirtualCluster()
     cluster.start_converged(8)
@@ -491,6 +494,7 @@ def test_leave_is_gossiped_immediately() -> None:
     assert core.next_timeout() == cluster.now
 
 
+@pytest.mark.slow
 def test_datagrams_never_exceed_size_limit() -> None:
     cluster = VirtualCluster(loss=0.2)
     long_name = MemberProfile(

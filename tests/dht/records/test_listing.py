@@ -279,6 +279,7 @@ async def test_former_replica_does_not_list_stale_record(autojump_clock: MockClo
         assert await list_cids(cluster.nodes[0]) == cids[:1]
 
 
+@pytest.mark.slow
 async def test_page_is_ignored_when_cursor_does_not_advance(autojump_clock: MockClock) -> None:
     async with open_cluster(4) as cluster:
         cids = [f"task {number:04}" for number in range(1000)]

@@ -260,6 +260,7 @@ async def test_conditional_delete_fails_after_concurrent_renewal(autojump_clock:
         assert await one.read("layer") is None
 
 
+@pytest.mark.slow
 async def test_expired_record_is_purged_after_retention_period(
     autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -284,6 +285,7 @@ async def test_expired_record_is_purged_after_retention_period(
         assert await one.read("kept") is not None
 
 
+@pytest.mark.slow
 async def test_purged_tombstone_does_not_allow_restore(
     autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:

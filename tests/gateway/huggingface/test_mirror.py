@@ -267,6 +267,7 @@ def test_mirror_serves_origin_when_peer_tries_to_publish_entry(
     run_mirror(test)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("gateway", [SCHEDULER, PEER, ATTACKER])
 def test_mirror_ignores_revisions_of_peer(run_mirror: ScenarioRunner, gateway: str) -> None:
     async def test(scenario: MirrorScenario) -> None:
@@ -302,6 +303,7 @@ def test_mirror_serves_origin_when_peer_claims_names(run_mirror: ScenarioRunner)
     run_mirror(test)
 
 
+@pytest.mark.slow
 def test_mirror_caches_only_what_trusted_member_fetches(
     run_mirror: ScenarioRunner,
 ) -> None:
@@ -313,6 +315,7 @@ def test_mirror_caches_only_what_trusted_member_fetches(
     run_mirror(test)
 
 
+@pytest.mark.slow
 def test_mirror_keeps_only_copy_of_build_result_when_store_is_full(
     run_mirror: ScenarioRunner,
 ) -> None:
@@ -330,6 +333,7 @@ def test_mirror_keeps_only_copy_of_build_result_when_store_is_full(
     run_mirror(test)
 
 
+@pytest.mark.slow
 def test_mirror_follows_branch_when_clock_of_scheduler_is_ahead(run_mirror: ScenarioRunner) -> None:
     async def test(scenario: MirrorScenario) -> None:
         wall = scenario.cluster.world.machines[SCHEDULER].wall_clock
@@ -344,6 +348,7 @@ def test_mirror_follows_branch_when_clock_of_scheduler_is_ahead(run_mirror: Scen
     run_mirror(test)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("gateway", "lookups"), [(SCHEDULER, 2), (OTHER_SCHEDULER, 2), (PEER, 3)])
 def test_mirror_follows_branch_on_every_gateway(
     run_mirror: ScenarioRunner, gateway: str, lookups: int
@@ -360,6 +365,7 @@ def test_mirror_follows_branch_on_every_gateway(
     run_mirror(test)
 
 
+@pytest.mark.slow
 def test_mirror_stores_nothing_new_when_branch_is_unchanged(run_mirror: ScenarioRunner) -> None:
     async def test(scenario: MirrorScenario) -> None:
         catalog = scenario.cluster.world.node(SCHEDULER).services.store.catalog
@@ -462,6 +468,7 @@ def test_upload_is_not_skipped_when_peer_publishes_false_manifest(
     run_mirror(test)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("publisher", "status"), [(ATTACKER, 404), (SCHEDULER, 200)])
 def test_registry_mirror_resolves_only_tags_of_schedulers(
     run_mirror: ScenarioRunner, publisher: str, status: int

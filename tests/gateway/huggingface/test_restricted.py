@@ -160,6 +160,7 @@ def test_origin_receives_no_gateway_token_and_no_cookie(
     assert not any("cookie" in request.headers for request in hub.log)
 
 
+@pytest.mark.slow
 def test_hub_token_is_not_sent_when_origin_redirects_to_other_server() -> None:
     with FakeHub(FILES) as hub, FakeHub(FILES) as cdn:
         settings = {"gateway.listen": "127.0.0.1:0", "gateway.hub_origin": hub.address}

@@ -119,6 +119,7 @@ async def test_origin_reports_whether_it_has_repository(hub: FakeHub) -> None:
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.slow
 def test_origin_receives_nothing_when_request_is_cross_site(hub: FakeHub) -> None:
     navigation = {"Sec-Fetch-Mode": "navigate", "Sec-Fetch-Dest": "document"}
     path = "/me/model/resolve/main/config.json"

@@ -148,6 +148,7 @@ def test_mirror_completes_response_when_fetching_node_is_killed() -> None:
         assert hub.downloads[build_path("streamed")] == 2
 
 
+@pytest.mark.slow
 def test_mirror_serves_file_when_it_exceeds_quota() -> None:
     with (
         FakeHub(FILES) as hub,

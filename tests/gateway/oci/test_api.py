@@ -70,6 +70,7 @@ def test_version_endpoint_responds_or_requests_authentication(
     assert wanted.headers["www-authenticate"].startswith("Basic")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [0, 10, 70_000, 5 * 2**20])
 @pytest.mark.parametrize("way", ["post", "put", "stream", "chunks"])
 def test_blob_round_trip(gateways: Gateways, way: str, size: int) -> None:
@@ -167,6 +168,7 @@ def test_manifest_is_available_by_tag_and_digest(gateways: Gateways) -> None:
     assert error_code(two("GET", "/v2/app/manifests/none")) == "MANIFEST_UNKNOWN"
 
 
+@pytest.mark.slow
 def test_stat_and_ls_report_size_of_image(gateways: Gateways) -> None:
     one, two = gateways
     push_image(one, "v1", "sized")
@@ -261,6 +263,7 @@ def test_manifest_is_unknown_in_repository_until_it_is_pushed_or_copied(gateways
         assert two("GET", f"/v2/{repository}/manifests/{digest_of(data)}").body == data
 
 
+@pytest.mark.slow
 def test_pushed_image_is_found_when_namespace_has_port(gateways: Gateways) -> None:
     manifest = push_image(gateways[0], "v1", "registry.example_5000/app")
     assert gateways[1]("GET", "/v2/app/manifests/v1?ns=registry.example:5000").body == manifest

@@ -167,6 +167,7 @@ def test_mirror_contacts_no_other_server_when_client_or_registry_names_one(
         assert not other.log
 
 
+@pytest.mark.slow
 def test_mirror_does_not_stream_blob_of_other_registry_when_digests_are_equal() -> None:
     with FakeRegistry() as honest, FakeRegistry() as malicious:
         _, layer = honest.push("v1")

@@ -342,6 +342,7 @@ def test_error_repeats_request_id_of_its_response(token_gateway: GatewayClient) 
     assert first.headers["x-amz-request-id"] != second.headers["x-amz-request-id"]
 
 
+@pytest.mark.slow
 def test_buckets_can_be_created_listed_and_deleted(gateways: Gateways) -> None:
     one, two = gateways
     assert two("HEAD", "/s3/made").status == 404
@@ -514,6 +515,7 @@ def test_upload_part_copy_succeeds_when_range_spans_pieces(gateways: Gateways) -
     assert xml_texts(copied, "ETag") == [f'"{hashlib.md5(data[1:]).hexdigest()}"']
 
 
+@pytest.mark.slow
 def test_delete_objects_removes_multiple_keys(gateways: Gateways) -> None:
     one, two = gateways
     for key in ("a", "b", "c"):
@@ -560,6 +562,7 @@ def test_concurrent_small_objects_round_trip(gateways: Gateways) -> None:
             assert [got.body for got in pool.map(partial(two, "GET"), paths)] == bodies
 
 
+@pytest.mark.slow
 def test_concurrent_puts_of_identical_content_succeed(gateways: Gateways) -> None:
     """`aws s3 sync` does this when a directory contains duplicate files."""
     one, _ = gateways

@@ -56,6 +56,7 @@ def test_root_request_gets_s3_error_when_signature_is_wrong(token_gateway: Gatew
     assert (refused.status, xml_texts(refused, "Code")) == (403, ["SignatureDoesNotMatch"])
 
 
+@pytest.mark.slow
 def test_unsigned_request_is_not_served_at_root(gateways: Gateways) -> None:
     one, _ = gateways
     one("PUT", "/s3/unsigned/key", b"data")

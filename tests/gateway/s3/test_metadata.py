@@ -84,6 +84,7 @@ def test_put_is_refused_when_content_md5_is_malformed(gateways: Gateways, md5: s
     assert error_of(refused) == (400, ["InvalidDigest"])
 
 
+@pytest.mark.slow
 def test_get_returns_one_part_with_its_checksum(gateways: Gateways, multipart: str) -> None:
     _, two = gateways
     got = two("GET", f"{multipart}?partNumber=2", headers=WITH_CHECKSUM)
@@ -133,6 +134,7 @@ def test_copy_keeps_checksum_and_parts_unless_algorithm_changes(
     assert get_checksum_headers(one("HEAD", path, headers=WITH_CHECKSUM)) == expected
 
 
+@pytest.mark.slow
 def test_complete_verifies_composite_and_part_checksums(gateways: Gateways) -> None:
     one, _ = gateways
     headers, part = {"x-amz-checksum-algorithm": "SHA256"}, encode_sha256(b"part")
@@ -150,6 +152,7 @@ def test_complete_verifies_composite_and_part_checksums(gateways: Gateways) -> N
     assert one("POST", url, document, right).status == 200
 
 
+@pytest.mark.slow
 def test_complete_computes_full_object_checksum(gateways: Gateways) -> None:
     one, _ = gateways
     headers = {"x-amz-checksum-algorithm": "CRC32", "x-amz-checksum-type": "FULL_OBJECT"}
@@ -157,6 +160,7 @@ def test_complete_computes_full_object_checksum(gateways: Gateways) -> None:
     assert xml_texts(one("POST", url, document), "ChecksumCRC32") == [encode_crc32(b"".join(PARTS))]
 
 
+@pytest.mark.slow
 def test_part_number_is_refused_when_metadata_has_no_space_for_sizes(gateways: Gateways) -> None:
     one, path = gateways[0], "/s3/stored/crowded"
     url, document = upload_parts(one, path, {"x-amz-meta-a": "a" * 4020}, PARTS[0], bytes(100))

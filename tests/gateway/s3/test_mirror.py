@@ -197,6 +197,7 @@ def test_mirror_confines_token_to_its_prefix(
     assert send(gateways[0], path, token=CONFINED_TOKEN).status == status
 
 
+@pytest.mark.slow
 def test_mirror_sends_no_credentials_when_origin_redirects(
     bucket: FakeBucket, gateways: list[GatewayClient], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -62,6 +62,7 @@ def test_complete_succeeds_again_when_request_is_identical(gateways: Gateways) -
     assert xml_texts(complete(two, upload, etag), "Code") == ["NoSuchUpload"]
 
 
+@pytest.mark.slow
 def test_complete_is_refused_when_part_before_last_is_small(gateways: Gateways) -> None:
     one, _ = gateways
     upload = create_upload(one, "/s3/small-parts/key")
@@ -70,6 +71,7 @@ def test_complete_is_refused_when_part_before_last_is_small(gateways: Gateways) 
     assert complete(one, upload, etags[0]).status == 200
 
 
+@pytest.mark.slow
 def test_upload_requests_fail_when_upload_was_aborted(gateways: Gateways) -> None:
     one, two = gateways
     upload = create_upload(one, "/s3/aborted/key")

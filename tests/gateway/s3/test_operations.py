@@ -185,6 +185,7 @@ def test_delete_objects_deletes_nothing_when_checksum_is_wrong(gateway: GatewayC
     assert gateway("HEAD", KEY).status == 200
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", CHECKSUMS)
 def test_put_verifies_checksum_in_header_and_trailer(gateway: GatewayClient, name: str) -> None:
     checksum = b64encode(CHECKSUMS[name]).decode()
@@ -207,6 +208,7 @@ def test_put_is_refused_when_chunks_contradict_headers(gateway: GatewayClient, e
     assert gateway("HEAD", KEY).headers["etag"] == etag
 
 
+@pytest.mark.slow
 def test_put_verifies_checksum_when_content_is_already_stored(gateway: GatewayClient) -> None:
     data = os.urandom(2**20 + 1)
     assert gateway("PUT", f"/cache/cas/{hashlib.sha256(data).hexdigest()}", data).status == 201

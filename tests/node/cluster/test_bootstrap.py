@@ -58,6 +58,7 @@ def bootstrap(monkeypatch: pytest.MonkeyPatch) -> Bootstrap:
     return Bootstrap(monkeypatch)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [1, 2, 6])
 def test_schedulers_found_one_ring_when_started_concurrently(
     bootstrap: Bootstrap, count: int
@@ -78,6 +79,7 @@ def test_schedulers_found_ring_when_one_never_starts(bootstrap: Bootstrap, absen
     run_in_cluster(test, nodes=0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_dns", [True, False])
 @pytest.mark.parametrize("order", [("n0", "n1"), ("n1", "n0")])
 def test_schedulers_found_ring_when_first_has_stopped_waiting(
@@ -113,6 +115,7 @@ def test_schedulers_found_one_ring_when_started_in_partition(
     run_in_cluster(test, nodes=0)
 
 
+@pytest.mark.slow
 def test_new_schedulers_found_no_ring_when_they_reach_each_other_first(
     bootstrap: Bootstrap,
 ) -> None:

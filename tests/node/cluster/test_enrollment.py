@@ -183,6 +183,7 @@ async def use_invite(world: SimCluster, number: int) -> object:
     )
 
 
+@pytest.mark.slow
 def test_invite_admits_only_its_uses_when_nodes_join_concurrently() -> None:
     async def test(world: SimCluster) -> None:
         errors = await map_concurrent(range(9), partial(use_invite, world), limit=9)
@@ -194,6 +195,7 @@ def test_invite_admits_only_its_uses_when_nodes_join_concurrently() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_limited_invite_admits_nobody_when_records_are_degraded() -> None:
     async def test(world: SimCluster) -> None:
         for name in ("n1", "n2"):

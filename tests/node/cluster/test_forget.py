@@ -31,6 +31,7 @@ def test_forget_after_applies_only_when_majority_is_left(
     run_in_cluster(test, nodes=5)
 
 
+@pytest.mark.slow
 def test_members_forget_node_when_it_leaves() -> None:
     async def test(world: SimCluster) -> None:
         for name in ("n2", "n3"):

@@ -34,6 +34,7 @@ def test_clock_offsets_omit_unresponsive_members() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("blocked", [False, True])
 def test_reachability_check_detects_blocked_udp(blocked: bool) -> None:
     async def test(world: SimCluster) -> None:
@@ -46,6 +47,7 @@ def test_reachability_check_detects_blocked_udp(blocked: bool) -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_path_check_reports_black_hole_but_omits_unreachable_member() -> None:
     async def test(world: SimCluster) -> None:
         await FaultInjector(world).inject(MtuBlackHole(node="n1", mtu_bytes=1400, for_s=100.0))
@@ -56,6 +58,7 @@ def test_path_check_reports_black_hole_but_omits_unreachable_member() -> None:
     run_in_cluster(test, nodes=4)
 
 
+@pytest.mark.slow
 def test_import_warns_when_node_is_unreachable() -> None:
     async def test(world: SimCluster) -> None:
         world.add_machine(advertise=Address("10.0.0.4", 9))
@@ -71,6 +74,7 @@ def test_import_warns_when_node_is_unreachable() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_dial_back_requests_are_rate_limited() -> None:
     async def test(world: SimCluster) -> None:
         links = world.node("n0").services.transport

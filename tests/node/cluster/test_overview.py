@@ -55,6 +55,7 @@ def test_overview_reports_traffic_from_before_first_request() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_overview_keeps_last_status_when_member_is_unreachable() -> None:
     async def test(world: SimCluster) -> None:
         await collect(world)

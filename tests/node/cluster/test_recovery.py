@@ -73,6 +73,7 @@ def test_recover_trusts_only_named_members_and_keeps_files() -> None:
     run_in_cluster(test, nodes=5, peers=1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dead", [[], ["n1"]])
 def test_recover_keeps_records_when_schedulers_become_peers(dead: list[str]) -> None:
     async def test(world: SimCluster) -> None:
@@ -112,6 +113,7 @@ def test_recover_works_on_peer_when_all_schedulers_are_gone() -> None:
     run_in_cluster(test, peers=2)
 
 
+@pytest.mark.slow
 def test_recover_voids_policy_when_thief_has_filled_it() -> None:
     async def test(world: SimCluster) -> None:
         await amend_policy(
@@ -169,6 +171,7 @@ def test_recover_keeps_revoked_member_out_and_grants_when_asked() -> None:
     run_in_cluster(test, nodes=1, peers=2)
 
 
+@pytest.mark.slow
 def test_recover_excludes_node_when_old_key_admits_it_meanwhile() -> None:
     async def test(world: SimCluster) -> None:
         late = world.add_machine().name
@@ -200,6 +203,7 @@ def test_recover_changes_nothing_when_refused() -> None:
     run_in_cluster(test, nodes=2)
 
 
+@pytest.mark.slow
 def test_recover_finishes_when_caller_is_cancelled() -> None:
     async def test(world: SimCluster) -> None:
         async def interrupt_and_repeat(_node: object) -> None:
@@ -216,6 +220,7 @@ def test_recover_finishes_when_caller_is_cancelled() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_recover_can_be_repeated_when_node_crashes_during_it() -> None:
     async def test(world: SimCluster) -> None:
         await world.kill("n2")  # The recovery waits for it.

@@ -178,6 +178,7 @@ def test_each_item_gets_one_result_when_whole_batch_fails() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_batch_export_updates_last_use() -> None:
     async def test(world: SimCluster) -> None:
         requests = [
@@ -215,6 +216,7 @@ def test_cancelled_batch_import_is_recovered() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_batch_import_honors_if_digest() -> None:
     async def test(world: SimCluster) -> None:
         digests = {

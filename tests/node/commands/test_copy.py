@@ -53,6 +53,7 @@ def list_holders(world: SimCluster, cid: str) -> list[str]:
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [100, SIZE])
 @pytest.mark.parametrize("is_move", [False, True])
 @pytest.mark.parametrize("is_holder", [False, True])
@@ -99,6 +100,7 @@ def test_copy_publishes_nothing_when_source_is_offline() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("holder", ["n0", "n1"])
 def test_move_keeps_content_when_destination_has_same_blob_but_no_copy(holder: str) -> None:
     async def test(world: SimCluster) -> None:
@@ -114,6 +116,7 @@ def test_move_keeps_content_when_destination_has_same_blob_but_no_copy(holder: s
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_move_keeps_source_when_equal_destination_is_offline_too() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "other", SIZE, content=make_content(0, SIZE))
@@ -126,6 +129,7 @@ def test_move_keeps_source_when_equal_destination_is_offline_too() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("mover", "corrupt"), [("n1", "n1"), ("n2", "n0"), ("n2", "n1")])
 @pytest.mark.parametrize("is_move", [False, True])
 def test_rename_keeps_intact_copy_when_another_is_corrupt(
@@ -144,6 +148,7 @@ def test_rename_keeps_intact_copy_when_another_is_corrupt(
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_opposite_moves_keep_one_name_when_content_is_equal() -> None:
     async def test(world: SimCluster) -> None:
         async def move(name: str, source: str, cid: str) -> None:
@@ -237,6 +242,7 @@ def test_rollback_fails_when_previous_version_is_missing_or_name_has_moved() -> 
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [100, SIZE])
 def test_version_query_selects_current_or_previous_content(size: int) -> None:
     async def test(world: SimCluster) -> None:
@@ -297,6 +303,7 @@ def test_content_survives_when_publisher_dies_at_any_step(change: str) -> None:
     assert outcomes - {(make_content(1), make_content(1))} == {old, new or (None, make_content(1))}
 
 
+@pytest.mark.slow
 def test_pending_copy_is_removed_when_publisher_dies_before_writing_record() -> None:
     async def test(world: SimCluster) -> None:
         def list_pending() -> list[str]:
@@ -324,6 +331,7 @@ def test_pending_copy_is_removed_when_publisher_dies_before_writing_record() -> 
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_move_is_refused_when_only_peer_with_copy_is_online() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n1", "latest", SIZE)

@@ -26,6 +26,7 @@ from tests.node.harness import (
 SIZE = 3 * PIECE_BYTES
 
 
+@pytest.mark.slow
 def test_delete_removes_copies_from_all_live_holders() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
@@ -41,6 +42,7 @@ def test_delete_removes_copies_from_all_live_holders() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("frozen_for_s", [0.0, 2.0, 30.0])
 def test_delete_reports_paused_holder_as_pending(frozen_for_s: float) -> None:
     """The pause durations cover a holder that is considered alive, suspect and dead."""
@@ -63,6 +65,7 @@ def test_delete_reports_paused_holder_as_pending(frozen_for_s: float) -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_offline_copy_is_reported_only_for_its_own_generation() -> None:
     """The offline node holds no copy of a later import with the same name."""
 
@@ -79,6 +82,7 @@ def test_offline_copy_is_reported_only_for_its_own_generation() -> None:
     run_in_cluster(test, nodes=4)
 
 
+@pytest.mark.slow
 def test_delete_raises_not_found_for_unknown_task() -> None:
     async def test(world: SimCluster) -> None:
         with pytest.raises(TaskNotFound):
@@ -97,6 +101,7 @@ def test_deleted_task_can_be_imported_again() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_offline_holder_removes_copy_after_restart() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
@@ -116,6 +121,7 @@ def test_offline_holder_removes_copy_after_restart() -> None:
     run_in_cluster(test, nodes=4)
 
 
+@pytest.mark.slow
 def test_offline_holder_removes_old_generation_after_reimport() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
@@ -193,6 +199,7 @@ def test_reimported_task_survives_replica_restored_from_old_snapshot(image: str)
     run_in_cluster(test, nodes=5)
 
 
+@pytest.mark.slow
 def test_restarted_holder_checks_record_before_exporting() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
@@ -275,6 +282,7 @@ def test_holder_keeps_copy_when_record_does_not_confirm_reported_change() -> Non
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_deletion_survives_rollback_of_all_record_replicas() -> None:
     """The deleting node and former holders keep the tombstone and can restore it."""
 

@@ -59,6 +59,7 @@ def test_drain_copies_unreplicated_tasks() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_drain_preserves_requested_copy_count() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE, copies=2)
@@ -80,6 +81,7 @@ def test_drain_accepts_fewer_copies_when_cluster_is_too_small() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_drained_copy_does_not_count_for_last_copy_check() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
@@ -106,6 +108,7 @@ def test_drain_fails_and_lists_tasks_when_no_other_node_is_alive() -> None:
     run_in_cluster(test, nodes=1)
 
 
+@pytest.mark.slow
 def test_drain_fails_when_other_nodes_are_full() -> None:
     async def test(world: SimCluster) -> None:
         for cid in ("one", "two", "three"):
@@ -168,6 +171,7 @@ def test_drain_picks_another_target_when_first_one_dies() -> None:
     run_in_cluster(test, nodes=4, transfer=SLOW)
 
 
+@pytest.mark.slow
 def test_drain_is_refused_until_offline_scheduler_is_forgotten() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
@@ -199,6 +203,7 @@ def test_drain_ignores_copy_on_recently_crashed_node(after_s: float) -> None:
     run_in_cluster(test, nodes=4)
 
 
+@pytest.mark.slow
 def test_concurrently_draining_nodes_do_not_rely_on_each_other() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
@@ -214,6 +219,7 @@ def test_concurrently_draining_nodes_do_not_rely_on_each_other() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("copies", [1, 2, 3])
 def test_concurrent_drains_succeed_when_one_machine_stays(copies: int) -> None:
     async def test(world: SimCluster) -> None:
@@ -229,6 +235,7 @@ def test_concurrent_drains_succeed_when_one_machine_stays(copies: int) -> None:
     run_in_cluster(test, nodes=4)
 
 
+@pytest.mark.slow
 def test_drain_copies_tasks_imported_while_draining() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", LONG)
@@ -247,6 +254,7 @@ def test_drain_copies_tasks_imported_while_draining() -> None:
     run_in_cluster(test, transfer=SLOW)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [SIZE, LONG])
 def test_drain_copies_content_replaced_while_draining(size: int) -> None:
     """At the time of replacement, the old copy is complete (`SIZE`) or in progress (`LONG`)."""
@@ -268,6 +276,7 @@ def test_drain_copies_content_replaced_while_draining(size: int) -> None:
     run_in_cluster(test, transfer=SLOW)
 
 
+@pytest.mark.slow
 def test_drain_skips_task_deleted_while_draining() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "long", LONG)
@@ -362,6 +371,7 @@ def test_drain_leaves_one_scheduler_when_last_two_drain_concurrently() -> None:
     run_in_cluster(test, nodes=2)
 
 
+@pytest.mark.slow
 def test_drain_refuses_when_other_scheduler_dies_meanwhile() -> None:
     async def test(world: SimCluster) -> None:
         peer = await add_peer(world)

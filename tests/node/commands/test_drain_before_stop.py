@@ -75,6 +75,7 @@ def test_scale_down_keeps_files_and_quorum_when_all_holders_stop(
     run_in_cluster(test, nodes=6)
 
 
+@pytest.mark.slow
 def test_scale_down_does_not_rely_on_node_that_is_still_draining() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "shared", SIZE)
@@ -120,6 +121,7 @@ def test_scale_down_restores_copies_after_grace_period() -> None:
     run_in_cluster(test, nodes=4, store=StoreConfig(repair_grace_period_s=60.0))
 
 
+@pytest.mark.slow
 def test_shutdown_of_whole_cluster_does_not_wait_for_timeout() -> None:
     async def test(world: SimCluster) -> None:
         names = world.running_names()
@@ -132,6 +134,7 @@ def test_shutdown_of_whole_cluster_does_not_wait_for_timeout() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_drain_hands_off_records_when_copies_time_out() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "long", LONG)

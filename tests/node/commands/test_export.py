@@ -87,6 +87,7 @@ def test_export_of_missing_task_raises_not_found_and_writes_nothing() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_export_resumes_after_timeout() -> None:
     size = 100 * PIECE_BYTES
 
@@ -119,6 +120,7 @@ def test_export_refetches_corrupt_piece(timeout_s: float) -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_local_corruption_is_not_reported_as_digest_mismatch() -> None:
     async def test(world: SimCluster) -> None:
         imported = await world.import_content("n0", "report", SIZE)
@@ -154,6 +156,7 @@ def test_reader_closes_files_and_bounds_archive_cache(
     run_in_cluster(test, nodes=1)
 
 
+@pytest.mark.slow
 def test_range_read_fetches_only_needed_pieces() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", 100 * PIECE_BYTES)
@@ -199,6 +202,7 @@ def test_export_copies_when_link_cannot_be_journaled() -> None:
     run_in_cluster(test, nodes=1)
 
 
+@pytest.mark.slow
 def test_concurrent_exports_share_download() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", 50 * PIECE_BYTES)
@@ -285,6 +289,7 @@ def test_directory_exports_as_tree_and_reads_as_tar() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_export_fails_until_only_holder_restarts() -> None:
     async def test(world: SimCluster) -> None:
         world.machines["n1"].write_user_file("other", b"")
@@ -372,6 +377,7 @@ def test_range_read_returns_nothing_when_content_has_wrong_digest(
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_range_read_returns_nothing_when_member_has_wrong_digest(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

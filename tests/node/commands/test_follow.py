@@ -57,6 +57,7 @@ async def wait_for(world: SimCluster, digest: str, *names: str, within_s: float 
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [100, SIZE])
 def test_followers_download_each_new_version(size: int) -> None:
     async def test(world: SimCluster) -> None:
@@ -173,6 +174,7 @@ def test_old_version_is_served_until_new_one_is_complete() -> None:
     run_in_cluster(test, transfer=SLOW)
 
 
+@pytest.mark.slow
 def test_local_delete_also_removes_superseded_version() -> None:
     async def test(world: SimCluster) -> None:
         await follow(world, "n1")
@@ -188,6 +190,7 @@ def test_local_delete_also_removes_superseded_version() -> None:
     run_in_cluster(test, transfer=SLOW)
 
 
+@pytest.mark.slow
 @patch("gossipcache.node.content.reconciler.SUPERSEDED_IDLE_TTL_S", 5)
 def test_gc_keeps_superseded_version_while_task_is_followed() -> None:
     async def test(world: SimCluster) -> None:
@@ -210,6 +213,7 @@ def test_gc_keeps_superseded_version_while_task_is_followed() -> None:
     run_in_cluster(test, transfer=SLOW)
 
 
+@pytest.mark.slow
 def test_old_version_is_evicted_when_both_do_not_fit() -> None:
     async def test(world: SimCluster) -> None:
         world.node("n0").services.store.set_quota(3 * SIZE)
@@ -240,6 +244,7 @@ def test_follower_finishes_current_download_before_starting_next() -> None:
     run_in_cluster(test, transfer=SLOW)
 
 
+@pytest.mark.slow
 def test_export_returns_latest_version_while_older_one_is_downloading() -> None:
     async def test(world: SimCluster) -> None:
         await follow(world, "n1")

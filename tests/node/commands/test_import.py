@@ -296,6 +296,7 @@ def test_interrupted_import_is_recovered_from_current_record(
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_content_damaged", [False, True])
 def test_interrupted_import_is_recovered_when_sidecar_is_corrupt(
     is_content_damaged: bool,
@@ -479,6 +480,7 @@ async def _sleep_and_gc(world: SimCluster, seconds: float) -> None:
         await world.run_on_node(name, lambda node: node.gc(dry_run=False))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("again_on", ["n0", "n1"])
 @pytest.mark.parametrize(
     ("first_s", "second_s", "lives_s"), [(5, None, None), (5, 50, 50), (50, 5, 50), (None, 5, None)]
@@ -518,6 +520,7 @@ def test_ttl_extension_reaches_other_holders() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_holder_checks_record_before_removing_expired_copy() -> None:
     async def test(world: SimCluster) -> None:
         await _import_key(world, "n1", OURS, ttl_s=20)

@@ -62,6 +62,7 @@ async def delete_local_copy(world: SimCluster, name: str) -> None:
     await world.run_on_node(name, lambda node: node.delete(request))
 
 
+@pytest.mark.slow
 def test_create_once_elects_one_successor_when_claim_of_dead_peer_remains() -> None:
     async def test(world: SimCluster) -> None:
         callers = Callers(world)
@@ -102,6 +103,7 @@ def test_create_once_publishes_provisionally_when_quorum_is_lost() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("nodes", [2, 3])
 @pytest.mark.parametrize("is_crash", [False, True])
 def test_create_once_keeps_name_when_its_holder_is_offline(nodes: int, is_crash: bool) -> None:
@@ -121,6 +123,7 @@ def test_create_once_keeps_name_when_its_holder_is_offline(nodes: int, is_crash:
     run_in_cluster(test, nodes=nodes)
 
 
+@pytest.mark.slow
 def test_create_once_keeps_name_when_others_restart_while_holder_is_offline() -> None:
     async def test(world: SimCluster) -> None:
         holder = world.add_machine(roles=frozenset({"peer"})).name
@@ -158,6 +161,7 @@ def test_create_once_replaces_name_when_its_holder_is_forgotten() -> None:
     run_in_cluster(test, nodes=4)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_other_offline", [False, True])
 def test_create_once_replaces_name_when_its_content_was_evicted(is_other_offline: bool) -> None:
     async def test(world: SimCluster) -> None:

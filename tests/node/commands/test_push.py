@@ -86,6 +86,7 @@ def test_push_sends_content_across_zones_about_once() -> None:
     run_in_cluster(test, nodes=0)
 
 
+@pytest.mark.slow
 def test_push_reports_cause_for_full_and_dead_targets() -> None:
     async def test(world: SimCluster) -> None:
         full = world.add_machine(store=StoreConfig(quota_bytes=PIECE_BYTES))
@@ -116,6 +117,7 @@ def test_target_serves_pushing_nodes_fairly() -> None:
     run_in_cluster(test, transfer=SLOW)
 
 
+@pytest.mark.slow
 def test_long_push_survives_lost_response() -> None:
     async def test(world: SimCluster) -> None:
         transport: Any = world.node("n1").services.transport
@@ -149,6 +151,7 @@ def test_push_can_be_retried_after_disk_error_on_target() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_push_honors_timeout_and_no_wait() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", LONG)
@@ -164,6 +167,7 @@ def test_push_honors_timeout_and_no_wait() -> None:
     run_in_cluster(test, transfer=SLOW)
 
 
+@pytest.mark.slow
 def test_push_delivers_new_version_when_replaced_midway() -> None:
     async def test(world: SimCluster) -> None:
         await import_latest(world, "n0", make_content(0, LONG))

@@ -127,6 +127,7 @@ def test_interrupted_replace_leaves_old_or_new_content(interruption: str) -> Non
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_interrupted_replace_can_be_retried_immediately() -> None:
     async def test(world: SimCluster) -> None:
         await import_latest(world, "n0", make_content(0))

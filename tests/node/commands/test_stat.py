@@ -32,6 +32,7 @@ def summarize_changes(changes: tuple[ChangeEvent, ...]) -> list[tuple[str, str, 
     return [(change.cid, change.action, change.node.name) for change in changes]
 
 
+@pytest.mark.slow
 def test_list_transfers_shows_active_download_on_every_node() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", LONG)
@@ -49,6 +50,7 @@ def test_list_transfers_shows_active_download_on_every_node() -> None:
     run_in_cluster(test, nodes=4, transfer=SLOW)
 
 
+@pytest.mark.slow
 def test_list_changes_shows_action_and_node() -> None:
     async def test(world: SimCluster) -> None:
         await import_latest(world, "n0", make_content(0, PIECE_BYTES))
@@ -71,6 +73,7 @@ def test_list_changes_shows_action_and_node() -> None:
     run_in_cluster(test, nodes=4)
 
 
+@pytest.mark.slow
 def test_diagnose_reports_offline_holder_until_export_succeeds() -> None:
     async def test(world: SimCluster) -> None:
         path = world.machines["n0"].write_user_file("in", b"x" * 3 * PIECE_BYTES)

@@ -93,6 +93,7 @@ async def start_peer(world: SimCluster) -> str:
     return name
 
 
+@pytest.mark.slow
 def test_sweep_deletes_only_old_members_that_no_index_lists() -> None:
     async def test(world: SimCluster) -> None:
         listed = await put_image(world, "n1", "image", b"listed")
@@ -123,6 +124,7 @@ def test_gc_frees_unshared_members_of_deleted_index_after_grace_period() -> None
     run_in_cluster(test, nodes=2)
 
 
+@pytest.mark.slow
 def test_gc_warns_when_sweep_fails() -> None:
     async def collect_garbage(node: Node) -> list[str]:
         with collect_warnings() as warnings:
@@ -181,6 +183,7 @@ def test_upload_fails_when_sweep_deletes_member_before_its_renewal(
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_sweep_keeps_members_of_previous_version() -> None:
     async def test(world: SimCluster) -> None:
         _, *kept = [(await put_image(world, "n1", "image", data))[0] for data in (b"1", b"2", b"3")]
@@ -191,6 +194,7 @@ def test_sweep_keeps_members_of_previous_version() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_sweep_keeps_members_while_their_index_is_being_published() -> None:
     async def test(world: SimCluster) -> None:
         kept = await put_image(world, "n1", "one", b"shared")
@@ -206,6 +210,7 @@ def test_sweep_keeps_members_while_their_index_is_being_published() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("action", ["publish", "move"])
 def test_sweep_keeps_members_when_index_appears_after_its_listing(
     monkeypatch: pytest.MonkeyPatch, action: str
@@ -245,6 +250,7 @@ def test_publish_names_missing_member() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_sweep_aborts_when_listing_is_incomplete() -> None:
     async def test(world: SimCluster) -> None:
         await put_member(world, "n0", b"abandoned")
@@ -264,6 +270,7 @@ def test_sweep_aborts_when_listing_is_incomplete() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_peer", [True, False])
 def test_unreadable_index_blocks_sweep_for_limited_time_only_if_from_peer(
     monkeypatch: pytest.MonkeyPatch, is_peer: bool
@@ -285,6 +292,7 @@ def test_unreadable_index_blocks_sweep_for_limited_time_only_if_from_peer(
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_sweep_aborts_when_nested_index_is_unreadable() -> None:
     async def test(world: SimCluster) -> None:
         layer = await put_member(world, "n1", b"layer")
@@ -299,6 +307,7 @@ def test_sweep_aborts_when_nested_index_is_unreadable() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_sweep_reads_index_that_does_not_fit_in_store() -> None:
     async def test(world: SimCluster) -> None:
         kept = await put_member(world, "n1", b"kept")
@@ -323,6 +332,7 @@ def test_sweep_ignores_malformed_index() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_members", [True, False])
 def test_periodic_sweep_runs_only_when_cluster_has_members(
     monkeypatch: pytest.MonkeyPatch, has_members: bool
@@ -345,6 +355,7 @@ def test_periodic_sweep_runs_only_when_cluster_has_members(
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", ["push", "pin", "follow"])
 def test_command_on_index_covers_its_members(command: str) -> None:
     async def test(world: SimCluster) -> None:

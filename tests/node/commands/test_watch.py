@@ -38,6 +38,7 @@ async def record_versions(
             after = found.version
 
 
+@pytest.mark.slow
 def test_watchers_on_all_nodes_see_new_version_promptly() -> None:
     async def test(world: SimCluster) -> None:
         seen: dict[str, list[tuple[float, TaskVersion]]] = {
@@ -123,6 +124,7 @@ def test_slow_watcher_skips_to_latest_version() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_watch_ignores_renewal_and_deletion() -> None:
     async def test(world: SimCluster) -> None:
         await import_latest(world, "n0", make_content(0, 100), replace=False, ttl_s=1000.0)
@@ -142,6 +144,7 @@ def test_watch_ignores_renewal_and_deletion() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dies", [0, 1, 2])
 def test_watch_survives_scheduler_crash(dies: int) -> None:
     async def test(world: SimCluster) -> None:
@@ -161,6 +164,7 @@ def test_watch_survives_scheduler_crash(dies: int) -> None:
     run_in_cluster(test, nodes=5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("old_holder_dies", [False, True])
 def test_stat_finds_holder_immediately_after_watch_fires(
     old_holder_dies: bool,

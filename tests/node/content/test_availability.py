@@ -65,6 +65,7 @@ async def capture_export_failure(world: SimCluster, name: str) -> Failure:
     return failed
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("fault", "cause"),
     [
@@ -146,6 +147,7 @@ def test_export_waits_for_restarting_holder() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_export_waits_for_restarting_holder_when_another_is_long_dead() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
@@ -281,6 +283,7 @@ def test_one_fast_clock_does_not_expire_task() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_stat_qualifies_miss_when_isolated() -> None:
     async def test(world: SimCluster) -> None:
         await FaultInjector(world).inject(Isolation(node="n1", for_s=FOREVER_S))

@@ -22,6 +22,7 @@ async def start_machine(world: SimCluster, machine: SimMachine) -> str:
     return machine.name
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("copies", [1, 2])
 def test_concurrent_evictions_leave_exactly_required_copies(copies: int) -> None:
     async def import_next(world: SimCluster, name: str) -> None:
@@ -47,6 +48,7 @@ def test_concurrent_evictions_leave_exactly_required_copies(copies: int) -> None
     run_in_cluster(test, nodes=4, store=ONE_FILE_STORE)
 
 
+@pytest.mark.slow
 def test_trusted_member_does_not_rely_on_untrusted_copy() -> None:
     async def test(cluster: AttackScenario) -> None:
         world = cluster.world
@@ -80,6 +82,7 @@ def test_reader_relies_on_any_member() -> None:
     run_scenario(test)
 
 
+@pytest.mark.slow
 def test_copies_on_one_machine_count_once() -> None:
     async def test(world: SimCluster) -> None:
         first, second = (machine.name for machine in world.add_colocated("shared", 2))

@@ -57,6 +57,7 @@ def test_export_evicts_least_recently_used() -> None:
     run_in_cluster(test, store=FOUR_FILE_STORE)
 
 
+@pytest.mark.slow
 def test_file_and_stream_imports_evict_least_recently_used() -> None:
     async def test(world: SimCluster) -> None:
         await fill_store(world)
@@ -68,6 +69,7 @@ def test_file_and_stream_imports_evict_least_recently_used() -> None:
     run_in_cluster(test, store=FOUR_FILE_STORE)
 
 
+@pytest.mark.slow
 def test_evicted_file_is_removed_later_when_first_attempt_fails() -> None:
     async def test(world: SimCluster) -> None:
         await fill_store(world)
@@ -81,6 +83,7 @@ def test_evicted_file_is_removed_later_when_first_attempt_fails() -> None:
     run_in_cluster(test, store=FOUR_FILE_STORE)
 
 
+@pytest.mark.slow
 def test_batch_import_evicts_least_recently_used() -> None:
     async def test(world: SimCluster) -> None:
         await fill_store(world)
@@ -144,6 +147,7 @@ def test_content_replaced_by_another_node_is_evictable_immediately() -> None:
     run_in_cluster(test, store=FOUR_FILE_STORE)
 
 
+@pytest.mark.slow
 def test_repeated_replacement_does_not_exhaust_quota() -> None:
     async def test(world: SimCluster) -> None:
         for number in range(40):
@@ -153,6 +157,7 @@ def test_repeated_replacement_does_not_exhaust_quota() -> None:
     run_in_cluster(test, store=FOUR_FILE_STORE)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_alias_spare", [False, True])
 def test_shared_blob_is_evicted_only_when_every_name_is_spare(is_alias_spare: bool) -> None:
     async def test(world: SimCluster) -> None:
@@ -186,6 +191,7 @@ def test_holder_that_missed_rollback_is_not_counted() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_last_copy_with_cache_retention_is_evicted_after_spare_copies() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n1", "kept", SIZE)

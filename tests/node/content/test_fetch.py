@@ -173,6 +173,7 @@ def test_content_above_inline_limit_is_downloaded_in_pieces() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_batch_export_fetches_inline_from_holder() -> None:
     """Most replicas lack the content, and suggest a holder instead."""
 
@@ -378,6 +379,7 @@ async def count_fetched_bytes(world: SimCluster, cid: str, files: Mapping[str, b
     return fetched
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("files", "max_bytes"),
     [
@@ -399,6 +401,7 @@ def test_unchanged_files_are_copied_from_local_version(
     run_in_cluster(test, nodes=2)
 
 
+@pytest.mark.slow
 def test_dedup_works_between_files_and_directories() -> None:
     async def test(world: SimCluster) -> None:
         await import_directory(world, "v1", PARTS)
@@ -414,6 +417,7 @@ def test_dedup_works_between_files_and_directories() -> None:
     run_in_cluster(test, nodes=2)
 
 
+@pytest.mark.slow
 def test_dedup_downloads_piece_when_local_copy_is_corrupt() -> None:
     async def test(world: SimCluster) -> None:
         await import_directory(world, "v1", PARTS)
@@ -429,6 +433,7 @@ def test_dedup_downloads_piece_when_local_copy_is_corrupt() -> None:
     run_in_cluster(test, nodes=2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("free_pieces", [30, 10])
 def test_download_evicts_only_for_segments_that_are_not_stored(free_pieces: int) -> None:
     async def test(world: SimCluster) -> None:
@@ -502,6 +507,7 @@ def test_selection_bypasses_store_when_directory_does_not_fit(
     run_in_cluster(test, nodes=2)
 
 
+@pytest.mark.slow
 def test_fetch_fails_fast_when_replaced_content_has_no_holder() -> None:
     async def test(world: SimCluster) -> None:
         await import_latest(world, "n0", make_content(0))

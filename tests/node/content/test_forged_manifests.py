@@ -86,6 +86,7 @@ async def get_publisher(cluster: AttackScenario) -> str:
     return cluster.world.name_of((await cluster.world.stat("n0", CID)).publisher)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("importer", ["n1", PEER])
 @pytest.mark.parametrize(
     "wrong",
@@ -123,6 +124,7 @@ def test_export_rejects_forged_content_and_succeeds_after_import() -> None:
     run_with_peers(test)
 
 
+@pytest.mark.slow
 def test_running_export_switches_to_genuine_manifest() -> None:
     async def test(cluster: AttackScenario, attacker: SimMachine) -> None:
         await write_record(cluster, attacker, forge_manifest(attacker, OTHER_CONTENT))
@@ -134,6 +136,7 @@ def test_running_export_switches_to_genuine_manifest() -> None:
     run_with_peers(test)
 
 
+@pytest.mark.slow
 def test_concurrent_imports_all_succeed_over_forged_manifest() -> None:
     async def test(cluster: AttackScenario, attacker: SimMachine) -> None:
         await write_record(cluster, attacker, forge_manifest(attacker, OTHER_CONTENT))
@@ -173,6 +176,7 @@ def test_peer_cannot_replace_genuine_manifest(content: bytes) -> None:
     run_with_peers(test)
 
 
+@pytest.mark.slow
 def test_copy_does_not_replace_genuine_content_when_source_only_claims_its_digest() -> None:
     async def test(cluster: AttackScenario, attacker: SimMachine) -> None:
         world, request = cluster.world, ImportRequest(None, CID)

@@ -150,6 +150,7 @@ INVALID_CHAINS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", INVALID_CHAINS)
 def test_export_falls_back_when_patch_is_invalid(name: str) -> None:
     async def test(world: SimCluster) -> None:
@@ -162,6 +163,7 @@ def test_export_falls_back_when_patch_is_invalid(name: str) -> None:
     run_with_base(test)
 
 
+@pytest.mark.slow
 def test_export_falls_back_when_patch_is_withheld() -> None:
     async def test(world: SimCluster) -> None:
         await publish(world, NEW, [(OLD_ID, VALID)], is_withheld=True)
@@ -170,6 +172,7 @@ def test_export_falls_back_when_patch_is_withheld() -> None:
     run_with_base(test)
 
 
+@pytest.mark.slow
 def test_export_is_verified_when_base_belongs_to_other_task() -> None:
     async def test(world: SimCluster) -> None:
         await publish(world, NEW, [(OLD_ID, VALID)], cid="other")
@@ -183,6 +186,7 @@ def test_export_is_verified_when_base_belongs_to_other_task() -> None:
     run_with_base(test)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cid", ["model", "other"])
 def test_version_keeps_its_state_when_listed_as_patch_and_base(cid: str) -> None:
     async def test(world: SimCluster) -> None:
@@ -200,6 +204,7 @@ def test_version_keeps_its_state_when_listed_as_patch_and_base(cid: str) -> None
     run_with_base(test)
 
 
+@pytest.mark.slow
 def test_patch_is_not_readable_until_it_is_published_as_version() -> None:
     async def test(world: SimCluster) -> None:
         await publish(world, NEW, [(OLD_ID, VALID)])
@@ -217,6 +222,7 @@ def test_patch_is_not_readable_until_it_is_published_as_version() -> None:
     run_with_base(test)
 
 
+@pytest.mark.slow
 def test_patch_is_removed_when_task_expires() -> None:
     async def test(world: SimCluster) -> None:
         await publish(world, NEW, [(OLD_ID, VALID)])
@@ -228,6 +234,7 @@ def test_patch_is_removed_when_task_expires() -> None:
     run_with_base(test)
 
 
+@pytest.mark.slow
 def test_patch_is_removed_when_local_copy_is_deleted() -> None:
     async def test(world: SimCluster) -> None:
         await publish(world, NEW, [(OLD_ID, VALID)])
@@ -277,6 +284,7 @@ async def inherit_chain(world: SimCluster, patch: bytes) -> None:
     assert len(get_current(world, HONEST, "model").signed.patch_views) == 2
 
 
+@pytest.mark.slow
 def test_export_falls_back_when_honest_version_inherits_invalid_patch() -> None:
     async def test(world: SimCluster) -> None:
         await inherit_chain(world, BOMB)
@@ -286,6 +294,7 @@ def test_export_falls_back_when_honest_version_inherits_invalid_patch() -> None:
     run_with_base(test)
 
 
+@pytest.mark.slow
 def test_export_falls_back_when_only_holder_of_patch_trickles() -> None:
     async def test(world: SimCluster) -> None:
         await inherit_chain(world, random_content(SIZE // 3))
@@ -295,6 +304,7 @@ def test_export_falls_back_when_only_holder_of_patch_trickles() -> None:
     run_with_base(test)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "fields",
     [
@@ -323,6 +333,7 @@ def test_import_succeeds_when_base_is_hostile(fields: dict[str, object]) -> None
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rate", [None, 0, 1, 2**63 - 1, math.inf])
 def test_import_creates_patch_when_one_holder_lies_about_rate(rate: float | None) -> None:
     """An infinite rate stands for a holder that never responds."""

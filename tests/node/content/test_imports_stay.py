@@ -69,6 +69,7 @@ async def replace_and_roll_back(world: SimCluster) -> str:
     return "model"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "change",
     [
@@ -95,6 +96,7 @@ def test_import_stays_until_it_is_deleted(change: Callable[[SimCluster], Awaitab
     run_in_cluster(test, store=ONE_FILE_STORE)
 
 
+@pytest.mark.slow
 def test_download_stays_once_same_content_is_imported() -> None:
     async def test(world: SimCluster) -> None:
         await import_and_spread(world)

@@ -26,6 +26,7 @@ from tests.node.harness import PIECE_BYTES, SimCluster, query, run_in_cluster
 SIZE = 4 * PIECE_BYTES
 
 
+@pytest.mark.slow
 def test_list_tasks_is_sorted_by_name() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "b", SIZE)
@@ -39,6 +40,7 @@ def test_list_tasks_is_sorted_by_name() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_gc_removes_idle_tasks_except_pinned_and_last_copies() -> None:
     async def test(world: SimCluster) -> None:
         for cid in ("only", "spare", "pinned"):
@@ -59,6 +61,7 @@ def test_gc_removes_idle_tasks_except_pinned_and_last_copies() -> None:
     run_in_cluster(test, store=StoreConfig(idle_ttl_s=10.0, gc_interval_s=1e6))
 
 
+@pytest.mark.slow
 def test_gc_keeps_content_replaced_during_collection() -> None:
     async def test(world: SimCluster) -> None:
         await import_latest(world, "n0", make_content(0))
@@ -82,6 +85,7 @@ def test_gc_keeps_content_replaced_during_collection() -> None:
     run_in_cluster(test, store=StoreConfig(idle_ttl_s=10.0, gc_interval_s=1e6))
 
 
+@pytest.mark.slow
 def test_gc_removes_expired_last_copy() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE, ttl_s=30.0)
@@ -124,6 +128,7 @@ def test_verify_reports_each_tag_separately() -> None:
     run_in_cluster(test, nodes=1)
 
 
+@pytest.mark.slow
 def test_verify_repairs_when_corruption_cannot_be_recorded() -> None:
     async def test(world: SimCluster) -> None:
         disk = world.machines["n1"].disk
@@ -184,6 +189,7 @@ def test_wait_for_members_timeout_reports_live_count() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_all_nodes_agree_on_record_replicas() -> None:
     async def test(world: SimCluster) -> None:
         rings = [world.node(name).describe_ring(query("report")) for name in world.running_names()]

@@ -35,6 +35,7 @@ async def store_last_and_spare_copies(world: SimCluster) -> None:
         await trio.sleep(2.0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", ["import", "export"])
 def test_command_evicts_oldest_spare_copy_when_disk_would_fall_below_min_free(command: str) -> None:
     async def test(world: SimCluster) -> None:
@@ -66,6 +67,7 @@ def test_maintenance_evicts_only_spare_copies_when_another_program_fills_disk() 
     run_in_cluster(test, store=STORE)
 
 
+@pytest.mark.slow
 def test_store_accepts_what_fits_when_below_min_free_with_nothing_to_evict() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n1", "last", SIZE)
@@ -90,6 +92,7 @@ def test_imports_search_for_spare_copies_once_when_below_min_free_with_nothing_t
     run_in_cluster(test, nodes=2, store=STORE)
 
 
+@pytest.mark.slow
 def test_export_evicts_spare_copy_when_disk_is_full_after_fruitless_search() -> None:
     async def test(world: SimCluster) -> None:
         for cid in ("spare", "new"):
@@ -106,6 +109,7 @@ def test_export_evicts_spare_copy_when_disk_is_full_after_fruitless_search() -> 
     run_in_cluster(test, store=STORE)
 
 
+@pytest.mark.slow
 def test_export_evicts_nothing_when_content_exceeds_disk() -> None:
     async def test(world: SimCluster) -> None:
         await store_last_and_spare_copies(world)

@@ -75,6 +75,7 @@ def flip_bit(world: SimCluster, machine: str, reference: Reference, offset: int)
 # Downloads
 
 
+@pytest.mark.slow
 def test_export_downloads_only_patch_when_previous_version_is_cached() -> None:
     async def test(world: SimCluster) -> None:
         await seed(world)
@@ -88,6 +89,7 @@ def test_export_downloads_only_patch_when_previous_version_is_cached() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [3, MAX_PATCHES, MAX_PATCHES + 1])
 def test_export_applies_chain_when_only_holder_was_offline(count: int) -> None:
     async def test(world: SimCluster) -> None:
@@ -107,6 +109,7 @@ def test_export_applies_chain_when_only_holder_was_offline(count: int) -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_chain_continues_when_no_node_downloaded_intermediate_version() -> None:
     async def test(world: SimCluster) -> None:
         await seed(world)
@@ -117,6 +120,7 @@ def test_chain_continues_when_no_node_downloaded_intermediate_version() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_concurrent_exports_share_one_patch() -> None:
     async def test(world: SimCluster) -> None:
         await seed(world)
@@ -130,6 +134,7 @@ def test_concurrent_exports_share_one_patch() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_reader_rebuilds_only_requested_range() -> None:
     async def test(world: SimCluster) -> None:
         await seed(world)
@@ -143,6 +148,7 @@ def test_reader_rebuilds_only_requested_range() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_replica_receives_patch_when_copies_are_wanted() -> None:
     async def test(world: SimCluster) -> None:
         await publish(world, 0, copies=3)
@@ -175,6 +181,7 @@ def test_directory_is_patched_when_each_file_shifts_differently() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_patch_starts_from_restored_version_when_rolled_back() -> None:
     async def test(world: SimCluster) -> None:
         await seed(world)
@@ -191,6 +198,7 @@ def test_patch_starts_from_restored_version_when_rolled_back() -> None:
 # Fallback to a whole download
 
 
+@pytest.mark.slow
 def test_export_downloads_whole_version_when_patch_holder_is_gone() -> None:
     async def test(world: SimCluster) -> None:
         await seed(world)
@@ -205,6 +213,7 @@ def test_export_downloads_whole_version_when_patch_holder_is_gone() -> None:
     run_in_cluster(test, nodes=4)
 
 
+@pytest.mark.slow
 def test_export_downloads_whole_version_when_patch_is_corrupt() -> None:
     async def test(world: SimCluster) -> None:
         await seed(world)
@@ -221,6 +230,7 @@ def test_export_downloads_whole_version_when_patch_is_corrupt() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_export_downloads_remaining_pieces_when_base_is_corrupt() -> None:
     async def test(world: SimCluster) -> None:
         await seed(world)
@@ -231,6 +241,7 @@ def test_export_downloads_remaining_pieces_when_base_is_corrupt() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_export_evicts_base_when_only_one_version_fits() -> None:
     async def test(world: SimCluster) -> None:
         await seed(world)
@@ -242,6 +253,7 @@ def test_export_evicts_base_when_only_one_version_fits() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_export_keeps_base_when_other_content_can_be_evicted() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "other", SIZE)
@@ -273,6 +285,7 @@ def test_export_keeps_base_when_space_runs_out_during_patch_download() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_import_succeeds_when_patch_exceeds_quota() -> None:
     async def test(world: SimCluster) -> None:
         await seed(world)
@@ -287,6 +300,7 @@ def test_import_succeeds_when_patch_exceeds_quota() -> None:
 # Whether a patch is used
 
 
+@pytest.mark.slow
 def test_import_creates_no_patch_when_no_other_node_has_base() -> None:
     async def test(world: SimCluster) -> None:
         await publish(world, 0)
@@ -296,6 +310,7 @@ def test_import_creates_no_patch_when_no_other_node_has_base() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("alphabet", [bytes(range(256)), b"ab"], ids=["random", "compressible"])
 def test_import_creates_no_patch_when_content_is_unrelated(alphabet: bytes) -> None:
     async def test(world: SimCluster) -> None:
@@ -331,6 +346,7 @@ def test_import_creates_patch_only_when_link_is_slow(monkeypatch: pytest.MonkeyP
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_export_skips_patch_when_own_link_is_fast(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(patch_policy, "APPLIED_BYTES_PER_S", SIZE)
 
@@ -398,6 +414,7 @@ def test_delete_removes_patches(is_offline: bool) -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_expiry_removes_patches_when_expiring_version_was_never_fetched() -> None:
     async def test(world: SimCluster) -> None:
         await seed(world)
@@ -413,6 +430,7 @@ def test_expiry_removes_patches_when_expiring_version_was_never_fetched() -> Non
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_patch_is_served_when_publisher_has_restarted() -> None:
     async def test(world: SimCluster) -> None:
         await seed(world)

@@ -18,6 +18,7 @@ from tests.node.harness import (
 BROKEN_LINK = PartialPartition(one="n0", other="n1", for_s=500.0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [100, 3 * PIECE_BYTES])
 def test_read_uses_one_relay_when_holder_is_unreachable(size: int) -> None:
     async def test(world: SimCluster) -> None:

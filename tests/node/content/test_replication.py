@@ -75,6 +75,7 @@ def test_small_content_is_replicated_inline() -> None:
     run_in_cluster(test, nodes=2)
 
 
+@pytest.mark.slow
 def test_import_with_no_wait_replicates_in_background() -> None:
     async def test(world: SimCluster) -> None:
         result = await world.import_content("n0", "report", LONG, copies=3, no_wait=True)
@@ -87,6 +88,7 @@ def test_import_with_no_wait_replicates_in_background() -> None:
     run_in_cluster(test, nodes=5, transfer=SLOW)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("no_wait", [False, True])
 def test_import_warns_when_cluster_has_too_few_nodes(no_wait: bool) -> None:
     async def test(world: SimCluster) -> None:
@@ -103,6 +105,7 @@ def test_import_warns_when_cluster_has_too_few_nodes(no_wait: bool) -> None:
     run_in_cluster(test, nodes=2)
 
 
+@pytest.mark.slow
 def test_import_counts_nodes_of_one_machine_once() -> None:
     async def test(world: SimCluster) -> None:
         await world.start_all(machine.name for machine in world.add_colocated("gpu1", 2))
@@ -150,6 +153,7 @@ def test_import_and_repair_ignore_copies_on_untrusted_members() -> None:
     run_in_cluster(test, nodes=1, peers=1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("copies", "holders"), [(1, ["n2"]), (2, ["n0", "n1", "n2"])])
 @pytest.mark.parametrize("is_linked", [False, True], ids=["untrusted", "linked"])
 def test_own_copy_counts_only_when_one_is_required(
@@ -177,6 +181,7 @@ def test_linked_original_is_not_counted_by_other_importers_or_repair() -> None:
     run_in_cluster(test, nodes=2)
 
 
+@pytest.mark.slow
 def test_linked_original_counts_once_the_store_has_copied_it() -> None:
     async def test(world: SimCluster) -> None:
         assert (await world.import_content("n0", "report", SIZE, link=True, copies=2)).copies == 1
@@ -188,6 +193,7 @@ def test_linked_original_counts_once_the_store_has_copied_it() -> None:
     run_in_cluster(test, nodes=2)
 
 
+@pytest.mark.slow
 def test_copy_succeeds_when_only_an_untrusted_member_has_the_content() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE, copies=2)
@@ -223,6 +229,7 @@ def test_import_picks_another_target_when_first_one_dies() -> None:
     run_in_cluster(test, nodes=4, transfer=SLOW)
 
 
+@pytest.mark.slow
 def test_import_warns_within_a_minute_when_only_target_has_hung_disk() -> None:
     async def test(world: SimCluster) -> None:
         target = world.add_machine(roles=frozenset({"peer"}))
@@ -236,6 +243,7 @@ def test_import_warns_within_a_minute_when_only_target_has_hung_disk() -> None:
     run_in_cluster(test, nodes=1)
 
 
+@pytest.mark.slow
 def test_repair_asks_another_node_when_disk_hangs() -> None:
     async def test(world: SimCluster) -> None:
         names = [f"part-{number}" for number in range(6)]
@@ -251,6 +259,7 @@ def test_repair_asks_another_node_when_disk_hangs() -> None:
     run_in_cluster(test, nodes=1)
 
 
+@pytest.mark.slow
 def test_import_skips_full_targets_and_names_them_in_warning() -> None:
     async def test(world: SimCluster) -> None:
         full = [world.add_machine(store=StoreConfig(quota_bytes=PIECE_BYTES)) for _ in range(2)]
@@ -292,6 +301,7 @@ def test_replication_timeout_reports_that_import_succeeded() -> None:
     run_in_cluster(test, transfer=SLOW)
 
 
+@pytest.mark.slow
 def test_import_progress_counts_bytes_of_all_copies() -> None:
     async def test(world: SimCluster) -> None:
         path = world.machines["n0"].write_user_file("long", b"x" * LONG)
@@ -320,6 +330,7 @@ def test_batch_import_waits_for_copies_of_each_file() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("is_crash", "grace_period_s"), [(True, 20.0), (False, 60.0)])
 def test_repair_replaces_lost_copy_after_grace_period(
     is_crash: bool, grace_period_s: float
@@ -340,6 +351,7 @@ def test_repair_replaces_lost_copy_after_grace_period(
     run_in_cluster(test, nodes=5, store=StoreConfig(repair_grace_period_s=60.0))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", ["forget", "revoke"])
 def test_repair_skips_grace_period_when_holder_is_gone(command: str) -> None:
     async def test(world: SimCluster) -> None:
@@ -365,6 +377,7 @@ def test_repair_skips_grace_period_when_holder_is_gone(command: str) -> None:
     run_in_cluster(test, nodes=5)
 
 
+@pytest.mark.slow
 def test_repair_skips_grace_period_when_holder_was_drained() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE, copies=3)
@@ -378,6 +391,7 @@ def test_repair_skips_grace_period_when_holder_was_drained() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_repair_skips_full_targets() -> None:
     async def test(world: SimCluster) -> None:
         for _ in range(3):
@@ -430,6 +444,7 @@ def test_slow_uploader_does_not_block_copies_from_others() -> None:
     run_in_cluster(test, nodes=2, transfer=SLOW)
 
 
+@pytest.mark.slow
 def test_slow_copy_resumes_across_time_slices() -> None:
     async def test(world: SimCluster) -> None:
         slow = world.add_machine(transfer=replace(SLOW, upload_rate=LONG // 100))
@@ -482,6 +497,7 @@ def test_eviction_preserves_requested_copy_count() -> None:
     run_in_cluster(test, store=StoreConfig(quota_bytes=SIZE + PIECE_BYTES))
 
 
+@pytest.mark.slow
 def test_copies_are_spread_across_zones() -> None:
     async def test(world: SimCluster) -> None:
         for _ in range(6):

@@ -32,6 +32,7 @@ from tests.node.harness import (
 SIZE = 4 * PIECE_BYTES
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("is_readable", "bad"), [(True, 1), (False, 0)], ids=["flipped bit", "unreadable digests"]
 )

@@ -77,6 +77,7 @@ async def restart_after_gc(world: SimCluster) -> None:
     await world.start("n1")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("when", [continue_immediately, wait_for_gc, restart_after_gc])
 def test_replaced_directory_transfers_only_changed_file(
     when: Callable[[SimCluster], Awaitable[None]],
@@ -137,6 +138,7 @@ def test_delete_removes_superseded_content() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_disk_full", [False, True])
 def test_superseded_content_is_evicted_first(is_disk_full: bool) -> None:
     async def test(world: SimCluster) -> None:
@@ -160,6 +162,7 @@ def test_superseded_content_is_evicted_first(is_disk_full: bool) -> None:
     run_in_cluster(test, store=StoreConfig(quota_bytes=quota_bytes))
 
 
+@pytest.mark.slow
 def test_import_succeeds_when_removing_superseded_content_fails_once() -> None:
     async def test(world: SimCluster) -> None:
         await replace_after_export(world)

@@ -14,6 +14,7 @@ from sim.runner.discovery import load_scenarios
 SAMPLE_MUTANTS = ("piece-not-verified", "conflict-not-seen")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mutant", MUTANTS.values(), ids=list(MUTANTS))
 def test_mutant_applies_to_current_source(mutant: Mutant) -> None:
     source = mutant.path.read_text()

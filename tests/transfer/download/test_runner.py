@@ -478,6 +478,7 @@ async def test_download_fails_when_scheduler_reports_deletion(
             await child.download(SIGNED, swarm)
 
 
+@pytest.mark.slow
 async def test_download_times_out_when_no_parent_sends(
     board: FakeRpcNetwork, child: SwarmNode, autojump_clock: MockClock
 ) -> None:

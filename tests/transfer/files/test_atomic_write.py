@@ -285,6 +285,7 @@ def test_staging_directory_with_same_inode_but_other_owner_is_rejected(
             out.create_file((directories[0], "file"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("depth", "umask"), [(300, 0o022), (5, 0o777)])
 def test_close_removes_staged_tree_of_any_depth_and_mode(
     os_harness: StoreHarness, depth: int, umask: int

@@ -38,6 +38,7 @@ def import_sparse_file(harness: StoreHarness, *, in_directory: bool) -> Path:
     return path
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("in_directory", [False, True])
 def test_sparse_file_round_trip_does_not_read_holes(
     os_harness: StoreHarness, monkeypatch: pytest.MonkeyPatch, in_directory: bool

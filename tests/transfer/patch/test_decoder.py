@@ -76,6 +76,7 @@ def pack_sparse(count: int, planes: bytes) -> bytes:
     return pack_unit(UnitKind.SPARSE, LEAF, 0, body)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("make_chain", "count"), [(fuzzing.make_damaged_chain, 2000), (fuzzing.make_hostile_chain, 400)]
 )
