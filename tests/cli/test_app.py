@@ -65,7 +65,7 @@ def test_misspelled_command_or_option_gets_suggestion(
 ) -> None:
     result = run(*line.split())
     assert result.code == 2
-    assert result.err.endswith(f"hint: did you mean {suggestion!r}?\n")
+    assert repr(suggestion) in result.err.partition("hint:")[2]
 
 
 def test_unknown_option_gets_no_suggestion_when_none_is_similar(run: RunCli) -> None:

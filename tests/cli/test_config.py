@@ -122,7 +122,7 @@ def test_limit_applies_to_running_node(run: RunCli, daemon: EmbeddedDaemon) -> N
     changed = run("--json", "config", "set", "transfer.upload_rate", "1MiB/s")
     assert not changed.json["restart_needed"]
     assert daemon.node.limits().upload_rate == 2**20
-    assert "no restart" in run("config", "unset", "transfer.upload_rate").err
+    assert not run("--json", "config", "unset", "transfer.upload_rate").json["restart_needed"]
     assert daemon.node.limits().upload_rate is None
     assert run("--json", "config", "set", "zone", "attic").json["restart_needed"]
 

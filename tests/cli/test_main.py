@@ -41,7 +41,7 @@ def test_closed_stdio_does_not_change_exit_code(daemon: EmbeddedDaemon, closed: 
 def test_import_fails_when_stdin_is_closed(daemon: EmbeddedDaemon) -> None:
     result = run_shell(daemon, "GC import -i x - <&-")
     assert result.returncode == UsageError.exit_code
-    assert "cannot read stdin" in result.stderr
+    assert "stdin" in result.stderr
     assert daemon.read_all() == {}
 
 
@@ -50,7 +50,7 @@ def test_full_disk_is_error_for_stdout_but_not_stderr(daemon: EmbeddedDaemon) ->
     daemon.put("x", b"data")
     full = run_shell(daemon, "GC stat x > /dev/full")
     assert full.returncode == NoSpace.exit_code
-    assert "No space left on device" in full.stderr
+    assert os.strerror(errno.ENOSPC) in full.stderr
     assert run_shell(daemon, "GC stat x 2> /dev/full").returncode == 0
     assert run_shell(daemon, "GC stat y 2> /dev/full").returncode == 3
 

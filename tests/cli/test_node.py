@@ -40,9 +40,8 @@ def test_stop_is_idempotent(run: RunCli, daemon: EmbeddedDaemon) -> None:
 def test_restart_is_refused_when_node_runs_in_foreground(
     run: RunCli, daemon: EmbeddedDaemon
 ) -> None:
-    result = run("node", "restart")
-    assert result.code == 1
-    assert "in the foreground" in result.err
+    result = run("--json", "node", "restart")
+    assert (result.code, result.error["code"]) == (1, "home_in_use")
     assert not daemon.stopped.is_set()
 
 

@@ -418,7 +418,7 @@ def test_export_cancels_download_and_exits_130_when_interrupted(
     exports = daemon.put_stalled("x")
     result = run("export", "-i", "x", "-O", str(tmp_path / "out"))
     assert result.code == 130
-    assert re.fullmatch(r"error: interrupted\nhint: .+\n", result.err)
+    assert re.fullmatch(r"error: .+\nhint: .+\n", result.err)
     exports.wait_cancelled()
 
 

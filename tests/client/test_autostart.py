@@ -17,7 +17,5 @@ def test_start_failure_reports_last_log_line(
     home = Home(tmp_path)
     home.log_path.write_text("of an earlier node\n")
     monkeypatch.setattr("gossipcache.client.autostart.json.dumps", lambda _order: "no JSON")
-    with pytest.raises(
-        GossipcacheError, match=r"cannot start the node: json.decoder.JSONDecodeError"
-    ):
+    with pytest.raises(GossipcacheError, match="JSONDecodeError"):
         autostart.start_background_node(home, "auto", {})

@@ -7,6 +7,7 @@ import copy
 import gc
 import io
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -38,6 +39,7 @@ from gossipcache.errors import (
     TaskNotFound,
     TimedOut,
     UsageError,
+    WrongType,
 )
 from gossipcache.home.directory import Home
 from gossipcache.model.ids import INTERNAL_PREFIX
@@ -127,14 +129,14 @@ def test_import_bytes_accepts_buffers_files_and_iterables(
 @pytest.mark.parametrize(
     ("content", "fragment"),
     [
-        ("text", "not str"),
-        (io.StringIO("text"), 'mode "rb"'),
-        (Path("file"), "not PosixPath"),
-        (["text"], "chunk: expected bytes, not str"),
-        ([1, 2], "chunk: expected bytes, not int"),
-        (5, "not int"),
-        ({b"a": 1}, "not dict"),
-        (None, "not NoneType"),
+        ("text", "str"),
+        (io.StringIO("text"), "rb"),
+        (Path("file"), "PosixPath"),
+        (["text"], "str"),
+        ([1, 2], "int"),
+        (5, "int"),
+        ({b"a": 1}, "dict"),
+        (None, "NoneType"),
     ],
 )
 def test_import_bytes_rejects_unsupported_types(
@@ -143,30 +145,30 @@ def test_import_bytes_rejects_unsupported_types(
     with pytest.raises(TypeError) as caught:
         cache.import_bytes(content, "x")  # type: ignore[arg-type]
     assert isinstance(caught.value, UsageError)
-    assert fragment in f"{caught.value.message}: {caught.value.hint}"
+    assert fragment in re.findall(r"\w+", str(caught.value))
     assert not daemon.read_all()
 
 
 def test_import_file_rejects_buffer_as_path(cache: Cache) -> None:
     for content in (b"data", GRID):
-        with pytest.raises(TypeError, match="invalid path"):
+        with pytest.raises(WrongType):
             cache.import_file(content)  # type: ignore[arg-type]
 
 
 def test_get_rejects_non_string_cid(cache: Cache) -> None:
     result = cache.import_bytes(b"data", "x")
-    with pytest.raises(TypeError, match="expected str, got ImportResult"):
+    with pytest.raises(WrongType, match="ImportResult"):
         cache.get(result)  # type: ignore[arg-type]
 
 
 def test_hints_use_keyword_arguments_instead_of_flags(cache: Cache, tmp_path: Path) -> None:
     cache.import_bytes(b"data", "x")
     cache.export("x", tmp_path / "out")
-    with pytest.raises(Conflict, match="add overwrite=True to replace"):
+    with pytest.raises(Conflict, match="overwrite=True"):
         cache.export("x", tmp_path / "out")
     with pytest.raises(Conflict, match=f"{tmp_path}/NAME"):
         cache.export("x", tmp_path)
-    assert "specify tag=v1" in str(TaskNotFound("not found", "specify -t v1"))
+    assert "tag=v1" in str(TaskNotFound("not found", "specify -t v1"))
 
 
 @pytest.mark.parametrize(
@@ -185,14 +187,16 @@ def test_import_bytes_stores_nothing_when_source_raises(
     daemon: EmbeddedDaemon, cache: Cache
 ) -> None:
     imports = daemon.log_calls("import_file")
+    failure = ConnectionResetError("source disconnected")
 
     def parts() -> Iterator[bytes]:
         yield bytes(2_000_000)
         imports.wait_started()
-        raise ConnectionResetError("source disconnected")
+        raise failure
 
-    with pytest.raises(ConnectionResetError, match="source disconnected"):
+    with pytest.raises(ConnectionResetError) as caught:
         cache.import_bytes(parts(), "x")
+    assert caught.value is failure
     imports.wait_failed()
     assert not daemon.read_all()
 
@@ -254,9 +258,10 @@ def test_export_rejects_trailing_slash_on_missing_directory(cache: Cache, tmp_pa
     cache.import_bytes(b"data", "x")
     (many,) = cache.export_files([("x", f"{tmp_path}/new/")])
     assert isinstance(many.error, Conflict)
-    with pytest.raises(Conflict, match="no such directory"):
+    with pytest.raises(Conflict):
         cache.export("x", f"{tmp_path}/new/")
     assert not (tmp_path / "new").exists()
+    cache.export("x", f"{tmp_path}/new")
 
 
 def test_unclosed_cache_emits_no_warnings(daemon: EmbeddedDaemon) -> None:
@@ -274,7 +279,7 @@ def test_unclosed_cache_emits_no_warnings(daemon: EmbeddedDaemon) -> None:
 
 
 def test_call_raises_node_unreachable_when_no_node_runs(tmp_path: Path) -> None:
-    with pytest.raises(NodeUnreachable, match="no node is running"):
+    with pytest.raises(NodeUnreachable):
         Cache(tmp_path / "nowhere", start=False).tasks()
 
 

@@ -95,7 +95,7 @@ def test_enrollment_raises_cluster_mismatch_when_only_other_cluster_responds(
     home.prepare()
     with (
         unrelated_server(tmp_path, OTHER_CLUSTER_ROOT) as address,
-        pytest.raises(ClusterMismatch, match=f"{address} belongs to another cluster"),
+        pytest.raises(ClusterMismatch, match=str(address)),
     ):
         request_admission(
             home, InviteToken(b"r" * 16, b"k" * 12, bytes(SIGNED_CLAIMS_BYTES), (address,))

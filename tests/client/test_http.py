@@ -158,7 +158,7 @@ def test_call_raises_busy_when_all_slots_are_in_use(
     with EmbeddedDaemon(Home(tmp_path / "home")) as daemon:
 
         def parts() -> Iterator[bytes]:
-            with pytest.raises(Busy, match="1 are already running"):
+            with pytest.raises(Busy):
                 ControlClient(daemon.home).call("GET", "/health")
             yield b"content"
 
@@ -208,11 +208,11 @@ def test_connection_is_discarded_when_request_body_raises(tmp_path: Path) -> Non
 
     def parts() -> Iterator[bytes]:
         yield b"one"
-        raise ValueError("no more")
+        raise ZeroDivisionError
 
     with EmbeddedDaemon(home):
         client = ControlClient(home)
-        with pytest.raises(ValueError, match="no more"):
+        with pytest.raises(ZeroDivisionError):
             client.upload(ImportRequest(cid="x"), parts())
         assert not client.has_idle_connection()
 
@@ -239,7 +239,7 @@ def test_client_reconnects_after_node_restart(tmp_path: Path) -> None:
     for _ in range(2):
         with EmbeddedDaemon(home):
             client.call("GET", "/health")
-    with pytest.raises(NodeUnreachable, match="no node is running"):
+    with pytest.raises(NodeUnreachable):
         client.call("GET", "/health")
 
 

@@ -54,16 +54,18 @@ def test_pipe_is_read_until_eof(tmp_path: Path) -> None:
 def test_socket_is_rejected(tmp_path: Path) -> None:
     with socket.socket(socket.AF_UNIX) as listener:
         listener.bind(str(tmp_path / "socket"))
-        with pytest.raises(UsageError, match="is a socket"):
+        with pytest.raises(UsageError, match=str(tmp_path / "socket")):
             ImportSource.from_path(str(tmp_path / "socket"))
 
 
 def test_missing_file_and_broken_symlink_are_distinguished(tmp_path: Path) -> None:
-    (tmp_path / "dangling").symlink_to("nothing")
-    with pytest.raises(UsageError, match="does not exist"):
-        ImportSource.from_path(str(tmp_path / "missing"))
-    with pytest.raises(UsageError, match="broken symlink"):
-        ImportSource.from_path(str(tmp_path / "dangling"))
+    path = tmp_path / "file"
+    with pytest.raises(UsageError, match=str(path)) as missing:
+        ImportSource.from_path(str(path))
+    path.symlink_to("nothing")
+    with pytest.raises(UsageError, match=str(path)) as dangling:
+        ImportSource.from_path(str(path))
+    assert dangling.value.message != missing.value.message
 
 
 def test_batch_import_handles_mixed_file_types(daemon: EmbeddedDaemon, tmp_path: Path) -> None:

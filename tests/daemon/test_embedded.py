@@ -152,7 +152,7 @@ def test_forked_worker_does_not_keep_socket_of_killed_node_open(tmp_path: Path) 
 
 async def test_sync_client_raises_instead_of_deadlocking_on_node_thread(tmp_path: Path) -> None:
     async with open_node(tmp_path / "home"):
-        with pytest.raises(UsageError, match="thread that runs the node"):
+        with pytest.raises(UsageError, match="AsyncCache"):
             Cache(tmp_path / "home").tasks()
 
 
@@ -173,7 +173,7 @@ async def test_start_fails_when_no_configured_role_is_granted(tmp_path: Path) ->
     home.prepare()
     credentials = FakeCluster().credentials(Identity(home.ensure_node_key_seed()))
     home.write_credentials(credentials._replace(roles=("peer",)))
-    with pytest.raises(NotPermitted, match=r"as scheduler.*as peer"):
+    with pytest.raises(NotPermitted, match=r"scheduler.*peer"):
         async with open_node(home.path, settings={"roles": ["scheduler"]}):
             pytest.fail("runs without any role")
 

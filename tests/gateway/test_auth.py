@@ -116,7 +116,7 @@ def test_unauthorized_upload_is_refused_before_body(token_gateway: GatewayClient
 
 def test_node_refuses_to_start_when_token_file_is_missing(tmp_path: Path) -> None:
     settings = {"gateway.listen": "127.0.0.1:0", "gateway.tokens": str(tmp_path / "none")}
-    with pytest.raises(Exception, match="cannot read the tokens"), cluster(1, settings):
+    with pytest.raises(GossipcacheError, match=str(tmp_path / "none")), cluster(1, settings):
         pass
 
 

@@ -37,6 +37,6 @@ def test_request_fails_fast_when_only_holder_is_dead() -> None:
         response = two("GET", "/cache/file")
         assert time.monotonic() - started < 15.0
         assert response.status == 503
-        assert b"is unavailable" in response.body
+        assert b"node-1" in response.body
         listing = two("GET", "/cache/")
         assert listing.status == 503 or b">file</a>" in listing.body, "the file must not be omitted"

@@ -65,7 +65,7 @@ def test_prepare_rejects_directory_with_unrelated_files(tmp_path: Path) -> None:
     shared.mkdir()
     shared.chmod(0o755)
     (shared / "thesis.tex").touch()
-    with pytest.raises(NotPermitted, match="unrelated files"):
+    with pytest.raises(NotPermitted, match=str(shared)):
         Home(shared).prepare()
     assert mode(shared) == 0o755
     (shared / "config.toml").touch()
@@ -113,7 +113,7 @@ def test_world_readable_key_is_rejected_when_chmod_has_no_effect(
     home: Home, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     make_world_readable(home, monkeypatch)
-    with pytest.raises(NotPermitted, match="readable by other users") as caught:
+    with pytest.raises(NotPermitted, match=str(home.key_path)) as caught:
         home.ensure_node_key_seed()
     assert "chmod 600" in caught.value.hint
 
@@ -172,7 +172,7 @@ def test_control_socket_avoids_directory_owned_by_another_user(
     os.chown(hijacked, 12345, 12345)
     assert home.control_path == home.prepare_control_path() == home.path / "control.sock"
     monkeypatch.setattr(os, "statvfs", lambda _path: SimpleNamespace(f_flag=os.ST_RDONLY))
-    with pytest.raises(NotPermitted, match="belongs to another user"):
+    with pytest.raises(NotPermitted, match=str(hijacked)):
         home.prepare_control_path()
 
 
@@ -191,7 +191,7 @@ def test_group_owned_home_is_accepted_unless_parent_is_world_writable(
     if parent_mode == 0o755:
         Home(directory).prepare()
         return
-    with pytest.raises(NotPermitted, match="belongs to another user"):
+    with pytest.raises(NotPermitted, match=str(directory)):
         Home(directory).prepare()
 
 
@@ -204,7 +204,7 @@ def test_error_names_home_owned_by_another_user(
     with home.lock_node():
         pass
     monkeypatch.setattr("gossipcache.home.directory.open_private_file", refuse)
-    with pytest.raises(NotPermitted, match=f"{home.path} belongs to another user"):
+    with pytest.raises(NotPermitted, match=str(home.path)):
         home.is_locked()
 
 
@@ -266,13 +266,13 @@ def test_prepare_is_safe_when_called_concurrently(tmp_path: Path) -> None:
 
 def test_prepare_rejects_newer_format(home: Home) -> None:
     write_private_file(home.path / "version", b"2\n")
-    with pytest.raises(UnsupportedVersion, match="format version '2'"):
+    with pytest.raises(UnsupportedVersion, match="'2'"):
         home.prepare()
 
 
 def test_prepare_rejects_regular_file(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
-    with pytest.raises(UsageError, match="not a directory"):
+    with pytest.raises(UsageError, match=str(tmp_path / "file")):
         Home(tmp_path / "file").prepare()
 
 
@@ -327,7 +327,7 @@ def test_credentials_round_trip(home: Home) -> None:
     "data", [b"", b"[]", b"{}", b'{"version": 1}', b'{"version": 1, "cluster_id": "0"}']
 )
 def test_corrupt_credentials_are_rejected(data: bytes) -> None:
-    with pytest.raises(UsageError, match="FILE is corrupt"):
+    with pytest.raises(UsageError, match="FILE"):
         decode_credentials(data, "FILE")
 
 

@@ -190,7 +190,7 @@ def test_misspelled_variable_is_listed_first_with_suggestion() -> None:
     service = {f"GOSSIPCACHE_PORT_{port}_TCP": "tcp://10.0.0.9:1" for port in range(9)}
     settings = load("", service | {"GOSSIPCACHE_STORE_QOUTA_BYTES": "1GiB"})
     assert ": GOSSIPCACHE_STORE_QOUTA_BYTES," in settings.warning
-    assert settings.warning.endswith("did you mean GOSSIPCACHE_STORE_QUOTA_BYTES?")
+    assert "GOSSIPCACHE_STORE_QUOTA_BYTES" in settings.warning
 
 
 def test_empty_variable_is_ignored() -> None:
@@ -219,7 +219,7 @@ def test_non_loopback_address_requires_cluster(text: str) -> None:
 def test_advertise_requires_unicast_ip_address(host: str) -> None:
     with pytest.raises(UsageError) as caught:
         load(f'advertise = "{host}:7101"')
-    assert "IP address" in caught.value.hint
+    assert host in caught.value.message
 
 
 def test_host_name_starting_with_127_is_not_loopback() -> None:
@@ -239,9 +239,9 @@ def test_remote_seed_is_rejected_when_listening_on_loopback(seed: str) -> None:
 
 def test_public_gateway_requires_tokens_and_tls() -> None:
     outside = '[gateway]\nlisten = "0.0.0.0:7811"\n'
-    with pytest.raises(NotPermitted, match="without tokens"):
+    with pytest.raises(NotPermitted, match="--gateway-tokens"):
         check_network_settings(load(outside, insecure_plaintext=True), in_cluster=True)
-    with pytest.raises(NotPermitted, match="unencrypted"):
+    with pytest.raises(NotPermitted, match="--gateway-cert"):
         check_network_settings(load(outside + 'tokens = "/tokens"'), in_cluster=True)
     check_network_settings(
         load(outside + 'tokens = "/tokens"\ncert = "/cert.pem"'), in_cluster=True

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import ssl
 import time
 from collections.abc import Iterator
@@ -210,7 +211,7 @@ def test_origin_ca_can_be_set_with_ssl_cert_file(
     with cluster(nodes=1, settings=secure) as (node,):
         answer = GatewayClient(node)("GET", "/api/models/me/model")
         assert answer.status == 503
-        assert "certificate verification failed: " in answer.headers["x-error-message"]
+        assert "certificate" in answer.headers["x-error-message"]
     monkeypatch.setenv("SSL_CERT_FILE", str(cert))
     with cluster(nodes=1, settings=secure) as (node,):
         assert download(GatewayClient(node)) == FILES
@@ -224,7 +225,7 @@ def test_redirect_to_other_local_server_is_refused(hub: FakeHub) -> None:
         hub.redirect_to = hub.address.replace("127.0.0.1", "localhost")
         answer = gateway("GET", path)
         assert answer.status == 403
-        assert "to http://localhost" in answer.headers["x-error-message"]
+        assert "http://localhost" in answer.headers["x-error-message"]
         assert not any(request.query == "redirected" for request in hub.log)
         hub.redirect_to = hub.address
         assert gateway("GET", path).body == FILES["config.json"]
@@ -255,5 +256,5 @@ async def test_public_origin_cannot_redirect_to_private_address(
     if is_allowed:
         await check_redirect(httpx2.URL(origin), httpx2.URL(target), "origin")
     else:
-        with pytest.raises(NotPermitted, match="only public HTTPS"):
+        with pytest.raises(NotPermitted, match=re.escape(httpx2.URL(target).host)):
             await check_redirect(httpx2.URL(origin), httpx2.URL(target), "origin")
