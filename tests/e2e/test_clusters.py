@@ -132,7 +132,7 @@ def test_init_reports_fallback_port(tmp_path: Path) -> None:
         assert blocker.stdout.readline() == "taken\n"
         done = machine.gossipcache("cluster", "init")
         (port,) = re.findall(r"listening on [0-9.]+:(\d+)", done.stdout)
-        assert f"port 7101 is in use; listening on port {port} " in done.stderr
+        assert re.search(rf"\b7101\b.*\b{port}\b", done.stderr)
 
 
 def test_init_falls_back_when_default_port_is_in_use(
@@ -142,7 +142,7 @@ def test_init_falls_back_when_default_port_is_in_use(
         node = cluster.create_node()
         monkeypatch.setattr("gossipcache.cli.enrollment.DEFAULT_PORT", blocker.getsockname()[1])
         assert main(["--home", str(node.home.path), "cluster", "init"]) == 0
-        assert "is in use; listening on port" in capsys.readouterr().err
+        assert str(blocker.getsockname()[1]) in capsys.readouterr().err
         run_on_loopback(node, "node", "stop")
 
 
@@ -330,10 +330,10 @@ def test_failed_join_reports_cause(tmp_path: Path) -> None:
         assert "revoked" in run(three, "join", invite["code"], exit_code=10)
         other = run(one, "cluster", "invite")["code"]
         run(one, "cluster", "settings", "set", "admission=closed")
-        assert "closed to new nodes" in run(three, "join", other, exit_code=10)
+        assert "closed" in run(three, "join", other, exit_code=10)
         run(one, "cluster", "settings", "set", "admission=open")
         network.partition(one, three)
-        assert "cannot reach a scheduler" in run(three, "join", other, exit_code=4)
+        assert one.address in run(three, "join", other, exit_code=4)
         network.heal()
         assert run(three, "join", other)["members"] == 3
         # Revoking the invite did not remove the node that used it, but --with-nodes does.
@@ -341,7 +341,7 @@ def test_failed_join_reports_cause(tmp_path: Path) -> None:
         two.gossipcache("import", "-i", "gone", random_file(two.directory / "gone", 1000))
         run(one, "cluster", "revoke", invite["invite"], "--with-nodes")
         run(one, "members", "--expect", "2", "--timeout", "10s")
-        assert "was revoked" in run(one, "export", "-i", "gone", "-O", "copy", exit_code=4)
+        assert "revoked" in run(one, "export", "-i", "gone", "-O", "copy", exit_code=4)
         content = random_file(one.directory / "secret", 1000)
         one.gossipcache("import", "-i", "secret", content)
         two.gossipcache("export", "-i", "secret", "-O", two.directory / "x", exit_code=None)

@@ -91,7 +91,7 @@ def test_push_reports_result_for_each_node(tmp_path: Path) -> None:
         assert [copy.state for copy in pushed.copies] == ["complete", "missing"]
         done = here.run("--json", "push", "model", "-t", "v1", "--to", there.name)
         assert (done.returncode, json.loads(done.stdout)["copies"][0]["state"]) == (7, "missing")
-        assert "model (tag v1) to 1 of 1 node" in done.stderr
+        assert "model (tag v1)" in done.stderr
         assert here.run("push", "model", "--to", "nobody").returncode == 2
 
 

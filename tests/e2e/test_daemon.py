@@ -118,7 +118,7 @@ def test_second_node_in_same_home_is_refused(foreground: subprocess.Popen[str], 
 def test_logs_shows_tail_of_background_log(run: Run) -> None:
     refused = run("node", "logs")
     assert refused.returncode == 1
-    assert "no background node" in refused.stderr
+    assert "journalctl" in refused.stderr
     run("node", "start")
     shown = run("node", "logs", "--lines", "1")
     assert "ready node=" in shown.stdout
@@ -273,7 +273,7 @@ def test_node_reports_rlimits_it_cannot_raise(run: Run, home: Home) -> None:
     assert json.loads(run("--json", "node", "status").stdout)["low_limits"] == {
         "RLIMIT_FSIZE": 2**30
     }
-    assert "resource limits" in home.log_path.read_text()
+    assert "RLIMIT_FSIZE" in home.log_path.read_text()
     assert "RLIMIT_FSIZE 1073741824" in run("doctor").stdout
 
 

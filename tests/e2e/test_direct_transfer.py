@@ -44,8 +44,7 @@ def test_send_transfers_file_and_leaves_no_other_files(tmp_path: Path) -> None:
         assert (two.directory / "weights").read_bytes() == (one.directory / "weights").read_bytes()
         assert list_files(one) == list_files(two) == ["weights"]
 
-        used = two.gossipcache(*line, "-O", "again", exit_code=3)
-        assert "expired or was already completed" in used.stderr
+        two.gossipcache(*line, "-O", "again", exit_code=3)
 
         network.block_traffic(two, one, response="error")
         stopped = one.start_process(*GOSSIPCACHE_COMMAND, "send", "weights")

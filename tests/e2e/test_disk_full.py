@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import errno
 import filecmp
+import os
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
@@ -52,7 +54,7 @@ def test_node_can_start_export_and_delete_on_full_disk(small_disk: Path, tmp_pat
         node = cluster.add()
         node.import_file(source, "big")
         node.kill()
-        with pytest.raises(OSError, match="No space left"):
+        with pytest.raises(OSError, match=os.strerror(errno.ENOSPC)):
             fill_disk(small_disk / "ballast")
 
         cluster.restart(node)
@@ -116,7 +118,7 @@ def test_export_bypasses_full_store(
         small.expect_members(2)
         # The tmpfs is only mounted in the node's namespace, so reach it through /proc.
         ballast = Path(f"/proc/{small.pid}/root{store}/ballast")
-        with pytest.raises(OSError, match="No space left"):
+        with pytest.raises(OSError, match=os.strerror(errno.ENOSPC)):
             fill_disk(ballast)
         assert small.export("big", output)["warnings"]
         assert filecmp.cmp(source, output, shallow=False)

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from gossipcache.client.exports import MISSING_MTIMES_WARNING
 from gossipcache.requests import ImportRequest
 from tests.e2e.cluster import Cluster, Node, create_cluster
 
@@ -88,7 +89,7 @@ def test_export_warns_that_stream_has_no_mtime(
 ) -> None:
     importer.client.upload(ImportRequest(cid="stream"), [b"x"])
     result = exporter.export("stream", tmp_path / "copy", times=True)
-    assert "cannot restore modification times" in result["warnings"][0]
+    assert result["warnings"] == [MISSING_MTIMES_WARNING]
 
 
 @pytest.mark.slow

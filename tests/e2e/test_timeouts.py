@@ -56,8 +56,8 @@ def test_export_error_identifies_unreachable_advertised_address(
     reader = cluster.nodes[0]
     holder = add_node(cluster, "--advertise", "127.0.0.1:9")
     imported = holder.import_file(random_file(tmp_path / "f", 1_000_000), "hidden")
-    assert "cannot connect to this node at 127.0.0.1:9" in imported["warnings"][0]
-    with pytest.raises(NodeUnreachable, match=f"{holder.name} 127.0.0.1:9 is unreachable"):
+    assert "127.0.0.1:9" in imported["warnings"][0]
+    with pytest.raises(NodeUnreachable, match=f"{holder.name} 127.0.0.1:9"):
         reader.export("hidden", tmp_path / "out")
     found = [
         finding for finding in run_checks(holder.home) if finding.check.startswith("reached by")

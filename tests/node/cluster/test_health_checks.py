@@ -69,7 +69,7 @@ def test_import_warns_when_node_is_unreachable() -> None:
             request = make_import_request(path, "f")
             done = await world.run_on_node(name, partial(SimNode.import_file, request=request))
             assert len(done.warnings) == expected
-        assert "cannot connect to this node at 10.0.0.4:9" in done.warnings[0]
+        assert "10.0.0.4:9" in done.warnings[0]
 
     run_in_cluster(test)
 

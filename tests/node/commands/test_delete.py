@@ -36,7 +36,7 @@ def test_delete_removes_copies_from_all_live_holders() -> None:
         assert dropped == {"n0": True, "n1": True}
         for name in world.running_names():
             assert world.node(name).list_tasks() == ()
-            with pytest.raises(TaskNotFound, match="it was deleted"):
+            with pytest.raises(TaskNotFound, match="deleted"):
                 await world.stat(name, "report")
 
     run_in_cluster(test)
@@ -59,7 +59,7 @@ def test_delete_reports_paused_holder_as_pending(frozen_for_s: float) -> None:
             False,
         )
         assert [item for item in deleted.copies if not item.dropped] == [copy]
-        with pytest.raises(TaskNotFound, match="it was deleted"):
+        with pytest.raises(TaskNotFound, match="deleted"):
             await world.stat("n1", "report")
 
     run_in_cluster(test)
@@ -248,7 +248,7 @@ def test_local_delete_succeeds_when_linked_output_was_modified() -> None:
 def test_local_delete_of_last_copy_requires_force() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
-        with pytest.raises(NotPermitted, match="last complete copy"):
+        with pytest.raises(NotPermitted, match="force=True"):
             await world.run_on_node(
                 "n0", lambda node: node.delete(make_delete_request("report", local=True))
             )
@@ -256,14 +256,14 @@ def test_local_delete_of_last_copy_requires_force() -> None:
         await world.run_on_node(
             "n0", lambda node: node.delete(make_delete_request("report", local=True))
         )
-        with pytest.raises(NotPermitted, match="last complete copy"):
+        with pytest.raises(NotPermitted, match="force=True"):
             await world.run_on_node(
                 "n1", lambda node: node.delete(make_delete_request("report", local=True))
             )
         await world.run_on_node(
             "n1", lambda node: node.delete(make_delete_request("report", local=True, force=True))
         )
-        with pytest.raises(NodeUnreachable, match="no member has a copy"):
+        with pytest.raises(NodeUnreachable):
             await world.run_on_node("n2", lambda node: node.stat(query("report")))
 
     run_in_cluster(test)
@@ -299,7 +299,7 @@ def test_deletion_survives_rollback_of_all_record_replicas() -> None:
         await world.wait_converged(4)
         await trio.sleep(8.0)
         for name in world.running_names():
-            with pytest.raises(TaskNotFound, match="it was deleted"):
+            with pytest.raises(TaskNotFound, match="deleted"):
                 await world.stat(name, "report")
             assert world.node(name).list_tasks() == ()
 

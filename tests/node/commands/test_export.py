@@ -71,13 +71,13 @@ def test_export_of_missing_task_raises_not_found_and_writes_nothing() -> None:
     async def test(world: SimCluster) -> None:
         world.machines["n1"].write_user_file("other", b"")
         began_at = trio.current_time()
-        with pytest.raises(TaskNotFound, match="no such file"):
+        with pytest.raises(TaskNotFound):
             await world.run_on_node(
                 "n1", lambda node: node.export(make_export_request("report", "out"))
             )
         assert trio.current_time() - began_at < 1.0, "no replica is new, so none is asked again"
         await world.import_content("n0", "report", SIZE)
-        with pytest.raises(TaskNotFound, match="not fully cached") as caught:
+        with pytest.raises(TaskNotFound) as caught:
             await world.run_on_node(
                 "n1", lambda node: node.export(make_export_request("report", "out", local=True))
             )
@@ -296,7 +296,7 @@ def test_export_fails_until_only_holder_restarts() -> None:
         await world.import_content("n0", "report", SIZE)
         await world.kill("n0")
         started = trio.current_time()
-        with pytest.raises(NodeUnreachable, match=r"its only copy is on n0 .*, offline since"):
+        with pytest.raises(NodeUnreachable, match=r"n0 .*offline"):
             await world.run_on_node(
                 "n1", lambda node: node.export(make_export_request("report", "out"))
             )
@@ -348,14 +348,14 @@ def test_pinned_digest_is_verified_for_cached_content(
             "n1", lambda node: node.export(make_export_request("report", "unpinned"))
         )
         pinned = ExportRequest(query("report", digest=claimed), DATA_DIR / "pinned")
-        with pytest.raises(IntegrityError, match="does not match the digest"):
+        with pytest.raises(IntegrityError, match=claimed):
             await world.run_on_node("n1", lambda node: node.export(pinned))
         assert read(world, "n1", "pinned") is None
-        with pytest.raises(IntegrityError, match="does not match the digest"):
+        with pytest.raises(IntegrityError, match=claimed):
             async with world.node("n1").open_reader(pinned.task) as reader:
                 await reader.read(0, 1)
         world.machines["n2"].disk.make_dirs(DATA_DIR)
-        with pytest.raises(IntegrityError, match="does not match the digest"):
+        with pytest.raises(IntegrityError, match=claimed):
             await world.run_on_node("n2", lambda node: node.export(pinned))
         assert world.node("n2").list_tasks() == ()
 

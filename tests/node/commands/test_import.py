@@ -42,6 +42,7 @@ from tests.node.harness import (
     make_delete_request,
     make_export_request,
     make_import_request,
+    node_id,
     query,
     read,
     run_in_cluster,
@@ -109,7 +110,7 @@ def test_import_of_different_content_raises_conflict() -> None:
     async def test(world: SimCluster) -> None:
         first = await world.import_content("n0", "report", PIECE_BYTES)
         path = world.machines["n1"].write_user_file("other", b"something else")
-        with pytest.raises(Conflict, match=r"already exists .* by n0"):
+        with pytest.raises(Conflict, match=r"\bn0\b"):
             await world.run_on_node(
                 "n1", lambda node: node.import_file(make_import_request(path, "report"))
             )
@@ -158,7 +159,7 @@ def test_import_export_round_trip(size: int) -> None:
 def test_import_of_missing_path_raises_usage_error() -> None:
     async def test(world: SimCluster) -> None:
         path = world.machines["n0"].write_user_file("file", b"").with_name("missing")
-        with pytest.raises(UsageError, match="does not exist"):
+        with pytest.raises(UsageError, match=str(path)):
             await world.run_on_node(
                 "n0", lambda node: node.import_file(make_import_request(path, "report"))
             )
@@ -580,7 +581,7 @@ def test_import_detects_record_with_forged_digest(monkeypatch: pytest.MonkeyPatc
                 "n0", lambda node: node.import_file(make_import_request(path, "model"))
             )
         mine = world.machines["n1"].write_user_file("right", right)
-        with pytest.raises(IntegrityError, match="forged manifest"):
+        with pytest.raises(IntegrityError, match=f"cluster revoke {node_id(world, 'n0')}"):
             await world.run_on_node(
                 "n1", lambda node: node.import_file(make_import_request(mine, "model"))
             )

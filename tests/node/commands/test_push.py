@@ -62,7 +62,7 @@ def test_push_selects_targets_by_name_address_or_id() -> None:
         assert get_copy_states(result) == dict.fromkeys(("n1", "n2", "n3", "n4"), "complete")
         assert get_holders(world) == {"n0", "n1", "n2", "n3", "n4"}
         for wrong in ("n9", "zone=west", ""):
-            with pytest.raises(UsageError, match=r"unknown node|no live node"):
+            with pytest.raises(UsageError, match=wrong.removeprefix("zone=") or None):
                 await push(world, "n0", wrong)
         with pytest.raises(TaskNotFound):
             await push(world, "n0", "all", cid="other")

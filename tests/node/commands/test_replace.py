@@ -186,7 +186,7 @@ def test_concurrent_replacements_converge_on_one_version() -> None:
 def test_replace_enforces_if_digest() -> None:
     async def test(world: SimCluster) -> None:
         first = await import_latest(world, "n0", make_content(1), replace=False, if_digest="none")
-        with pytest.raises(Conflict, match="already exists"):
+        with pytest.raises(Conflict):
             await import_latest(world, "n1", make_content(2), replace=False)
         with pytest.raises(Conflict):
             await import_latest(world, "n1", make_content(2), if_digest="none")

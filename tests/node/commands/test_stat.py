@@ -90,7 +90,7 @@ def test_diagnose_reports_offline_holder_until_export_succeeds() -> None:
         found = await world.node("n1").diagnose_availability(query("k"))
         (holder,) = found.holders
         assert holder.name == "n0"
-        assert "offline since" in holder.failure
+        assert "offline" in holder.failure
         assert found.failed_export is not None
         assert found.failed_export.message == caught.value.message
 

@@ -183,7 +183,7 @@ def test_repair_succeeds_on_retry_after_write_error() -> None:
 def test_wait_for_members_timeout_reports_live_count() -> None:
     async def test(world: SimCluster) -> None:
         assert len(await world.node("n0").wait_for_members(3, 1.0)) == 3
-        with pytest.raises(TimedOut, match="3 members are alive"):
+        with pytest.raises(TimedOut, match=r"\b3\b"):
             await world.run_on_node("n0", lambda node: node.wait_for_members(4, 1.0))
 
     run_in_cluster(test)

@@ -35,7 +35,7 @@ def test_read_fails_when_no_node_can_relay() -> None:
         await world.import_content("n0", "file", 3 * PIECE_BYTES)
         await FaultInjector(world).inject(BROKEN_LINK)
         await world.node("n2").services.confirmer.drain_lock.acquire()
-        with pytest.raises(NodeUnreachable, match="n2: the node is being drained"):
+        with pytest.raises(NodeUnreachable, match=r"n2: .*drained"):
             await read_content(world, "n1", "file")
 
     run_in_cluster(test)
