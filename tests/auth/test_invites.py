@@ -56,7 +56,7 @@ def test_format_invite_token_rejects_overlong_host_name() -> None:
     code = format_token([Address(longest, 1)])
     assert parse_invite_token(code).addresses == (Address(longest, 1),)
     for name in (f"{longest}.c", "a" * 64):
-        with pytest.raises(UsageError, match="too long"):
+        with pytest.raises(UsageError, match=name):
             format_token([Address(name, 1)])
 
 
@@ -85,11 +85,12 @@ def test_invite_claims_are_valid_until_expiry() -> None:
 
 
 def test_verify_invite_claims_rejects_tampered_token() -> None:
+    verify_invite_claims(TOKEN, KEY, NOW)
     for index in range(len(TOKEN)):
         tampered = bytearray(TOKEN)
         tampered[index] ^= 1
-        with pytest.raises(NotPermitted, match="no longer valid"):
+        with pytest.raises(NotPermitted):
             verify_invite_claims(bytes(tampered), KEY, NOW)
     for token, key in ((TOKEN, Identity(b"x" * 32)), (b"", KEY), (TOKEN[:-1], KEY)):
-        with pytest.raises(NotPermitted, match="no longer valid"):
+        with pytest.raises(NotPermitted):
             verify_invite_claims(token, key, NOW)

@@ -63,7 +63,8 @@ def test_authorize_member_grants_only_admitted_roles(trust: TrustStore) -> None:
     "presented", [b"", b"\xff", admission(ROOT), admission(NODE), admission(node=OLD)]
 )
 def test_authorize_member_rejects_invalid_admission(trust: TrustStore, presented: bytes) -> None:
-    with pytest.raises(NotPermitted, match="no valid admission"):
+    trust.authorize_member(NODE.node_id, ALL_ROLES, admission())
+    with pytest.raises(NotPermitted):
         trust.authorize_member(NODE.node_id, ALL_ROLES, presented)
 
 

@@ -419,9 +419,9 @@ def test_sync_all_error_includes_file_name(tmp_path: Path, monkeypatch: pytest.M
     disk = OsDisk()
     put(disk, tmp_path / "a", b"x")
     monkeypatch.setattr(os, "fsync", failing_fsync)
-    with pytest.raises(OSError, match="Input/output error") as caught:
+    with pytest.raises(OSError) as caught:
         disk.sync_all([tmp_path / "a", tmp_path])
-    assert caught.value.filename == str(tmp_path / "a")
+    assert (caught.value.errno, caught.value.filename) == (errno.EIO, str(tmp_path / "a"))
 
 
 def test_remove_on_read_only_disk_fails_only_when_path_exists(

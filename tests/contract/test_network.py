@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import ipaddress
 import os
 import tempfile
@@ -248,8 +249,9 @@ async def test_send_file_fails_when_file_is_too_short(hosts: HostPair) -> None:
     file = hosts.disk.open(hosts.home / "file", "create")
     file.write_at(0, b"short")
     one, other = await hosts.connect()
-    with pytest.raises(OSError, match="end of file"):
+    with pytest.raises(OSError) as caught:
         await one.send_file(file, 0, 10)
+    assert caught.value.errno == errno.EIO
     file.close()
     await one.aclose()
     await other.aclose()
@@ -285,8 +287,9 @@ async def test_dial_is_refused_when_port_is_closed(hosts: HostPair) -> None:
 async def test_bind_uses_same_port_for_tcp_and_udp(hosts: HostPair) -> None:
     async with hosts.ports() as (one, other):
         assert one.address.port > 0
-        with pytest.raises(OSError, match="in use"):
+        with pytest.raises(OSError) as caught:
             await hosts.a.bind(one.address)
+        assert caught.value.errno == errno.EADDRINUSE
         one.datagrams.send_to(b"to you", other.address)
         assert await other.datagrams.receive() == (b"to you", one.address)
         stream = await hosts.a.dial(other.address)

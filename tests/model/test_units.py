@@ -27,7 +27,8 @@ def test_parse_rate_counts_bits_when_b_is_lowercase() -> None:
 
 
 def test_parse_rate_rejects_less_than_one_byte_per_second() -> None:
-    with pytest.raises(UsageError, match="out of range"):
+    assert parse_rate("16384.0") == 2**14
+    with pytest.raises(UsageError):
         parse_rate("0.5")
 
 

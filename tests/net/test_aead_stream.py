@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 from collections.abc import Callable
 from pathlib import Path
@@ -82,8 +83,9 @@ async def test_send_file_raises_when_file_is_truncated(tmp_path: Path) -> None:
     (tmp_path / "file").write_bytes(b"short")
     file = OsDisk().open(tmp_path / "file", "read")
     async with tcp_pair() as streams:
-        with pytest.raises(OSError, match="end of file"):
+        with pytest.raises(OSError) as caught:
             await make_aead_pair(*streams)[0].send_file(file, 0, 6)
+    assert caught.value.errno == errno.EIO
     file.close()
 
 

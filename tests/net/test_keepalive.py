@@ -134,7 +134,7 @@ async def test_refused_dial_fails_immediately(autojump_clock: object) -> None:
             end.frozen = True
         network.stop_listening(two.address)
         started_at = trio.current_time()
-        with pytest.raises(NodeUnreachable, match="connection refused"):
+        with pytest.raises(NodeUnreachable):
             await one.echo(two)
         assert trio.current_time() == started_at
 

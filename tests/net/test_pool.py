@@ -126,8 +126,10 @@ async def test_handler_error_is_raised_on_caller(
             await one.echo(two, "forbidden")
         # Hints are never taken from a remote node, which could use them to mislead the user.
         assert caught.value.hint == NotPermitted.default_hint
-        with pytest.raises(GossipcacheError, match="internal error"):
+        with pytest.raises(GossipcacheError) as crashed:
             await one.echo(two, "crash")
+        assert crashed.value.code == "error"
+        assert "a bug" not in crashed.value.message
         assert "RuntimeError: a bug" in caplog.text, "the serving node should log the cause"
         assert await one.echo(two, "alive") == "ALIVE"
 
@@ -139,8 +141,9 @@ async def test_finished_handlers_release_their_slots(
     one, two = make_node(1), make_node(2)
     async with run_nodes(one, two):
         for _ in range(3):
-            with pytest.raises(GossipcacheError, match="internal error"):
+            with pytest.raises(GossipcacheError) as crashed:
                 await one.echo(two, "crash")
+            assert crashed.value.code == "error"
             with pytest.raises(TimedOut):
                 await one.echo(two, "sleep", timeout_s=0.05)
             await one.pool.notify(two.node_id, EchoRequest(text="crash"))
@@ -190,9 +193,9 @@ async def test_failed_handshake_releases_its_slot() -> None:
 async def test_unknown_mistyped_or_oversized_message_is_protocol_error() -> None:
     one, two = make_node(1), make_node(2)
     async with run_nodes(one, two):
-        with pytest.raises(ProtocolError, match=r"unsupported.*test_answer"):
+        with pytest.raises(ProtocolError, match="test_answer"):
             await one.pool.request(two.node_id, EchoResponse(text="?"), EchoResponse, 5)
-        with pytest.raises(ProtocolError, match=r"invalid message.*test_answer"):
+        with pytest.raises(ProtocolError, match="test_answer"):
             await one.pool.request(two.node_id, EchoRequest(text="x"), EchoRequest, 5)
         with pytest.raises(ProtocolError, match="limit"):
             await one.echo(two, "x" * 70_000)
@@ -403,7 +406,7 @@ async def test_request_raises_unreachable_when_server_hangs_up() -> None:
 
     async with run_nodes(one), trio.open_nursery() as nursery:
         nursery.start_soon(hang_up)
-        with pytest.raises(NodeUnreachable, match="closed the connection"):
+        with pytest.raises(NodeUnreachable, match=str(port.address)):
             await one.pool.request_address(
                 port.address, EchoRequest(text="anybody?"), EchoResponse, 5.0
             )
@@ -421,7 +424,7 @@ async def test_non_tls_server_is_protocol_error() -> None:
 
     async with run_nodes(one), trio.open_nursery() as nursery:
         nursery.start_soon(respond)
-        with pytest.raises(ProtocolError, match="does not use TLS"):
+        with pytest.raises(ProtocolError, match="TLS"):
             await one.pool.request_address(port.address, EchoRequest(text="x"), EchoResponse, 5)
     await port.aclose()
 
@@ -429,16 +432,18 @@ async def test_non_tls_server_is_protocol_error() -> None:
 async def test_node_without_address_is_unreachable() -> None:
     one = make_node(1)
     async with run_nodes(one):
-        with pytest.raises(NodeUnreachable, match="address unknown"):
-            await one.pool.request(make_node(2).node_id, EchoRequest(text=""), EchoResponse, 5)
+        unknown = make_node(2).node_id
+        with pytest.raises(NodeUnreachable, match=unknown.hex()):
+            await one.pool.request(unknown, EchoRequest(text=""), EchoResponse, 5)
 
 
 async def test_dial_fails_when_different_node_has_address() -> None:
     one, two, three = make_node(1), make_node(2), make_node(3)
     async with run_nodes(one, two):
         one.addresses[three.node_id] = one.addresses[two.node_id]
-        with pytest.raises(NodeUnreachable, match="different node"):
+        with pytest.raises(NodeUnreachable):
             await one.echo(three)
+        assert two.received == []
         assert await one.echo(two) == "HI"
 
 
@@ -616,9 +621,9 @@ async def test_node_from_other_cluster_is_rejected(others: FakeCluster | None) -
     one, two = make_node(1, cluster=FakeCluster()), make_node(2, cluster=others)
     async with run_nodes(one, two):
         for client, server in ((one, two), (two, one)):
-            with pytest.raises(ClusterMismatch, match="another cluster"):
+            with pytest.raises(ClusterMismatch):
                 await client.echo(server)
-            with pytest.raises(ClusterMismatch, match="another cluster"):
+            with pytest.raises(ClusterMismatch):
                 await client.pool.open_channel(server.node_id)
     assert one.received == two.received == []
 

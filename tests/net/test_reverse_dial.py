@@ -214,7 +214,7 @@ async def test_dial_times_out_after_five_seconds(
     topology.network.blackholed.add(dead_address)
     async with topology.run():
         started_at = trio.current_time()
-        with pytest.raises(NodeUnreachable, match=f"{dead_address}: timed out"):
+        with pytest.raises(NodeUnreachable, match=str(dead_address)):
             await topology.client.pool.request_address(
                 dead_address, EchoRequest(text="x"), EchoResponse, TEST_TIMEOUT_S
             )

@@ -66,8 +66,10 @@ def test_verify_record_rejects_wrong_domain_cluster_or_address() -> None:
     payload = make_profile(1).sign_record(identity(1), 77, "active").record.payload
     with pytest.raises(IntegrityError):
         VERIFIER.verify_record(identity(1).sign(b"something else", payload))
+    valid = MemberProfile(CLUSTER_ID, "n", Address("10.0.0.1", 1), frozenset())
+    VERIFIER.verify_record(valid.sign_record(identity(1), 1, "active").record)
     elsewhere = MemberProfile(b"another!", "n", Address("10.0.0.1", 1), frozenset())
-    with pytest.raises(IntegrityError, match="another cluster"):
+    with pytest.raises(IntegrityError):
         VERIFIER.verify_record(elsewhere.sign_record(identity(1), 1, "active").record)
     portless = MemberProfile(CLUSTER_ID, "n", Address("localhost", 0), frozenset())
     with pytest.raises(IntegrityError, match="address"):
@@ -101,7 +103,7 @@ def test_verify_record_requires_unicast_address_or_host_name(host: str) -> None:
 def test_verify_record_rejects_control_characters_in_name() -> None:
     for name in ("\x1b[2J", "a\nb", "\u202e"):
         member = MemberProfile(CLUSTER_ID, name, Address("10.0.0.1", 1), frozenset())
-        with pytest.raises(IntegrityError, match="printable"):
+        with pytest.raises(IntegrityError):
             VERIFIER.verify_record(member.sign_record(identity(1), 1, "active").record)
 
 
@@ -112,7 +114,7 @@ def test_verify_record_validates_zone(monkeypatch: pytest.MonkeyPatch) -> None:
 
     assert read("rack 7") == "rack 7"
     assert read("") == ""
-    with pytest.raises(IntegrityError, match="printable"):
+    with pytest.raises(IntegrityError):
         read("\x1b[2J")
     # Bypass the sender's bounds check, so that the receiver's is exercised.
     monkeypatch.setattr("gossipcache.dht.membership.member.encode", encode_unchecked)

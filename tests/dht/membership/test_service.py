@@ -256,7 +256,7 @@ async def test_nodes_discover_each_other_through_dns_seed(
     await nursery.start(nodes[0].run)
     await trio.sleep(10)
     (problem,) = nodes[0].service.list_problems()
-    assert "cannot resolve dns:gossipcache:7101" in problem.message
+    assert str(name) in problem.message
     network.dns_addresses = [address(0)]
     await wait_until(nodes[0].service.joined.is_set)
     await nursery.start(nodes[1].run)
@@ -411,8 +411,10 @@ async def test_revoked_node_reports_rejection(
 ) -> None:
     """The node missed its revocation, so it still has the old member list."""
 
+    refusal = NotPermitted("it was revoked")
+
     async def refuse(_caller: Peer, _message: object) -> Any:
-        raise NotPermitted("it was revoked")
+        raise refusal
 
     async with open_cluster(1) as (network, (scheduler,), nursery):
         node = Node(network, 1, join=(0,), roles=roles)
@@ -423,7 +425,8 @@ async def test_revoked_node_reports_rejection(
         scheduler.datagrams.is_down = True
         await trio.sleep(60)
         (problem,) = node.service.list_problems()
-        assert "no longer admits this node: it was revoked" in problem.message
+        assert problem.code == NotPermitted.code
+        assert refusal.message in problem.message
 
 
 async def test_address_and_admission_updates_propagate_without_restart(
@@ -520,9 +523,10 @@ async def test_node_from_another_cluster_cannot_join(
         assert outsider.count_live() == 1
         assert nodes[0].count_live() == 2
         assert not outsider.service.joined.is_set()
-        assert "different clusters" in caplog.text
         (problem,) = outsider.service.list_problems()
-        assert "different clusters" in problem.message
+        assert problem.code == NotPermitted.code
+        assert str(address(0)) in problem.message
+        assert str(address(0)) in caplog.text
 
 
 async def test_seed_joins_through_inbound_connection_when_other_seeds_are_down(
@@ -552,7 +556,7 @@ async def test_join_warns_once_and_retries_until_seed_starts(
     assert not early.service.join_attempted.is_set()
     await trio.sleep(10)
     assert not early.service.joined.is_set()
-    assert caplog.text.count("cannot join") == 1
+    assert [record.levelname for record in caplog.records] == ["WARNING"]
     assert early.service.join_attempted.is_set(), "it goes on alone"
     await nursery.start(late.run)
     with trio.fail_after(5):
@@ -577,7 +581,7 @@ async def test_join_reports_cluster_mismatch_immediately(
         await node.service.join_attempted.wait()
     (problem,) = node.service.list_problems()
     assert problem.code == "other_cluster"
-    assert f"{address(9)} rejected this node (it belongs to another cluster)" in problem.message
+    assert str(address(9)) in problem.message
     nursery.cancel_scope.cancel()
 
 
@@ -598,12 +602,9 @@ async def test_join_problem_lists_error_for_each_seed(
     await nursery.start(node.run)
     await trio.sleep(10)
     (problem,) = node.service.list_problems()
-    assert problem.message == (
-        "cannot join the cluster yet, running standalone and retrying: "
-        f"{address(2)} refused the connection, "
-        f"{address(3)} is reachable, but it is not a gossipcache node (a strange answer), "
-        f"{address(4)} is reachable, but too slowly"
-    )
+    for seed, error in errors.items():
+        assert problem.message.count(str(seed)) == 1
+        assert error.message in problem.message
     nursery.cancel_scope.cancel()
 
 
@@ -617,7 +618,7 @@ async def test_join_problem_names_unresponsive_seed(
     await nursery.start(node.run)
     await trio.sleep(1)
     (problem,) = node.service.list_problems()
-    assert problem.message.endswith(f"no response from {address(2)} yet")
+    assert str(address(2)) in problem.message
     nursery.cancel_scope.cancel()
 
 

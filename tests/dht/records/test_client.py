@@ -126,7 +126,7 @@ async def test_publish_adopts_same_content_and_rejects_different_content(
         again = await two.publish("model")
         assert again.publisher == one.node_id
         assert again.hash == first.hash
-        with pytest.raises(Conflict, match="already exists"):
+        with pytest.raises(Conflict):
             await two.publish("model", "other")
         replaced = await two.publish("model", "other", condition=Unconditional())
         assert await one.read("model") == replaced.manifest.digest

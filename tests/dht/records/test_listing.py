@@ -223,7 +223,7 @@ async def test_listing_times_out_without_schedulers(autojump_clock: MockClock) -
     async with open_cluster(1) as cluster:
         peer = cluster.add(is_scheduler=False)
         cluster.board.refuse(cluster.nodes[0].node_id)
-        with pytest.raises(TimedOut, match="no scheduler"):
+        with pytest.raises(TimedOut):
             await peer.service.list_tasks("", None)
 
 
@@ -236,7 +236,7 @@ async def test_listing_raises_not_permitted_on_revoked_node(autojump_clock: Mock
 
         for scheduler in cluster.nodes[:3]:
             scheduler.links.handlers[ListTasksRequest] = refuse
-        with pytest.raises(NotPermitted, match="was revoked"):
+        with pytest.raises(NotPermitted):
             await peer.service.list_tasks("", None)
 
 

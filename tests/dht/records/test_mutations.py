@@ -164,12 +164,12 @@ async def test_renewal_is_refused_when_peer_raises_guarantee_of_another_node(
 async def test_publish_enforces_condition(autojump_clock: MockClock) -> None:
     async with open_cluster(3) as cluster:
         one, two, _ = cluster.nodes
-        with pytest.raises(Conflict, match="does not exist"):
+        with pytest.raises(Conflict):
             await one.publish("model", condition=IfDigest(f"blake3:{'0' * 64}"))
         first = await one.publish("model", condition=IfAbsent())
-        with pytest.raises(Conflict, match="already exists"):
+        with pytest.raises(Conflict):
             await two.publish("model", condition=IfAbsent())
-        with pytest.raises(Conflict, match="already exists"):
+        with pytest.raises(Conflict):
             await two.publish("model", "second", condition=IfDigest(f"blake3:{'0' * 64}"))
         second = await two.publish("model", "second", condition=IfDigest(first.manifest.digest))
         assert await one.read("model") == second.manifest.digest

@@ -74,7 +74,7 @@ def test_printed_replay_command_reproduces_failure(tmp_path: Path) -> None:
 def test_invalid_recording_is_rejected(tmp_path: Path, text: str) -> None:
     path = tmp_path / "run.json"
     path.write_text(text)
-    with pytest.raises(UsageError, match="invalid recording"):
+    with pytest.raises(UsageError, match=str(path)):
         read_recording(path)
     result = CliRunner().invoke(main, ["replay", str(path)])
     assert result.exit_code == 2
@@ -82,7 +82,7 @@ def test_invalid_recording_is_rejected(tmp_path: Path, text: str) -> None:
 
 
 def test_missing_recording_is_usage_error(tmp_path: Path) -> None:
-    with pytest.raises(UsageError, match="cannot read"):
+    with pytest.raises(UsageError, match=r"none\.json"):
         read_recording(tmp_path / "none.json")
 
 

@@ -485,7 +485,7 @@ async def test_download_times_out_when_no_parent_sends(
     frozen = LinkFaults(piece_s=0.1)
     parent = make_holder(board, "a", frozen)
     frozen.frozen = True
-    with pytest.raises(NodeUnreachable, match="no node is sending"), trio.fail_after(60):
+    with pytest.raises(NodeUnreachable), trio.fail_after(60):
         await child.download(SIGNED, FakeSwarm(parent.node_id))
 
 

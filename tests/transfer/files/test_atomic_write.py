@@ -103,8 +103,9 @@ def test_commit_rolls_back_when_directory_sync_fails(
         sync(directory)
 
     monkeypatch.setattr(SimDirHandle, "sync", sync_hidden_only)
-    with pytest.raises(OSError, match="the disk failed"):
+    with pytest.raises(OSError) as caught:
         out.commit()
+    assert caught.value.errno == errno.EIO
     assert list_output_names(harness) == []
 
 
@@ -452,13 +453,13 @@ def test_file_never_replaces_directory_or_special_file(os_harness: StoreHarness)
     (root / "folder").mkdir()
     (root / "link").symlink_to("folder")
     for name in ("folder", "link"):
-        with pytest.raises(Conflict, match="is a directory") as raised:
+        with pytest.raises(Conflict) as raised:
             open_output(os_harness, name, overwrite=True)
         assert str(root / name / "NAME") in raised.value.hint
     os.mkfifo(root / "pipe")
-    with pytest.raises(Conflict, match="not a regular file"):
+    with pytest.raises(Conflict, match=str(root / "pipe")):
         open_output(os_harness, "pipe", overwrite=True)
-    with pytest.raises(UsageError, match="does not exist"):
+    with pytest.raises(UsageError, match=str(root / "no/such")):
         open_output(os_harness, "no/such/folder")
     assert list_output_names(os_harness) == ["folder", "link", "pipe"]
 

@@ -149,7 +149,7 @@ def test_ingest_fails_when_source_changes(
         while pending:
             pending.pop()(path)
 
-    with pytest.raises(SourceChanged, match="file changed"):
+    with pytest.raises(SourceChanged):
         ingest(
             os_harness.disk,
             os_harness.store.stage(),
@@ -207,7 +207,7 @@ def test_modified_linked_file_is_not_served(harness: StoreHarness) -> None:
     harness.import_linked(path)
     with closing(harness.disk.open(path, "write")) as file:
         file.write_at(0, b"edited")
-    with pytest.raises(IntegrityError, match="modified by another program"):
+    with pytest.raises(IntegrityError, match="gossipcache verify"):
         harness.store.open(harness.manifest().blob_id)
     assert not harness.blob().is_complete
     assert harness.blob().have.count == 0

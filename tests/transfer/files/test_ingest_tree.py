@@ -93,7 +93,7 @@ def test_importing_node_home_is_rejected(os_harness: StoreHarness, directory: Pa
     ingested, data, _ = ingest_directory(os_harness, directory)
     assert "node.key" in listed_paths(ingested, data)
     (directory / "node.lock").touch()
-    with pytest.raises(UsageError, match="home directory"):
+    with pytest.raises(UsageError, match=str(directory)):
         ingest_directory(os_harness, directory)
 
 
@@ -135,19 +135,12 @@ def test_leftover_staging_directory_is_skipped(os_harness: StoreHarness, directo
     output.close()
 
 
-@pytest.mark.parametrize(
-    ("target", "cause"),
-    [
-        ("/etc/passwd", "absolute path"),
-        ("../outside", "outside the directory"),
-        ("sub/../../outside", "outside the directory"),
-    ],
-)
+@pytest.mark.parametrize("target", ["/etc/passwd", "../outside", "sub/../../outside"])
 def test_escaping_symlink_is_rejected_with_follow_links_hint(
-    os_harness: StoreHarness, directory: Path, target: str, cause: str
+    os_harness: StoreHarness, directory: Path, target: str
 ) -> None:
     (directory / "out").symlink_to(target)
-    with pytest.raises(UsageError, match=cause) as refused:
+    with pytest.raises(UsageError, match=str(directory / "out")) as refused:
         ingest_directory(os_harness, directory)
     assert "--follow-links" in (refused.value.hint or "")
 

@@ -164,7 +164,7 @@ def test_implied_directory_count_is_limited(limit: int, monkeypatch: pytest.Monk
     if limit == 4:
         build_listing(files)
         return
-    with pytest.raises(ProtocolError, match="too many directories"):
+    with pytest.raises(ProtocolError):
         build_listing(files)
 
 

@@ -201,9 +201,7 @@ def test_conflicting_files_are_listed_and_replaced_only_with_overwrite(
     for name in ("a file with spaces", "sub/run.sh", "sub/link", "sub/mine"):
         (target / name).write_bytes(b"mine")
     before = snapshot_tree(target)
-    with pytest.raises(
-        Conflict, match=r"3 files already exist in .*: a file .*, sub/link, sub/run\.sh"
-    ):
+    with pytest.raises(Conflict, match=r"spaces, sub/link, sub/run\.sh"):
         export_task(os_harness, target)
     assert snapshot_tree(target) == before
     export_task(os_harness, target, overwrite=True)

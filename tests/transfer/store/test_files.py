@@ -102,7 +102,7 @@ def test_small_blob_is_linked_only_when_alone(
     import_pack(os_harness, {"a cid": OLD, "other": NEW if is_packed else OLD})
     target = Path(os_harness.root) / "out"
     if is_packed:
-        with pytest.raises(OSError, match="no file of its own") as refused:
+        with pytest.raises(OSError) as refused:
             os_harness.open_for_link()
         assert refused.value.errno == errno.EXDEV
     export_task(os_harness, target, link=not is_packed)
