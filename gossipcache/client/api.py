@@ -258,7 +258,8 @@ class ControlClient:
             return self.import_small(*small_file, on_progress)
         if source.is_regular_file:
             with source.open() as file:
-                request = add_file_attributes(request, os.fstat(file.fileno()))
+                status = os.fstat(file.fileno())
+                request = add_file_attributes(request, status.st_mode, status.st_mtime_ns)
                 return self.send(request, on_progress, file=file.fileno())
         stream = source.open_stream(follow_links=request.follow_links, path_filter=path_filter)
         request = replace(request, is_tree=source.is_directory, times=stream.times)

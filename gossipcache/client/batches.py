@@ -5,18 +5,18 @@ from __future__ import annotations
 import os
 import time
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
-from typing import TypeVar
+from typing import TYPE_CHECKING, TypeVar
 
 from gossipcache.client.api import ControlClient
 from gossipcache.client.arguments import BatchResult
 from gossipcache.client.exports import export, is_regular_destination
 from gossipcache.client.sources import read_small_file
 from gossipcache.errors import GossipcacheError, NodeUnreachable
-from gossipcache.model.results import ExportResult, ImportResult
+from gossipcache.model.results import ExportResult, FetchResult, ImportResult
 from gossipcache.requests import (
     MAX_BATCH_ENTRIES,
     MAX_BATCHED_FILE_BYTES,
@@ -25,6 +25,9 @@ from gossipcache.requests import (
     ExportRequest,
     ImportRequest,
 )
+
+if TYPE_CHECKING:
+    from gossipcache.system.filesystem import Disk
 
 T = TypeVar("T")
 Q = TypeVar("Q", ImportRequest, ExportRequest)
@@ -65,8 +68,6 @@ def export_files(
 ) -> list[BatchResult[ExportResult]]:
     """Run the exports and return their outcomes, in the order of `requests`."""
     from gossipcache.system.disk import OsDisk
-    from gossipcache.transfer.files.atomic_write import OutputOptions
-    from gossipcache.transfer.files.batch import SmallFile, write_small_files
 
     results: dict[int, BatchResult[ExportResult]] = {}
     indexes = (
@@ -80,24 +81,13 @@ def export_files(
     def run(batch: list[tuple[int, bytes]]) -> None:
         started = time.monotonic()
         entries = [(requests[index].fetch_request, None) for index, _ in batch]
-        targets, fetched = {}, {}
+        fetched = {}
         with suppress(GossipcacheError):
             for position, fetch_result, data in client.run_batch(BatchFetchRequest(), entries):
-                if isinstance(fetch_result, GossipcacheError):
-                    continue
-                index = batch[position][0]
-                fetched[index] = fetch_result
-                request = requests[index]
-                options = OutputOptions.from_request(request)
-                targets[index] = SmallFile(
-                    data,
-                    request.path,
-                    options,
-                    executable=fetch_result.executable,
-                    times=fetch_result.times,
-                )
-        failed = write_small_files(OsDisk(), targets, os.urandom(8).hex())
-        for index, fetch_result in fetched.items():
+                if not isinstance(fetch_result, GossipcacheError):
+                    fetched[batch[position][0]] = data, fetch_result
+        failed = write_small_outputs(OsDisk(), requests, fetched, os.urandom(8).hex())
+        for index, (_, fetch_result) in fetched.items():
             request = requests[index]
             seconds = time.monotonic() - started
             result = ExportResult.from_download(fetch_result, str(request.path), seconds)
@@ -105,6 +95,24 @@ def export_files(
 
     _run_concurrently(client, run, _pack_batches((index, b"") for index in indexes))
     return _run_unbatched_requests(client, requests, results, partial(export, client))
+
+
+def write_small_outputs(
+    disk: Disk,
+    requests: Sequence[ExportRequest],
+    fetched: Mapping[int, tuple[bytes, FetchResult]],
+    token: str,
+) -> dict[int, GossipcacheError]:
+    """Write the content that was fetched for each index of `requests`, and return any errors."""
+    from gossipcache.transfer.files.atomic_write import OutputOptions
+    from gossipcache.transfer.files.batch import SmallFile, write_small_files
+
+    targets = {}
+    for index, (data, result) in fetched.items():
+        request = requests[index]
+        options = OutputOptions.from_request(request)
+        targets[index] = SmallFile(data, request.path, options, result.executable, result.times)
+    return write_small_files(disk, targets, token)
 
 
 def _run_unbatched_requests(

@@ -4,6 +4,8 @@ The node passes a descriptor for the complete, verified content, and the caller 
 with its own permissions. The node therefore needs no access to the destination.
 
 Pipes, devices and open descriptors are written to, never replaced.
+
+The functions that take a `Disk` also run in the simulator, so they must not use `os` or a clock.
 """
 
 from __future__ import annotations
@@ -12,7 +14,7 @@ import errno
 import os
 import stat
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
 from functools import partial
 from importlib import import_module
@@ -45,8 +47,7 @@ from gossipcache.requests import (
 )
 
 if TYPE_CHECKING:
-    from gossipcache.system.filesystem import DiskFile
-    from gossipcache.transfer.files.materialize import ContentFile
+    from gossipcache.system.filesystem import Disk, DiskFile
 
 MISSING_MTIMES_WARNING = (
     "cannot restore modification times: they are not recorded for streams or for directories with"
@@ -137,14 +138,21 @@ def _export_to_path(
     Thread(
         target=import_module, args=("gossipcache.transfer.files.materialize",), daemon=True
     ).start()
-    # Setting the mtime of a moved file would look like an edit to the node.
-    device = None if request.times or request.link else _find_plain_device(path)
-    fetch = replace(request.fetch_request, output_device=device)
-    write = partial(_fetch_and_materialize, client, PurePath(path), request, on_progress)
+    request = replace(request, path=PurePath(path))
+    fetch = build_fetch_request(request, _find_plain_device(path))
+    write = partial(_fetch_and_write, client, request, on_progress)
     if request.timeout_s is None:
         with suppress(_CorruptCopy):
             return write(replace(fetch, defer_verification=True))
     return write(fetch)
+
+
+def build_fetch_request(request: ExportRequest, output_device: int | None) -> FetchRequest:
+    """Return the node's part of an export to a path on `output_device`."""
+    if request.times or request.link:
+        # Setting the mtime of a moved file would look like an edit to the node.
+        return request.fetch_request
+    return replace(request.fetch_request, output_device=output_device)
 
 
 class _CorruptCopy(Exception):
@@ -161,85 +169,111 @@ def _find_plain_device(path: str) -> int | None:
     return None
 
 
-def _fetch_and_materialize(
+def _fetch_and_write(
     client: ControlClient,
-    target: PurePath,
     request: ExportRequest,
     on_progress: ProgressCallback | None,
     fetch: FetchRequest,
 ) -> tuple[FetchResult, str]:
-    opened = _open_content(client, fetch, target, on_progress)
-    with opened as (result, content, link):
-        from gossipcache.system.disk import OsDisk
-        from gossipcache.transfer.files.atomic_write import OutputOptions
-        from gossipcache.transfer.files.materialize import materialize_content
-
-        options, token = OutputOptions.from_request(request), os.urandom(8).hex()
-        warnings = list(result.warnings)
-        method = materialize_content(
-            OsDisk(), content, target, options, token=token, link=link, warn=warnings.append
-        )
-    if request.times and not content.times:
-        warnings.append(MISSING_MTIMES_WARNING)
-    return replace(result, warnings=tuple(warnings)), method
-
-
-@contextmanager
-def _open_content(
-    client: ControlClient,
-    request: FetchRequest,
-    target: PurePath,
-    on_progress: ProgressCallback | None,
-) -> Iterator[tuple[FetchResult, ContentFile, bool]]:
-    """Fetch a task, and provide the node's result, the content and whether it may be linked."""
     fds: list[int] = []
 
     def wait_until_verified() -> None:
-        if not result.is_verified:
-            try:
-                wait_for_node()
-            except IntegrityError as error:
-                raise _CorruptCopy from error
+        try:
+            wait_for_node()
+        except IntegrityError as error:
+            raise _CorruptCopy from error
 
     with ExitStack() as stack:
-        if not request.path_filter.has_patterns:  # A selection always needs a scratch file.
+        if not fetch.path_filter.has_patterns:  # A selection always needs a scratch file.
             with suppress(NoSpace):
                 result, fds, wait_for_node = stack.enter_context(
-                    client.open_fetch(request, on_progress)
+                    client.open_fetch(fetch, on_progress)
                 )
         from gossipcache.system.disk import OsDisk
-        from gossipcache.transfer.files.materialize import ContentFile, open_scratch_output
 
-        file: DiskFile
+        disk, token = OsDisk(), os.urandom(8).hex()
         if not fds:  # Even if the store is full, the destination may be on another disk.
-            output = stack.enter_context(
-                closing(open_scratch_output(OsDisk(), target, f"{os.urandom(8).hex()}-scratch"))
-            )
-            file = stack.enter_context(closing(output.create_scratch_file()))
+            file = stack.enter_context(open_scratch_file_near(disk, request.path, token))
             result, fds, wait_for_node = stack.enter_context(
-                client.open_fetch(request, on_progress, file.fileno())
+                client.open_fetch(fetch, on_progress, file.fileno())
             )
         if fds:
-            file = stack.enter_context(_adopt_fds(fds, result, target))
-        # If another user owned a linked or moved file, they could modify the output later.
-        status = os.fstat(fds[0]) if fds else None
-        is_owned = status is None or status.st_uid == os.geteuid()
-        may_move = is_owned and status is not None and status.st_gid == os.getegid()
-        content = ContentFile(
+            file = stack.enter_context(_adopt_fds(fds, result, request.path))
+            result = _forbid_sharing_foreign_files(result, os.fstat(fds[0]))
+        return write_output(
+            disk,
+            request,
+            result,
             file,
-            result.size,
-            result.listing_size,
-            is_tree=result.listing_size > 0,
-            is_temporary=not fds,
-            executable=result.executable,
-            times=result.times,
-            verified_mtime_ns=result.verified_mtime_ns,
-            leaf_size=result.leaf_size,
-            linkable_offsets=result.linkable_offsets,
-            movable_paths={at: PurePath(path) for at, path in result.movable_paths if may_move},
+            token=token,
+            is_scratch=not fds,
             wait_until_verified=wait_until_verified,
         )
-        yield result, content, result.may_link and is_owned
+
+
+def _forbid_sharing_foreign_files(result: FetchResult, status: os.stat_result) -> FetchResult:
+    """If another user owned a linked or moved file, they could modify the output later."""
+    if status.st_uid != os.geteuid():
+        return replace(result, may_link=False, movable_paths=())
+    if status.st_gid != os.getegid():
+        return replace(result, movable_paths=())
+    return result
+
+
+@contextmanager
+def open_scratch_file_near(disk: Disk, target: PurePath, token: str) -> Iterator[DiskFile]:
+    """Provide a temporary file on the disk of `target`, for the node to download to."""
+    from gossipcache.transfer.files.materialize import open_scratch_output
+
+    with (
+        closing(open_scratch_output(disk, target, f"{token}-scratch")) as output,
+        closing(output.create_scratch_file()) as file,
+    ):
+        yield file
+
+
+def write_output(
+    disk: Disk,
+    request: ExportRequest,
+    result: FetchResult,
+    file: DiskFile,
+    *,
+    token: str,
+    is_scratch: bool,
+    wait_until_verified: Callable[[], None] = lambda: None,
+) -> tuple[FetchResult, str]:
+    """Write a fetched file to `request.path`. Return `result` with any warnings, and the method."""
+    from gossipcache.transfer.files.atomic_write import OutputOptions
+    from gossipcache.transfer.files.materialize import ContentFile, materialize_content
+
+    content = ContentFile(
+        file,
+        result.size,
+        result.listing_size,
+        is_tree=result.listing_size > 0,
+        is_temporary=is_scratch,
+        executable=result.executable,
+        times=result.times,
+        verified_mtime_ns=result.verified_mtime_ns,
+        leaf_size=result.leaf_size,
+        linkable_offsets=result.linkable_offsets,
+        movable_paths={offset: PurePath(path) for offset, path in result.movable_paths},
+        wait_until_verified=wait_until_verified,
+    )
+    options = OutputOptions.from_request(request)
+    warnings = list(result.warnings)
+    method = materialize_content(
+        disk,
+        content,
+        request.path,
+        options,
+        token=token,
+        link=result.may_link,
+        warn=warnings.append,
+    )
+    if request.times and not result.times:
+        warnings.append(MISSING_MTIMES_WARNING)
+    return replace(result, warnings=tuple(warnings)), method
 
 
 @contextmanager

@@ -10,6 +10,7 @@ import os
 import stat
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
+from pathlib import PurePath
 from typing import TYPE_CHECKING, BinaryIO, NamedTuple
 
 from msgspec.structs import replace
@@ -20,7 +21,7 @@ from gossipcache.requests import ImportRequest
 from gossipcache.transfer.files.mtimes import pack_mtimes
 
 if TYPE_CHECKING:
-    from gossipcache.system.filesystem import Buffer
+    from gossipcache.system.filesystem import Buffer, Disk
 
 READ_CHUNK_BYTES = 1024 * 1024
 
@@ -76,24 +77,32 @@ class ImportSource(NamedTuple):
         """
         if not self.is_directory:
             return SourceStream(_map_os_errors(self._iter_file_chunks()))
-        # Imported here because only directories need the slow hashing and encoding modules.
-        from pathlib import PurePath
-
         from gossipcache.system.disk import OsDisk
-        from gossipcache.transfer.files.ingest_tree import scan_tree, serialize_tree
 
-        disk, path = OsDisk(), PurePath(self.path)
-        try:
-            tree = scan_tree(disk, path, follow_links=follow_links, path_filter=path_filter)
-        except OSError as error:
-            raise from_os_error(error) from error
-        parts = _read_ahead(serialize_tree(disk, path, tree, follow_links=follow_links))
-        return SourceStream(_map_os_errors(parts), tree.packed_mtimes, tree.skipped)
+        stream = open_tree_stream(
+            OsDisk(), PurePath(self.path), follow_links=follow_links, path_filter=path_filter
+        )
+        return stream._replace(parts=_read_ahead(stream.parts))
 
     def _iter_file_chunks(self) -> Iterator[bytes]:
         with self.open() as file:
             while part := file.read(READ_CHUNK_BYTES):
                 yield part
+
+
+def open_tree_stream(
+    disk: Disk, path: PurePath, *, follow_links: bool, path_filter: PathFilter = ALL_PATHS
+) -> SourceStream:
+    """Scan a directory, and return a stream that reads its files on demand."""
+    # Imported here because only directories need the slow hashing and encoding modules.
+    from gossipcache.transfer.files.ingest_tree import scan_tree, serialize_tree
+
+    try:
+        tree = scan_tree(disk, path, follow_links=follow_links, path_filter=path_filter)
+    except OSError as error:
+        raise from_os_error(error) from error
+    parts = serialize_tree(disk, path, tree, follow_links=follow_links)
+    return SourceStream(_map_os_errors(parts), tree.packed_mtimes, tree.skipped)
 
 
 def _read_ahead(parts: Iterator[Buffer]) -> Iterator[Buffer]:
@@ -137,10 +146,10 @@ def check_stdin_not_at_eof() -> None:
             )
 
 
-def add_file_attributes(request: ImportRequest, status: os.stat_result) -> ImportRequest:
+def add_file_attributes(request: ImportRequest, mode: int, mtime_ns: int) -> ImportRequest:
     """Return `request` with a file's executable bit and modification time."""
-    is_executable = bool(status.st_mode & stat.S_IXUSR)
-    return replace(request, executable=is_executable, times=pack_mtimes([status.st_mtime_ns]))
+    is_executable = bool(mode & stat.S_IXUSR)
+    return replace(request, executable=is_executable, times=pack_mtimes([mtime_ns]))
 
 
 def read_small_file(request: ImportRequest, limit_bytes: int) -> tuple[ImportRequest, bytes] | None:
@@ -162,7 +171,7 @@ def read_small_file(request: ImportRequest, limit_bytes: int) -> tuple[ImportReq
     is_same = (before.st_size, before.st_mtime_ns) == (after.st_size, after.st_mtime_ns)
     if not is_same or len(data) != before.st_size:
         return None
-    return add_file_attributes(request, after), data
+    return add_file_attributes(request, after.st_mode, after.st_mtime_ns), data
 
 
 def _has_accurate_size(path: str, status: os.stat_result) -> bool:

@@ -233,14 +233,14 @@ class SimCluster(Fleet):
         check_version = self._begin_read(name, cid)
         with self.oracle.track_output(name, path, (cid, "")) as output:
             try:
-                result, version = await self._run_operation(
-                    name, "export", cid, lambda n: n.export_version(request, progress=progress)
+                result = await self._run_operation(
+                    name, "export", cid, lambda n: n.export(request, progress=progress)
                 )
             except GossipcacheError:
                 if self.oracle.verify_output(output, machine.disk):
                     self.report_violation(f"failed export of {cid} on {name} left output behind")
                 raise
-            check_version(version, result.digest)
+            check_version(result.version, result.digest)
             output.digest = result.digest
             if not self.oracle.verify_output(output, machine.disk):
                 self.report_violation(f"successful export of {cid} on {name} produced no output")
