@@ -234,9 +234,8 @@ class RecoveryService:
         if request.discards_records and not self.membership.me.is_scheduler:
             self.discard_records()
         self.install_credentials(issued)
-        with suppress(
-            GossipcacheError, OSError
-        ):  # It is retried, and the old key is about to retire.
+        # Saving is retried, and the old key is about to retire.
+        with suppress(GossipcacheError, OSError):
             await self.policy.save()
         return ReadmitResponse(record=self.membership.me.record)
 

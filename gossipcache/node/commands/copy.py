@@ -30,7 +30,7 @@ from gossipcache.node.content.replicator import CopyGoal, Replicator
 from gossipcache.node.content.resolver import Resolver
 from gossipcache.node.members import Members
 from gossipcache.node.progress import ProgressTracker
-from gossipcache.protocol.manifest import SignedManifest, is_digest_cid
+from gossipcache.protocol.manifest import Manifest, SignedManifest, is_digest_cid
 from gossipcache.protocol.messages.records import IfVersion
 from gossipcache.requests import CopyRequest, DeleteRequest, TaskQuery
 from gossipcache.schedule.client import SchedulerClient
@@ -66,41 +66,18 @@ class Copier:
         """
         action, query = "move" if request.move else "copy", request.task
         target = request.destination
-        task_id = derive_task_id(target.cid, target.tag)
         with _fail_after(request.timeout_s, action, query):
-            source = await self.resolver.read_manifest(
+            source = await self.resolver.resolve_manifest(
                 replace(query, consistent=True), LOOKUP_TIMEOUT_S
             )
-            old, record = source.manifest, self.records.get_cached(source.task_id)
-            if is_digest_cid(target.cid) and target.cid != old.digest:
-                raise UsageError(
-                    f"cannot {action} to {target.cid}: the content's digest is {old.digest}"
-                )
+            record = self.records.get_cached(source.task_id)
             if is_digest_cid(target.cid):
-                # The source's digest is only a claim, and we are about to sign it.
-                reference, _ = await self.resolver.resolve(select_blob(source))
-                await self.fetcher.fetch_blob(reference, needs_digest=True)
+                await self._verify_digest(source, target.cid, action)
             if request.move:
-                if task_id == source.task_id or query.version is not None:
-                    raise UsageError(
-                        f"cannot move {format_task_name(query.cid, query.tag)}: a move needs its"
-                        " current version and a different name"
-                    )
-                self.members.check_write_permission(source.manifest, source.publisher, "move")
-            metadata = request.metadata
-            manifest = replace(
-                old,
-                task_id=task_id,
-                cid=target.cid,
-                tag=target.tag,
-                patches=(),  # They are stored and announced under the source's name.
-                metadata=old.metadata if metadata is None else tuple(sorted(metadata)),
-                expires_at=old.expires_at if request.move else None,
-                retention=old.retention if request.move and old.retention == "cache" else "keep",
-            )
+                self._check_movable(source, request)
             local = self.catalog.find_reference(source.task_id, source.blob_id)
             item = Publication(
-                manifest=manifest,
+                manifest=_build_manifest(source.manifest, request),
                 content=source,
                 condition=build_condition(request.replace, request.if_digest, request.if_version),
                 pin=request.move and local is not None and local.is_pinned,
@@ -109,8 +86,9 @@ class Copier:
             result = await self._publish_existing(item)
             await self._add_name_to_holders(source, item.goal)
             if request.move:
-                if members := self.evictor.index_members.get(source.task_id):
-                    self.evictor.index_members[task_id] = members  # The pin has moved too.
+                members = self.evictor.index_members.get(source.task_id)
+                if members:
+                    self.evictor.index_members[item.task_id] = members  # The pin has moved too.
                 # A concurrent move to the source changes its version, even if the content is equal.
                 version = None if record is None else record.version
                 deletion = DeleteRequest(query, record_version=version)
@@ -124,6 +102,23 @@ class Copier:
                     ) from error
             return result
 
+    async def _verify_digest(self, source: SignedManifest, cid: str, action: str) -> None:
+        digest = source.manifest.digest
+        if cid != digest:
+            raise UsageError(f"cannot {action} to {cid}: the content's digest is {digest}")
+        # The source's digest is only a claim, and we are about to sign it.
+        reference, _ = await self.resolver.resolve(select_blob(source))
+        await self.fetcher.fetch_blob(reference, needs_digest=True)
+
+    def _check_movable(self, source: SignedManifest, request: CopyRequest) -> None:
+        query, target = request.task, request.destination
+        if derive_task_id(target.cid, target.tag) == source.task_id or query.version is not None:
+            raise UsageError(
+                f"cannot move {format_task_name(query.cid, query.tag)}: a move needs its current"
+                " version and a different name"
+            )
+        self.members.check_write_permission(source.manifest, source.publisher, "move")
+
     async def rollback(self, query: TaskQuery, timeout_s: float | None = None) -> ImportResult:
         """Make a task's previous content current again. A second rollback undoes the first.
 
@@ -134,13 +129,14 @@ class Copier:
             NotPermitted, TimedOut
         """
         with _fail_after(timeout_s, "roll back", query):
-            read = await self.resolver.read_record(
+            read = await self.resolver.resolve_record(
                 replace(query, consistent=True), LOOKUP_TIMEOUT_S
             )
             record = read.record
             if record is None or record.manifest is None:
                 raise await self.availability.explain_not_found(query, read)
-            if (previous := record.get_live_previous(self.records.clock.now())) is None:
+            previous = record.get_live_previous(self.records.clock.now())
+            if previous is None:
                 raise not_found_error(
                     query, "it has no previous version", format_history_hint(query)
                 )
@@ -180,6 +176,22 @@ class Copier:
             for holder in found.online:
                 if holder.complete and holder.node_id not in (self.members.node_id, *goal.holders):
                     nursery.start_soon(request, holder.node_id)
+
+
+def _build_manifest(old: Manifest, request: CopyRequest) -> Manifest:
+    """Return the manifest of the new name. Only a move keeps the TTL and the retention "cache"."""
+    target, metadata = request.destination, request.metadata
+    is_cache = request.move and old.retention == "cache"
+    return replace(
+        old,
+        task_id=derive_task_id(target.cid, target.tag),
+        cid=target.cid,
+        tag=target.tag,
+        patches=(),  # They are stored and announced under the source's name.
+        metadata=old.metadata if metadata is None else tuple(sorted(metadata)),
+        expires_at=old.expires_at if request.move else None,
+        retention="cache" if is_cache else "keep",
+    )
 
 
 @contextmanager

@@ -27,7 +27,7 @@ from gossipcache.node.content.resolver import Resolver
 from gossipcache.node.members import Members
 from gossipcache.node.progress import ProgressTracker, run_cancellable_in_thread
 from gossipcache.protocol.manifest import SignedManifest
-from gossipcache.requests import MAX_BATCHED_FILE_BYTES, FetchRequest
+from gossipcache.requests import MAX_BATCHED_FILE_BYTES, FetchRequest, TaskQuery
 from gossipcache.system.env import Env
 from gossipcache.system.filesystem import BytesFile, DiskFile
 from gossipcache.transfer.download.progress import DownloadResult
@@ -106,46 +106,52 @@ class Exporter:
         Whatever needs a download, a file descriptor, a warning or an error is left to
         `open_export`.
         """
-        catalog = self.catalog
         plain = {
-            n: item.task
-            for n, item in enumerate(requests)
+            position: item.task
+            for position, item in enumerate(requests)
             if not (item.local or item.link or item.timeout_s)
         }
         resolutions = await self.resolver.resolve_many(list(plain.values()), fetch_inline=True)
         found: dict[int, InlineExport] = {}
         cached: dict[int, Reference] = {}
-        for number, resolution in zip(plain, resolutions, strict=True):
+        for position, resolution in zip(plain, resolutions, strict=True):
             reference, inline = resolution.reference, resolution.inline
-            if reference is None or resolution.is_stale or reference.size > MAX_BATCHED_FILE_BYTES:
+            if reference is None or resolution.is_stale:
                 continue
-            signed, blob = reference.signed, catalog.find_blob(reference.blob_id)
-            if signed.manifest.kind != "file":
+            signed = reference.signed
+            if signed.manifest.kind != "file" or reference.size > MAX_BATCHED_FILE_BYTES:
                 continue
             if inline is not None:
-                found[number] = inline.data, self._describe_inline(signed, inline)
-            elif blob is not None and blob.is_complete:
-                is_verified = signed.manifest.digest in blob.digests
-                if is_verified or not requires_digest(resolution.query, signed):
-                    cached[number] = reference
-        new = [
-            item
-            for item in cached.values()
-            if not catalog.is_referenced(item.blob_id, item.task_id)
-        ]
+                found[position] = inline.data, self._describe_inline(signed, inline)
+            elif self._is_ready(resolution.query, signed):
+                cached[position] = reference
+        if cached:
+            found |= await self._read_cached(cached)
+        return found
+
+    def _is_ready(self, query: TaskQuery, signed: SignedManifest) -> bool:
+        """Return whether a blob is stored, and its digest is verified if the query needs that."""
+        blob = self.catalog.find_blob(signed.blob_id)
+        if blob is None or not blob.is_complete:
+            return False
+        return signed.manifest.digest in blob.digests or not requires_digest(query, signed)
+
+    async def _read_cached(self, references: dict[int, Reference]) -> dict[int, InlineExport]:
+        """Read small blobs from the store, which may have them under other names."""
+        catalog = self.catalog
+        items = references.values()
+        new = [item for item in items if not catalog.is_referenced(item.blob_id, item.task_id)]
         if new:
             with suppress(NoSpace):
                 await self.fetcher.store_references(new)
-        if cached:
-            async with self.batcher.worker_lock:
-                contents = await self.env.workers.run(
-                    partial(self.inline.read_small_blobs, cached.values())
-                )
-            for number, item in cached.items():
-                if (data := contents.get(item.blob_id)) is not None:
-                    download = DownloadResult({}, item.size)
-                    found[number] = data, self._build_result(item.signed, download)
-                    catalog.touch(item.blob_id, self.records.clock.confirmed_time())
+        async with self.batcher.worker_lock:
+            contents = await self.env.workers.run(partial(self.inline.read_small_blobs, items))
+        found = {}
+        for position, item in references.items():
+            if item.blob_id in contents:
+                result = self._build_result(item.signed, DownloadResult({}, item.size))
+                found[position] = contents[item.blob_id], result
+                catalog.touch(item.blob_id, self.records.clock.confirmed_time())
         return found
 
     def _describe_inline(self, signed: SignedManifest, inline: InlineContent) -> FetchResult:
@@ -190,9 +196,8 @@ class Exporter:
             download = await fetch(needs_sync=request.sync, output_device=device)
             movable = self.store.claim_movable_files(blob_id) if device is not None else {}
             if not movable and self.store.is_detached(blob_id):
-                await fetch(
-                    needs_sync=True
-                )  # Another export has the files, so wait for our own copy.
+                # Another export has the files, so wait for our own copy.
+                await fetch(needs_sync=True)
             needs_check = download.resumed_bytes > 0  # Other pieces were verified as they arrived.
             received.update(download.bytes_by_source)
             download = DownloadResult(received, max(0, reference.size - received.total()))
@@ -243,9 +248,8 @@ class Exporter:
                 return ExportHandle(BytesFile(store.read_small(blob_id)), result)
             file = store.open_complete(blob_id)
             cleanup.callback(file.close)
-            mtime_ns = (
-                file.stat().mtime_ns
-            )  # This also opens all segments while the blob is protected.
+            # This also opens all segments while the blob is protected.
+            mtime_ns = file.stat().mtime_ns
             opened = replace(result, segments=tuple(map_segments(file)), verified_mtime_ns=mtime_ns)
             if needs_check:
                 tree, new_worker = store.load_tree(blob_id), self.env.workers.serial_worker

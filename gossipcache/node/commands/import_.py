@@ -159,12 +159,13 @@ class Importer:
         items = [item for item in prepared if isinstance(item, Publication)]
         await self._publish(items, ProgressTracker())
         await self.publisher.complete_copies(items, ProgressTracker())
-        return [
-            item.error or self.publisher.build_result(item, started_at)
-            if isinstance(item, Publication)
-            else item
-            for item in prepared
-        ]
+
+        def get_outcome(item: Publication | GossipcacheError) -> ImportResult | GossipcacheError:
+            if isinstance(item, GossipcacheError):
+                return item
+            return item.error or self.publisher.build_result(item, started_at)
+
+        return list(map(get_outcome, prepared))
 
     async def _publish(self, items: Sequence[Publication], tracker: ProgressTracker) -> None:
         """Publish `items`, and give those that find no space a second chance after a sweep."""

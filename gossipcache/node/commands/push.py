@@ -56,7 +56,7 @@ class Pusher:
         nodes = resolve_targets(self.membership.members(), request.to)
         deadline = started + (request.timeout_s or math.inf)
         timeout_s = min(LOOKUP_TIMEOUT_S, request.timeout_s or LOOKUP_TIMEOUT_S)
-        read = partial(self.resolver.read_manifest, timeout_s=timeout_s)
+        read = partial(self.resolver.resolve_manifest, timeout_s=timeout_s)
         latest = await read(request.task)
         for _ in range(MAX_PUSH_ATTEMPTS):
             signed = latest
@@ -126,13 +126,17 @@ def resolve_targets(members: Iterable[Member], names: Iterable[str]) -> list[Nod
 
 
 def _resolve_target(members: list[Member], name: str) -> list[NodeId]:
-    live_peers = [member for member in members if member.is_live and "peer" in member.roles]
+    if name != "all" and not name.startswith("zone="):
+        return [_find_member(members, name).node_id]
     zone = name.removeprefix("zone=")
-    if name == "all" or zone != name:
-        nodes = [member.node_id for member in live_peers if name == "all" or member.zone == zone]
-        if nodes:
-            return nodes
+    peers = [member for member in members if member.is_live and "peer" in member.roles]
+    nodes = [member.node_id for member in peers if name == "all" or member.zone == zone]
+    if not nodes:
         raise UsageError(f"no live node in zone {zone!r}", LIST_MEMBERS_HINT)
+    return nodes
+
+
+def _find_member(members: list[Member], name: str) -> Member:
     exact = [
         member
         for member in members
@@ -145,6 +149,6 @@ def _resolve_target(members: list[Member], name: str) -> list[NodeId]:
     if not matching and name:
         matching = [member for member in members if member.node_id.hex().startswith(name)]
     if len(matching) == 1:
-        return [matching[0].node_id]
+        return matching[0]
     problem = "ambiguous" if matching else "unknown"
     raise UsageError(f"{problem} node: {name!r}", LIST_MEMBERS_HINT)

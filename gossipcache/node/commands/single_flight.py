@@ -252,7 +252,7 @@ class _ClaimChain:
         with suppress(GossipcacheError):
             while True:
                 with suppress(Busy, NodeUnreachable, NotReady, TimedOut):
-                    claim = await owner.resolver.read_manifest(
+                    claim = await owner.resolver.resolve_manifest(
                         replace(name, consistent=True), LOOKUP_TIMEOUT_S
                     )
                     if claim.manifest.metadata == metadata:

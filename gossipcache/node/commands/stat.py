@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import TypeVar
+from typing import Literal, TypeVar
 
 import trio
 
@@ -175,7 +175,7 @@ class Inspector:
 
         async def find() -> SignedManifest:
             nonlocal manifest
-            manifest = await self.resolver.read_manifest(query, timeout_s)
+            manifest = await self.resolver.resolve_manifest(query, timeout_s)
             manifest_found.set()
             if not holders_checked.is_set():
                 await holders_checked.wait()
@@ -289,7 +289,7 @@ class Inspector:
 
     async def history(self, query: TaskQuery, timeout_s: float = STAT_TIMEOUT_S) -> HistoryResult:
         """Return the recent versions of a task. Raises `TaskNotFound` if it has no record."""
-        read = await self.resolver.read_record(query, timeout_s)
+        read = await self.resolver.resolve_record(query, timeout_s)
         if read.record is None:
             raise await self.availability.explain_not_found(query, read)
         versions = tuple(self._describe_version(revision) for revision in read.record.history)
@@ -419,13 +419,14 @@ class Inspector:
             before, digest = digest, revision.digest
             if before == digest:
                 continue  # Only the TTL or the number of copies changed.
+            write_action: Literal["replaced", "published"] = "replaced" if before else "published"
             yield ChangeEvent(
                 cid=task.name.cid,
                 tag=task.name.tag,
                 version=revision.version,
                 at=revision.at_s,
                 node=self._describe_node(revision.publisher),
-                action="replaced" if before and digest else "published" if digest else "deleted",
+                action=write_action if digest else "deleted",
                 digest=digest,
             )
 

@@ -157,14 +157,15 @@ class AvailabilityChecker:
     async def explain_not_found(self, query: TaskQuery, read: ReachableRead) -> GossipcacheError:
         """Build the error for a query that selects nothing in the record of `read`."""
         record = read.record
-        if isinstance(read, Degraded) and self.records.get_live_manifest(record) is None:
+        live = self.records.get_live_manifest(record)
+        if isinstance(read, Degraded) and live is None:
             cause = "the reachable schedulers do not list it, but they have no quorum"
             return not_found_error(query, cause, QuorumLost.default_hint)
         if record is not None and record.tombstone is not None:
             at = format_time(record.tombstone.tombstone.deleted_at, self.env.wall_time())
             deleter = self.members.get_name(record.tombstone.signer)
             return not_found_error(query, f"it was deleted by {deleter} at {at}", "import it again")
-        if (live := self.records.get_live_manifest(record)) is None:
+        if live is None:
             return await self._explain_missing_record(query)
         if query.version is not None:
             cause = f"version {query.version} is neither its current nor its previous version"
@@ -194,13 +195,13 @@ class AvailabilityChecker:
         tags = [tag for tag in known.tags if tag != query.tag]
         if tags == [""]:
             return not_found_error(query, f"{query.cid} has no tag", "omit the tag")
-        if tags := [tag for tag in tags if tag]:
+        tags = [tag for tag in tags if tag]
+        if tags:
             listed = f"{'tag' if len(tags) == 1 else 'tags'} {', '.join(tags)}"
             hint = f"specify -t {shlex.quote(tags[0])}"  # Another node chose the tag, so quote it.
             return not_found_error(query, f"{query.cid} has {listed}", hint)
-        name = (
-            f"{query.cid}:{query.tag}"  # Docker's notation, but here the colon is part of the cid.
-        )
+        # This is Docker's notation for a tag, but here the colon is part of the cid.
+        name = f"{query.cid}:{query.tag}"
         if query.tag and "" in (await self.query_replicas(name, "")).tags:
             return not_found_error(query, f"{name} exists without a tag", f"use {name} as the name")
         advice = _suggest_correction(query.cid)
@@ -321,16 +322,21 @@ class AvailabilityChecker:
 
         probed = nodes[:MAX_HOLDERS_IN_MESSAGE]
         copies += await map_concurrent(probed, describe, limit=MAX_HOLDERS_IN_MESSAGE)
-        if omitted := len(nodes) - len(probed):
+        omitted = len(nodes) - len(probed)
+        if omitted:
             copies.append(UnavailableCopy(f"{omitted} more", "did not serve it either"))
         if all(copy.is_partial or copy.is_corrupt for copy in copies):
-            offline = await self.list_offline_copies(signed.manifest.cid, signed.manifest.tag)
-            publisher = signed.publisher
-            is_online = publisher == self.members.node_id or self.membership.is_alive(publisher)
-            if not (offline or is_online or self.membership.is_forgotten(publisher)):
-                offline = [self._describe_offline_copy(publisher)]
-            copies += offline
+            copies += await self._guess_offline_copies(signed)
         return [copy for copy in copies if not copy.is_partial] or copies
+
+    async def _guess_offline_copies(self, signed: SignedManifest) -> list[UnavailableCopy]:
+        """Return the offline copies. If the replicas remember none, assume the publisher's."""
+        offline = await self.list_offline_copies(signed.manifest.cid, signed.manifest.tag)
+        publisher = signed.publisher
+        is_online = publisher == self.members.node_id or self.membership.is_alive(publisher)
+        if offline or is_online or self.membership.is_forgotten(publisher):
+            return offline
+        return [self._describe_offline_copy(publisher)]
 
     def describe_faults(self, faults: Iterable[ParentFault]) -> list[UnavailableCopy]:
         """Describe the copies on holders that failed to respond."""

@@ -79,7 +79,7 @@ class Deleter:
         if request.local:
             return await self._delete_local_copy(request)
         deadline = trio.current_time() + request.timeout_s
-        signed = await self.resolver.read_manifest(
+        signed = await self.resolver.resolve_manifest(
             replace(request.task, consistent=True), request.timeout_s
         )
         remaining_s = max(0.0, deadline - trio.current_time())

@@ -123,7 +123,8 @@ class Evictor:
                 await self.evict_for(size_bytes)
         requested_bytes = 0
         while size_bytes > requested_bytes:  # We need more if a shared segment has been evicted.
-            await self.evict_for(requested_bytes := size_bytes, is_wanted=is_wanted)
+            requested_bytes = size_bytes
+            await self.evict_for(requested_bytes, is_wanted=is_wanted)
             with ExitStack() as protections:
                 size_bytes = await run(partial(measure, protections))
 
@@ -138,7 +139,8 @@ class Evictor:
         try:
             return await work()
         except NoSpace as error:
-            if not (required_bytes := error.required_bytes):
+            required_bytes = error.required_bytes
+            if not required_bytes:
                 raise
         await self.evict_for(required_bytes, is_wanted=True)
         return await work()
@@ -279,14 +281,18 @@ class _Eviction:
         for item in due:
             if self._dry_run or not catalog.is_referenced(item.blob_id, item.task_id):
                 self.removed[item.task_id] = None
-        for blob in filter(None, blobs.values()):
+        self._count_freed(filter(None, blobs.values()), is_due)
+        return True
+
+    def _count_freed(self, blobs: Iterable[Blob], is_due: Callable[[Reference], bool]) -> None:
+        """Count those of `blobs` that went with their due references, or in a dry run would go."""
+        for blob in blobs:
             if self._dry_run:
-                is_freed = all(map(is_due, catalog.list_referrers(blob.blob_id)))
+                is_freed = all(map(is_due, self._catalog.list_referrers(blob.blob_id)))
             else:
-                is_freed = catalog.find_blob(blob.blob_id) is None
+                is_freed = self._catalog.find_blob(blob.blob_id) is None
             if is_freed and blob.blob_id not in self._evicted:
                 self._count_evicted(blob)
-        return True
 
     def _count_evicted(self, blob: Blob) -> None:
         self._evicted.add(blob.blob_id)
@@ -353,7 +359,10 @@ class _Eviction:
             await self._evict_batch(batch, eviction_class)
         return len(self._evicted) > count_before
 
-    async def _evict_batch(self, blobs: Sequence[Blob], eviction_class: _Class) -> None:
+    async def _reconcile_and_plan(
+        self, blobs: Sequence[Blob], eviction_class: _Class
+    ) -> dict[BlobId, dict[Reference, _Removal]]:
+        """Bring the names of `blobs` up to date, and return the terms for those that may go."""
         evictor, catalog = self._evictor, self._catalog
         names = [item.task_id for blob in blobs for item in catalog.list_referrers(blob.blob_id)]
         # We may have missed a rollback, a renewal or a deletion.
@@ -368,6 +377,10 @@ class _Eviction:
             plan = self._plan_removals(blob, eviction_class)
             if plan and (not blob.is_complete or all(item.task_id in reached for item in plan)):
                 plans[blob.blob_id] = plan
+        return plans
+
+    async def _evict_batch(self, blobs: Sequence[Blob], eviction_class: _Class) -> None:
+        plans = await self._reconcile_and_plan(blobs, eviction_class)
 
         async def drop(blob_ids: list[BlobId]) -> None:
             if not self._dry_run:
@@ -382,7 +395,8 @@ class _Eviction:
             for plan in plans.values()
             for item, removal in plan.items()
         }
-        self.refused.update(await evictor.confirmer.drop_when_confirmed(required_counts, drop))
+        refused = await self._evictor.confirmer.drop_when_confirmed(required_counts, drop)
+        self.refused.update(refused)
         if not self._dry_run:
             await self.measure_disk()
 

@@ -34,7 +34,7 @@ from gossipcache.transfer.download.progress import (
 )
 from gossipcache.transfer.store.catalog import Catalog
 from gossipcache.transfer.store.integrity import make_corruption_error
-from gossipcache.transfer.store.rows import Reference
+from gossipcache.transfer.store.rows import Blob, Reference
 from gossipcache.transfer.store.store import NewBlob, Store
 
 
@@ -98,8 +98,7 @@ class Fetcher:
                         reference, on_progress=on_progress, on_stall=self.stalls.on_stall
                     ) as download:
                         await download.wait_durable()
-            blob = catalog.find_blob(blob_id)
-            if blob is not None and (blob.state == "complete" if needs_sync else blob.is_complete):
+            if _is_ready(catalog.find_blob(blob_id), needs_sync=needs_sync):
                 if not catalog.is_referenced(blob_id, reference.task_id):
                     with suppress(NoSpace):  # The protection suffices for reading.
                         for error in (await self.store_references([reference])).values():
@@ -117,9 +116,8 @@ class Fetcher:
             )
             manifest, reclaim_space = reference.signed.manifest, None
             needs_eviction = may_evict and catalog.find_blob(blob_id) is None
-            if (
-                needs_eviction and manifest.segments
-            ):  # Only the digest tree tells which ones we have.
+            if needs_eviction and manifest.segments:
+                # Only the digest tree tells which of the segments we have.
                 reclaim_space = partial(
                     self.evictor.evict_for_directory, manifest, is_wanted=is_wanted
                 )
@@ -228,6 +226,12 @@ class Fetcher:
             name = self.members.get_name(node)
             tracker.sources[node.hex() if name in tracker.sources else name] = size_bytes
         tracker.set_waiting_for(progress.waits_for)
+
+
+def _is_ready(blob: Blob | None, *, needs_sync: bool) -> bool:
+    if blob is None:
+        return False
+    return blob.state == "complete" if needs_sync else blob.is_complete
 
 
 def requires_digest(query: TaskQuery, signed: SignedManifest) -> bool:

@@ -133,7 +133,8 @@ class IndexService:
             for digest in index.children:
                 if digest not in visited:
                     visited.add(digest)
-                    if (child := await self._find_nested_index(digest, local=local)) is not None:
+                    child = await self._find_nested_index(digest, local=local)
+                    if child is not None:
                         pending.append(child)
         return list(members)
 

@@ -84,7 +84,8 @@ class InlineFetcher:
         async with aclosing(self.request_entries(node, by_blob, by_task=False)) as entries:
             async for key, entry in entries:
                 reference = by_blob[BlobId(key)]
-                if content := self.verify_entry(reference.signed, node, entry):
+                content = self.verify_entry(reference.signed, node, entry)
+                if content is not None:
                     found[reference.blob_id] = content
                     await self.throttle_download(reference.size)
         return found
@@ -167,17 +168,20 @@ class InlineFetcher:
                 reference = catalog.find_current(TaskId(key))
             else:
                 reference = catalog.find_referrer(BlobId(key))
-            if reference is not None and not (
-                reference.size <= MAX_INLINE_CONTENT_BYTES
-                and catalog.has_complete_blob(reference.blob_id)
-                and not reference.is_expired(self.records.clock.confirmed_time())
-            ):
+            if reference is not None and not self._can_serve(reference):
                 reference = None
             remaining_bytes -= _ENTRY_OVERHEAD_BYTES + (0 if reference is None else reference.size)
             if page and remaining_bytes < 0:
                 break
             page.append((key, reference))
         return page
+
+    def _can_serve(self, reference: Reference) -> bool:
+        return (
+            reference.size <= MAX_INLINE_CONTENT_BYTES
+            and self.catalog.has_complete_blob(reference.blob_id)
+            and not reference.is_expired(self.records.clock.confirmed_time())
+        )
 
     def read_small_blobs(self, references: Iterable[Reference]) -> dict[BlobId, bytes]:
         """Read and verify small blobs, omitting those that are gone or corrupt. This blocks."""
@@ -237,8 +241,10 @@ class InlineSearch:
         by_node: dict[NodeId, list[TaskId]] = {}
         ready, self._ready = self._ready, {}
         for task_id in ready:
-            is_idle = task_id in self._missing and task_id not in self._in_flight
-            if is_idle and (node := self._choose_node(task_id)) is not None:
+            if task_id not in self._missing or task_id in self._in_flight:
+                continue
+            node = self._choose_node(task_id)
+            if node is not None:
                 self._tried[task_id].append(node)
                 self._in_flight[task_id] = node
                 by_node.setdefault(node, []).append(task_id)

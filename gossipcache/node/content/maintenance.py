@@ -123,7 +123,8 @@ class StoreMaintainer:
             if item.blob_id not in outcomes:
                 find_lost = partial(self._find_lost_pieces, item.blob_id)
                 outcomes[item.blob_id] = await result_or_error(find_lost)
-            if isinstance(outcome := outcomes[item.blob_id], GossipcacheError):
+            outcome = outcomes[item.blob_id]
+            if isinstance(outcome, GossipcacheError):
                 unchecked.append(UncheckedTask(*_get_names(item), outcome.code, outcome.message))
             elif outcome:
                 damaged.append((item, outcome))
@@ -191,15 +192,12 @@ class StoreMaintainer:
                 await run(store.collect_garbage)
             now = trio.current_time()
             retry_at = {blob_id: at for blob_id, at in retry_at.items() if now < at}
+            blobs = filter(None, map(self.catalog.find_blob, list(self.catalog.incomplete_blobs)))
             suspects = [
-                blob
-                for blob in filter(
-                    None, map(self.catalog.find_blob, list(self.catalog.incomplete_blobs))
-                )
-                if blob.state == "suspect" and blob.blob_id not in retry_at
+                blob for blob in blobs if blob.state == "suspect" and blob.blob_id not in retry_at
             ]
             retry_at |= {blob.blob_id: now + self.config.gc_interval_s for blob in suspects}
-            await for_each_concurrent(suspects, partial(self._scrub), limit=MAX_CONCURRENT_REPAIRS)
+            await for_each_concurrent(suspects, self._scrub, limit=MAX_CONCURRENT_REPAIRS)
             retry_at = {
                 key: at for key, at in retry_at.items() if key in self.catalog.incomplete_blobs
             }

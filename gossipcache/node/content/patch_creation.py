@@ -25,6 +25,7 @@ from gossipcache.system.metrics import Metrics
 from gossipcache.transfer.limits import TransferLimits
 from gossipcache.transfer.store.catalog import Catalog
 from gossipcache.transfer.store.files import Staging
+from gossipcache.transfer.store.rows import Reference
 from gossipcache.transfer.store.store import NewBlob, Store
 
 if TYPE_CHECKING:
@@ -58,17 +59,8 @@ class PatchCreator:
         Nothing happens if no other node would gain from a patch, or if it cannot be created.
         """
         store, new = self.store, item.content
-        base = self.catalog.find_current(item.task_id)
-        if (
-            not self.config.patches
-            or isinstance(item.condition, IfAbsentOrSame | IfAbsent)
-            or not isinstance(new, NewBlob)
-            or new.info.leaf_count < MIN_PATCHED_LEAVES
-            or not new.info.can_be_patched
-            or base is None
-            or base.blob_id == new.info.blob_id
-            or not self.catalog.has_complete_blob(base.blob_id)
-        ):
+        base = self._find_base(item)
+        if base is None or not isinstance(new, NewBlob):
             yield
             return
         staging = store.stage()
@@ -89,6 +81,20 @@ class PatchCreator:
         finally:
             with trio.CancelScope(shield=True):
                 await self.env.workers.run(staging.discard)
+
+    def _find_base(self, item: Publication) -> Reference | None:
+        """Return the stored version that `item` replaces, if a patch from it is possible."""
+        new = item.content
+        if not self.config.patches or isinstance(item.condition, IfAbsentOrSame | IfAbsent):
+            return None
+        if not isinstance(new, NewBlob):
+            return None
+        if new.info.leaf_count < MIN_PATCHED_LEAVES or not new.info.can_be_patched:
+            return None
+        base = self.catalog.find_current(item.task_id)
+        if base is None or base.blob_id == new.info.blob_id:
+            return None
+        return base if self.catalog.has_complete_blob(base.blob_id) else None
 
     async def _create_patch(
         self,

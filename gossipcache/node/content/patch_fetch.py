@@ -130,16 +130,17 @@ class PatchFetcher:
         # Readers of ranges keep coming back, and must not wait for a lost patch each time.
         if self.downloads.is_running(reference.blob_id) or (blob and not fetch_all):
             return None
-        if not self.config.patches or (route := find_route(catalog, signed)) is None:
+        route = find_route(catalog, signed) if self.config.patches else None
+        if route is None:
             return None
         missing_bytes = reference.size - (blob.have.count * blob.info.piece_size if blob else 0)
         patch_bytes = sum(item.manifest.size for item in route.patches)
-        if patch_bytes >= missing_bytes * (1 if fetch_all else MAX_FRACTION_FOR_RANGES):
+        max_fraction = 1 if fetch_all else MAX_FRACTION_FOR_RANGES
+        if patch_bytes >= missing_bytes * max_fraction:
             return None
         rate = self.patch_policy.estimate_download_rate(signed.publisher)
-        return (
-            route if is_patch_faster(rate, missing_bytes, patch_bytes, len(route.patches)) else None
-        )
+        is_faster = is_patch_faster(rate, missing_bytes, patch_bytes, len(route.patches))
+        return route if is_faster else None
 
     async def _handle_stall(self, timeout_s: float, stall: Stall) -> None:
         """Abandon a patch as soon as no working node has it."""

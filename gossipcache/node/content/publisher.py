@@ -145,6 +145,21 @@ class Publication:
             and not self.replaced.manifest.is_equivalent(self.manifest)
         )
 
+    @property
+    def is_ordinary_write(self) -> bool:
+        """Whether step 3 is a compare-and-swap of the record by this node."""
+        return not (self.is_redundant or self.is_forged or self.is_degraded)
+
+    @property
+    def needs_backup(self) -> bool:
+        """Whether a second node must have the content before the record names it.
+
+        Otherwise our death right after step 3 would leave a replicated name without any content.
+        """
+        if self.replaced is None or not isinstance(self.content, NewBlob):
+            return False
+        return self.goal.count > 1 and self.is_ordinary_write and not self.no_wait
+
 
 def build_condition(replace: bool, if_digest: str | None, if_version: int | None) -> WriteCondition:
     """Translate the options of a request to the condition of its write."""
@@ -225,7 +240,8 @@ class Publisher:
     ) -> None:
         """Create the remaining copies of successful publications, as far as nodes take them."""
         unfinished = [item for item in publications if not item.error and item.goal.missing_count]
-        if present := {item.task_id: item.goal for item in unfinished if item.is_redundant}:
+        present = {item.task_id: item.goal for item in unfinished if item.is_redundant}
+        if present:
             copies = await self.announcer.find_copies(list(present), RPC_TIMEOUT_S)
             for task_id, holders in copies.items():
                 present[task_id].preferred = holders
@@ -435,36 +451,34 @@ class _PublishBatch:
     # Step 2
 
     async def _store_locally(self) -> None:
-        publisher, catalog = self._publisher, self._publisher.catalog
+        publisher = self._publisher
         self._held = self._active
         for item in self._held:
             publisher.reconciler.hold(item.goal.signed, publisher.members.node_id, math.inf)
-        local = [
-            item
-            for item in self._held
-            if isinstance(item.content, NewBlob)
-            or ((blob := catalog.find_blob(item.content.blob_id)) and blob.state == "complete")
-        ]
+        local = [item for item in self._held if self._has_content(item)]
         await self._commit(local)
+        if len(local) <= 1:
+            return
         # The batch as a whole may be too large for a store that can take some of its files.
         refused_bytes = math.inf
-        for item in local if len(local) > 1 else ():
+        for item in local:
             if isinstance(item.error, NoSpace) and item.manifest.size < refused_bytes:
                 item.error = None
                 await self._commit([item])
                 refused_bytes = item.manifest.size if item.error else refused_bytes
+
+    def _has_content(self, item: Publication) -> bool:
+        if isinstance(item.content, NewBlob):
+            return True
+        blob = self._publisher.catalog.find_blob(item.content.blob_id)
+        return blob is not None and blob.state == "complete"
 
     async def _commit(self, items: Sequence[Publication]) -> None:
         if not items:
             return
         publisher, catalog = self._publisher, self._publisher.catalog
         blobs = [item.content for item in items if isinstance(item.content, NewBlob)]
-        # A staged file has its space already, but may have used up part of `min_free`.
-        unwritten = {
-            new.info.blob_id: new.info.size for new in blobs if isinstance(new.content, bytes)
-        }
-        needed_bytes = sum(size for key, size in unwritten.items() if not catalog.find_blob(key))
-        await publisher.evictor.evict_for(needed_bytes, is_wanted=bool(needed_bytes))
+        await self._evict_for(blobs)
         for blob_id in (item.goal.signed.blob_id for item in items):
             if blob_id in catalog.incomplete_blobs or catalog.is_borrowed(blob_id):
                 self._changed_blobs[blob_id] = None
@@ -478,7 +492,10 @@ class _PublishBatch:
             for item in items
         ]
         for item in items:
-            if item.patch and (view := item.goal.signed.find_blob(item.patch.info.blob_id)):
+            if item.patch is None:
+                continue
+            view = item.goal.signed.find_blob(item.patch.info.blob_id)
+            if view is not None:
                 references.append(Reference.create(view, "patch", 0))
                 blobs.append(item.patch)
         with _record_failure(items):
@@ -494,6 +511,13 @@ class _PublishBatch:
                 elif isinstance(item.content, NewBlob):
                     item.error = errors[position]
 
+    async def _evict_for(self, blobs: Iterable[NewBlob]) -> None:
+        # A staged file has its space already, but may have used up part of `min_free`.
+        unwritten = {new.info.blob_id: new.info for new in blobs if isinstance(new.content, bytes)}
+        find_blob = self._publisher.catalog.find_blob
+        needed_bytes = sum(info.size for key, info in unwritten.items() if not find_blob(key))
+        await self._publisher.evictor.evict_for(needed_bytes, is_wanted=bool(needed_bytes))
+
     def _is_imported(self, content: NewBlob | SignedManifest) -> bool:
         if isinstance(content, NewBlob):
             return True
@@ -505,12 +529,10 @@ class _PublishBatch:
             if isinstance(item.content, SignedManifest):
                 with _record_failure([item]):
                     await self._link_on_holders(item, item.content)
-        # Otherwise our death right after step 3 would leave the name without any content.
         backups = {
             item: CopyGoal(item.goal.signed, 2, [self._publisher.members.node_id])
             for item in self._active
-            if item.replaced and item.goal.count > 1 and isinstance(item.content, NewBlob)
-            if not (item.is_redundant or item.no_wait or item.is_forged or item.is_degraded)
+            if item.needs_backup
         }
         goals, started_at = list(backups.values()), trio.current_time()
         on_progress = _track_goals(self._tracker, goals)
@@ -560,11 +582,7 @@ class _PublishBatch:
                 with _record_failure([item]):
                     await self._replace_forged_manifest(item, item.replaced)
                 item.is_in_doubt = False
-        items = [
-            item
-            for item in self._active
-            if not (item.is_redundant or item.is_forged or item.is_degraded)
-        ]
+        items = [item for item in self._active if item.is_ordinary_write]
 
         def sign_for_version(item: Publication, version: int) -> SignedManifest:
             manifest = replace(item.manifest, generation=version)

@@ -136,8 +136,9 @@ class ReplicationQueue:
     async def _handle_reconcile(self, peer: Peer, request: ReconcileRequest) -> ReconcileResponse:
         reconciler = self.reconciler
         task_ids = [TaskId(task_id) for task_id in request.task_ids]
-        for task_id in task_ids if request.ends_publish else ():
-            reconciler.release(task_id, peer.node_id)
+        if request.ends_publish:
+            for task_id in task_ids:
+                reconciler.release(task_id, peer.node_id)
         held = [task_id for task_id in task_ids if self.catalog.get_references(task_id)]
         reconciler.schedule(held, RECORD_TIMEOUT_S)  # In case this request is cancelled or fails.
         if held:
@@ -157,8 +158,10 @@ class ReplicationQueue:
         reached = {task_id: require_reachable(read) for task_id, read in reads.items()}
         jobs: list[_Job] = []
         stored: list[_Job] = []
-        for signed, job in zip(manifests, known, strict=True):
-            if (job := job or self._jobs.get(signed.hash)) is None:
+        for signed, known_job in zip(manifests, known, strict=True):
+            # Another request may have added the job while we read the records.
+            job = known_job or self._jobs.get(signed.hash)
+            if job is None:
                 reference = Reference.create(signed, "unpublished", 0)
                 job = _Job(signed.hash, peer.node_id, reference, mode)
                 try:
@@ -175,11 +178,16 @@ class ReplicationQueue:
                 self.reconciler.hold(signed, peer.node_id)
             jobs.append(job)
         await self._add_references(stored)
+        return await self._report_progress(jobs, request)
+
+    async def _report_progress(
+        self, jobs: Sequence[_Job], request: ReplicateRequest
+    ) -> ReplicateResponse:
         with trio.move_on_after(POLL_INTERVAL_S if request.wait else 0):
             for job in jobs:
                 await job.finished.wait()
         # A push names its target, so nobody else could be asked instead.
-        stalled = set() if mode == "push" else self._find_stalled(jobs)
+        stalled = set() if request.mode == "push" else self._find_stalled(jobs)
         copies = (_describe_progress(job, is_stalled=job in stalled) for job in jobs)
         return ReplicateResponse(copies=tuple(copies))
 
@@ -348,7 +356,8 @@ class ReplicationQueue:
             await self._check_free_space(total_bytes)
         references = [job.reference for job in jobs]
         contents = await self.inline.fetch_from_node(jobs[0].requester, references)
-        if fetched := [job for job in jobs if job.reference.blob_id in contents]:
+        fetched = [job for job in jobs if job.reference.blob_id in contents]
+        if fetched:
             if may_evict:
                 is_wanted = all(job.mode != "push" for job in jobs)
                 await self.evictor.evict_for(total_bytes, is_wanted=is_wanted)

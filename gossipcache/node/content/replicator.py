@@ -13,7 +13,7 @@ import hashlib
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from itertools import chain, islice
+from itertools import chain, filterfalse, islice
 from math import inf
 
 import trio
@@ -153,7 +153,10 @@ class Replicator:
                 else:
                     self.add_holder(goal, node)
 
-        while goals := [goal for goal in goals if goal.missing_count and not goal.is_obsolete]:
+        while True:
+            goals = [goal for goal in goals if goal.missing_count and not goal.is_obsolete]
+            if not goals:
+                return
             zones = {node: self.membership.zone_of(node) for node in self.list_storage_nodes()}
             by_node: dict[NodeId, list[CopyGoal]] = {}
             for goal in goals:
@@ -169,15 +172,16 @@ class Replicator:
         self, goal: CopyGoal, zones: Mapping[NodeId, str], mode: ReplicationMode
     ) -> list[NodeId]:
         """Return the nodes in `zones` to ask next, at most one for each missing copy."""
-        untried = {
-            n: z for n, z in zones.items() if n not in goal.holders and n not in goal.failures
-        }
-        preferred = [node for node in goal.preferred if untried.pop(node, None) is not None]
+        tried = {*goal.holders, *goal.failures}
+        untried = {node: zone for node, zone in zones.items() if node not in tried}
+        preferred = [node for node in dict.fromkeys(goal.preferred) if node in untried]
+        for node in preferred:
+            del untried[node]
         holder_zones = map(self.membership.zone_of, (*goal.counted_holders, *preferred))
         others = () if mode == "link" else rank_nodes(goal.signed.task_id, untried, holder_zones)
         candidates: Iterator[NodeId] = chain(preferred, others)
         if goal.is_handoff:
-            candidates = (node for node in candidates if not self._is_on_our_machine(node))
+            candidates = filterfalse(self._is_on_our_machine, candidates)
         if mode != "push" and not goal.accepts_any_holder:
             occupied = goal.counted_holders
             machines = self.membership.iter_trusted_machines(chain(occupied, candidates))
@@ -247,30 +251,16 @@ class Replicator:
         async def poll(positions: list[int]) -> None:
             done_bytes = dict.fromkeys(positions, 0)
             responded_at = progressed_at = trio.current_time()
-            retry_until = inf
             while positions:
                 signed = tuple(manifests[at].signed for at in positions)
                 request = ReplicateRequest(manifests=signed, mode=mode, wait=wait)
-                requested_at = trio.current_time()
                 try:
-                    response = await self.members.request_while_alive(
-                        node, request, ReplicateResponse
-                    )
-                    if len(response.copies) != len(positions):
-                        raise ProtocolError("invalid response: wrong number of copies")
+                    response = await self._send_with_retries(node, request)
                 except GossipcacheError as error:
-                    is_transient = wait and isinstance(error, Busy | NodeUnreachable | TimedOut)
-                    # After a long timeout another node is the better bet, but a push has no other.
-                    failing_since = trio.current_time() if mode == "push" else requested_at
-                    retry_until = min(retry_until, failing_since + UNRESPONSIVE_TIMEOUT_S)
-                    is_recent = trio.current_time() < retry_until
-                    if not (is_transient and is_recent and self.membership.is_alive(node)):
-                        failures.update(dict.fromkeys(positions, error))
-                        return
-                    await trio.sleep(POLL_INTERVAL_S)
-                    continue
-                sent_at, responded_at, incomplete = responded_at, trio.current_time(), []
-                retry_until = inf
+                    failures.update(dict.fromkeys(positions, error))
+                    return
+                sent_at, responded_at = responded_at, trio.current_time()
+                incomplete = []
                 for at, copy in zip(positions, response.copies, strict=True):
                     reported_bytes = min(copy.done_bytes, manifests[at].manifest.size)
                     if reported_bytes > done_bytes[at]:
@@ -295,6 +285,28 @@ class Replicator:
             ):
                 nursery.start_soon(poll, batch)
         return failures
+
+    async def _send_with_retries(
+        self, node: NodeId, request: ReplicateRequest
+    ) -> ReplicateResponse:
+        """Send a request. If it waits for the copies, retry transient errors for a while."""
+        retry_until = inf
+        while True:
+            sent_at = trio.current_time()
+            try:
+                response = await self.members.request_while_alive(node, request, ReplicateResponse)
+            except (Busy, NodeUnreachable, TimedOut):
+                now = trio.current_time()
+                # After a long timeout another node is the better bet, but a push has no other.
+                failing_since = now if request.mode == "push" else sent_at
+                retry_until = min(retry_until, failing_since + UNRESPONSIVE_TIMEOUT_S)
+                if not (request.wait and now < retry_until and self.membership.is_alive(node)):
+                    raise
+                await trio.sleep(POLL_INTERVAL_S)
+                continue
+            if len(response.copies) != len(request.manifests):
+                raise ProtocolError("invalid response: wrong number of copies")
+            return response
 
     async def request_reconcile(
         self,
@@ -331,7 +343,8 @@ class Replicator:
         short_count = 0
         while True:
             sample, total = await self.announcer.sample_under_replicated(RPC_TIMEOUT_S)
-            if not (task_ids := [task_id for task_id in sample if task_id not in checked]):
+            task_ids = [task_id for task_id in sample if task_id not in checked]
+            if not task_ids:
                 return short_count
             checked.update(task_ids)
             goals = await self._repair_copies(task_ids)

@@ -2,6 +2,8 @@
 
 A name is resolved once, and `fetcher` then gets that blob. Only small content is fetched here,
 because asking for it along with the record saves a round trip.
+
+Resolving a name also reconciles it, and so may change its local references or replay a write.
 """
 
 from __future__ import annotations
@@ -173,7 +175,7 @@ class Resolver:
         key = ("resolve", local, fetch_inline, timeout_s, is_cached)
         found = await self.batcher.submit(key, resolve_batch, query)
         if not local and found.reference is None and _is_unknown(found.read):
-            await self.read_record(query, timeout_s)
+            await self.resolve_record(query, timeout_s)
             found = await self.batcher.submit(key, resolve_batch, query)
         if found.reference is None and local:
             hint = "omit --local to fetch it from other nodes"
@@ -205,7 +207,7 @@ class Resolver:
             del recent[next(iter(recent))]
         return reference.signed
 
-    async def read_record(self, query: TaskQuery, timeout_s: float) -> ReachableRead:
+    async def resolve_record(self, query: TaskQuery, timeout_s: float) -> ReachableRead:
         """Read a task's record, with a warning if it is degraded. Raises `TimedOut`."""
         task_id = derive_task_id(query.cid, query.tag)
         deadline = trio.current_time() + min(timeout_s, OFFER_WAIT_S)
@@ -216,18 +218,17 @@ class Resolver:
         if isinstance(read, Degraded):
             _accept_stale_read(query, is_unknown=_is_unknown(read))
         elif any(item.is_provisional for item in self.catalog.get_references(task_id)):
-            await self.reconciler.apply_and_replay(
-                [task_id], timeout_s
-            )  # The quorum has just returned.
+            # The quorum has just returned.
+            await self.reconciler.apply_and_replay([task_id], timeout_s)
             read = await self.records.read(task_id, timeout_s=timeout_s)
         return read
 
-    async def read_manifest(self, query: TaskQuery, timeout_s: float) -> SignedManifest:
+    async def resolve_manifest(self, query: TaskQuery, timeout_s: float) -> SignedManifest:
         """Return the manifest that the record has for `query`, never falling back to a local one.
 
         Raises `TaskNotFound` or `TimedOut`.
         """
-        read = await self.read_record(query, timeout_s)
+        read = await self.resolve_record(query, timeout_s)
         for reference in self._iter_recorded(query, read):
             if _matches(query, reference, read.record):
                 return reference.signed
@@ -240,7 +241,8 @@ class Resolver:
 
     def get_local(self, query: TaskQuery) -> Reference:
         """Return the current local reference that matches `query`, or raise `TaskNotFound`."""
-        if (current := self.find_local(query)) is None:
+        current = self.find_local(query)
+        if current is None:
             hint = "run 'gossipcache ls' to list the files on this node"
             raise not_found_error(query, "it is not cached on this node", hint)
         return current
@@ -252,13 +254,20 @@ class Resolver:
             for item in self.catalog.get_references(task_id):
                 if item.is_published_version and _matches(query, item, None):
                     return item
-        elif is_digest_cid(query.cid) and self.announcer.is_confirmed(task_id):
-            current = self.find_local(query)  # A replica would have reported its deletion.
-            blob = self.catalog.find_blob(current.blob_id) if current else None
-            is_partitioned = any(m.is_dead and m.is_scheduler for m in self.membership.members())
-            if current and blob and current.expires_at is None and query.cid in blob.digests:
-                return None if is_partitioned or current.is_provisional else current
-        return None
+            return None
+        # If the name is confirmed, a replica would have reported its deletion.
+        if not (is_digest_cid(query.cid) and self.announcer.is_confirmed(task_id)):
+            return None
+        current = self.find_local(query)
+        if current is None or current.is_provisional or current.expires_at is not None:
+            return None
+        blob = self.catalog.find_blob(current.blob_id)
+        if blob is None or query.cid not in blob.digests:
+            return None
+        return None if self._is_scheduler_dead() else current
+
+    def _is_scheduler_dead(self) -> bool:
+        return any(item.is_dead and item.is_scheduler for item in self.membership.members())
 
     def _choose_read(self, resolution: Resolution) -> ReachableRead:
         """Return the read to select from, which is a cached one if no scheduler has responded."""
@@ -275,45 +284,45 @@ class Resolver:
         """Choose the content for a query, after its record has been applied."""
         query, task_id = resolution.query, resolution.task_id
         read = self._choose_read(resolution)
-        record = read.record
-        catalog, now_s = self.catalog, self.records.clock.confirmed_time()
-        references = catalog.get_references(task_id)
-        recorded = list(self._iter_recorded(query, read))
-        # Our current reference may be newer than the record. It may also be older, if a slow
-        # download has just added it.
-        generation = 0 if record is None else record.generation
-        candidates = [
-            item for item in references if item.is_current and item.generation >= generation
-        ]
-        if record is not None and isinstance(read, Confirmed):
-            candidates = [item for item in candidates if not item.is_provisional]
-        candidates = candidates or recorded[:1]
-        if query.version is not None or query.blob_id is not None:
-            candidates += [
-                *(item for item in references if item.state == "previous"),
-                *recorded[1:],
-            ]
-            if recorded and (signed := self._recent_manifests.get((task_id, query.blob_id or ""))):
-                candidates.append(Reference.create(signed, "superseded", recorded[0].version))
-        elif local or query.digest is not None:
-            candidates += filter(self.reconciler.is_followed, references)
-        for item in candidates:
-            is_gone = item.is_expired(now_s) or item.generation <= catalog.get_deleted_generation(
-                task_id
-            )
-            is_missing = local and not catalog.has_complete_blob(item.blob_id)
-            if not (is_gone or is_missing) and _matches(query, item, record):
+        now_s = self.records.clock.confirmed_time()
+        deleted_generation = self.catalog.get_deleted_generation(task_id)
+        for item in self._iter_candidates(resolution, read, local=local):
+            if item.is_expired(now_s) or item.generation <= deleted_generation:
+                continue
+            if local and not self.catalog.has_complete_blob(item.blob_id):
+                continue
+            if _matches(query, item, read.record):
                 return item
         return None
+
+    def _iter_candidates(
+        self, resolution: Resolution, read: ReachableRead, *, local: bool
+    ) -> Iterator[Reference]:
+        """Yield the versions that a query may select, starting with the current one."""
+        query, task_id = resolution.query, resolution.task_id
+        references = self.catalog.get_references(task_id)
+        recorded = list(self._iter_recorded(query, read))
+        current = [item for item in references if _is_up_to_date(item, read)]
+        yield from current or recorded[:1]
+        if query.version is not None or query.blob_id is not None:
+            yield from (item for item in references if item.state == "previous")
+            yield from recorded[1:]
+            recent = self._recent_manifests.get((task_id, query.blob_id or ""))
+            if recorded and recent is not None:
+                yield Reference.create(recent, "superseded", recorded[0].version)
+        elif local or query.digest is not None:
+            yield from filter(self.reconciler.is_followed, references)
 
     def _iter_recorded(self, query: TaskQuery, read: ReachableRead) -> Iterator[Reference]:
         """Yield the record's current content, and its previous one if `query` can select that."""
         record, now_s = read.record, self.records.clock.now()
-        if record is None or (current := record.get_live_manifest(now_s)) is None:
+        current = None if record is None else record.get_live_manifest(now_s)
+        if record is None or current is None:
             return
         yield create_reference(current, read)
         selects_version = query.version is not None or query.blob_id is not None
-        if selects_version and (previous := record.get_live_previous(now_s)) is not None:
+        previous = record.get_live_previous(now_s)
+        if selects_version and previous is not None:
             yield create_reference(previous, read, "previous")
 
     async def _fetch_inline_during(
@@ -324,39 +333,51 @@ class Resolver:
     ) -> None:
         """Run `reconcile_records`, and fetch and store the small content that it selects."""
         catalog = self.catalog
+        # The content of a new name is requested before its record is known. That of a name that we
+        # have is probably unchanged, so it waits for the record.
         guessed = {
             item.task_id: None for item in resolutions if not catalog.find_current(item.task_id)
         }
-        missing: list[tuple[Resolution, Reference]] = []
 
-        async def collect(
-            fetch: InlineSearch, wanted: Sequence[tuple[Resolution, Reference]]
-        ) -> None:
+        async def collect(search: InlineSearch, wanted: Sequence[Resolution]) -> None:
             if wanted:
                 with trio.move_on_after(wait_s):
-                    await fetch.finished.wait()
-            for item, reference in wanted:
-                item.inline = fetch.verify(item.task_id, reference.signed)
+                    await search.finished.wait()
+            for item in wanted:
+                assert item.reference is not None
+                item.inline = search.verify(item.task_id, item.reference.signed)
 
-        async def read_and_collect() -> None:
+        missing: list[Resolution] = []
+
+        async def reconcile_and_collect() -> None:
             await reconcile_records()
-            missing.extend(
-                (item, reference)
-                for item in resolutions
-                if (reference := item.reference) is not None
-                and reference.is_current
-                and is_inline_size(reference)
-                and not catalog.has_complete_blob(reference.blob_id)
-            )
-            await collect(early, [pair for pair in missing if pair[0].task_id in guessed])
+            missing.extend(filter(self._needs_inline_content, resolutions))
+            await collect(early, [item for item in missing if item.task_id in guessed])
 
         early = InlineSearch(self.inline, guessed)
-        await (run_with_background(early.run, read_and_collect) if guessed else read_and_collect())
-        if replaced := [pair for pair in missing if pair[0].task_id not in guessed]:
-            late = InlineSearch(self.inline, [item.task_id for item, _ in replaced])
+        if guessed:
+            await run_with_background(early.run, reconcile_and_collect)
+        else:
+            await reconcile_and_collect()
+        replaced = [item for item in missing if item.task_id not in guessed]
+        if replaced:
+            late = InlineSearch(self.inline, [item.task_id for item in replaced])
             await run_with_background(late.run, partial(collect, late, replaced))
-        if fetched := [(reference, item.inline.blob) for item, reference in missing if item.inline]:
-            references, blobs = zip(*fetched, strict=True)
+        await self._store_inline_content(missing)
+
+    def _needs_inline_content(self, resolution: Resolution) -> bool:
+        reference = resolution.reference
+        if reference is None or not reference.is_current:
+            return False
+        return is_inline_size(reference) and not self.catalog.has_complete_blob(reference.blob_id)
+
+    async def _store_inline_content(self, resolutions: Sequence[Resolution]) -> None:
+        references, blobs = [], []
+        for item in resolutions:
+            if item.reference is not None and item.inline is not None:
+                references.append(item.reference)
+                blobs.append(item.inline.blob)
+        if references:
             await self.evictor.evict_for(sum(item.size for item in references))
             with suppress(NoSpace):
                 await self.fetcher.store_references(references, blobs)
@@ -400,6 +421,20 @@ def _accept_stale_read(query: TaskQuery, *, is_unknown: bool) -> None:
 def _is_unknown(read: RecordRead | None) -> bool:
     """Return whether a record is degraded, and neither a replica nor a holder has supplied it."""
     return read == Degraded(record=None, is_vacant=False)
+
+
+def _is_up_to_date(reference: Reference, read: ReachableRead) -> bool:
+    """Return whether a local reference is current, and may be served instead of the record's.
+
+    It may be newer than the record. It may also be older, if a slow download has just added it.
+    """
+    if not reference.is_current:
+        return False
+    if read.record is None:
+        return True
+    if isinstance(read, Confirmed) and reference.is_provisional:
+        return False
+    return reference.generation >= read.record.generation
 
 
 def _matches(query: TaskQuery, reference: Reference, record: TaskRecord | None) -> bool:

@@ -87,9 +87,8 @@ class SpoolRegistry:
         count = min(stop - start, MAX_INLINE_CONTENT_BYTES)
         request = SpoolReadRequest(key=key, offset=start, count=count)
         with suppress(GossipcacheError):
-            data = (await self.members.request_while_alive(node, request, SpoolReadResponse)).data[
-                :count
-            ]
+            response = await self.members.request_while_alive(node, request, SpoolReadResponse)
+            data = response.data[:count]
             self.metrics.received.add(len(data))
             await self.limits.throttle(self.limits.download.create_limiter(), len(data))
             return data

@@ -11,7 +11,7 @@ reach *relays* the blob: it downloads a copy, and becomes a parent like any othe
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from math import inf
 
@@ -19,7 +19,7 @@ import trio
 
 from gossipcache.auth.trust import TrustStore
 from gossipcache.dht.membership.service import MembershipService
-from gossipcache.dht.records.reads import Unreachable
+from gossipcache.dht.records.reads import RecordRead, Unreachable
 from gossipcache.errors import (
     GossipcacheError,
     NodeUnreachable,
@@ -106,12 +106,7 @@ class StallHandler:
         signed = stall.signed
         if self._must_give_way(stall):
             raise make_unavailable_error(signed.manifest.cid, signed.manifest.tag, [])
-        try:
-            holders = await self.announcer.find_holders(
-                signed.task_id, HOLDER_LOOKUP_TIMEOUT_S, signed.blob_id
-            )
-        except (NodeUnreachable, TimedOut):
-            holders = None
+        holders = await self._find_holders(signed)
         for fault in stall.faults:
             if fault.cause == "unreachable":
                 self._unreachable_until[fault.parent] = fault.at + UNREACHABLE_TTL_S
@@ -123,9 +118,10 @@ class StallHandler:
         if holders is None and not copies:
             copies = [UnavailableCopy("its schedulers", "did not report any copies")]
         error = make_unavailable_error(signed.manifest.cid, signed.manifest.tag, copies)
-        lacks_holders = holders is not None and not holders.has_all_pieces
-        if lacks_holders and await self._is_replaced(signed):
-            raise error
+        if holders is not None and not holders.has_all_pieces:
+            reads = await self.reconciler.apply_and_replay([signed.task_id], RECORD_TIMEOUT_S)
+            if _is_replaced(signed, reads[signed.task_id]):
+                raise error
         if stall.timed_out or not self._may_become_available(holders, copies, stall.duration_s):
             raise error
         return "; ".join(f"{copy.holder} ({copy.cause})" for copy in copies) or "a node with a copy"
@@ -142,11 +138,12 @@ class StallHandler:
             return any(copy.duration_s < limit_s for copy in copies)
         return stalled_s < ANNOUNCE_DELAY_S  # The publisher may be about to announce its copy.
 
-    async def _is_replaced(self, signed: SignedManifest) -> bool:
-        reads = await self.reconciler.apply_and_replay([signed.task_id], RECORD_TIMEOUT_S)
-        read = reads[signed.task_id]
-        record = None if isinstance(read, Unreachable) else read.record
-        return bool(record and record.manifest and record.manifest.blob_id != signed.blob_id)
+    async def _find_holders(self, signed: SignedManifest) -> HolderLookup | None:
+        with suppress(NodeUnreachable, TimedOut):
+            return await self.announcer.find_holders(
+                signed.task_id, HOLDER_LOOKUP_TIMEOUT_S, signed.blob_id
+            )
+        return None
 
     async def _request_relay(self, signed: SignedManifest, holders: Sequence[HolderInfo]) -> str:
         """Ask a third node for a copy if no complete holder is reachable. This is idempotent.
@@ -167,3 +164,8 @@ class StallHandler:
         if goal.missing_count and goal.failures:
             return self.replicator.explain_shortage(goal)
         return ""
+
+
+def _is_replaced(signed: SignedManifest, read: RecordRead) -> bool:
+    record = None if isinstance(read, Unreachable) else read.record
+    return bool(record and record.manifest and record.manifest.blob_id != signed.blob_id)

@@ -201,7 +201,8 @@ class Sweeper:
             if page.unresponsive:
                 raise Busy("cannot list all names: too few schedulers responded")
             found += filter(is_wanted, page.tasks)
-            if (after := page.until) is None:
+            after = page.until
+            if after is None:
                 return found
 
 

@@ -330,9 +330,8 @@ class WritableCatalog(Catalog):
 
     def remove_garbage(self) -> list[Blob]:
         """Remove and return the blobs that are neither referenced nor protected."""
-        with (
-            self._protection_lock
-        ):  # A reader that protects a blob and sees its row can rely on it.
+        # A reader that protects a blob and sees its row can rely on it.
+        with self._protection_lock:
             garbage = [
                 self.get_blob(key) for key in self._unreferenced if key not in self._protections
             ]
