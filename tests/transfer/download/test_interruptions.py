@@ -49,6 +49,7 @@ def check_pieces(store: Store) -> int:
     return stored.have.count
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["cancel", "sync", "write"])
 async def test_interrupted_download_leaks_no_files_and_records_no_lost_pieces(
     nursery: trio.Nursery, fault: str, autojump_clock: MockClock
