@@ -10,7 +10,7 @@ unexport PYTHONDONTWRITEBYTECODE
 INSTALL := -m pip install --quiet --disable-pip-version-check
 LOCKED := --constraint constraints.txt
 
-.PHONY: audit check clean clients collect console demo deploy determinism docs lint lock mutants \
+.PHONY: audit check clean clients console demo deploy determinism docs lint lock mutants \
 	soak soak-cluster soak-faults test test-lowest test-slow types weights
 
 # Start three nodes, import a file, kill the importer, and export the file from another node.
@@ -18,11 +18,11 @@ demo: $(VENV)/.installed
 	$(BIN)/gossipcache demo
 
 # Run the fast tests.
-test: $(VENV)/.installed-dev
+test: $(VENV)/.compiled-tests
 	$(BIN)/python -m pytest -n $(JOBS) --dist worksteal
 
 # Run the slow tests and every simulator scenario.
-test-slow: $(VENV)/.installed-dev
+test-slow: $(VENV)/.compiled-tests
 	$(BIN)/python -m pytest -m 'slow and not soak' -n $(JOBS) --dist worksteal
 
 # Run the fast and slow tests against the lowest allowed dependency versions, in a separate
@@ -146,15 +146,18 @@ HOURS ?= 2
 soak-cluster: $(VENV)/.installed-dev
 	$(BIN)/python -m tests.faults --faults $(FAULTS) --duration $(HOURS)h --nodes 30 --rate 5 --check-leaks
 
-# Compile the test modules once, while mypy occupies only one CPU.
-collect: $(VENV)/.installed-dev
-	$(BIN)/python -m pytest --collect-only > /dev/null
+# Compile the test modules once, or every worker would do so in a fresh clone. Errors are ignored
+# here, because the test run reports them.
+$(VENV)/.compiled-tests: $(VENV)/.installed-dev
+	-$(BIN)/python -m pytest --collect-only > /dev/null
+	touch $@
 
 # Run everything that CI runs. The tests come last, so that their summary ends the output.
 check: $(VENV)/.installed-dev
-	@$(MAKE) --jobs=2 --output-sync=target --keep-going types lint determinism collect; status=$$?; \
+	@$(MAKE) --jobs=2 --output-sync=target --keep-going types lint determinism \
+		$(VENV)/.compiled-tests; status=$$?; \
 	$(MAKE) test test-slow || exit 1; \
-	[ $$status = 0 ] || { echo "FAILED: lint, types, determinism or collection; see above the tests"; exit 1; }
+	[ $$status = 0 ] || { echo "FAILED: lint, types or determinism; see above the tests"; exit 1; }
 
 clean:
 	rm -rf $(VENV) $(LOWEST) $(TOOLS) $(WEIGHTS) build
