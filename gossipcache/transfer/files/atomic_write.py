@@ -13,7 +13,7 @@ process leaves its staging directory behind, a later export to the same director
 from __future__ import annotations
 
 import errno
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Container, Iterable
 from contextlib import closing, suppress
 from dataclasses import dataclass
 from functools import cached_property
@@ -29,6 +29,7 @@ from gossipcache.errors import (
     UsageError,
 )
 from gossipcache.model.path_filter import ALL_PATHS, PathFilter
+from gossipcache.model.units import format_truncated_list
 from gossipcache.requests import ExportRequest
 from gossipcache.system.filesystem import DirHandle, Disk, DiskFile, FileId, FileStat
 from gossipcache.transfer.files.chunks import CHUNK_BYTES, read_chunks
@@ -108,9 +109,9 @@ def _remove_stale_staging_dirs(directory: DirHandle, now_ns: int, token: str) ->
     different owner or unexpected contents, and ignore anything that cannot be opened or removed.
     """
     file_stat = directory.stat()
-    if file_stat is not None and crc32(token.encode()) % (
-        file_stat.size // _ALWAYS_SCAN_MAX_DIR_BYTES + 1
-    ):
+    size = 0 if file_stat is None else file_stat.size
+    exports_per_scan = size // _ALWAYS_SCAN_MAX_DIR_BYTES + 1
+    if crc32(token.encode()) % exports_per_scan:
         return
     names: list[str] = []
     with suppress(OSError):  # The directory may be writable but not readable.
@@ -118,19 +119,20 @@ def _remove_stale_staging_dirs(directory: DirHandle, now_ns: int, token: str) ->
     for name in filter(is_staging_dir_name, names):
         with suppress(OSError, GossipcacheError):
             with closing(directory.open_dir(name)) as staging:
-                entry_names = staging.list_names()
-                stats = [staging.stat(), *map(staging.stat, entry_names)]
-                if not staging.is_owned_by_user() or not all(
-                    inner.startswith(_STAGED_ENTRY_PREFIX) for inner in entry_names
-                ):
-                    continue
-                if any(
-                    file_stat and now_ns - file_stat.mtime_ns < _STALE_STAGING_AGE_NS
-                    for file_stat in stats
-                ):
+                if not _is_stale_staging_dir(staging, now_ns):
                     continue
                 staging.clear()
             directory.remove(name)
+
+
+def _is_stale_staging_dir(staging: DirHandle, now_ns: int) -> bool:
+    names = staging.list_names()
+    stats = filter(None, [staging.stat(), *map(staging.stat, names)])
+    if not staging.is_owned_by_user():
+        return False
+    if not all(name.startswith(_STAGED_ENTRY_PREFIX) for name in names):
+        return False
+    return all(now_ns - stat.mtime_ns >= _STALE_STAGING_AGE_NS for stat in stats)
 
 
 class StagedOutput:
@@ -195,54 +197,59 @@ class StagedOutput:
         Raises:
             Conflict: If existing files are in the way. The message lists them.
         """
-        new: dict[PathParts, None] = {}
-        existing: dict[PathParts, None] = {}
+        classified: set[PathParts] = set()
+        new: list[PathParts] = []
+        existing: list[PathParts] = []
         conflicts: dict[PathParts, str] = {}
         for parts, kind in entries:
-            self._classify_path(parts, kind, new, existing, conflicts)
+            top = self._find_top_entry(parts, kind, classified)
+            if top is None:
+                continue
+            path, found = top
+            classified.add(path)
+            needs_directory = path != parts or kind == "directory"
+            if found is None:
+                new.append(path)
+            elif not needs_directory and found.kind in ("file", "link"):
+                existing.append(path)
+            elif self._is_deletable(path):
+                new.append(path)
+                self._displacing.add(path)
+            else:
+                conflicts[path] = _describe_conflict(found, needs_directory=needs_directory)
         if conflicts:
             raise self._make_type_conflict_error(conflicts)
         if existing and not self._options.overwrite:
-            raise self._make_exists_error(list(existing))
+            raise self._make_exists_error(existing)
         # Existing files may turn out to be kept, so they get a staging directory only on demand.
         for parts in new:
             self._ensure_staging_dir(parts[:-1])
         for parts in (*new, *existing):
             self._staged_names[parts] = f"{_STAGED_ENTRY_PREFIX}{self._name_count}"
             self._name_count += 1
-        self._replacing |= existing
+        self._replacing |= dict.fromkeys(existing)
 
-    def _classify_path(
-        self,
-        parts: PathParts,
-        kind: EntryKind,
-        new: dict[PathParts, None],
-        existing: dict[PathParts, None],
-        conflicts: dict[PathParts, str],
-    ) -> None:
-        """Classify the shortest prefix of `parts` that is not an existing directory."""
+    def _find_top_entry(
+        self, parts: PathParts, kind: EntryKind, classified: Container[PathParts]
+    ) -> tuple[PathParts, FileStat | None] | None:
+        """Return the shortest prefix of `parts` that we have to create, and what is there now.
+
+        Return None if that prefix has been dealt with, or if `parts` is an existing directory.
+        """
         first = len(parts) if parts[:-1] in self._existing_dirs else 1
         for length in range(first, len(parts) + 1):
             path = parts[:length]
             if path in self._existing_dirs:
                 continue
-            if path in self._staged_names or path in new or path in existing or path in conflicts:
-                return
+            if path in self._staged_names or path in classified:
+                return None
             found = self._dirs.open(path[:-1]).stat(path[-1] or ".")
+            is_directory = found is not None and found.kind == "directory"
             needs_directory = length < len(parts) or kind == "directory"
-            if found is None:
-                new[path] = None
-            elif found.kind == "directory" and needs_directory:
-                self._existing_dirs[path] = None
-                continue
-            elif not needs_directory and found.kind in ("file", "link"):
-                existing[path] = None
-            elif self._is_deletable(path):
-                new[path] = None
-                self._displacing.add(path)
-            else:
-                conflicts[path] = _describe_conflict(found, needs_directory=needs_directory)
-            return
+            if not (is_directory and needs_directory):
+                return path, found
+            self._existing_dirs[path] = None
+        return None
 
     def _ensure_staging_dir(self, parent: PathParts) -> DirHandle:
         """Open the staging directory in `parent`, creating it if necessary."""
@@ -299,9 +306,11 @@ class StagedOutput:
             return False
         with closing(file):
             found = file.stat()
+            if found.size != size or found.owner != owner:
+                return False
             is_exact = found.mode == mode and attributes.mtime_ns in (None, found.mtime_ns)
             # Other names would share a change of metadata, and one of them may be in the store.
-            if (found.size, found.owner) != (size, owner) or not (is_exact or found.links == 1):
+            if not is_exact and found.links != 1:
                 return False
             try:
                 if not has_content(file):
@@ -525,16 +534,15 @@ class StagedOutput:
     def _make_exists_error(self, existing: list[PathParts]) -> Conflict:
         if len(existing) == 1:
             return make_file_exists_error(self._path.joinpath(*existing[0]))
-        names = _format_names("/".join(parts) for parts in existing)
+        names = format_truncated_list(["/".join(parts) for parts in existing], _MAX_NAMES_IN_ERROR)
         return Conflict(
             f"{len(existing)} files already exist in {self._path}: {names}",
             "add --overwrite to replace them (other files are kept), or choose another output path",
         )
 
     def _make_type_conflict_error(self, conflicts: dict[PathParts, str]) -> Conflict:
-        names = _format_names(
-            f"{self._path.joinpath(*parts)} {why}" for parts, why in conflicts.items()
-        )
+        causes = [f"{self._path.joinpath(*parts)} {why}" for parts, why in conflicts.items()]
+        names = format_truncated_list(causes, _MAX_NAMES_IN_ERROR)
         return Conflict(
             f"cannot write the output: {names}",
             "move the conflicting paths, or choose another output path",
@@ -780,10 +788,3 @@ def _open_output_dir(disk: Disk, path: PurePath, options: OutputOptions) -> DirH
 def _is_replaceable(ours: FileStat, theirs: FileStat) -> bool:
     kinds = ("file", "link")
     return ours.kind in kinds and theirs.kind in kinds
-
-
-def _format_names(names: Iterable[str]) -> str:
-    all_names = list(names)
-    shown = ", ".join(all_names[:_MAX_NAMES_IN_ERROR])
-    more = len(all_names) - _MAX_NAMES_IN_ERROR
-    return f"{shown} and {more} more" if more > 0 else shown

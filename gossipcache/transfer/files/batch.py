@@ -123,7 +123,7 @@ def _assign_staging_tokens(targets: Mapping[int, SmallFile], token: str) -> dict
     occurrences: Counter[PurePath] = Counter()
     token_by_index = {}
     for index, target in targets.items():
-        path, occurrences[target.path] = target.path, occurrences[target.path] + 1
-        key = (path.parent, target.options, occurrences[path])
+        occurrences[target.path] += 1
+        key = (target.path.parent, target.options, occurrences[target.path])
         token_by_index[index] = tokens.setdefault(key, f"{token}-{len(tokens):x}")
     return token_by_index

@@ -126,7 +126,8 @@ def serialize_tree(
     yield frame.flush()
     unseen = dict(tree.entries)
     for relative, base, name, file_stat in _walk(disk, path, follow_links, tree.path_filter, []):
-        if relative not in unseen or unseen.pop(relative).file_stat != file_stat:
+        scanned = unseen.pop(relative, None)
+        if scanned is None or scanned.file_stat != file_stat:
             raise make_source_changed_error(base / name)
     for missing in unseen.values():
         raise make_source_changed_error(missing.path)
@@ -225,10 +226,12 @@ class _TreeWriter:
         self._runs: deque[range] = deque()
         """The ranges of adjacent files that are not complete yet. Padding separates them."""
         for entry, start in draft.locate_files(listing_size, leaf_size):
-            is_adjacent = self._runs and self._runs[-1].stop == start
-            if entry.size:
-                end = start + entry.size
-                self._runs.append(range(self._runs.pop().start if is_adjacent else start, end))
+            if not entry.size:
+                continue
+            run = range(start, start + entry.size)
+            if self._runs and self._runs[-1].stop == start:
+                run = range(self._runs.pop().start, run.stop)
+            self._runs.append(run)
 
     def write(self, data: memoryview) -> None:
         """Append file data, in listing order. Raises `ProtocolError` if there is too much."""

@@ -11,7 +11,7 @@ from pathlib import PurePath
 
 from gossipcache.errors import PartialFailure
 from gossipcache.model.units import format_truncated_list
-from gossipcache.system.filesystem import Disk, FileId
+from gossipcache.system.filesystem import DirHandle, Disk, FileId
 from gossipcache.transfer.files.atomic_write import (
     DirHandleCache,
     EntryKind,
@@ -117,15 +117,16 @@ class Leftovers:
         except OSError as error:
             self._errors[parts] = error
             return None
-        if self._options.delete and (
-            NODE_HOME_MARKER_FILES.issubset(names)
-            or _STORE_MARKER_FILES.issubset(names)
-            or directory.get_mount_id() != self._dirs.open(()).get_mount_id()
-        ):
+        if self._options.delete and self._is_protected(directory, names):
             self._protected[parts] = None
             return None
         self._searched.add(parts)
         return names
+
+    def _is_protected(self, directory: DirHandle, names: list[str]) -> bool:
+        if NODE_HOME_MARKER_FILES.issubset(names) or _STORE_MARKER_FILES.issubset(names):
+            return True
+        return directory.get_mount_id() != self._dirs.open(()).get_mount_id()
 
     def _select_unexpected(
         self, parent: PathParts, names: list[str], expected: set[str]

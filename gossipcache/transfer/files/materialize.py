@@ -32,7 +32,7 @@ from gossipcache.transfer.files.leftovers import Leftovers
 from gossipcache.transfer.files.mtimes import unpack_mtimes
 
 if TYPE_CHECKING:
-    from gossipcache.transfer.files.listing import FileEntry, Listing
+    from gossipcache.transfer.files.listing import Listing
 
 COPY_STEP_BYTES = 64 * 2**20
 """How much to copy between progress callbacks."""
@@ -152,27 +152,14 @@ def _stage_file(
     path = content.movable_paths.get(0)
     if path and output.move_in(path, content.file, parts, attributes):
         return "copy"
-    method = _share_file(output, parts, content.file, attributes, link=link)
-    if method:
-        return method
+    if link and _try_hard_link(output, parts, content.file, None):
+        return "link"
+    if output.reflink(content.file, parts, attributes):
+        return "reflink"
     with closing(output.create_file(parts, attributes)) as file:
         file.truncate(content.size)
         copy_range(file, content.file, 0, content.size, progress)
     return "copy"
-
-
-def _share_file(
-    output: StagedOutput,
-    parts: PathParts,
-    file: DiskFile,
-    attributes: FileAttributes,
-    *,
-    link: bool,
-) -> CopyMethod | None:
-    """Stage `file` without copying its data, or return None if that is impossible."""
-    if link and _try_hard_link(output, parts, file, None):
-        return "link"
-    return "reflink" if output.reflink(file, parts, attributes) else None
 
 
 def _try_hard_link(
@@ -229,49 +216,72 @@ def _materialize_tree(
     from gossipcache.transfer.files.listing import DirectoryEntry, SymlinkEntry, decode_listing
 
     listing = decode_listing(content.file.read_at(0, content.listing_size))
-    entries = listing.entries
     mtimes_ns = content.iter_mtimes_ns(options, sum(1 for _ in listing.files()))
-
-    def split_output_path(path: bytes) -> PathParts:
-        return (*root, *decode_path(path).split("/"))
-
-    segments = map_segments(content.file)
-
-    def stage_file(entry: FileEntry, start: int) -> CopyMethod:
-        attributes = FileAttributes(entry.executable, next(mtimes_ns))
-        parts = split_output_path(entry.path)
-        segment = segments.get((start, entry.size))
-        may_link = link and start in content.linkable_offsets
-        if segment and may_link and _try_hard_link(output, parts, segment, None):
-            return "link"
-        if _keep_file(output, parts, content.file, start, entry.size, attributes, progress):
-            return "copy"
-        movable_path = content.movable_paths.get(start)
-        if segment and movable_path and output.move_in(movable_path, segment, parts, attributes):
-            return "copy"
-        if segment and output.reflink(segment, parts, attributes):
-            return "reflink"
-        with closing(output.create_file(parts, attributes)) as file:
-            # Consuming a temporary source avoids needing twice the disk space.
-            copy_range(file, content.file, start, entry.size, progress, move=content.is_temporary)
-        return "copy"
-
+    members = _MemberStager(content, map_segments(content.file), link, progress)
     methods: list[CopyMethod] = ["copy"]
     with _write_directory(disk, listing, target, options, token, warn) as (output, root):
-        for entry in entries:
+        for entry in listing.entries:
             if isinstance(entry, DirectoryEntry):
-                output.mkdir(split_output_path(entry.path))
+                output.mkdir(_split_path(root, entry.path))
         for entry, start in listing.locate_files(content.listing_size, content.leaf_size):
-            methods.append(stage_file(entry, start))
+            parts = _split_path(root, entry.path)
+            attributes = FileAttributes(entry.executable, next(mtimes_ns))
+            methods.append(members.stage(output, parts, attributes, start, entry.size))
             progress(start + entry.size)
         # Create symlinks last, so that we never write through one.
-        for entry in entries:
+        for entry in listing.entries:
             if isinstance(entry, SymlinkEntry):
-                link_target, parts = decode_path(entry.target), split_output_path(entry.path)
+                link_target, parts = decode_path(entry.target), _split_path(root, entry.path)
                 if not output.keep_symlink(link_target, parts):
                     output.symlink(link_target, parts)
         check_unmodified(content.file, content.verified_mtime_ns)
     return min(methods, key=("link", "reflink", "copy").index)
+
+
+@dataclass(frozen=True, slots=True)
+class _MemberStager:
+    """Stages the files of a directory, each by the cheapest method that works."""
+
+    content: ContentFile
+    segments: Mapping[tuple[int, int], DiskFile]
+    link: bool
+    progress: ByteProgressCallback
+
+    def stage(
+        self,
+        output: StagedOutput,
+        parts: PathParts,
+        attributes: FileAttributes,
+        start: int,
+        size: int,
+    ) -> CopyMethod:
+        """Stage the file whose content is the `size` bytes at `start`."""
+        content = self.content
+        segment = self.segments.get((start, size))
+        may_link = self.link and start in content.linkable_offsets
+        if segment and may_link and _try_hard_link(output, parts, segment, None):
+            return "link"
+
+        def has_content(file: DiskFile) -> bool:
+            # We compare every byte, because a program can modify a file and restore its mtime.
+            return has_same_bytes(file, content.file, start, size, self.progress)
+
+        if output.keep_file(parts, size, attributes, has_content):
+            return "copy"
+        if segment:
+            movable_path = content.movable_paths.get(start)
+            if movable_path and output.move_in(movable_path, segment, parts, attributes):
+                return "copy"
+            if output.reflink(segment, parts, attributes):
+                return "reflink"
+        with closing(output.create_file(parts, attributes)) as file:
+            # Consuming a temporary source avoids needing twice the disk space.
+            copy_range(file, content.file, start, size, self.progress, move=content.is_temporary)
+        return "copy"
+
+
+def _split_path(root: PathParts, path: bytes) -> PathParts:
+    return (*root, *decode_path(path).split("/"))
 
 
 @contextmanager
@@ -304,24 +314,6 @@ def _write_directory(
                 leftovers.delete()
             for warning in leftovers.iter_warnings():
                 warn(warning)
-
-
-def _keep_file(
-    output: StagedOutput,
-    parts: PathParts,
-    source: DiskFile,
-    start: int,
-    size: int,
-    attributes: FileAttributes,
-    progress: ByteProgressCallback,
-) -> bool:
-    """Keep the existing file at `parts` if it equals the `size` bytes at `start` in `source`.
-
-    We compare every byte, because a program can modify a file and restore its mtime.
-    """
-    return output.keep_file(
-        parts, size, attributes, lambda file: has_same_bytes(file, source, start, size, progress)
-    )
 
 
 def map_segments(file: DiskFile) -> dict[tuple[int, int], DiskFile]:
@@ -369,7 +361,7 @@ def _iter_output_paths(
         SymlinkEntry: "link",
     }
     for entry in listing.entries:
-        yield (*root, *decode_path(entry.path).split("/")), kinds[type(entry)]
+        yield _split_path(root, entry.path), kinds[type(entry)]
 
 
 def open_scratch_output(disk: Disk, target: PurePath, token: str) -> StagedOutput:
