@@ -71,7 +71,7 @@ def manifest_for(content: bytes, **options: Any) -> SignedManifest:
 def manifest_for_ingest(ingested: IngestResult, **options: Any) -> SignedManifest:
     """Sign a manifest for ingested content. `options` are passed to `make_signed_manifest`."""
     return make_signed_manifest(
-        kind="tree" if ingested.listing_digest else "file",
+        kind="tree" if ingested.listing_size else "file",
         size=ingested.size,
         listing_size=ingested.listing_size,
         leaf_size=ingested.leaf_size,

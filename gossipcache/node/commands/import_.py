@@ -191,7 +191,7 @@ class Importer:
                 f"digest mismatch: expected {cid}, found {ingested.digest}",
                 "omit -i to name the file after its digest",
             )
-        is_tree, info = ingested.listing_digest is not None, ingested.info
+        is_tree, info = ingested.listing_size > 0, ingested.info
         manifest = Manifest(
             cluster_id=self.trust.cluster.cluster_id,
             task_id=derive_task_id(cid, request.tag),

@@ -50,12 +50,10 @@ class IngestResult:
     size: int
     leaf_size: int
     tree: DigestTree
-    blake3: str | None
-    """The hex BLAKE3-256 of the content. None for a directory, or if SHA-256 was requested."""
-    sha256: str | None = None
+    digest: str
+    """The content digest in the manifest's `scheme:hex` format."""
     listing_size: int = 0
-    listing_digest: str | None = None
-    """The hex digest of the listing, for a directory."""
+    """For a directory, the size of its listing."""
     method: CopyMethod = "copy"
     """How the data was placed in the store."""
     link: LinkStamp | None = None
@@ -65,13 +63,6 @@ class IngestResult:
     @property
     def info(self) -> BlobInfo:
         return BlobInfo(self.size, self.leaf_size, self.tree.root)
-
-    @property
-    def digest(self) -> str:
-        """The content digest in the manifest's `scheme:hex` format."""
-        if self.listing_digest is not None:
-            return f"tree:{self.listing_digest}"
-        return f"sha256:{self.sha256}" if self.sha256 else f"blake3:{self.blake3}"
 
 
 class LeafHasher:
@@ -147,8 +138,8 @@ class _ContentHasher:
     def __init__(self, want_sha256: bool, leaf_size: int) -> None:
         self._leaf_size = leaf_size
         self._leaves = LeafHasher(leaf_size)
-        self._sha256 = hashlib.sha256() if want_sha256 else None
-        self._blake3 = None if want_sha256 else blake3()
+        self._scheme = "sha256" if want_sha256 else "blake3"
+        self._content = hashlib.sha256() if want_sha256 else blake3()
         self.size = 0
 
     def update(self, data: memoryview) -> None:
@@ -167,9 +158,7 @@ class _ContentHasher:
         self.size += len(data)
 
     def update_content_hash(self, data: memoryview) -> None:
-        for state in (self._sha256, self._blake3):
-            if state is not None:
-                state.update(data)
+        self._content.update(data)
 
     def build_result(
         self, method: CopyMethod = "copy", link: LinkStamp | None = None
@@ -178,8 +167,7 @@ class _ContentHasher:
             size=self.size,
             leaf_size=self._leaf_size,
             tree=DigestTree(self._leaves.finish()),
-            blake3=self._blake3.hexdigest() if self._blake3 else None,
-            sha256=self._sha256.hexdigest() if self._sha256 else None,
+            digest=f"{self._scheme}:{self._content.hexdigest()}",
             method=method,
             link=link,
         )
@@ -246,7 +234,7 @@ def hash_in_memory(data: bytes, *, leaf_size: int, want_sha256: bool) -> IngestR
     if 0 < len(data) <= leaf_size and not want_sha256:
         # With a single leaf, the leaf digest is also the content digest.
         digest = blake3(data).digest()
-        return IngestResult(len(data), leaf_size, DigestTree(digest), digest.hex())
+        return IngestResult(len(data), leaf_size, DigestTree(digest), f"blake3:{digest.hex()}")
     hasher = _ContentHasher(want_sha256, leaf_size)
     hasher.update(memoryview(data))
     return hasher.build_result()

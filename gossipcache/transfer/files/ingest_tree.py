@@ -283,9 +283,8 @@ class _TreeWriter:
             size=self._size,
             leaf_size=self._leaf_size,
             tree=DigestTree(head.finish() + self._tail_hasher.finish()),
-            blake3=None,
+            digest=f"tree:{hash_listing(listing)}",
             listing_size=self._listing_size,
-            listing_digest=hash_listing(listing),
             segments=self._segments,
         )
 

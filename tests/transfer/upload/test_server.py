@@ -170,7 +170,7 @@ async def test_server_allows_sixteen_outstanding_digest_pages(
     parent: SwarmNode, autojump_clock: MockClock
 ) -> None:
     tree = DigestTree(bytes(MAX_PAGES_PER_REQUEST * MAX_PAGE_BYTES))
-    ingested = IngestResult(tree.leaf_count * PIECE, PIECE, tree, blake3="0" * 64)
+    ingested = IngestResult(tree.leaf_count * PIECE, PIECE, tree, digest="blake3:" + "0" * 64)
     signed = manifest_for_ingest(ingested)
     parent.store.begin_download(make_reference(signed), tree)
     request = DigestPageRequest(level=0, first=0, count=MAX_PAGES_PER_REQUEST)
