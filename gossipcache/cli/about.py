@@ -8,7 +8,6 @@ from gossipcache.cli.options import (
     GlobalOptions,
     format_examples,
     global_options,
-    pass_options,
 )
 from gossipcache.model.version import __version__
 
@@ -24,7 +23,6 @@ def help_command(ctx: click.Context, command: tuple[str, ...]) -> None:
 
 @click.command("version", epilog=format_examples("version"))
 @global_options
-@pass_options
 def version_command(options: GlobalOptions) -> None:
     """Show the version."""
     options.print_result({"version": __version__}, lambda: [f"gossipcache, version {__version__}"])

@@ -20,8 +20,8 @@ from gossipcache.cli.options import (
     GlobalOptions,
     format_examples,
     global_options,
-    pass_options,
     request_options,
+    yes_option,
 )
 from gossipcache.cli.output import format_fields
 from gossipcache.client.api import ControlClient
@@ -76,7 +76,6 @@ _RECOVERY_HINT = "use the recovery file that was written when the cluster was cr
 @click.option("-O", "--output", "target", metavar="FILE",
               help="Write the token to FILE, with mode 0600.")  # fmt: skip
 @global_options
-@pass_options
 def invite_command(
     options: GlobalOptions,
     /,
@@ -135,9 +134,8 @@ def _describe_lifetime(ttl_s: float) -> str:
 @click.command("revoke", epilog=format_examples("cluster revoke build-7"))
 @click.argument("name", metavar="INVITE|NODE")
 @request_options(RevokeRequest)
-@click.option("-y", "--yes", is_flag=True, help="Do not prompt for confirmation.")
+@yes_option
 @global_options
-@pass_options
 def revoke_command(options: GlobalOptions, name: str, with_nodes: bool, yes: bool) -> None:
     """Revoke an invite, or permanently remove a node.
 
@@ -217,9 +215,8 @@ def _warn_about_sole_copies(
 )
 @click.argument("file")
 @request_options(RecoverRequest)
-@click.option("-y", "--yes", is_flag=True, help="Do not prompt for confirmation.")
+@yes_option
 @global_options
-@pass_options
 def recover_command(options: GlobalOptions, /, file: str, yes: bool, **flags: Any) -> None:
     """Replace the cluster's signing key using the recovery FILE.
 

@@ -120,7 +120,7 @@ class LazyGroup(click.Group):
 )
 @global_options
 @click.version_option(__version__, prog_name="gossipcache")
-def cli() -> None:
+def cli(_options: GlobalOptions) -> None:
     """Share files between machines through a peer-to-peer cache."""
 
 

@@ -15,9 +15,9 @@ from gossipcache.cli.options import (
     GlobalOptions,
     format_examples,
     global_options,
-    pass_options,
     request_options,
     task_argument,
+    yes_option,
 )
 from gossipcache.cli.output import format_address, format_fields, format_table
 from gossipcache.client.api import ControlClient
@@ -46,7 +46,6 @@ MIN_REQUEST_TIMEOUT_S = 0.1
 @request_options(MembersRequest)
 @click.option("--timeout", type=DURATION, help="Maximum time to wait, including node start-up.")
 @global_options
-@pass_options
 def members_command(options: GlobalOptions, expect: int | None, timeout: float | None) -> None:
     """List the members of the cluster.
 
@@ -71,7 +70,6 @@ def members_command(options: GlobalOptions, expect: int | None, timeout: float |
 @click.command("ring", hidden=True, epilog=format_examples("ring model -t v2"))
 @task_argument(optional=True)
 @global_options
-@pass_options
 def ring_command(options: GlobalOptions, task: TaskQuery | None) -> None:
     """Show each scheduler's share of the hash ring.
 
@@ -91,9 +89,8 @@ def cluster_group() -> None:
 
 @cluster_group.command("forget", epilog=format_examples("cluster forget gpu-1 gpu-2"))
 @click.argument("names", metavar="NODE...", nargs=-1, required=True)
-@click.option("-y", "--yes", is_flag=True, help="Do not prompt for confirmation.")
+@yes_option
 @global_options
-@pass_options
 def forget_command(options: GlobalOptions, names: tuple[str, ...], yes: bool) -> None:
     """Declare that offline machines are gone for good.
 
@@ -119,7 +116,6 @@ def settings_group() -> None:
 
 @settings_group.command("show", epilog=format_examples("cluster settings show"))
 @global_options
-@pass_options
 def show_settings_command(options: GlobalOptions) -> None:
     """Show cluster-wide settings, write grants and revocations."""
     result = ControlClient(options.home).send(PolicyRequest())
@@ -129,7 +125,6 @@ def show_settings_command(options: GlobalOptions) -> None:
 @settings_group.command("set", epilog=format_examples("cluster settings set admission=closed"))
 @click.argument("changes", nargs=-1, required=True, metavar="NAME=VALUE...")
 @global_options
-@pass_options
 def set_settings_command(options: GlobalOptions, changes: tuple[str, ...]) -> None:
     """Change cluster-wide settings.
 

@@ -11,7 +11,7 @@ from typing import Any
 
 import click
 
-from gossipcache.cli.options import GlobalOptions, format_examples, global_options, pass_options
+from gossipcache.cli.options import GlobalOptions, format_examples, global_options
 from gossipcache.cli.output import format_table
 from gossipcache.client.api import ControlClient
 from gossipcache.client.autostart import (
@@ -42,7 +42,6 @@ def config_group() -> None:
 
 @config_group.command("show", epilog=format_examples("config show"))
 @global_options
-@pass_options
 def show_command(options: GlobalOptions) -> None:
     """Show every setting and where its value comes from."""
     home = options.home
@@ -66,7 +65,6 @@ def show_command(options: GlobalOptions) -> None:
 @config_group.command("get", epilog=format_examples("config get store.quota_bytes"))
 @click.argument("key")
 @global_options
-@pass_options
 def get_command(options: GlobalOptions, key: str) -> None:
     """Print the value of a setting.
 
@@ -87,7 +85,6 @@ def get_command(options: GlobalOptions, key: str) -> None:
 @click.argument("key")
 @click.argument("value")
 @global_options
-@pass_options
 def set_command(options: GlobalOptions, key: str, value: str) -> None:
     """Save a setting in config.toml.
 
@@ -102,7 +99,6 @@ def set_command(options: GlobalOptions, key: str, value: str) -> None:
 @config_group.command("unset", epilog=format_examples("config unset gateway.listen"))
 @click.argument("key")
 @global_options
-@pass_options
 def unset_command(options: GlobalOptions, key: str) -> None:
     """Reset a setting to its default."""
     home = options.home

@@ -17,7 +17,6 @@ from gossipcache.cli.options import (
     GlobalOptions,
     format_examples,
     global_options,
-    pass_options,
 )
 from gossipcache.errors import IntegrityError
 from gossipcache.model.ids import NodeId, derive_task_id
@@ -37,7 +36,6 @@ DEMO_CID = "demo"
     "--size", type=SIZE, default="64MiB", show_default=True, help="Size of the test file."
 )
 @global_options
-@pass_options
 def demo_command(options: GlobalOptions, size: int) -> None:
     """Demonstrate failover on a temporary three-node cluster.
 

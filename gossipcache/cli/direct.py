@@ -15,7 +15,6 @@ from gossipcache.cli.options import (
     GlobalOptions,
     format_examples,
     global_options,
-    pass_options,
     path_filter_options,
     read_token_argument,
 )
@@ -56,7 +55,6 @@ ttl_option = click.option(
 @path_filter_options
 @ttl_option
 @global_options
-@pass_options
 def send_command(
     options: GlobalOptions,
     paths: tuple[str, ...],
@@ -178,7 +176,6 @@ def _run_sender(
 )
 @ttl_option
 @global_options
-@pass_options
 def get_command(
     options: GlobalOptions,
     code: str | None,

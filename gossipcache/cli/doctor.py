@@ -22,7 +22,6 @@ from gossipcache.cli.options import (
     GlobalOptions,
     format_examples,
     global_options,
-    pass_options,
     request_options,
 )
 from gossipcache.cli.output import format_record_health, insert_home_flag
@@ -70,7 +69,6 @@ TEST_FILE_TTL_S = 60.0
 @click.option("--bundle", metavar="FILE", type=click.Path(path_type=Path),
               help="Write a support bundle, with secrets removed, to FILE.")  # fmt: skip
 @global_options
-@pass_options
 def doctor_command(options: GlobalOptions, cid: str | None, tag: str, bundle: Path | None) -> int:
     """Diagnose problems with this node.
 

@@ -26,7 +26,6 @@ from gossipcache.cli.options import (
     GlobalOptions,
     format_examples,
     global_options,
-    pass_options,
     read_token_argument,
     request_options,
 )
@@ -81,7 +80,6 @@ advertise_option = click.option(
     help="Where to write the recovery key (default: recovery.key in the home directory).",
 )
 @global_options
-@pass_options
 def init_command(
     options: GlobalOptions, listen: str | None, advertise: str | None, recovery_file: str | None
 ) -> None:
@@ -148,7 +146,6 @@ def init_command(
 @listen_option
 @advertise_option
 @global_options
-@pass_options
 def join_command(
     options: GlobalOptions, code: str | None, listen: str | None, advertise: str | None
 ) -> None:
@@ -214,7 +211,6 @@ def join_command(
 @click.command("leave", epilog=format_examples("cluster leave"))
 @request_options(DrainRequest)
 @global_options
-@pass_options
 def leave_command(options: GlobalOptions, force: bool) -> None:
     """Remove this machine from the cluster.
 

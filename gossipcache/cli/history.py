@@ -15,7 +15,6 @@ from gossipcache.cli.options import (
     format_examples,
     global_options,
     no_start_option,
-    pass_options,
     request_options,
     task_argument,
 )
@@ -31,7 +30,6 @@ from gossipcache.requests import HistoryRequest, StatRequest, TaskQuery
 @request_options(HistoryRequest)
 @no_start_option
 @global_options
-@pass_options
 def history_command(options: GlobalOptions, /, **fields: Any) -> None:
     """Show the recent versions of a file.
 
@@ -52,7 +50,6 @@ def history_command(options: GlobalOptions, /, **fields: Any) -> None:
 )
 @no_start_option
 @global_options
-@pass_options
 def watch_command(options: GlobalOptions, task: TaskQuery, command: str | None) -> int:
     """Print a line whenever a file changes.
 

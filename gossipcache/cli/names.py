@@ -7,12 +7,11 @@ from typing import Any
 import click
 
 from gossipcache.cli.options import (
-    F,
     GlobalOptions,
+    combine_decorators,
     format_examples,
     global_options,
     no_start_option,
-    pass_options,
     request_options,
     task_argument,
 )
@@ -21,25 +20,20 @@ from gossipcache.model.results import ImportResult
 from gossipcache.model.units import format_size
 from gossipcache.requests import CopyRequest, RollbackRequest, TaskQuery
 
-
-def _copy_options(command: F) -> F:
-    for decorate in reversed((
-        click.argument("source", metavar="SRC"),
-        click.argument("to_cid", metavar="DST"),
-        click.option("-t", "--tag", default="", metavar="TAG", help="Tag of SRC."),
-        request_options(CopyRequest),
-        no_start_option,
-        global_options,
-    )):  # fmt: skip
-        command = decorate(command)
-    return command
+_copy_options = combine_decorators(
+    click.argument("source", metavar="SRC"),
+    click.argument("to_cid", metavar="DST"),
+    click.option("-t", "--tag", default="", metavar="TAG", help="Tag of SRC."),
+    request_options(CopyRequest),
+    no_start_option,
+    global_options,
+)  # fmt: skip
 
 
 @click.command(
     "cp", epilog=format_examples("cp run-7/step-900 model", "cp model model -t v2 --to-tag stable")
 )
 @_copy_options
-@pass_options
 def cp_command(options: GlobalOptions, /, **arguments: Any) -> None:
     """Give a file or directory another name.
 
@@ -51,7 +45,6 @@ def cp_command(options: GlobalOptions, /, **arguments: Any) -> None:
 
 @click.command("mv", epilog=format_examples("mv uploads/model models/model"))
 @_copy_options
-@pass_options
 def mv_command(options: GlobalOptions, /, **arguments: Any) -> None:
     """Rename a file or directory.
 
@@ -65,7 +58,6 @@ def mv_command(options: GlobalOptions, /, **arguments: Any) -> None:
 @request_options(RollbackRequest)
 @no_start_option
 @global_options
-@pass_options
 def rollback_command(options: GlobalOptions, /, **fields: Any) -> None:
     """Make the previous version of a file current again.
 

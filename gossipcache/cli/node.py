@@ -5,19 +5,19 @@ from __future__ import annotations
 import os
 import shutil
 import signal
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from datetime import timedelta
 from pathlib import Path
-from typing import Any, NamedTuple, TypeVar, cast
+from typing import NamedTuple, cast
 
 import click
 
 from gossipcache.cli.options import (
     GlobalOptions,
+    combine_decorators,
     format_examples,
     global_options,
-    pass_options,
     read_token_argument,
     request_options,
 )
@@ -51,8 +51,6 @@ from gossipcache.requests import (
     StopRequest,
 )
 
-F = TypeVar("F", bound=Callable[..., Any])
-
 _FLAG_TO_SETTING_KEY = {
     "quota": "store.quota_bytes",
     "upload_rate": "transfer.upload_rate",
@@ -83,53 +81,47 @@ def _resolve_path_option(
     return None if path is None else absolute_path(path)
 
 
-def _add_setting_options(command: F) -> F:
-    """Add the setting flags shared by `run`, `start` and `restart`.
-
-    Their values are validated in `home.settings`.
-    """
-    for decorate in reversed((
-        click.option("--name", metavar="NAME", help="Node name (default: the hostname)."),
-        click.option("--listen", metavar="HOST:PORT",
-                     help="Address for cluster traffic (TCP and UDP). Port 0 picks a free port."),
-        click.option("--join", multiple=True, metavar="HOST:PORT",
-                     help="Address of a member to join, or dns:NAME:PORT. Can be repeated."),
-        click.option("--forget-members", is_flag=True, hidden=True,
-                     help="Discard the remembered members and any saved --join address."),
-        click.option("--advertise", metavar="HOST:PORT",
-                     help="Address or host name that other nodes connect to, if not --listen."),
-        click.option("--role", "roles", multiple=True, type=click.Choice(("peer", "scheduler")),
-                     hidden=True, help="Role of this node (default: both). Can be repeated."),
-        click.option("--zone", metavar="ZONE",
-                     help="Rack or data center. Nodes prefer to download within their zone."),
-        click.option("--gateway", metavar="HOST:PORT",
-                     help="Serve the HTTP, S3, OCI and Hugging Face gateway on this address."),
-        click.option("--gateway-tokens", metavar="FILE", callback=_resolve_path_option,
-                     help="File of gateway access tokens, with lines such as 'write TOKEN'."),
-        click.option("--gateway-cert", metavar="FILE", callback=_resolve_path_option,
-                     help="TLS certificate for the gateway (PEM)."),
-        click.option("--gateway-key", metavar="FILE", callback=_resolve_path_option,
-                     help="TLS private key for the gateway (PEM)."),
-        click.option("--metrics", metavar="HOST:PORT",
-                     help="Serve Prometheus metrics on this address."),
-        click.option("--shared-socket", metavar="PATH", callback=_resolve_path_option, hidden=True,
-                     help="Socket for its directory's group, without administration."),
-        click.option("--quota", metavar="SIZE", help="Maximum size of the cache, such as 100GiB."),
-        click.option("--upload-rate", metavar="RATE", help="Upload limit, such as 100MiB/s."),
-        click.option("--download-rate", metavar="RATE", help="Download limit, such as 100MiB/s."),
-        click.option("--max-uploads", metavar="N", hidden=True,
-                     help="Maximum number of concurrent piece uploads (default: 64)."),
-        click.option("--drain-timeout", "drain_timeout_s", metavar="DURATION",
-                     help="On SIGTERM, spend up to this long handing off records and last copies."),
-        click.option("--insecure-plaintext", is_flag=True, hidden=True,
-                     help="Allow --gateway on a non-loopback address without TLS."),
-        click.option("--log-level", metavar="LEVEL",
-                     help="Log level: debug, info, warning or error."),
-        click.option("--log-format", metavar="FORMAT", hidden=True,
-                     help="Log format: human or json."),
-    )):  # fmt: skip
-        command = decorate(command)
-    return command
+_setting_options = combine_decorators(
+    click.option("--name", metavar="NAME", help="Node name (default: the hostname)."),
+    click.option("--listen", metavar="HOST:PORT",
+                 help="Address for cluster traffic (TCP and UDP). Port 0 picks a free port."),
+    click.option("--join", multiple=True, metavar="HOST:PORT",
+                 help="Address of a member to join, or dns:NAME:PORT. Can be repeated."),
+    click.option("--forget-members", is_flag=True, hidden=True,
+                 help="Discard the remembered members and any saved --join address."),
+    click.option("--advertise", metavar="HOST:PORT",
+                 help="Address or host name that other nodes connect to, if not --listen."),
+    click.option("--role", "roles", multiple=True, type=click.Choice(("peer", "scheduler")),
+                 hidden=True, help="Role of this node (default: both). Can be repeated."),
+    click.option("--zone", metavar="ZONE",
+                 help="Rack or data center. Nodes prefer to download within their zone."),
+    click.option("--gateway", metavar="HOST:PORT",
+                 help="Serve the HTTP, S3, OCI and Hugging Face gateway on this address."),
+    click.option("--gateway-tokens", metavar="FILE", callback=_resolve_path_option,
+                 help="File of gateway access tokens, with lines such as 'write TOKEN'."),
+    click.option("--gateway-cert", metavar="FILE", callback=_resolve_path_option,
+                 help="TLS certificate for the gateway (PEM)."),
+    click.option("--gateway-key", metavar="FILE", callback=_resolve_path_option,
+                 help="TLS private key for the gateway (PEM)."),
+    click.option("--metrics", metavar="HOST:PORT",
+                 help="Serve Prometheus metrics on this address."),
+    click.option("--shared-socket", metavar="PATH", callback=_resolve_path_option, hidden=True,
+                 help="Socket for its directory's group, without administration."),
+    click.option("--quota", metavar="SIZE", help="Maximum size of the cache, such as 100GiB."),
+    click.option("--upload-rate", metavar="RATE", help="Upload limit, such as 100MiB/s."),
+    click.option("--download-rate", metavar="RATE", help="Download limit, such as 100MiB/s."),
+    click.option("--max-uploads", metavar="N", hidden=True,
+                 help="Maximum number of concurrent piece uploads (default: 64)."),
+    click.option("--drain-timeout", "drain_timeout_s", metavar="DURATION",
+                 help="On SIGTERM, spend up to this long handing off records and last copies."),
+    click.option("--insecure-plaintext", is_flag=True, hidden=True,
+                 help="Allow --gateway on a non-loopback address without TLS."),
+    click.option("--log-level", metavar="LEVEL",
+                 help="Log level: debug, info, warning or error."),
+    click.option("--log-format", metavar="FORMAT", hidden=True,
+                 help="Log format: human or json."),
+)  # fmt: skip
+"""The flags of `run`, `start` and `restart`. Their values are validated in `home.settings`."""
 
 
 @click.group("node")
@@ -138,13 +130,12 @@ def node_group() -> None:
 
 
 @node_group.command("run", epilog=format_examples("node run --listen 127.0.0.1:7101"))
-@_add_setting_options
+@_setting_options
 @click.option("--invite", metavar="TOKEN",
               help="Invite token or token file for joining a cluster.")  # fmt: skip
 @click.option("--cluster-secret", metavar="FILE",
               help="Form a cluster with the nodes that have the same secret.")  # fmt: skip
 @global_options
-@pass_options
 def run_command(
     options: GlobalOptions, /, invite: str | None, cluster_secret: str | None, **flags: object
 ) -> None:
@@ -180,9 +171,8 @@ def run_command(
 
 
 @node_group.command("start", epilog=format_examples("node start --quota 100GiB"))
-@_add_setting_options
+@_setting_options
 @global_options
-@pass_options
 def start_command(options: GlobalOptions, /, **flags: object) -> None:
     """Start the node in the background.
 
@@ -197,9 +187,8 @@ def start_command(options: GlobalOptions, /, **flags: object) -> None:
 
 
 @node_group.command("restart", epilog=format_examples("node restart --quota 200GiB"))
-@_add_setting_options
+@_setting_options
 @global_options
-@pass_options
 def restart_command(options: GlobalOptions, /, **flags: object) -> None:
     """Restart the node in the background.
 
@@ -328,7 +317,6 @@ def _is_rejection(problem: JoinFailure) -> bool:
 
 @node_group.command("stop", epilog=format_examples("node stop"))
 @global_options
-@pass_options
 def stop_command(options: GlobalOptions) -> None:
     """Stop the node.
 
@@ -373,7 +361,6 @@ def format_task_names(tasks: Iterable[NamedTask]) -> str:
 @node_group.command("drain", epilog=format_examples("node drain"))
 @request_options(DrainRequest)
 @global_options
-@pass_options
 def drain_command(options: GlobalOptions, force: bool) -> None:
     """Copy files to other nodes, then stop the node.
 
@@ -407,7 +394,6 @@ def format_drain_result(result: DrainResult) -> str:
 
 @node_group.command("status", epilog=format_examples("node status"))
 @global_options
-@pass_options
 def status_command(options: GlobalOptions) -> None:
     """Show the node's status and disk usage.
 
@@ -435,7 +421,6 @@ def status_command(options: GlobalOptions) -> None:
 
 @node_group.command("ready", epilog=format_examples("node ready"))
 @global_options
-@pass_options
 def ready_command(options: GlobalOptions) -> None:
     """Check that the node has found its cluster.
 
@@ -453,7 +438,6 @@ def ready_command(options: GlobalOptions) -> None:
 @click.option("-n", "--lines", default=100, show_default=True, help="Number of lines to show.")
 @click.option("-f", "--follow", is_flag=True, help="Keep printing new lines.")
 @global_options
-@pass_options
 def logs_command(options: GlobalOptions, lines: int, follow: bool) -> None:
     """Show the log of a background node.
 

@@ -25,10 +25,10 @@ from gossipcache.cli.options import (
     format_examples,
     global_options,
     no_start_option,
-    pass_options,
     path_filter_options,
     request_options,
     task_argument,
+    yes_option,
 )
 from gossipcache.cli.output import (
     ProgressBar,
@@ -103,7 +103,6 @@ PENDING_DELETE_HINT = "no action is needed; they will remove their copies when t
 @no_start_option
 @global_options
 @click.argument("path", nargs=-1, metavar="PATH...")
-@pass_options
 def import_command(
     options: GlobalOptions,
     /,
@@ -172,7 +171,6 @@ def import_command(
 @request_options(StatRequest)
 @no_start_option
 @global_options
-@pass_options
 def stat_command(options: GlobalOptions, /, **fields: Any) -> None:
     """Show a file's details and the nodes that have it.
 
@@ -207,7 +205,6 @@ def stat_command(options: GlobalOptions, /, **fields: Any) -> None:
 @path_filter_options
 @no_start_option
 @global_options
-@pass_options
 def export_command(
     options: GlobalOptions, /, task: TaskQuery, target: str | None, **flags: Any
 ) -> None:
@@ -289,10 +286,9 @@ def print_beside_content(
 )
 @click.option("--dry-run", is_flag=True, help="With --prefix, only show what would be deleted.")
 @request_options(DeleteRequest)
-@click.option("-y", "--yes", is_flag=True, help="Do not prompt for confirmation.")
+@yes_option
 @no_start_option
 @global_options
-@pass_options
 def delete_command(
     options: GlobalOptions,
     /,

@@ -19,7 +19,6 @@ from gossipcache.cli.options import (
     format_examples,
     global_options,
     no_start_option,
-    pass_options,
     request_options,
 )
 from gossipcache.cli.output import format_task_name
@@ -51,7 +50,6 @@ OUTPUT_VARIABLE = "GOSSIPCACHE_OUTPUT"
 @no_start_option
 @global_options
 @click.argument("command", nargs=-1, required=True, metavar="-- COMMAND...")
-@pass_options
 def once_command(
     options: GlobalOptions,
     cid: str,

@@ -139,25 +139,15 @@ class GlobalOptions:
                 click.echo(escape_control_chars(line))
 
 
-pass_options = click.make_pass_decorator(GlobalOptions, ensure=True)
+def combine_decorators(*decorators: Callable[[Any], Any]) -> Callable[[F], F]:
+    """Return one decorator that has the effect of `decorators`, written in this order."""
 
+    def decorate(command: F) -> F:
+        for decorator in reversed(decorators):
+            command = decorator(command)
+        return command
 
-def global_options(command: F) -> F:
-    """Add the global options to a command, so that they are also accepted after its name."""
-    for decorate in reversed((
-        click.option("--home", type=click.Path(), metavar="DIR",
-                     **_global_option_kwargs("home_path"),
-                     help="Directory for the node's configuration and cache."),
-        click.option("--json", is_flag=True, default=None, **_global_option_kwargs("is_json"),
-                     help="Print the result as JSON."),
-        click.option("-q", "--quiet", is_flag=True, default=None, **_global_option_kwargs("quiet"),
-                     help="Print only results and errors."),
-        click.option("--no-progress", is_flag=True, default=None,
-                     **_global_option_kwargs("no_progress"),
-                     hidden=True, help="Hide progress bars."),
-    )):  # fmt: skip
-        command = decorate(command)
-    return command
+    return decorate
 
 
 def _global_option_kwargs(attribute: str) -> dict[str, Any]:
@@ -169,6 +159,24 @@ def _global_option_kwargs(attribute: str) -> dict[str, Any]:
             setattr(options, attribute, value)
 
     return {"expose_value": False, "callback": store}
+
+
+global_options = combine_decorators(
+    click.option("--home", type=click.Path(), metavar="DIR",
+                 **_global_option_kwargs("home_path"),
+                 help="Directory for the node's configuration and cache."),
+    click.option("--json", is_flag=True, default=None, **_global_option_kwargs("is_json"),
+                 help="Print the result as JSON."),
+    click.option("-q", "--quiet", is_flag=True, default=None, **_global_option_kwargs("quiet"),
+                 help="Print only results and errors."),
+    click.option("--no-progress", is_flag=True, default=None,
+                 **_global_option_kwargs("no_progress"),
+                 hidden=True, help="Hide progress bars."),
+    click.make_pass_decorator(GlobalOptions, ensure=True),
+)  # fmt: skip
+"""Adds the options that every command accepts after its name too, and passes `GlobalOptions`."""
+
+yes_option = click.option("-y", "--yes", is_flag=True, help="Do not prompt for confirmation.")
 
 
 class QuantityType(click.ParamType[T]):

@@ -12,7 +12,6 @@ from gossipcache.cli.options import (
     format_examples,
     global_options,
     no_start_option,
-    pass_options,
     request_options,
     task_argument,
 )
@@ -35,7 +34,6 @@ from gossipcache.requests import (
 @task_argument("digest", "publisher")
 @request_options(PushRequest)
 @global_options
-@pass_options
 def push_command(options: GlobalOptions, /, **fields: Any) -> None:
     """Copy a file to other nodes ahead of time.
 
@@ -66,7 +64,6 @@ def push_command(options: GlobalOptions, /, **fields: Any) -> None:
 )
 @no_start_option
 @global_options
-@pass_options
 def follow_command(options: GlobalOptions, task: TaskQuery | None, list_followed: bool) -> None:
     """Keep the latest version of a file on this node.
 
@@ -96,7 +93,6 @@ def follow_command(options: GlobalOptions, task: TaskQuery | None, list_followed
 @click.command("unfollow", epilog=format_examples("unfollow policy -t latest"))
 @task_argument()
 @global_options
-@pass_options
 def unfollow_command(options: GlobalOptions, task: TaskQuery) -> None:
     """Stop following a file.
 

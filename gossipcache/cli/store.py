@@ -12,7 +12,6 @@ from gossipcache.cli.options import (
     format_examples,
     global_options,
     no_start_option,
-    pass_options,
     request_options,
     task_argument,
 )
@@ -49,7 +48,6 @@ MAX_NAMES_IN_HINT = 3
 @no_start_option
 @global_options
 @click.argument("prefix", default="")
-@pass_options
 def ls_command(
     options: GlobalOptions, whole_cluster: bool, files: bool, tag: str, prefix: str
 ) -> None:
@@ -109,7 +107,6 @@ def _print_cluster_listing(options: GlobalOptions, listing: ClusterTasks) -> Non
 @click.command("pin", epilog=format_examples("pin model -t v2"))
 @task_argument("digest", "publisher")
 @global_options
-@pass_options
 def pin_command(options: GlobalOptions, task: TaskQuery) -> None:
     """Protect this node's copy of a file from eviction."""
     _send_pin_request(options, PinRequest(task))
@@ -118,7 +115,6 @@ def pin_command(options: GlobalOptions, task: TaskQuery) -> None:
 @click.command("unpin", epilog=format_examples("unpin model -t v2"))
 @task_argument("digest", "publisher")
 @global_options
-@pass_options
 def unpin_command(options: GlobalOptions, task: TaskQuery) -> None:
     """Allow this node's copy of a file to be evicted."""
     _send_pin_request(options, UnpinRequest(task))
@@ -127,7 +123,6 @@ def unpin_command(options: GlobalOptions, task: TaskQuery) -> None:
 @click.command("gc", epilog=format_examples("gc --dry-run"))
 @request_options(GcRequest)
 @global_options
-@pass_options
 def gc_command(options: GlobalOptions, dry_run: bool) -> None:
     """Remove unused files to free disk space.
 
@@ -171,7 +166,6 @@ def gc_command(options: GlobalOptions, dry_run: bool) -> None:
 @click.command("verify", epilog=format_examples("verify model -t v2"))
 @task_argument("digest", "publisher", optional=True)
 @global_options
-@pass_options
 def verify_command(options: GlobalOptions, task: TaskQuery | None) -> None:
     """Check stored files for corruption.
 
