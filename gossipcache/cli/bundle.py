@@ -11,14 +11,13 @@ import tarfile
 import time
 from collections.abc import Iterable
 from contextlib import suppress
-from dataclasses import asdict
 from importlib.metadata import distributions
 from pathlib import Path
 from typing import Any
 
 from gossipcache.client.api import ControlClient
 from gossipcache.client.autostart import read_settings
-from gossipcache.errors import Conflict, GossipcacheError, from_os_error
+from gossipcache.errors import Conflict, GossipcacheError
 from gossipcache.home.directory import Home
 from gossipcache.model.version import __version__
 
@@ -59,8 +58,6 @@ def write_bundle(home: Home, target: Path, checks: object) -> None:
             file.write(buffer.getvalue())
     except FileExistsError as error:
         raise Conflict(f"{target} already exists", "choose another path for --bundle") from error
-    except OSError as error:
-        raise from_os_error(error) from error
 
 
 def _collect_system_info() -> dict[str, Any]:
@@ -78,7 +75,7 @@ def _collect_system_info() -> dict[str, Any]:
 def _collect_settings(home: Home) -> object:
     try:
         settings = read_settings(home, {})
-        return [asdict(setting) | {"value": setting.json_value} for setting in settings]
+        return [setting.to_json() for setting in settings]
     except GossipcacheError as error:
         return {"error": error.message}
 

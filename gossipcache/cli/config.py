@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 from collections.abc import Iterable
 from contextlib import suppress
-from dataclasses import asdict
 from functools import partial
 from typing import Any
 
@@ -48,7 +47,7 @@ def show_command(options: GlobalOptions) -> None:
     settings = read_settings(home, {})
     if settings.warning:
         options.notify(settings.warning)
-    rows = [_setting_to_dict(setting) for setting in settings.list_public()]
+    rows = [setting.to_json() for setting in settings.list_public()]
     columns = ("key", "value", "origin", "source")
     options.print_result(
         {"home": str(home.path), "config_file": str(home.config_path), "settings": rows},
@@ -73,9 +72,7 @@ def get_command(options: GlobalOptions, key: str) -> None:
     stderr.
     """
     setting = read_settings(options.home, {}).lookup(key)
-    options.print_result(
-        _setting_to_dict(setting), lambda: [_format_setting_value(setting.json_value)]
-    )
+    options.print_result(setting.to_json(), lambda: [_format_setting_value(setting.json_value)])
     current = fetch_running_settings(options.home).get(key, setting.json_value)
     if current != setting.json_value:
         options.notify(f"note: the running node uses {_format_setting_value(current) or 'none'}")
@@ -120,7 +117,7 @@ def _change_setting(options: GlobalOptions, key: str, value: str | None) -> None
     warn_if_overridden(options, [key])
     needs_restart = not _apply_to_running_node(home, setting)
     options.print_result(
-        _setting_to_dict(setting) | {"restart_needed": needs_restart},
+        setting.to_json() | {"restart_needed": needs_restart},
         lambda: [
             f"{key} = {_format_setting_value(setting.json_value) or 'none'} ({setting.origin})"
         ],
@@ -183,11 +180,9 @@ def warn_if_overridden(options: GlobalOptions, keys: Iterable[str]) -> None:
             options.warn(f"{effective.lookup(key).source} overrides {key} in {name}")
 
 
-def _setting_to_dict(setting: Setting) -> dict[str, Any]:
-    return asdict(setting) | {"value": setting.json_value}
-
-
 def _format_setting_value(value: Any) -> str:
     if isinstance(value, bool):
         return str(value).lower()
-    return ",".join(value) if isinstance(value, list) else "" if value is None else str(value)
+    if isinstance(value, list):
+        return ",".join(value)
+    return "" if value is None else str(value)

@@ -6,7 +6,7 @@ import json
 import math
 import os
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
@@ -25,6 +25,9 @@ from gossipcache.model.units import format_size, format_truncated_list
 
 if TYPE_CHECKING:
     from gossipcache.auth.invites import TransferCode
+    from gossipcache.direct.rendezvous import SessionFunc
+
+R = TypeVar("R")
 
 MAX_PATHS_IN_MESSAGE = 3
 
@@ -55,15 +58,7 @@ ttl_option = click.option(
 @path_filter_options
 @ttl_option
 @global_options
-def send_command(
-    options: GlobalOptions,
-    paths: tuple[str, ...],
-    listen: str | None,
-    code: str | None,
-    follow_links: bool,
-    path_filter: PathFilter,
-    ttl_s: float,
-) -> int:
+def send_command(options: GlobalOptions, /, paths: tuple[str, ...], **flags: Any) -> int:
     """Send files or directories directly to another machine.
 
     Prints a command to run on the other machine, then waits until the transfer is complete. No node
@@ -79,15 +74,7 @@ def send_command(
     if "-" in paths and len(paths) > 1:
         raise UsageError("cannot send stdin together with other paths", "send them separately")
     try:
-        _run_sender(
-            options,
-            paths,
-            listen=listen,
-            code=code,
-            follow_links=follow_links,
-            path_filter=path_filter,
-            ttl_s=ttl_s,
-        )
+        _run_sender(options, paths, **flags)
     except KeyboardInterrupt:
         options.notify("cancelled")
         return Interrupted.exit_code
@@ -105,7 +92,7 @@ def _run_sender(
     ttl_s: float,
 ) -> None:
     from gossipcache.client.sources import check_stdin_not_at_eof
-    from gossipcache.direct.rendezvous import connect_and_run, listen_and_run
+    from gossipcache.direct.rendezvous import listen_and_run
     from gossipcache.direct.sender import SendSource, StreamSource, run_sender, run_stream_sender
 
     is_stdin = paths == ("-",)
@@ -124,13 +111,7 @@ def _run_sender(
             session = partial(run_sender, source=source, progress=bar)
         if code is not None:
             hint = "omit --to, so that the receiver connects to this machine instead"
-            receiver = connect_and_run(
-                _read_transfer_code(code),
-                session,
-                options.notify,
-                hint,
-                home=str(options.home.path),
-            )
+            receiver = _connect(options, code, session, hint)
         else:
             if is_stdin:
                 options.notify(
@@ -200,7 +181,7 @@ def get_command(
     """
     from gossipcache.client.exports import get_umask, is_stdout, open_output_stream
     from gossipcache.direct.receiver import StreamOutput, run_receiver, run_stream_receiver
-    from gossipcache.direct.rendezvous import connect_and_run, listen_and_run
+    from gossipcache.direct.rendezvous import listen_and_run
     from gossipcache.transfer.files.atomic_write import OutputOptions
 
     if code is None and listen is None:
@@ -226,13 +207,7 @@ def get_command(
                 "open the port in the sender's firewall, or run 'gossipcache get --listen' so that"
                 " the sender connects to this machine"
             )
-            result = connect_and_run(
-                _read_transfer_code(code),
-                session,
-                options.notify,
-                hint,
-                home=str(options.home.path),
-            )
+            result = _connect(options, code, session, hint)
         else:
             print_command = partial(_print_remote_command, options, "send --to {} PATH")
             result = listen_and_run(
@@ -246,13 +221,15 @@ def get_command(
         print_stderr(json.dumps(result))
 
 
-def _read_transfer_code(text: str) -> TransferCode:
-    """Parse a transfer code, ignoring the `gossipcache get` command that may precede it."""
+def _connect(options: GlobalOptions, argument: str, session: SessionFunc[R], hint: str) -> R:
+    """Run `session` with the machine whose transfer code is in `argument`."""
     from gossipcache.auth.invites import parse_transfer_code
+    from gossipcache.direct.rendezvous import connect_and_run
 
-    code = read_token_argument(text)
-    start = code.lower().find("gs1")
-    return parse_transfer_code(code[max(start, 0) :])
+    text = read_token_argument(argument)
+    start = text.lower().find("gs1")  # A `gossipcache get` command may precede the code.
+    code = parse_transfer_code(text[max(start, 0) :])
+    return connect_and_run(code, session, options.notify, hint, home=str(options.home.path))
 
 
 def _print_remote_command(options: GlobalOptions, command: str, code: TransferCode) -> None:

@@ -27,7 +27,7 @@ from gossipcache.cli.options import (
 from gossipcache.cli.output import format_record_health, insert_home_flag
 from gossipcache.client.api import ControlClient
 from gossipcache.client.autostart import read_settings
-from gossipcache.errors import GossipcacheError, IntegrityError, NotPermitted, from_os_error
+from gossipcache.errors import GossipcacheError, IntegrityError, NotPermitted, normalize_error
 from gossipcache.home.directory import Home
 from gossipcache.home.settings import check_network_settings
 from gossipcache.model.ids import parse_address
@@ -154,10 +154,8 @@ def _run_offline_checks(home: Home) -> Iterator[DoctorFinding]:
 def _run_check(name: str, check: Callable[[], str]) -> DoctorFinding:
     try:
         return DoctorFinding(name, True, check())
-    except GossipcacheError as error:
-        return DoctorFinding(name, False, error.message, error.hint)
-    except OSError as error:
-        failure = from_os_error(error)
+    except (GossipcacheError, OSError) as error:
+        failure = normalize_error(error)
         return DoctorFinding(name, False, failure.message, failure.hint)
 
 

@@ -42,7 +42,12 @@ from gossipcache.model.results import (
     NodeStatus,
     UnreplicatedTasks,
 )
-from gossipcache.model.units import format_count, format_size, format_truncated_list
+from gossipcache.model.units import (
+    MAX_NAMES_IN_MESSAGE,
+    format_count,
+    format_size,
+    format_truncated_list,
+)
 from gossipcache.requests import (
     DrainRequest,
     MembersRequest,
@@ -65,7 +70,6 @@ _FLAG_TO_SETTING_KEY = {
 STATUS_TIMEOUT_S = 5.0
 STOP_TIMEOUT_S = 6.0
 KILL_TIMEOUT_S = 2.0
-MAX_NAMES_IN_WARNING = 10
 _SOCKET_REASONS = {
     "machine": "system-wide node",
     "user": "default home",
@@ -355,7 +359,7 @@ def _warn_about_sole_copies(options: GlobalOptions, sole_copies: UnreplicatedTas
 
 def format_task_names(tasks: Iterable[NamedTask]) -> str:
     """Return an abbreviated list of the names of `tasks`, for use in a warning."""
-    return format_truncated_list([format_task_name(task) for task in tasks], MAX_NAMES_IN_WARNING)
+    return format_truncated_list([format_task_name(task) for task in tasks], MAX_NAMES_IN_MESSAGE)
 
 
 @node_group.command("drain", epilog=format_examples("node drain"))

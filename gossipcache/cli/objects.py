@@ -32,7 +32,6 @@ from gossipcache.cli.options import (
 )
 from gossipcache.cli.output import (
     ProgressBar,
-    escape_control_chars,
     format_address,
     format_fields,
     format_json,
@@ -69,7 +68,14 @@ from gossipcache.model.results import (
     Progress,
     StatResult,
 )
-from gossipcache.model.units import format_count, format_size, format_truncated_list, format_utc
+from gossipcache.model.units import (
+    MAX_NAMES_IN_MESSAGE,
+    escape_control_chars,
+    format_count,
+    format_size,
+    format_truncated_list,
+    format_utc,
+)
 from gossipcache.requests import (
     MAX_BATCHED_FILE_BYTES,
     DeleteRequest,
@@ -85,7 +91,6 @@ STDIN_CHUNK_BYTES = 1024 * 1024
 STDIN_POLL_INTERVAL_MS = 500
 MAX_BATCH_FILES = 1000
 MAX_PATHS_IN_WARNING = 3
-MAX_NAMES_IN_PROMPT = 10
 PENDING_DELETE_HINT = "no action is needed; they will remove their copies when they reconnect"
 
 
@@ -355,7 +360,7 @@ def _delete_prefix(
     if not dry_run:
         if should_prompt and result.deleted:
             names = [format_task_name(task) for task in result.deleted]
-            _confirm(f"Delete {format_truncated_list(names, MAX_NAMES_IN_PROMPT)} from all nodes?")
+            _confirm(f"Delete {format_truncated_list(names, MAX_NAMES_IN_MESSAGE)} from all nodes?")
         result, error = run_deletion(client, result, options.open_checkouts(), timeout_s)
     verb = "would delete" if dry_run else "deleted"
     lines = [f"{verb} {format_task_name(task)}" for task in result.deleted]

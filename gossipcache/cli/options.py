@@ -17,7 +17,6 @@ from msgspec.structs import FieldInfo
 
 from gossipcache.cli.output import (
     ProgressBar,
-    escape_control_chars,
     format_json,
     insert_home_flag,
     print_stderr,
@@ -27,7 +26,12 @@ from gossipcache.errors import UsageError
 from gossipcache.home.directory import Home, resolve_home
 from gossipcache.model.path_filter import PathFilter
 from gossipcache.model.results import JoinFailure
-from gossipcache.model.units import parse_duration, parse_duration_with_unit, parse_size
+from gossipcache.model.units import (
+    escape_control_chars,
+    parse_duration,
+    parse_duration_with_unit,
+    parse_size,
+)
 from gossipcache.requests import MAX_INT64, Flag, TaskQuery
 
 if TYPE_CHECKING:

@@ -7,7 +7,6 @@ import re
 import shlex
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
-from types import TracebackType
 from typing import TYPE_CHECKING, Protocol
 
 import click
@@ -15,7 +14,7 @@ import msgspec
 
 from gossipcache.errors import GossipcacheError
 from gossipcache.model.results import ClusterOverview, Progress
-from gossipcache.model.units import format_count, format_size
+from gossipcache.model.units import escape_control_chars, format_count, format_size
 
 if TYPE_CHECKING:
     import rich.progress
@@ -55,11 +54,6 @@ def insert_home_flag(text: str, home: str | None) -> str:
 
 def _to_single_line(text: str) -> str:
     return escape_control_chars(" ".join(text.split()))
-
-
-def escape_control_chars(text: str) -> str:
-    """Escape unprintable characters, so that remote names cannot inject terminal sequences."""
-    return "".join(char if char.isprintable() else repr(char)[1:-1] for char in text)
 
 
 def format_table(header: tuple[str, ...], rows: Iterable[tuple[object, ...]]) -> list[str]:
@@ -132,12 +126,7 @@ class ProgressBar:
     def __enter__(self) -> ProgressBar:
         return self
 
-    def __exit__(
-        self,
-        exc_type: type[BaseException] | None,
-        exc_value: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
+    def __exit__(self, *_exc_info: object) -> None:
         self.close()
 
     def close(self) -> None:

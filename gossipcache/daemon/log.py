@@ -28,6 +28,7 @@ from pathlib import Path
 from typing import Literal
 
 from gossipcache.home.directory import open_private_file
+from gossipcache.model.units import escape_control_chars
 
 LogFormat = Literal["human", "json"]
 
@@ -59,10 +60,10 @@ class HumanFormatter(logging.Formatter):
         )
         line = (
             f"{_format_timestamp(record)} {record.levelname.lower():7} {_get_module_name(record)}:"
-            f" {_escape_unprintable(record.getMessage())}{fields}"
+            f" {escape_control_chars(record.getMessage())}{fields}"
         )
         trace = self.formatException(record.exc_info).splitlines() if record.exc_info else ()
-        return "\n    ".join((line, *map(_escape_unprintable, trace)))
+        return "\n    ".join((line, *map(escape_control_chars, trace)))
 
 
 class JsonFormatter(logging.Formatter):
@@ -296,7 +297,7 @@ def _get_module_name(record: logging.LogRecord) -> str:
 
 
 def _stringify(value: object) -> str:
-    return value.hex() if isinstance(value, bytes) else _escape_unprintable(str(value))
+    return value.hex() if isinstance(value, bytes) else escape_control_chars(str(value))
 
 
 def quote_logfmt(value: object) -> str:
@@ -306,10 +307,3 @@ def quote_logfmt(value: object) -> str:
         return text
     escaped = text.replace("\\", "\\\\").replace('"', '\\"')
     return f'"{escaped}"'
-
-
-def _escape_unprintable(text: str) -> str:
-    """Escape control characters, so that text from other nodes cannot forge log lines."""
-    if text.isprintable():
-        return text
-    return "".join(c if c.isprintable() else c.encode("unicode_escape").decode() for c in text)

@@ -11,7 +11,7 @@ from __future__ import annotations
 import re
 import tomllib
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, fields, is_dataclass
+from dataclasses import asdict, dataclass, fields, is_dataclass
 from pathlib import PurePath
 from typing import Any, Literal
 
@@ -30,6 +30,7 @@ from gossipcache.model.setting_types import (
     get_parser,
     is_number,
 )
+from gossipcache.model.units import format_truncated_list
 
 CONFIG_VERSION = 1
 ENV_PREFIX = "GOSSIPCACHE_"
@@ -61,6 +62,9 @@ class Setting:
         if isinstance(self.value, tuple | frozenset):
             return sorted(map(str, self.value))
         return str(self.value) if isinstance(self.value, Address) else self.value
+
+    def to_json(self) -> dict[str, Any]:
+        return asdict(self) | {"value": self.json_value}
 
 
 @dataclass(frozen=True, slots=True)
@@ -144,9 +148,8 @@ class Settings:
         if not self.ignored:
             return ""
         suggestions = {variable: _suggest_env_var(variable) for variable in self.ignored}
-        shown = sorted(self.ignored, key=lambda variable: not suggestions[variable])[:3]
-        more = f" and {len(self.ignored) - 3} more" if len(self.ignored) > 3 else ""
-        warning = f"ignoring unknown environment variables: {', '.join(shown)}{more}"
+        names = sorted(self.ignored, key=lambda variable: not suggestions[variable])
+        warning = f"ignoring unknown environment variables: {format_truncated_list(names, 3)}"
         closest = " or ".join(sorted(set(suggestions.values()) - {""}))
         return warning + (f"; did you mean {closest}?" if closest else "")
 

@@ -126,6 +126,16 @@ def format_truncated_list(items: Sequence[str], limit: int) -> str:
     return ", ".join(items[:limit]) + rest
 
 
+def escape_control_chars(text: str) -> str:
+    """Escape unprintable characters.
+
+    Otherwise, text from other nodes could inject terminal sequences or forge log lines.
+    """
+    if text.isprintable():
+        return text
+    return "".join(char if char.isprintable() else repr(char)[1:-1] for char in text)
+
+
 def format_age(seconds: float) -> str:
     """Format a duration in its largest unit, such as `45 s`, `12 min`, `3 h` or `20 d`."""
     for unit, length_s in (("d", 86400), ("h", 3600), ("min", 60)):
