@@ -175,20 +175,13 @@ def join_command(
     read_credentials_for_invite(home, invite)
     check_restartable(home)
     credentials, seeds = request_admission(home, invite)
-    current_credentials, node = (
-        home.read_credentials(),
-        Identity(home.ensure_node_key_seed()).node_id,
-    )
-    if current_credentials is not None and can_keep_credentials(
-        credentials, current_credentials, node
-    ):
-        credentials = current_credentials
-    new_credentials = None if credentials is current_credentials else credentials
-    running = (
-        home.read_running_node()
-        if new_credentials is None and not (listen or advertise) and home.is_locked()
-        else None
-    )
+    current = home.read_credentials()
+    node = Identity(home.ensure_node_key_seed()).node_id
+    if current is not None and can_keep_credentials(credentials, current, node):
+        credentials = current
+    new_credentials = None if credentials is current else credentials
+    needs_restart = new_credentials is not None or listen or advertise
+    running = None if needs_restart else home.find_running_node()
     if running is not None and _is_connected_to_cluster(home, running, seeds):
         options.notify("this node is already a member of the cluster")
         ready = parse_ready_line(running.ready)

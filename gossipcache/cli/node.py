@@ -217,7 +217,7 @@ def stop_for_restart(options: GlobalOptions) -> Iterator[None]:
 
     home = options.home
     check_restartable(home)
-    previous = home.read_running_node() if home.is_locked() else None
+    previous = home.find_running_node()
     if home.is_locked():
         stop_node(home)
     try:
@@ -242,7 +242,7 @@ def check_restartable(home: Home) -> None:
     on another host.
     """
     home.check_node_can_be_stopped()
-    running = home.read_running_node() if home.is_locked() else None
+    running = home.find_running_node()
     if running is not None and running.mode == "foreground":
         raise HomeInUse(
             f"cannot restart the node in {home.path}: it is running in the foreground"
@@ -448,7 +448,7 @@ def logs_command(options: GlobalOptions, lines: int, follow: bool) -> None:
     A foreground node logs to its terminal, and a service logs to the system journal.
     """
     home = options.home
-    running = home.read_running_node() if home.is_locked() else None
+    running = home.find_running_node()
     if running is not None and running.mode == "foreground":
         raise GossipcacheError(
             f"cannot show the log: the node is running in the foreground (pid {running.pid})",

@@ -86,7 +86,7 @@ def fetch_running_settings(home: Home) -> dict[str, Any]:
 
     The result is empty if no node is running.
     """
-    running = home.read_running_node() if home.is_locked() else None
+    running = home.find_running_node()
     if running is None:
         return {}
     try:
@@ -163,8 +163,8 @@ def find_matching_node(home: Home, settings: Settings) -> str | None:
     be replaced. Raises `HomeInUse` if the flags differ.
     """
     home.check_node_can_be_stopped()
-    running = home.read_running_node()
-    if running is None or running.mode == "auto" or not home.is_locked():
+    running = home.find_running_node()
+    if running is None or running.mode == "auto":
         return None
     current = fetch_running_settings(home)
     flags = {setting.key: setting.json_value for setting in settings if setting.origin == "flag"}

@@ -136,8 +136,8 @@ def run_daemon(home: Home, settings: Settings, mode: RunMode, on_ready: ReadyCal
 def stop_autostarted_node(home: Home) -> None:
     """Stop the auto-started node in `home`, if there is one, and wait for it to exit."""
     home.check_not_used_by_other_host()
-    running = home.read_running_node()
-    if running is None or running.mode != "auto" or not home.is_locked():
+    running = home.find_running_node()
+    if running is None or running.mode != "auto":
         return
     _log.info("taking over from an auto-started node", extra={"fields": {"pid": running.pid}})
     with suppress(GossipcacheError):

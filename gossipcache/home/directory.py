@@ -13,7 +13,7 @@ import re
 import stat
 import time
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import asdict, dataclass, field, fields
 from functools import cache
 from pathlib import Path
@@ -355,20 +355,14 @@ class Home:
         with suppress(OSError):  # The disk may be read-only.
             self._running_path.unlink(missing_ok=True)
 
-    @contextmanager
-    def lock_startup(self) -> Iterator[None]:
-        """Serialize node startup, so that concurrent commands start only one node.
-
-        Raises `TimedOut` if another process holds the lock for too long.
-        """
-        with FileLock(self._start_lock_path) as lock:
-            if not lock.acquire(COMMAND_LOCK_TIMEOUT_S):
-                raise TimedOut(
-                    f"timed out after {COMMAND_LOCK_TIMEOUT_S:.0f} s waiting for another process"
-                    f" to start a node in {self.path}",
-                    f"see {self.log_path}, or pass a different --home",
-                )
-            yield
+    def lock_startup(self) -> AbstractContextManager[None]:
+        """Serialize node startup, so that concurrent commands start only one node."""
+        return _hold_command_lock(
+            self._start_lock_path,
+            f"timed out after {COMMAND_LOCK_TIMEOUT_S:.0f} s waiting for another process"
+            f" to start a node in {self.path}",
+            f"see {self.log_path}, or pass a different --home",
+        )
 
     def is_locked(self) -> bool:
         """Return whether a node process currently holds the lock on this directory."""
@@ -386,31 +380,18 @@ class Home:
             time.sleep(0.02)
         return True
 
-    @contextmanager
-    def lock_enrollment(self) -> Iterator[None]:
-        """Serialize creating and joining a cluster, so that commands do not undo each other.
+    def lock_enrollment(self) -> AbstractContextManager[None]:
+        """Serialize creating and joining a cluster, so that commands do not undo each other."""
+        return _hold_command_lock(
+            self._cluster_lock_path,
+            f"timed out after {COMMAND_LOCK_TIMEOUT_S:.0f} s waiting for another 'join' or"
+            f" 'cluster init' in {self.path}",
+        )
 
-        Raises `TimedOut` if another process holds the lock for too long.
-        """
-        with FileLock(self._cluster_lock_path) as lock:
-            if not lock.acquire(COMMAND_LOCK_TIMEOUT_S):
-                raise TimedOut(
-                    f"timed out after {COMMAND_LOCK_TIMEOUT_S:.0f} s waiting for another 'join' or"
-                    f" 'cluster init' in {self.path}",
-                    "wait for it to finish, then try again",
-                )
-            yield
-
-    @contextmanager
-    def lock_config(self) -> Iterator[None]:
-        """Serialize edits of `config.toml`. Raise `TimedOut` if the lock is held for too long."""
-        with FileLock(self._config_lock_path) as lock:
-            if not lock.acquire(COMMAND_LOCK_TIMEOUT_S):
-                raise TimedOut(
-                    f"{self.config_path} is locked by another command",
-                    "wait for it to finish, then try again",
-                )
-            yield
+    def lock_config(self) -> AbstractContextManager[None]:
+        """Serialize edits of `config.toml`."""
+        message = f"{self.config_path} is locked by another command"
+        return _hold_command_lock(self._config_lock_path, message)
 
     def write_running_node(self, node: RunningNode) -> None:
         """Write `node.json`. The caller must hold `lock_node`."""
@@ -464,22 +445,37 @@ class Home:
             )
 
     def read_running_node(self) -> RunningNode | None:
-        """Read `node.json`, which may describe a node that has since exited (see `is_locked`)."""
+        """Read `node.json`, which may describe a node that has since exited."""
         record = _read_json_object(self._running_path)
         try:
             return RunningNode(*(record[item.name] for item in fields(RunningNode)))
         except KeyError:
             return None
 
+    def find_running_node(self) -> RunningNode | None:
+        """Return the description of the node that is running now, if there is one."""
+        return self.read_running_node() if self.is_locked() else None
+
     def check_node_can_be_stopped(self) -> None:
         """Raise `HomeInUse` if the node runs on another host, or inside a program."""
         self.check_not_used_by_other_host()
-        running = self.read_running_node()
-        if running is not None and running.mode == "embedded" and self.is_locked():
+        running = self.find_running_node()
+        if running is not None and running.mode == "embedded":
             raise HomeInUse(
                 f"the node in {self.path} is embedded in another program (pid {running.pid})",
                 "stop that program, or pass a different --home",
             )
+
+
+@contextmanager
+def _hold_command_lock(
+    path: Path, message: str, hint: str = "wait for it to finish, then try again"
+) -> Iterator[None]:
+    """Hold the lock at `path`, or raise `TimedOut` if another process holds it for too long."""
+    with FileLock(path) as lock:
+        if not lock.acquire(COMMAND_LOCK_TIMEOUT_S):
+            raise TimedOut(message, hint)
+        yield
 
 
 def _read_json_object(path: Path) -> dict[str, Any]:
@@ -707,17 +703,12 @@ def read_key_seed(path: Path, hint: str) -> bytes:
 
     Raises `IntegrityError` with `hint` if it is corrupt.
     """
-    seed = _try_decode_hex(read_secret_file(path).decode("ascii", "replace").strip())
-    if seed is None or len(seed) != KEY_SEED_BYTES:
-        raise IntegrityError(f"invalid key file: {path}", hint)
-    return seed
-
-
-def _try_decode_hex(text: str) -> bytes | None:
-    try:
-        return bytes.fromhex(text)
-    except ValueError:
-        return None
+    text = read_secret_file(path).decode("ascii", "replace").strip()
+    with suppress(ValueError):
+        seed = bytes.fromhex(text)
+        if len(seed) == KEY_SEED_BYTES:
+            return seed
+    raise IntegrityError(f"invalid key file: {path}", hint)
 
 
 class FileLock:
