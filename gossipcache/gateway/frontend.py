@@ -11,7 +11,7 @@ is passed to `send_error`, which formats it for the protocol's clients. Access n
             if exchange.request.method == "PUT":
                 request = ImportRequest(None, cid, replace=True)
                 await self.objects.put(request, await exchange.read_body())
-                await exchange.respond(201, b"", [])
+                await exchange.respond(201)
             else:
                 async with self.objects.open(TaskQuery(cid)) as reader:
                     await self.objects.send(exchange, reader, format_etag(reader.digest), [])
@@ -21,8 +21,6 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from dataclasses import dataclass
-
-import trio
 
 from gossipcache.auth.trust import TrustStore
 from gossipcache.dht.records.clock import ClusterClock
@@ -34,6 +32,7 @@ from gossipcache.gateway.auth import (
     has_credentials,
     require_authenticated,
 )
+from gossipcache.gateway.mirror.origin import OriginClient
 from gossipcache.gateway.objects import ObjectStore
 from gossipcache.httpd.connection import Headers
 from gossipcache.httpd.exchange import Exchange, HttpRequest, status_for_error
@@ -80,10 +79,8 @@ class Frontend(ABC):
         self.context = context
         self.access = context.access
         self.objects = context.objects
-
-    async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Run background tasks until cancelled. The default implementation has none."""
-        task_status.started()
+        self.origins: list[OriginClient] = []
+        """The clients of the servers that this front end mirrors. The gateway runs them."""
 
     async def check_cross_site(self, exchange: Exchange) -> bool:
         """Raise `NotPermitted` for a cross-site request, before it is authenticated.

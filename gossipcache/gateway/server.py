@@ -83,7 +83,8 @@ class Gateway:
         async with trio.open_nursery() as nursery:
             await nursery.start(self._background.run)
             for frontend in self._frontends.values():
-                await nursery.start(frontend.run)
+                for origin in frontend.origins:
+                    await nursery.start(origin.run)
             task_status.started()
 
     async def handle_request(self, exchange: Exchange) -> None:

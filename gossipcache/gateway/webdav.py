@@ -57,7 +57,7 @@ class WebDavFrontend(Frontend):
             case "DELETE" if names_file and is_mutable:
                 if not await self._paths.delete(path, request.headers):
                     raise NotFound(f"no such file: {path!r}", "check the path")
-                await exchange.respond(204, b"", [])
+                await exchange.respond(204)
             case "COPY" | "MOVE" if path and (is_mutable or request.method == "COPY"):
                 await self._copy_file(exchange, path)
             case "OPTIONS":
@@ -65,7 +65,7 @@ class WebDavFrontend(Frontend):
             case "PROPFIND":
                 await self._handle_propfind(exchange, path, names_file=names_file)
             case "MKCOL":
-                await exchange.respond(201, b"", [])
+                await exchange.respond(201)
             case _:
                 await exchange.respond(405, b"", [ALLOW_HEADER])
 
@@ -131,7 +131,7 @@ class WebDavFrontend(Frontend):
                 self.objects.stream(reader, 0, info.size) as chunks,
             ):
                 await self.objects.put(put, chunks)
-        await exchange.respond(201, b"", [])
+        await exchange.respond(201)
 
     async def _send_directory_page(self, exchange: Exchange, directory: str) -> None:
         """Send an HTML page of links, which also works with `pip install --find-links`."""

@@ -199,7 +199,7 @@ class Exchange:
                 )
         return bytes(body)
 
-    async def respond(self, status: int, data: bytes, headers: Headers) -> None:
+    async def respond(self, status: int, data: bytes = b"", headers: Headers = ()) -> None:
         """Send a complete response.
 
         The connection is closed afterwards if `iter_body` has read only part of the request body.

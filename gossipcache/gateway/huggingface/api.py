@@ -33,7 +33,6 @@ from gossipcache.gateway.huggingface.commits import (
 )
 from gossipcache.gateway.huggingface.mirror import HubMirror, hub_token
 from gossipcache.gateway.huggingface.upstream import UpstreamHub
-from gossipcache.gateway.mirror.origin import run_clients
 from gossipcache.gateway.objects import DEFAULT_CONTENT_TYPE, SANDBOX_HEADER, check_name
 from gossipcache.httpd.connection import Headers
 from gossipcache.httpd.exchange import Exchange, HttpRequest, decode_json, status_for_error
@@ -81,12 +80,12 @@ class HubFrontend(Frontend):
         self._commits: dict[bytes, Commit] = {}
         """LRU cache of decoded commits, by manifest hash."""
         address = context.config.hub_origin
-        self._origin = None if address is None else UpstreamHub(address)
-        self._mirror = HubMirror(context, self._origin, self._read_commit)
+        origin = None
+        if address is not None:
+            origin = UpstreamHub(address)
+            self.origins.append(origin)
+        self._mirror = HubMirror(context, origin, self._read_commit)
         self._offload_lock = trio.Lock()
-
-    async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        await run_clients([] if self._origin is None else [self._origin], task_status)
 
     def get_required_permission(self, request: HttpRequest) -> Permission:
         """Return "read" even for a POST, because no endpoint changes anything."""

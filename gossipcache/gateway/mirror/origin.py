@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import ssl
 from abc import ABC, abstractmethod
-from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Iterator, Mapping
+from collections.abc import AsyncGenerator, AsyncIterator, Iterator, Mapping
 from contextlib import aclosing, asynccontextmanager, contextmanager
 from types import MappingProxyType
 from typing import TYPE_CHECKING, TypeVar
@@ -311,14 +311,6 @@ class OriginClient(ABC):
             reason = f"certificate verification failed: {cause.verify_message}"
             hint = "set SSL_CERT_FILE to a file with its CA certificate, and restart the node"
         return NodeUnreachable(f"cannot reach {self.address}: {reason}", hint)
-
-
-async def run_clients(clients: Iterable[OriginClient], task_status: trio.TaskStatus[None]) -> None:
-    """Run `OriginClient.run` for each client."""
-    async with trio.open_nursery() as nursery:
-        for client in clients:
-            await nursery.start(client.run)
-        task_status.started()
 
 
 def _is_same_server(one: httpx2.URL, other: httpx2.URL) -> bool:

@@ -41,7 +41,12 @@ from gossipcache.httpd.connection import Headers
 from gossipcache.httpd.exchange import Exchange
 from gossipcache.httpd.ranges import send_content
 from gossipcache.protocol.manifest import SignedManifest
-from gossipcache.system.concurrency import Future, run_with_background, unwrap_single_error
+from gossipcache.system.concurrency import (
+    Future,
+    cancel_when_set,
+    run_with_background,
+    unwrap_single_error,
+)
 from gossipcache.system.filesystem import Buffer
 
 MAX_SMALL_RANGE_BYTES = 4 * 2**20
@@ -172,10 +177,6 @@ class _RangeCopier:
         """Wait for the next bytes. They are empty if `done` is set first."""
         context, members, file = self._context, self._context.members, self._file
 
-        async def cancel_when_done() -> None:
-            await done.wait()
-            scope.cancel()
-
         async def read() -> tuple[bytes, ByteSource]:
             while True:
                 node = context.single_flight.find_claimant(file.name)
@@ -188,7 +189,7 @@ class _RangeCopier:
 
         with trio.CancelScope() as scope:
             if file.is_spooled:
-                return await run_with_background(cancel_when_done, read)
+                return await run_with_background(partial(cancel_when_set, done, scope), read)
             await done.wait()
         return b"", "origin"
 

@@ -14,7 +14,6 @@ from typing import Annotated, Any
 from urllib.parse import urlencode
 
 import msgspec
-import trio
 from blake3 import blake3
 from msgspec.structs import replace
 
@@ -32,7 +31,6 @@ from gossipcache.errors import (
 )
 from gossipcache.gateway.auth import current_token
 from gossipcache.gateway.frontend import Frontend, FrontendContext, build_auth_challenge_headers
-from gossipcache.gateway.mirror.origin import run_clients
 from gossipcache.gateway.objects import (
     CACHE_TTL_S,
     DEFAULT_CONTENT_TYPE,
@@ -106,9 +104,7 @@ class RegistryFrontend(Frontend):
         origins = context.config.oci_origins
         mirrors = (RegistryMirror(context, origin) for origin in origins)
         self._mirrors = {_encode_host(mirror.host): mirror for mirror in mirrors}
-
-    async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        await run_clients(self._mirrors.values(), task_status)
+        self.origins += self._mirrors.values()
 
     async def handle_request(self, exchange: Exchange) -> None:
         match exchange.request.path[1:]:
@@ -259,12 +255,15 @@ class RegistryFrontend(Frontend):
 
     async def _delete_manifest(self, exchange: Exchange, repository: str, reference: str) -> None:
         """Delete a tag, or a manifest together with all its tags."""
+        # As in other registries, an untagged image can still be pulled by digest for a while.
         if ":" not in reference:
-            if not await self._delete_name(TaskQuery(CID_PREFIX + repository, reference)):
+            if not await self.objects.delete(
+                DeleteRequest(TaskQuery(CID_PREFIX + repository, reference))
+            ):
                 raise RegistryError(
                     404, "MANIFEST_UNKNOWN", f"no such tag: {reference}", "check the tag"
                 )
-            await exchange.respond(202, b"", [])
+            await exchange.respond(202)
             return
         data = await self._read_member_manifest(repository, _parse_digest(reference))
         if data is None:
@@ -272,19 +271,17 @@ class RegistryFrontend(Frontend):
         digest, had_tags = f"blake3:{blake3(data).hexdigest()}", False
         for task in await self.objects.list_tags(CID_PREFIX + repository):
             if task.digest in (digest, reference):
-                had_tags |= await self._delete_name(TaskQuery(task.cid, task.tag, task.digest))
+                had_tags |= await self.objects.delete(
+                    DeleteRequest(TaskQuery(task.cid, task.tag, task.digest))
+                )
         subject = _parse_manifest(data).subject
         if subject is not None:
             cid = _build_referrers_cid(repository, _parse_digest(subject.digest))
-            had_tags |= await self._delete_name(TaskQuery(cid, reference))
+            had_tags |= await self.objects.delete(DeleteRequest(TaskQuery(cid, reference)))
         await self._delete_blob_if_unused(reference, had_tags=had_tags)
         with suppress(NotPermitted):  # Another peer has pushed it too.
-            await self._delete_name(_build_link_name(repository, reference))
-        await exchange.respond(202, b"", [])
-
-    async def _delete_name(self, query: TaskQuery) -> bool:
-        # As in other registries, an untagged image can still be pulled by digest for a while.
-        return await self.objects.delete(DeleteRequest(query))
+            await self.objects.delete(DeleteRequest(_build_link_name(repository, reference)))
+        await exchange.respond(202)
 
     async def _delete_blob_if_unused(self, text: str, *, had_tags: bool = False) -> None:
         """Delete a blob unless other images use it.
@@ -335,7 +332,7 @@ class RegistryFrontend(Frontend):
     async def _handle_blob_request(self, exchange: Exchange, text: str) -> None:
         if exchange.request.method == "DELETE":
             await self._delete_blob_if_unused(text)
-            await exchange.respond(202, b"", [])
+            await exchange.respond(202)
             return
         if exchange.request.method not in ("GET", "HEAD"):
             raise _make_method_not_allowed_error(exchange.request)
@@ -390,7 +387,7 @@ class RegistryFrontend(Frontend):
                 await _respond_upload_status(exchange, repository, upload, 204)
             case "DELETE":
                 self._uploads.abort(upload)
-                await exchange.respond(204, b"", [])
+                await exchange.respond(204)
             case "PATCH" | "PUT":
                 start = exchange.request.headers.get("content-range", "").partition("-")[0]
                 if method == "PUT" and "digest" not in query:

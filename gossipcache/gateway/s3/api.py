@@ -9,12 +9,9 @@ from __future__ import annotations
 import logging
 from collections.abc import Awaitable, Callable
 
-import trio
-
 from gossipcache.errors import GossipcacheError
 from gossipcache.gateway.auth import Token
 from gossipcache.gateway.frontend import Frontend, FrontendContext
-from gossipcache.gateway.mirror.origin import run_clients
 from gossipcache.gateway.paths import PathResolver
 from gossipcache.gateway.s3.bodies import BodyReader
 from gossipcache.gateway.s3.buckets import BucketHandlers, BucketStore
@@ -58,6 +55,7 @@ class S3Frontend(Frontend):
         origins = context.config.s3_origins
         mirrors = (BucketMirror(context, origin) for origin in origins)
         self._mirrors = {mirror.bucket: mirror for mirror in mirrors}
+        self.origins += self._mirrors.values()
         objects, paths = context.objects, PathResolver(context)
         store, bodies = BucketStore(objects, paths), BodyReader(context.env, objects)
         buckets = BucketHandlers(objects, paths, store, bodies, mirrored=self._mirrors.keys())
@@ -89,9 +87,6 @@ class S3Frontend(Frontend):
             "UploadPart": uploads.upload_part,
             "UploadPartCopy": uploads.copy_part,
         }
-
-    async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        await run_clients(self._mirrors.values(), task_status)
 
     async def handle_request(self, exchange: Exchange) -> None:
         self._assign_request_id(exchange)

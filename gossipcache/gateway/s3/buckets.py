@@ -113,11 +113,11 @@ class BucketHandlers:
 
     async def delete_bucket(self, request: S3Request) -> None:
         await self.buckets.delete(request.bucket)
-        await request.exchange.respond(204, b"", [])
+        await request.exchange.respond(204)
 
     async def head_bucket(self, request: S3Request) -> None:
         await self.buckets.check_exists(request.bucket)
-        await request.exchange.respond(200, b"", [])
+        await request.exchange.respond(200)
 
     async def get_location(self, request: S3Request) -> None:
         await self.buckets.check_exists(request.bucket)

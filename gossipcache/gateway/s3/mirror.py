@@ -86,7 +86,7 @@ class BucketMirror(OriginClient):
             case "ListObjects":
                 await self._list_objects(request)
             case "HeadBucket":
-                await request.exchange.respond(200, b"", [])
+                await request.exchange.respond(200)
             case "GetBucketLocation":
                 await send_document(request.exchange, "LocationConstraint")
             case operation if request.exchange.request.method == "GET":

@@ -122,7 +122,7 @@ class UploadHandlers:
         upload = self._get_upload(request)
         await upload.read_options()
         await upload.delete()
-        await request.exchange.respond(204, b"", [])
+        await request.exchange.respond(204)
 
     async def complete_upload(self, request: S3Request) -> None:
         upload = self._get_upload(request)

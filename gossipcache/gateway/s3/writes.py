@@ -104,7 +104,7 @@ class WriteHandlers:
     async def delete_object(self, request: S3Request) -> None:
         await self.buckets.retain(request.bucket)
         await self.paths.delete(request.path, request.headers)
-        await request.exchange.respond(204, b"", [])
+        await request.exchange.respond(204)
 
     async def delete_objects(self, request: S3Request) -> None:
         body = await self.bodies.read_body(request)
