@@ -95,7 +95,7 @@ class ControlClient:
     ) -> None:
         self.home = home
         self._consistent = consistent
-        self._pool = pool if pool is not None else ConnectionPool(home)
+        self._pool = pool or ConnectionPool()
         self._active: list[HttpConnection] = []
         self.is_aborted = False
         self.uses_system_node = False

@@ -113,7 +113,7 @@ class Cache:
         self._home = resolve_home(None if home is None else os.fspath(home))
         self._checkout_root = find_checkout_root(self._home)
         self._start = start
-        self._set_connection_pool(ConnectionPool(self._home))
+        self._set_connection_pool(ConnectionPool())
 
     def close(self) -> None:
         """Close idle connections to the node. This is optional, and later calls reconnect."""
@@ -137,7 +137,7 @@ class Cache:
         if self._home.is_default:  # We may be on another host, which has its own default home.
             self._home = resolve_home(None)
             self._checkout_root = find_checkout_root(self._home)
-        self._set_connection_pool(ConnectionPool(self._home))
+        self._set_connection_pool(ConnectionPool())
 
     def import_file(
         self,

@@ -384,8 +384,7 @@ class HttpResponse:
 class ConnectionPool:
     """A thread-safe pool of idle connections to one node."""
 
-    def __init__(self, home: Home) -> None:
-        self.home = home
+    def __init__(self) -> None:
         self._idle: list[HttpConnection] = []
         # Otherwise the garbage collector would close each socket with a ResourceWarning.
         finalize(self, _close_all, self._idle)

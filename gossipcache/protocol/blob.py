@@ -76,10 +76,10 @@ class BlobInfo(Struct, frozen=True, array_like=True, gc=False):
         """Return the length of `count` pieces. Only the last can be shorter than `piece_size`."""
         return min(count * self.piece_size, self.size - index * self.piece_size)
 
-    def get_leaves(self, index: int, count: int = 1) -> range:
-        """Return the indexes of the leaves that make up `count` pieces from `index` on."""
+    def get_leaves(self, index: int) -> range:
+        """Return the indexes of the leaves that make up a piece."""
         step = self.piece_size // self.leaf_size
-        return range(index * step, min((index + count) * step, self.leaf_count))
+        return range(index * step, min((index + 1) * step, self.leaf_count))
 
 
 @lru_cache(maxsize=256)

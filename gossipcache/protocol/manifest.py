@@ -140,9 +140,6 @@ class Manifest(CompactRecord, frozen=True, kw_only=True):
     def piece_count(self) -> int:
         return self.blob.piece_count
 
-    def piece_length(self, index: int) -> int:
-        return self.blob.piece_length(index)
-
     @property
     def guarantees(self) -> tuple[float, int, int]:
         """The expiry time, the number of copies and the strength of the retention."""

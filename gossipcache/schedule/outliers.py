@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 
 MIN_SAMPLES = 5
-"""By default, smaller samples have no outliers."""
+"""Smaller samples have no outliers."""
 OUTLIER_SIGMAS = 3.0
 MAD_TO_SIGMA = 1.4826
 """Scale factor from the MAD to the standard deviation of a normal distribution."""
@@ -17,12 +17,12 @@ SLOW_RATE_FRACTION = 1 / 3
 """A slow rate must also be below this fraction of the median, in case the spread is tiny."""
 
 
-def compute_slow_threshold(rates: Collection[float], min_samples: int = MIN_SAMPLES) -> float:
+def compute_slow_threshold(rates: Collection[float]) -> float:
     """Return the threshold below which a rate is slow, or 0 if there are too few samples.
 
     Fewer than half of the rates are ever below the threshold.
     """
-    if len(rates) < max(1, min_samples):
+    if len(rates) < MIN_SAMPLES:
         return 0.0
     ordered = sorted(rates)
     return min(_hampel_lower_bound(ordered), SLOW_RATE_FRACTION * _median(ordered))

@@ -97,7 +97,6 @@ class Scheduler:
     ) -> None:
         self._node_id = node_id
         self._cluster = cluster
-        self._rng = rng
         self._holder_table = HolderTable(node_id, cluster, rng)
         self._assigner = ParentAssigner(cluster, self._holder_table, rng)
         self._sessions = SessionTable()

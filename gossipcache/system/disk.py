@@ -628,7 +628,6 @@ def _to_file_stat(result: os.stat_result) -> FileStat:
         result.st_ino,
         result.st_size,
         result.st_mtime_ns,
-        result.st_ctime_ns,
         stat.S_IMODE(result.st_mode),
         result.st_blocks * 512,
         result.st_dev,

@@ -126,7 +126,7 @@ class BytesFile(ReadOnlyFile):
 
     def stat(self) -> FileStat:
         """Return placeholder metadata in which only the size is meaningful."""
-        return FileStat("file", 0, len(self.data), 0, 0, 0o600, len(self.data))
+        return FileStat("file", 0, len(self.data), 0, 0o600, len(self.data))
 
     def sync(self) -> None:
         pass
@@ -147,8 +147,6 @@ class FileStat:
     inode: int
     size: int
     mtime_ns: int
-    ctime_ns: int = field(compare=False)
-    """Excluded from comparisons because creating a hard link also updates it."""
     mode: int
     allocated_bytes: int = field(compare=False)
     """Disk usage. Excluded from comparisons because of delayed allocation."""

@@ -62,7 +62,7 @@ class SimDisk(DiskFaultState):
         *,
         medium: Medium | None = None,
     ) -> None:
-        root = DirInode(1, DIR_MODE, INITIAL_TIME_NS, INITIAL_TIME_NS)
+        root = DirInode(1, DIR_MODE, INITIAL_TIME_NS)
         super().__init__(medium or Medium(root, capacity_bytes, timing or DiskTiming()))
         self.open_files = 0
         self.operations = 0
@@ -205,7 +205,7 @@ class SimDisk(DiskFaultState):
             raise paths.make_os_error(errno.EEXIST, path)
         self._begin_mutation("create", directory.number, 0, name.encode())
         number, now_ns = self._allocate_inode_number()
-        inode = FileInode(number, FILE_MODE, now_ns, now_ns)
+        inode = FileInode(number, FILE_MODE, now_ns)
         self._add_entry(directory, name, inode)
         return SimFile(self, inode, path, True)
 
@@ -233,7 +233,6 @@ class SimDisk(DiskFaultState):
             inode.number,
             size,
             inode.mtime_ns,
-            inode.ctime_ns,
             inode.mode,
             -(-size // 512) * 512,
             links=links,
@@ -258,7 +257,7 @@ class SimDisk(DiskFaultState):
         """Create a subdirectory in `directory`."""
         self._begin_mutation("make_folder", directory.number, 0, name.encode())
         number, now_ns = self._allocate_inode_number()
-        self._add_entry(directory, name, DirInode(number, DIR_MODE, now_ns, now_ns))
+        self._add_entry(directory, name, DirInode(number, DIR_MODE, now_ns))
 
     def list_dir(self, path: PurePath) -> list[str]:
         """Return the sorted entry names of the directory at `path`."""
@@ -292,7 +291,6 @@ class SimDisk(DiskFaultState):
         self._begin_mutation("rename", moved.number, 0, str(path).encode())
         self._move_entry(directory, (name, None), other, (new, moved))
         self._drop_link(replaced)
-        moved.ctime_ns = self._now_ns()
 
     def link(self, existing: DiskFile, new: PurePath) -> None:
         """Create a hard link to an open file."""
@@ -308,13 +306,12 @@ class SimDisk(DiskFaultState):
             raise paths.make_os_error(errno.EEXIST, path)
         self._begin_mutation("link", inode.number, directory.number, name.encode())
         self._add_entry(directory, name, inode)
-        inode.ctime_ns = self._now_ns()
 
     def symlink_in(self, target: str, directory: DirInode, name: str) -> None:
         """Create a symbolic link to `target` in `directory`."""
         self._begin_mutation("symlink", directory.number, 0, f"{name}\0{target}".encode())
         number, now_ns = self._allocate_inode_number()
-        self._add_entry(directory, name, SymlinkInode(number, 0o777, now_ns, now_ns, target))
+        self._add_entry(directory, name, SymlinkInode(number, 0o777, now_ns, target))
 
     def read_symlink(self, path: PurePath) -> str:
         """Return the target of a symbolic link."""
@@ -348,12 +345,10 @@ class SimDisk(DiskFaultState):
     def set_inode_mode(self, inode: Inode, mode: int) -> None:
         self._begin_mutation("set_mode", inode.number, mode)
         inode.mode = mode
-        inode.ctime_ns = self._now_ns()
 
     def set_inode_mtime(self, inode: Inode, mtime_ns: int) -> None:
         self._begin_mutation("set_mtime", inode.number, mtime_ns)
         inode.mtime_ns = mtime_ns
-        inode.ctime_ns = self._now_ns()
 
     def remove(self, path: PurePath) -> None:
         """Remove `path` recursively, if it exists."""
@@ -514,4 +509,4 @@ class SimDisk(DiskFaultState):
         return self.medium.now_ns
 
     def _touch(self, inode: Inode) -> None:
-        inode.mtime_ns = inode.ctime_ns = self._now_ns()
+        inode.mtime_ns = self._now_ns()

@@ -32,7 +32,6 @@ class Inode:
     number: int
     mode: int
     mtime_ns: int
-    ctime_ns: int
 
 
 @dataclass(frozen=True, slots=True)

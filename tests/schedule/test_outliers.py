@@ -36,11 +36,6 @@ def test_no_rate_is_slow_with_too_few_samples() -> None:
     assert find_slow_rates([100.0] * (MIN_SAMPLES - 2) + [1.0]) == []
 
 
-def test_slow_threshold_honors_min_samples() -> None:
-    assert compute_slow_threshold([100.0, 90.0, 1.0], min_samples=3) > 1.0
-    assert compute_slow_threshold([100.0, 1.0], min_samples=3) == 0.0
-
-
 @given(RATES)
 def test_slow_rates_are_minority_below_median(rates: list[float]) -> None:
     slow = find_slow_rates(rates)

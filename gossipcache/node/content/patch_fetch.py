@@ -90,7 +90,7 @@ class PatchFetcher:
         def record_progress(blob_id: BlobId, progress: DownloadProgress) -> None:
             received[blob_id] = Counter(progress.bytes_by_source)
             total = sum(received.values(), Counter[NodeId]())
-            on_progress(DownloadProgress(total.total(), 0, total))
+            on_progress(DownloadProgress(total.total(), total))
 
         async def fetch(patch: SignedManifest) -> None:
             async with self.downloads.join(

@@ -81,10 +81,6 @@ class DownloadHandle:
         """Whether every piece is readable from the store."""
         return self._present.bit_count() == self._piece_count
 
-    def has_pieces(self, pieces: range) -> bool:
-        """Return whether all of `pieces` are readable from the store."""
-        return not range_to_bitmap(pieces) & ~self._present
-
     def prioritize_pieces(self, pieces: range) -> None:
         """Fetch `pieces` before all others, replacing this handle's previous priorities."""
         needed = range_to_bitmap(pieces) & ~self._present
@@ -217,7 +213,7 @@ class _SharedDownload:
         demand.on_stall = self._on_stall
         self._written: DownloadResult | None = None
         """Set once the blob is complete and only the final sync remains."""
-        self._progress = DownloadProgress(0, 0, {})
+        self._progress = DownloadProgress(0, {})
         self._transfer_scope = trio.CancelScope()
         """Cancelled if an import completes the blob first."""
         self.scope = trio.CancelScope()

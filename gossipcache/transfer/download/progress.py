@@ -68,10 +68,9 @@ def abort_on_timeout(stall: Stall) -> None:
 
 @dataclass(frozen=True, slots=True)
 class DownloadProgress:
-    """A progress report. `resumed_bytes` counts data that was already stored locally."""
+    """A progress report. `done_bytes` includes data that was already stored locally."""
 
     done_bytes: int
-    resumed_bytes: int
     bytes_by_source: Mapping[NodeId, int]
     waits_for: str = ""
     """The nodes that a stalled download is waiting for, or empty while pieces are arriving."""

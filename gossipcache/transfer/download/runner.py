@@ -229,7 +229,7 @@ class DownloadStats:
         self._unreported.setdefault(source, _ParentTransferStats()).failures += 1
 
     def build_progress(self) -> DownloadProgress:
-        return DownloadProgress(self.done_bytes, self.resumed_bytes, self.bytes_by_source)
+        return DownloadProgress(self.done_bytes, self.bytes_by_source)
 
     def pop_reports(self) -> tuple[PieceReport, ...]:
         """Return the pending per-parent reports and clear them."""

@@ -208,7 +208,8 @@ async def test_local_copying_is_deferred_until_fetch_all(
         assert child.downloader.live_pieces.get_bitmap(BLOB) == 1 << 3
         demand.update(0, fetch_all=True)
     assert is_complete(child)
-    assert (progress[-1].resumed_bytes, progress[-1].done_bytes) == (19 * PIECE, len(CONTENT))
+    assert progress[-1].done_bytes == len(CONTENT)
+    assert sum(progress[-1].bytes_by_source.values()) == len(CONTENT) - 19 * PIECE
 
 
 async def test_new_generation_is_fetched_while_old_one_is_stored(

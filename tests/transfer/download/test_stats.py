@@ -28,9 +28,10 @@ def test_reports_cover_only_pieces_since_previous_report() -> None:
 
 def test_resumed_and_copied_pieces_count_as_done_and_resumed() -> None:
     stats = DownloadStats(manifest_for(random_content(3 * PIECE + 1)).manifest.blob)
-    assert stats.build_progress() == DownloadProgress(0, 0, {})
+    assert stats.build_progress() == DownloadProgress(0, {})
     stats.record_resumed(PieceSet.empty(4).with_pieces([0, 3]))
     stats.record_copied(1)
     stats.record_received(A, 2, elapsed_s=0.5)
-    assert stats.build_progress() == DownloadProgress(3 * PIECE + 1, 2 * PIECE + 1, {A: PIECE})
+    assert stats.build_progress() == DownloadProgress(3 * PIECE + 1, {A: PIECE})
+    assert stats.resumed_bytes == 2 * PIECE + 1
     assert [report.parent for report in stats.pop_reports()] == [A]
