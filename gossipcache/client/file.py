@@ -115,7 +115,7 @@ class TaskFile(io.RawIOBase):
             return 0
         is_in_window = 0 <= self._offset - self._window_start < len(self._window)
         if not (is_in_window or self._try_advance_stream()):
-            is_sequential = 0 < self._offset == self._last_request_end
+            is_sequential = self._offset > 0 and self._offset == self._last_request_end
             window_bytes = 2 * self._window_bytes if is_sequential else MIN_READAHEAD_BYTES
             self._window_bytes = min(window_bytes, MAX_READAHEAD_BYTES)
             if count >= self._window_bytes:

@@ -39,7 +39,7 @@ from gossipcache.protocol.messages.direct import (
 )
 from gossipcache.system.concurrency import run_in_thread
 from gossipcache.system.disk import OsDisk, OsFile
-from gossipcache.system.filesystem import decode_path, encode_path
+from gossipcache.system.filesystem import DirHandle, decode_path, encode_path
 from gossipcache.transfer.files.atomic_write import OutputOptions, staging_dir_name
 from gossipcache.transfer.files.chunks import write_sparse
 from gossipcache.transfer.files.listing import (
@@ -86,10 +86,7 @@ class PartialDownload:
             self._staging_dir = self._parent_dir.open_dir(self._name)
             # Another user could have given this name to an unrelated directory, whose contents
             # `remove` would then delete.
-            if not self._staging_dir.is_owned_by_user() or {*self._staging_dir.list_names()} - {
-                _CONTENT_FILE_NAME,
-                _LISTING_FILE_NAME,
-            }:
+            if not _is_own_download(self._staging_dir):
                 raise Conflict(
                     f"{directory / self._name} already exists and is not one of your downloads",
                     "move it elsewhere, or choose another output path",
@@ -179,6 +176,12 @@ class PartialDownload:
         """Close all handles, keeping the data on disk."""
         for opened in (self.file, self._staging_dir, self._parent_dir):
             opened.close()
+
+
+def _is_own_download(directory: DirHandle) -> bool:
+    if not directory.is_owned_by_user():
+        return False
+    return {_CONTENT_FILE_NAME, _LISTING_FILE_NAME}.issuperset(directory.list_names())
 
 
 def _map_file_extents(listing: bytes) -> dict[bytes, range]:
@@ -383,9 +386,9 @@ def _check_transfer_complete(message: EndOfTransfer, position: int, transfer: Tr
 def _check_tree_conflicts(listing: Listing, target: PurePath, options: OutputOptions) -> None:
     """Raise `Conflict` if existing files at `target` conflict with the entries in `listing`."""
     if os.path.isdir(target):
-        reserve_output_paths(OsDisk(), listing, target, options, token=os.urandom(8).hex())[
-            0
-        ].close()
+        token = os.urandom(8).hex()
+        output, _ = reserve_output_paths(OsDisk(), listing, target, options, token=token)
+        output.close()
 
 
 async def _receive_parts(

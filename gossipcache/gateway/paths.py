@@ -198,11 +198,9 @@ class PathResolver:
             return WriteCondition()
         current = await self.find(path)
         etag = None if current is None else current.etag
-        if (
-            (if_match is not None and not matches_etag(if_match, etag))
-            or matches_etag(if_none_match, etag)
-            or (current is not None and is_modified_since(since, current))
-        ):
+        is_different = if_match is not None and not matches_etag(if_match, etag)
+        is_excluded = matches_etag(if_none_match, etag)
+        if is_different or is_excluded or (current and is_modified_since(since, current)):
             raise PreconditionFailed(f"precondition failed for {path!r}")
         if current is None or current.signed is None:
             return WriteCondition("none")

@@ -271,11 +271,10 @@ class HolderTable:
             record = self._cluster.record_of(task_id)
             is_changed = record is not None and record.version > held.version
             _set_flag(holder.changed, task_id, is_changed)
+            is_unknown = record is None or record.is_offered or record.version < held.version
             if is_changed:
                 changed.append(task_id)
-            elif held.is_current and (
-                record is None or record.is_offered or record.version < held.version
-            ):
+            elif held.is_current and is_unknown:
                 unknown.append(task_id)
         return AnnounceResponse(
             refused=tuple(refused), unknown=tuple(unknown), changed=tuple(changed)

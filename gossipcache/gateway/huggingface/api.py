@@ -101,7 +101,8 @@ class HubFrontend(Frontend):
         match = _COMBINED_TOKEN_PATTERN.fullmatch(secret)
         if match is None or self.access.find_token(secret):
             return secret, ""
-        return match[1] or "", "" if self.access.find_token(match[2]) else match[2]
+        gateway_secret, hub_secret = match.groups("")
+        return gateway_secret, "" if self.access.find_token(hub_secret) else hub_secret
 
     async def handle_request(self, exchange: Exchange) -> None:
         request = exchange.request

@@ -108,7 +108,11 @@ class S3Frontend(Frontend):
         bucket, key = parse_object_url(remove_endpoint_path(request.target))
         if bucket or key:
             check_bucket_name(bucket)
-        resource: Resource = "object" if key else "bucket" if bucket else "service"
+        resource: Resource = "service"
+        if key:
+            resource = "object"
+        elif bucket:
+            resource = "bucket"
         operation = identify_operation(request, resource)
         chunk_signatures = None
         if request.headers.get("x-amz-content-sha256", "").startswith("STREAMING-AWS4"):

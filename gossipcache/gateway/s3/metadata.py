@@ -86,7 +86,9 @@ def count_parts(info: PathInfo) -> int | None:
     """Return the number of parts of an object, or None if it was not a multipart upload."""
     count = int(info.etag.strip('"').partition("-")[2] or 0)
     # The ETag of a file from another interface ends in "-1" too.
-    return count if count > 1 or (count and PART_SIZES_KEY in info.metadata) else None
+    if count == 1 and PART_SIZES_KEY not in info.metadata:
+        return None
+    return count or None
 
 
 def find_object_parts(info: PathInfo) -> list[ObjectPart] | None:

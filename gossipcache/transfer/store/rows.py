@@ -223,7 +223,9 @@ class Reference(Struct, frozen=True, kw_only=True, array_like=True, gc=False):
     def signed(self) -> SignedManifest:
         """The manifest, decoded on demand. For a patch, see `SignedManifest.patch_views`."""
         signed = _decode_manifest(Signed(self.payload, self.key, self.signature), self.renewal)
-        return (self.state == "patch" and signed.find_blob(self.blob_id)) or signed
+        if self.state != "patch":
+            return signed
+        return signed.find_blob(self.blob_id) or signed
 
     @property
     def manifest_hash(self) -> bytes:

@@ -151,9 +151,9 @@ class Store:
         while True:
             blob = self._catalog.get_blob(blob_id)
             stat = self.files.stat(blob)
-            if blob.state == "suspect" or (
-                _is_unmodified(blob, stat) and all(map(self.segments.is_unmodified, blob.segments))
-            ):
+            if blob.state == "suspect":
+                return blob, stat
+            if _is_unmodified(blob, stat) and all(map(self.segments.is_unmodified, blob.segments)):
                 return blob, stat
             self._update_blob(blob, "best_effort", state="suspect", checkpoint=b"")
 
@@ -585,11 +585,12 @@ class Store:
                 have = have.with_pieces(
                     integrity.copy_intact_pieces(file, copy, info, tree, pieces)
                 )
+            has_lost_pieces = old.has_lost_pieces or have != pieces
             blob = replace(
                 self._create_row(info, Location(staging.number), round_up_to_block(old.base_size)),
                 state="complete" if have.complete else "partial",
                 checkpoint=b"" if have.complete else have.to_bytes(),
-                has_lost_pieces=not have.complete and (old.has_lost_pieces or have != pieces),
+                has_lost_pieces=not have.complete and has_lost_pieces,
                 segments=tuple(
                     item if item.stamp else self.segments.stamp(item) for item in staging.segments
                 ),
@@ -927,7 +928,10 @@ class Store:
             retired, self._retired = self._retired, []
             unused: list[Blob] = []
             for blob in retired:
-                (self._retired if self._catalog.is_protected(blob.blob_id) else unused).append(blob)
+                if self._catalog.is_protected(blob.blob_id):
+                    self._retired.append(blob)
+                else:
+                    unused.append(blob)
             for blob in self._catalog.remove_garbage():
                 self.unsynced.pop(blob.blob_id, None)
                 unused.append(blob)
