@@ -170,17 +170,35 @@ class Importer:
     async def _publish(self, items: Sequence[Publication], tracker: ProgressTracker) -> None:
         """Publish `items`, and give those that find no space a second chance after a sweep."""
         await self.publisher.publish(items, tracker)
-        refused = [item for item in items if isinstance(item.error, NoSpace)]
+        # Repeating an earlier write of a name would undo the later ones.
+        last_writes = {item.task_id: item for item in items}
+        refused = [item for item in last_writes.values() if isinstance(item.error, NoSpace)]
         if refused and await self.sweeper.sweep_for_space():
             for item in refused:
                 item.error = None
             await self.publisher.publish(refused, tracker)
 
     async def _retry_with_space(self, write: Callable[[], Awaitable[R]]) -> R:
-        """Run a step that stages content. If the store is full, evict, and if need be sweep."""
-        return await self.sweeper.retry_after_sweep(
-            partial(self.evictor.retry_after_eviction, write)
-        )
+        """Run a step that stages content. If the store refuses it, evict, and if need be sweep.
+
+        A refusal has `required_bytes`, and comes before the step writes anything. After any other
+        lack of space, part of a chunk may have been appended, so the step must not be repeated.
+        """
+        has_evicted = False
+        while True:
+            try:
+                return await write()
+            except NoSpace as error:
+                if not error.required_bytes:
+                    raise
+                if not has_evicted:
+                    await self.evictor.evict_for(error.required_bytes, is_wanted=True)
+                    has_evicted = True
+                elif await self.sweeper.sweep_for_space():
+                    break
+                else:
+                    raise
+        return await write()
 
     def _prepare(
         self, request: ImportRequest, ingested: IngestResult, content: bytes | Staging

@@ -19,7 +19,7 @@ a large class by sampling, so the cost does not grow with the number of stored t
 from __future__ import annotations
 
 import math
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from enum import IntEnum, auto
@@ -30,7 +30,7 @@ import trio
 
 from gossipcache.dht.records.client import RecordClient
 from gossipcache.dht.records.reads import select_reachable
-from gossipcache.errors import NoSpace, TimedOut
+from gossipcache.errors import TimedOut
 from gossipcache.model.config import StoreConfig
 from gossipcache.model.ids import BlobId, TaskId
 from gossipcache.model.results import GcResult
@@ -48,7 +48,6 @@ from gossipcache.transfer.store.store import Store
 SAMPLE_SIZE = 256
 BATCH_SIZE = 128
 
-R = TypeVar("R")
 K = TypeVar("K")
 
 
@@ -133,17 +132,6 @@ class Evictor:
         eviction = _Eviction(self, size_bytes)
         await eviction.measure_disk()
         return not eviction.wanted_bytes
-
-    async def retry_after_eviction(self, work: Callable[[], Awaitable[R]]) -> R:
-        """Run a step of an import. If the store is full, evict and try once more."""
-        try:
-            return await work()
-        except NoSpace as error:
-            required_bytes = error.required_bytes
-            if not required_bytes:
-                raise
-        await self.evict_for(required_bytes, is_wanted=True)
-        return await work()
 
     async def collect_garbage(
         self, dry_run: bool = False, *, is_exhaustive: bool = True

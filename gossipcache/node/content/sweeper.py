@@ -111,7 +111,7 @@ class Sweeper:
         return True
 
     async def retry_after_sweep(self, write: Callable[[], Awaitable[R]]) -> R:
-        """Run `write`. If the store is full, sweep and try once more."""
+        """Run `write`, which must be idempotent. If the store is full, sweep and try once more."""
         try:
             return await write()
         except NoSpace:

@@ -313,7 +313,7 @@ class TreeStreamIngester:
 
         Raises:
             ProtocolError: If the stream is malformed.
-            NoSpace: If the store is full. The call may be retried with the same data.
+            NoSpace: If the store is full. Only with `required_bytes` may the call be repeated.
         """
         view = memoryview(data).cast("B")
         received_bytes = self._received_bytes + len(view)

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from functools import partial
+from pathlib import PurePath
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 import trio
@@ -22,6 +24,8 @@ from gossipcache.protocol.messages.transfer import MAX_INLINE_CONTENT_BYTES
 from gossipcache.requests import CopyRequest, DeleteRequest, ImportRequest, PushRequest, TaskQuery
 from gossipcache.system.concurrency import result_or_error
 from gossipcache.system.filesystem import BytesFile
+from gossipcache.transfer.files.chunks import CHUNK_BYTES
+from sim.storage.inodes import FileInode
 from tests.node.harness import SimCluster, run_in_cluster
 
 GRACE_S = 20.0
@@ -161,6 +165,48 @@ def test_import_sweeps_only_old_members_when_store_is_full(way: str) -> None:
         assert await list_members(world) == {reused}
 
     size = 2**20
+    run_in_cluster(test, nodes=2)
+
+
+async def put_old_member(world: SimCluster, size: int) -> None:
+    """Store a member on n1 that the next sweep deletes."""
+    await put_member(world, "n1", b"a" * size)
+    await trio.sleep(2 * GRACE_S)
+
+
+def test_stream_import_repeats_no_bytes_when_disk_fills_within_chunk() -> None:
+    async def stream() -> AsyncIterator[bytes]:
+        yield b"x" * 2 * CHUNK_BYTES
+
+    async def test(world: SimCluster) -> None:
+        await put_old_member(world, 1)
+        disk = world.machines["n1"].disk
+        write, errors = disk.write, [NoSpace("another program has filled the disk")]
+
+        def fail_once(inode: FileInode, path: PurePath, offset: int, data: bytes) -> None:
+            if offset == CHUNK_BYTES and errors:
+                raise errors.pop()
+            write(inode, path, offset, data)
+
+        request = ImportRequest(None, "file")
+        with patch.object(disk, "write", fail_once), pytest.raises(NoSpace):
+            await world.run_on_node("n1", lambda node: node.import_file(request, stream()))
+
+    run_in_cluster(test, nodes=2)
+
+
+def test_batch_keeps_last_write_of_name_when_earlier_one_finds_no_space() -> None:
+    async def test(world: SimCluster) -> None:
+        await put_old_member(world, 2**17)
+        world.node("n1").services.store.set_quota(2**17 + 2**15)
+        requests = [ImportRequest(None, "file", replace=True)] * 2
+        contents = [b"first" * 2**14, b"last"]
+        await world.run_on_node(
+            "n1", lambda node: node.import_files(requests, lambda *_: None, contents)
+        )
+        signed = await world.run_on_node("n0", lambda node: node.resolve(TaskQuery("file")))
+        assert signed.manifest.size == len(b"last")
+
     run_in_cluster(test, nodes=2)
 
 
