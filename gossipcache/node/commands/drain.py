@@ -64,6 +64,9 @@ class Drainer:
     replicator: Replicator
     confirmer: CopyConfirmer
 
+    def __post_init__(self) -> None:
+        self._drain_failed = trio.Event()
+
     async def drain(
         self, tracker: ProgressTracker, *, force: bool = False, leave: bool = False
     ) -> DrainResult:
@@ -87,10 +90,9 @@ class Drainer:
             QuorumLost: The ring cannot do without this scheduler while others are offline.
             Busy: A drain is already in progress.
         """
-        try:
-            self.confirmer.drain_lock.acquire_nowait()
-        except trio.WouldBlock:
-            raise Busy("a drain is already in progress") from None
+        if self.confirmer.is_draining:
+            raise Busy("a drain is already in progress")
+        self.confirmer.is_draining, self._drain_failed = True, trio.Event()
         work = _DrainOperation(self, tracker)
         try:
             ignored = (NotPermitted, QuorumLost) if force else ()
@@ -103,7 +105,8 @@ class Drainer:
                 await self.forgetter.broadcast([self.members.node_id])
             return result
         except BaseException:
-            self.confirmer.drain_lock.release()
+            self.confirmer.is_draining = False
+            self._drain_failed.set()
             self.reconciler.announce(list(work.released))
             raise
 
@@ -116,7 +119,9 @@ class Drainer:
         """
         work = _DrainOperation(self, ProgressTracker(), may_return=True)
         with trio.move_on_after(timeout_s):
-            await self.confirmer.drain_lock.acquire()
+            while self.confirmer.is_draining:
+                await self._drain_failed.wait()
+            self.confirmer.is_draining, self._drain_failed = True, trio.Event()
             # Start the records immediately, because we may be killed before the copies are
             # complete.
             async with trio.open_nursery() as nursery:
@@ -188,12 +193,12 @@ class Drainer:
                 f"start them, or run 'gossipcache cluster forget {shlex.join(names)}'",
             )
 
-    def _count_staying_machines(self, draining: Sequence[NodeId]) -> int:
+    def count_staying_machines(self, draining: Sequence[NodeId]) -> int:
         """Return how many other machines could take a copy."""
         trusted = filter(self.trust.is_trusted, self.replicator.list_storage_nodes())
         return self.confirmer.count_machines(node for node in trusted if node not in draining)
 
-    def _explain_failure(self, goal: CopyGoal) -> str:
+    def explain_failure(self, goal: CopyGoal) -> str:
         if goal.missing_count:
             return self.replicator.explain_shortage(goal)
         return "the other holders did not confirm their copies"
@@ -245,7 +250,7 @@ def _make_last_scheduler_error() -> NotPermitted:
 
 
 class _DrainOperation:
-    """The copying part of a drain. Its caller holds `drain_lock`, which marks every blob.
+    """The copying part of a drain. Its caller has set `is_draining`, which marks every blob.
 
     If the node `may_return`, one other copy of each task suffices, and ours stay announced.
     """
@@ -308,7 +313,7 @@ class _DrainOperation:
                 if self._try_release(check):
                     continue
                 references.append(check.reference)
-                causes[check.reference.task_id] = drainer._explain_failure(goal)
+                causes[check.reference.task_id] = drainer.explain_failure(goal)
             if not references:
                 return
         for item in await self._filter_current(references):
@@ -325,7 +330,7 @@ class _DrainOperation:
         """Give up our copy if enough machines have confirmed theirs, and return whether we did."""
         drainer, reference = self._drainer, check.reference
         if not drainer.confirmer.is_confirmed(check):
-            staying_count = drainer._count_staying_machines(check.list_nodes("draining"))
+            staying_count = drainer.count_staying_machines(check.list_nodes("draining"))
             if drainer.confirmer.count_machines(check.list_nodes("confirmed")) < max(
                 1, staying_count
             ):

@@ -81,7 +81,7 @@ R = TypeVar("R", bound=Message)
 
 @dataclass
 class Inspector:
-    """Describes tasks and the activity of the cluster, without changing either."""
+    """Describes tasks and the activity of the cluster."""
 
     env: Env
     transport: RpcTransport

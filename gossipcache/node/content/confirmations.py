@@ -73,14 +73,9 @@ class CopyConfirmer:
     def __post_init__(self) -> None:
         self._evicting_blobs: list[BlobId] = []
         """The blobs that this node has marked, and so does not confirm."""
-        self.drain_lock = trio.Lock()
-        """Marks every blob. It is acquired when a drain starts, and released only if that fails."""
+        self.is_draining = False
+        """Whether this node is about to leave. That marks every blob."""
         self.transport.register_handler(ConfirmCopiesRequest, self._handle_request)
-
-    @property
-    def is_draining(self) -> bool:
-        """Whether this node is about to leave, so that others must not rely on its copies."""
-        return self.drain_lock.locked()
 
     def is_confirmed(self, check: CopyCheck) -> bool:
         return self.count_machines(check.list_nodes("confirmed")) >= check.required_count
