@@ -161,6 +161,7 @@ class Request(Struct, Generic[R], frozen=True, omit_defaults=True):
             request = msgspec.convert(fields, cls, strict=False, dec_hook=_decode_path)
         except (msgspec.ValidationError, ValueError) as error:
             raise UsageError(f"invalid parameter: {error}") from error
+        _reject_null_text(request, parameters)
         for name, unlimited in _find_unlimited_durations(cls).items():
             if getattr(request, name) == 0:
                 request = msgspec.structs.replace(request, **{name: unlimited})
@@ -197,6 +198,15 @@ def _group_parameters(request_type: type, parameters: Mapping[str, object]) -> d
         group = fields.setdefault(parents[name], {}) if parents[name] else fields
         group[name] = value
     return fields
+
+
+def _reject_null_text(request: Request[Any], parameters: Mapping[str, object]) -> None:
+    """Refuse the text "null" for a number. msgspec makes it None, which would drop a condition."""
+    parents = _find_parameter_parents(type(request))
+    for name, value in parameters.items():
+        struct = getattr(request, parents[name]) if parents[name] else request
+        if value is not None and getattr(struct, name) is None:
+            raise UsageError(f"invalid parameter {name}: {value!r}")
 
 
 @cache

@@ -274,6 +274,7 @@ def test_request_fields_round_trip(daemon: EmbeddedDaemon, client: ControlClient
 @pytest.mark.parametrize(
     "fields",
     [
+        {"if_version": "null"},
         {"copies": 0}, {"copies": 1001}, {"copies": "many"}, {"pin": "maybe"}, {"ttl_s": -1},
         {"times": "&"}, {"times": "A" * 4096},
         {"tag": 1}, {"timeout_s": "inf"}, {"min_copies": 2}, {"needed_by": ["00"]},
