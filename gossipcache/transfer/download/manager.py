@@ -420,12 +420,13 @@ class DownloadManager:
     ) -> AsyncIterator[DownloadHandle]:
         """Attach to the download of a blob, starting it if necessary, and protect the blob.
 
-        If the blob is being downloaded under another name or version, this first waits for that
-        download to end. When the last caller leaves an incomplete download, it is cancelled, and a
-        later download resumes from its pieces.
+        If the blob is being downloaded under another name or version, or from another `source`,
+        this first waits for that download to end. When the last caller leaves an incomplete
+        download, it is cancelled, and a later download resumes from its pieces.
 
         Args:
-            reference: Added to the store before the handle reports any piece.
+            reference: Added to the store before the handle reports any piece. If the download is
+                running, it has added its own reference to the same version instead.
             on_progress: See `PieceDemand`.
             on_stall: Likewise.
             compute_digest: See `PieceDemand`. Ignored if the download is running.
