@@ -33,6 +33,7 @@ from tests.node.harness import (
     make_import_request,
     query,
     read,
+    read_content,
     run_in_cluster,
 )
 
@@ -161,3 +162,21 @@ async def test_export_fails_when_linked_file_is_modified_after_verification(
         with pytest.raises(IntegrityError):
             await cache.export("weights", tmp_path / "out")
     assert not (tmp_path / "out").exists()
+
+
+def test_read_continues_with_its_version_when_none_of_it_was_stored_before_two_replaces() -> None:
+    async def open_and_close(node: SimNode) -> str:
+        async with node.open_reader(query("latest")) as reader:
+            return reader.signed.blob_id.hex()
+
+    async def test(world: SimCluster) -> None:
+        await world.import_content("n0", "latest", 5, content=b"first")
+        store = world.node("n1").services.store
+        store.set_quota(1)
+        blob_id = await world.run_on_node("n1", open_and_close)
+        store.set_quota(PIECE_BYTES)
+        for content in (b"second", b"third"):
+            await world.import_content("n0", "latest", len(content), content=content, replace=True)
+        assert await read_content(world, "n1", "latest", blob_id=blob_id) == b"first"
+
+    run_in_cluster(test, nodes=2)

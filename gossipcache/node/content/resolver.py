@@ -68,7 +68,7 @@ OFFER_WAIT_S = 2.0
 """How long to wait for the holders of a name to notice that all of its replicas are offline."""
 INLINE_WAIT_S = 0.5
 """How long a single read waits for inline content before it starts a download instead."""
-MAX_RECENT_MANIFESTS = 1024
+MAX_RECENT_VERSIONS = 1024
 
 R = TypeVar("R")
 
@@ -111,8 +111,8 @@ class Resolver:
     fetcher: Fetcher
 
     def __post_init__(self) -> None:
-        self._recent_manifests: dict[tuple[TaskId, str], SignedManifest] = {}
-        """The results of `resolve_for_later_read` by task and hex blob id, oldest first."""
+        self._recent_versions: dict[tuple[TaskId, str], Reference] = {}
+        """The results of `resolve` by task and hex blob id, oldest first."""
 
     async def resolve_many(
         self,
@@ -189,22 +189,26 @@ class Resolver:
             raise make_quorum_timeout_error()
         if found.is_stale:
             _accept_stale_read(query, is_unknown=False)
+        self._remember(found.reference)
         return found.reference, found.inline
+
+    def _remember(self, reference: Reference) -> None:
+        """Keep a version for a read that continues with `blob_id`, even if it is not stored yet.
+
+        The record forgets it after two replaces, but the holders keep the blob for longer.
+        """
+        recent, key = self._recent_versions, (reference.task_id, reference.blob_id.hex())
+        recent.pop(key, None)
+        recent[key] = reference
+        if len(recent) > MAX_RECENT_VERSIONS:
+            del recent[next(iter(recent))]
 
     async def resolve_for_later_read(
         self, query: TaskQuery, *, local: bool = False, timeout_s: float | None = None
     ) -> SignedManifest:
-        """Resolve a name, and remember its manifest for a read that continues with `blob_id`.
-
-        The record forgets it after two replaces, but the holders keep the blob for longer.
-        """
+        """Resolve a name, and return the manifest with whose `blob_id` a read can continue."""
         timeout_s = min(LOOKUP_TIMEOUT_S, timeout_s or math.inf)
         reference, _ = await self.resolve(query, local=local, timeout_s=timeout_s)
-        recent, key = self._recent_manifests, (reference.task_id, reference.blob_id.hex())
-        recent.pop(key, None)
-        recent[key] = reference.signed
-        if len(recent) > MAX_RECENT_MANIFESTS:
-            del recent[next(iter(recent))]
         return reference.signed
 
     async def resolve_record(self, query: TaskQuery, timeout_s: float) -> ReachableRead:
@@ -307,9 +311,9 @@ class Resolver:
         if query.version is not None or query.blob_id is not None:
             yield from (item for item in references if item.state == "previous")
             yield from recorded[1:]
-            recent = self._recent_manifests.get((task_id, query.blob_id or ""))
+            recent = self._recent_versions.get((task_id, query.blob_id or ""))
             if recorded and recent is not None:
-                yield Reference.create(recent, "superseded", recorded[0].version)
+                yield Reference.create(recent.signed, "superseded", recorded[0].version)
         elif local or query.digest is not None:
             yield from filter(self.reconciler.is_followed, references)
 
