@@ -2,14 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import contextmanager
+from functools import partial
 from pathlib import PurePath
+from typing import Any, TypeVar
+from unittest.mock import patch
 
 import trio
 
-from gossipcache.model.ids import derive_task_id
+from gossipcache.errors import TimedOut
+from gossipcache.model.ids import NodeId, derive_task_id
 from gossipcache.model.results import ExportResult
 from gossipcache.node.content.reconciler import PENDING_TTL_S
+from gossipcache.protocol.codec import Message
 from gossipcache.requests import DeleteRequest, ExportRequest, ImportRequest, TaskQuery
 from gossipcache.system.concurrency import unwrap_single_error
 from gossipcache.transfer.store.rows import Blob, Reference
@@ -38,6 +44,8 @@ __all__ = [
     "run_in_cluster",
     "wait_for_recovery",
 ]
+
+M = TypeVar("M", bound=Message)
 
 
 def run_in_cluster(
@@ -141,3 +149,50 @@ def count_received_bytes(world: SimCluster) -> int:
 def count_bytes_by_source(result: ExportResult) -> dict[str, int]:
     """Return how much of an export each node sent, by node id."""
     return {source.node: source.size_bytes for source in result.sources}
+
+
+SendRequest = Callable[[], Awaitable[Any]]
+RequestInterceptor = Callable[[str, Any, SendRequest], Awaitable[Any]]
+"""Takes the target's name, the request and a function that sends it. Returns the response."""
+
+
+@contextmanager
+def intercept_requests(
+    world: SimCluster, machine: str, request_type: type[Message], interceptor: RequestInterceptor
+) -> Iterator[None]:
+    """Pass the requests of one type that a running node makes through `interceptor`.
+
+    This includes the requests that the node makes to itself. The interceptor stands for the
+    network and the target: it may delay a request, lose it, or forge the response.
+    """
+    transport = world.node(machine).services.transport
+    real_request = transport.request
+
+    async def request(node: NodeId, message: Message, response_type: Any, timeout_s: float) -> Any:
+        send = partial(real_request, node, message, response_type, timeout_s)
+        if not isinstance(message, request_type):
+            return await send()
+        with trio.move_on_after(timeout_s):
+            return await interceptor(world.name_of(node.hex()), message, send)
+        raise TimedOut("the intercepted request timed out")
+
+    with patch.object(transport, "request", request):
+        yield
+
+
+@contextmanager
+def record_requests(world: SimCluster, machine: str, request_type: type[M]) -> Iterator[list[M]]:
+    """Yield a list that collects the requests of one type that a running node makes."""
+    requests: list[M] = []
+
+    async def record(_target: str, request: M, send: SendRequest) -> Any:
+        requests.append(request)
+        return await send()
+
+    with intercept_requests(world, machine, request_type, record):
+        yield requests
+
+
+async def lose_request(_target: str, _request: Message, _send: SendRequest) -> None:
+    """Drop an intercepted request, so that it times out."""
+    await trio.sleep_forever()

@@ -5,20 +5,21 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any
-from unittest.mock import patch
 
 import pytest
 import trio
 
 from gossipcache.errors import Conflict, NoSpace, QuorumLost, TaskNotFound
-from gossipcache.model.ids import TaskId
 from gossipcache.model.results import ImportResult
 from gossipcache.model.warnings import PROVISIONAL_WRITE_WARNING, STALE_READ_WARNING
 from gossipcache.node.warnings import collect_warnings
+from gossipcache.protocol.messages.records import OfferRecordsRequest
 from sim.faults import Partition
 from sim.faults.injection.injector import FaultInjector
 from tests.node.harness import (
+    SendRequest,
     SimCluster,
+    intercept_requests,
     list_references,
     make_delete_request,
     node_id,
@@ -207,16 +208,14 @@ def test_provisional_write_succeeds_when_quorum_returns_before_its_offer() -> No
     async def test(world: SimCluster) -> None:
         await world.kill("n0")
         await trio.sleep(SETTLE_S)
-        records = world.node("n1").services.records
-        offer = records.offer
 
-        async def offer_after_restart(manifests: Any) -> set[TaskId]:
+        async def offer_after_restart(_target: str, _request: object, send: SendRequest) -> Any:
             if "n0" not in world.running_names():
                 await world.start("n0")
                 await trio.sleep(1)
-            return await offer(manifests)
+            return await send()
 
-        with patch.object(records, "offer", offer_after_restart):
+        with intercept_requests(world, "n1", OfferRecordsRequest, offer_after_restart):
             await put(world, "n1", b"new")
         assert await read_all_tags(world, "n0") == {"": b"new"}
 

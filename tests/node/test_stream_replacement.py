@@ -10,12 +10,17 @@ import trio
 
 from gossipcache.errors import Conflict
 from gossipcache.model.config import RecordConfig
-from gossipcache.model.ids import TaskId
 from gossipcache.node.content.resolver import Resolver
+from gossipcache.protocol.messages.records import ReadRecordsRequest
 from sim.cluster.client import SimNode
 from sim.cluster.cluster import PIECE_BYTES, SimCluster
 from tests.node.content.helpers import export_content, import_latest, make_content
-from tests.node.harness import query, run_in_cluster
+from tests.node.harness import (
+    SendRequest,
+    intercept_requests,
+    query,
+    run_in_cluster,
+)
 
 LARGE = 40 * PIECE_BYTES
 
@@ -80,14 +85,13 @@ def test_export_returns_new_version_when_record_arrives_within_request_timeout()
         await import_latest(world, "n0", make_content(0))
         assert await export_content(world, "n2") == make_content(0)
         await import_latest(world, "n0", make_content(1))
-        records = world.node("n2").services.records
-        read_many = records.read_many
+        responsive_at = trio.current_time() + 5
 
-        async def read_slowly(task_ids: list[TaskId], timeout_s: float, **options: Any) -> Any:
-            await trio.sleep(min(5, timeout_s))
-            return await read_many(task_ids, max(0, timeout_s - 5), **options)
+        async def read_slowly(_target: str, _request: object, send: SendRequest) -> Any:
+            await trio.sleep_until(responsive_at)
+            return await send()
 
-        with patch.object(records, "read_many", read_slowly):
+        with intercept_requests(world, "n2", ReadRecordsRequest, read_slowly):
             assert await export_content(world, "n2") == make_content(1)
 
     run_in_cluster(test, records=RecordConfig(request_timeout_s=10))

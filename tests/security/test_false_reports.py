@@ -24,6 +24,7 @@ from gossipcache.protocol.messages.rpc import ReverseUploadNotification
 from gossipcache.system.sockets import MAX_DIAL_CANDIDATES, TrioNetwork
 from sim.network.fabric import SimHost
 from sim.network.stream import SimStream
+from tests.node.harness import SendRequest, intercept_requests
 from tests.security.scenario import CID, AttackScenario, run_scenario
 from tests.security.test_malicious_members import start_with_attacker
 
@@ -85,19 +86,15 @@ def test_import_finishes_when_peer_overstates_progress(monkeypatch: pytest.Monke
     async def test(scenario: AttackScenario) -> None:
         attacker = await start_with_attacker(scenario, ("peer",))
         world = scenario.world
-        transport = world.node("n0").services.transport
-        send = transport.request
 
-        async def forge_response(
-            node: Any, message: Any, response_type: Any, timeout_s: float
-        ) -> Any:
-            if node != attacker.identity.node_id or not isinstance(message, ReplicateRequest):
-                return await send(node, message, response_type, timeout_s)
+        async def forge_response(target: str, message: ReplicateRequest, send: SendRequest) -> Any:
+            if target != attacker.name:
+                return await send()
             copy = CopyProgress(2**40, is_complete=False)
             return ReplicateResponse(copies=(copy,) * len(message.manifests))
 
         with (
-            mock.patch.object(transport, "request", forge_response),
+            intercept_requests(world, "n0", ReplicateRequest, forge_response),
             trio.move_on_after(30.0) as scope,
             suppress(GossipcacheError),
         ):

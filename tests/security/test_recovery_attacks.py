@@ -21,7 +21,7 @@ from gossipcache.dht.membership.member import MemberProfile
 from gossipcache.errors import NotPermitted
 from gossipcache.model.config import ALL_ROLES
 from gossipcache.model.ids import Address, derive_task_id
-from gossipcache.node.cluster.recovery import RecoveryService
+from gossipcache.protocol.messages.enrollment import ReadmitRequest
 from gossipcache.protocol.messages.membership import SyncPush
 from gossipcache.protocol.messages.paxos import (
     Ballot,
@@ -35,6 +35,7 @@ from gossipcache.protocol.policy import WriteGrant, create_initial_policy, sign_
 from gossipcache.protocol.signing import Identity
 from tests.fakes.authority import FakeCluster
 from tests.node.cluster.test_recovery import recover
+from tests.node.harness import SendRequest, intercept_requests
 from tests.security.scenario import SIZE, AttackScenario, run_scenario
 from tests.security.test_write_permissions import READER, WRITER, start_peer
 
@@ -102,24 +103,23 @@ def test_join_keeps_credentials_when_issuer_has_retired_key() -> None:
 
 
 @pytest.mark.slow
-def test_recover_reports_member_as_peer_when_it_keeps_credentials_and_refuses(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    handle_readmit_request = RecoveryService.handle_readmit_request
-
-    async def keep_and_refuse(service: RecoveryService, *args: Any) -> Any:
-        response = await handle_readmit_request(service, *args)
-        if service.config.name == "n3":
+def test_recover_reports_member_as_peer_when_it_keeps_credentials_and_refuses() -> None:
+    async def keep_and_refuse(target: str, _request: ReadmitRequest, send: SendRequest) -> Any:
+        response = await send()
+        if target == "n3":
+            refusals.append(response)
             raise NotPermitted("refused")
         return response
 
-    monkeypatch.setattr(RecoveryService, "handle_readmit_request", keep_and_refuse)
+    refusals: list[object] = []
 
     async def test(cluster: AttackScenario) -> None:
         world = cluster.world
         await cluster.start(3)
         await start_peer(cluster, READER)
-        result = await recover(world, "n0", without=["n2"])
+        with intercept_requests(world, "n0", ReadmitRequest, keep_and_refuse):
+            result = await recover(world, "n0", without=["n2"])
+        assert refusals
         assert "n3" in [node.name for node in result.peers]
 
     run_scenario(test)

@@ -11,11 +11,17 @@ from msgspec.structs import replace
 
 from gossipcache.model.results import ClusterOverview, MemberOverview
 from gossipcache.node.cluster import overview
-from gossipcache.protocol.messages.diagnostics import StatusRequest, StatusResponse
+from gossipcache.protocol.messages.diagnostics import StatusRequest
 from gossipcache.system.metrics import TRAFFIC_INTERVAL_S, TRAFFIC_INTERVALS
 from sim.faults import Partition
 from sim.faults.injection.injector import FaultInjector
-from tests.node.harness import SimCluster, run_in_cluster
+from tests.node.harness import (
+    SendRequest,
+    SimCluster,
+    intercept_requests,
+    record_requests,
+    run_in_cluster,
+)
 
 SIZE = 2**20
 
@@ -78,10 +84,9 @@ def test_members_take_turns_and_are_polled_only_on_demand() -> None:
         for _ in range(5):
             await world.start(world.add_machine(roles=frozenset(("peer",))).name)
         await trio.sleep(10)
-        transport = world.node("n0").services.transport
         with (
             patch.object(overview, "MAX_POLLS_PER_INTERVAL", 2),
-            patch.object(transport, "request", wraps=transport.request) as request,
+            record_requests(world, "n0", StatusRequest) as requests,
         ):
             for _ in range(5):
                 for _viewer in range(3):
@@ -89,8 +94,7 @@ def test_members_take_turns_and_are_polled_only_on_demand() -> None:
                 await trio.sleep(overview.POLL_INTERVAL_S)
             await trio.sleep(60)
         assert [member.usage is not None for member in result.members] == [True] * 6
-        count = sum(isinstance(call.args[1], StatusRequest) for call in request.call_args_list)
-        assert count <= 5 * (2 + 1)  # The scheduler does not wait for a turn.
+        assert len(requests) <= 5 * (2 + 1)  # The scheduler does not wait for a turn.
 
     run_in_cluster(test, nodes=1)
 
@@ -99,16 +103,15 @@ def test_overview_ignores_state_of_records_when_peer_reports_it() -> None:
     async def test(world: SimCluster) -> None:
         await world.start(world.add_machine(roles=frozenset(("peer",))).name)
         await trio.sleep(10)
-        transport = world.node("n0").services.transport
-        request, peer = transport.request, world.node("n1").node_id
+        peer = world.node("n1").node_id
 
-        async def falsify(node: Any, *args: Any) -> Any:
-            response = await request(node, *args)
-            if node == peer and isinstance(response, StatusResponse):
+        async def falsify(target: str, _request: StatusRequest, send: SendRequest) -> Any:
+            response = await send()
+            if target == "n1":
                 return replace(response, epoch=9, is_degraded=True, offline=(peer,))
             return response
 
-        with patch.object(transport, "request", falsify):
+        with intercept_requests(world, "n0", StatusRequest, falsify):
             result = await collect(world)
         assert find(result, "n1").usage is not None
         assert (result.epoch, result.degraded, result.problems) == (1, False, ())

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
 from pathlib import PurePath
@@ -30,7 +30,7 @@ NODE_NUMBERS = range(3)
 
 @asynccontextmanager
 async def open_schedulers(
-    board: FakeRpcNetwork, *, running: tuple[int, ...] = ()
+    board: FakeRpcNetwork, *, running: tuple[int, ...] = (), disks: Sequence[SimDisk] = ()
 ) -> AsyncIterator[list[PolicyService]]:
     """Create three trusted members with the same policy."""
     nodes: list[PolicyService] = []
@@ -38,7 +38,7 @@ async def open_schedulers(
         credentials = CLUSTER.credentials(identity(number))
         others = [node_id(other) for other in NODE_NUMBERS if other != number]
         service = PolicyService(
-            fake_env(SimDisk(), seed=number),
+            fake_env(disks[number] if disks else SimDisk(), seed=number),
             load_trust_store(credentials),
             credentials,
             board.join(identity(number), frozenset({"peer", "scheduler"})),
@@ -56,10 +56,8 @@ async def open_schedulers(
         nursery.cancel_scope.cancel()
 
 
-def load_trust(node: PolicyService) -> TrustStore:
-    """Load the trust store from the node's disk, as a restart would."""
-    disk = node._env.disk
-    assert isinstance(disk, SimDisk)
+def load_trust(disk: SimDisk) -> TrustStore:
+    """Load the trust store from a node's disk, as a restart would."""
     data = disk.get_file(PurePath("/cluster.json"))
     assert data is not None
     return load_trust_store(decode_credentials(data, "the file"))
@@ -68,12 +66,13 @@ def load_trust(node: PolicyService) -> TrustStore:
 async def test_policy_change_is_persisted_on_all_nodes(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    async with open_schedulers(FakeRpcNetwork(), running=(0, 1, 2)) as nodes:
+    disks = [SimDisk() for _ in NODE_NUMBERS]
+    async with open_schedulers(FakeRpcNetwork(), running=(0, 1, 2), disks=disks) as nodes:
         policy = await nodes[0].amend_policy(admission="closed")
-        assert load_trust(nodes[0]).policy == policy
+        assert load_trust(disks[0]).policy == policy
         await trio.sleep(1.0)
         assert [node.trust.policy for node in nodes] == [policy] * 3
-        assert [load_trust(node).policy for node in nodes] == [policy] * 3
+        assert [load_trust(disk).policy for disk in disks] == [policy] * 3
 
 
 async def test_concurrent_revocations_are_merged(
@@ -103,16 +102,16 @@ async def test_concurrent_grants_are_merged(autojump_clock: trio.testing.MockClo
 async def test_policy_is_saved_later_when_disk_is_full(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    async with open_schedulers(FakeRpcNetwork(), running=(0, 1)) as (one, two, _three):
-        disk = two._env.disk
-        assert isinstance(disk, SimDisk)
+    disks = [SimDisk() for _ in NODE_NUMBERS]
+    async with open_schedulers(FakeRpcNetwork(), running=(0, 1), disks=disks) as (one, two, _three):
+        disk = disks[1]
         capacity_bytes, disk.medium.capacity_bytes = disk.medium.capacity_bytes, 0
         policy = await one.amend_policy(admission="closed")
         await trio.sleep(5.0)
         assert two.trust.policy == policy
         disk.medium.capacity_bytes = capacity_bytes
         await trio.sleep(120.0)
-        assert load_trust(two).policy == policy
+        assert load_trust(disk).policy == policy
 
 
 async def test_sync_with_updates_whichever_node_is_behind(

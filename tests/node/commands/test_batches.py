@@ -9,15 +9,18 @@ from unittest.mock import patch
 import pytest
 import trio
 
-from gossipcache.errors import Conflict, GossipcacheError, IntegrityError, TimedOut, UsageError
+from gossipcache.errors import Conflict, GossipcacheError, IntegrityError, UsageError
 from gossipcache.model.results import BatchItemResult, ExportResult, ImportResult
 from gossipcache.node.content.reconciler import PENDING_TTL_S
+from gossipcache.protocol.messages.records import WriteRecordsRequest
 from gossipcache.requests import ExportRequest, ImportRequest
 from sim.cluster.client import SimNode
 from tests.node.content.helpers import get_content_path
 from tests.node.harness import (
     SimCluster,
+    intercept_requests,
     list_references,
+    lose_request,
     make_delete_request,
     make_export_request,
     make_import_request,
@@ -168,7 +171,7 @@ def test_each_item_gets_one_result_when_whole_batch_fails() -> None:
             make_import_request(write_source(world, "n0", number), cid)
             for number, cid in enumerate(cids)
         ]
-        with patch.object(node.services.records, "publish", side_effect=TimedOut("no response")):
+        with intercept_requests(world, "n0", WriteRecordsRequest, lose_request):
             await node.import_files(
                 requests,
                 lambda number, outcome: outcomes.append((number, getattr(outcome, "code", ""))),

@@ -6,14 +6,13 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from itertools import count
 from typing import Any
-from unittest.mock import patch
 
 import pytest
 import trio
 
 from gossipcache.errors import Conflict, NodeUnreachable, NotPermitted, TaskNotFound, UsageError
-from gossipcache.model.ids import NodeId
 from gossipcache.model.results import ImportResult
+from gossipcache.protocol.messages.records import WriteRecordsRequest
 from gossipcache.protocol.messages.replication import (
     CopyProgress,
     ReplicateRequest,
@@ -24,11 +23,12 @@ from sim.cluster.machine import NodeKilled
 from tests.node.commands.test_replace import SIZE
 from tests.node.content.helpers import flip_bit, get_current, import_latest, make_content
 from tests.node.harness import (
+    SendRequest,
     SimCluster,
     count_received_bytes,
+    intercept_requests,
     list_references,
     make_delete_request,
-    node_id,
     query,
     read_content,
     run_in_cluster,
@@ -169,17 +169,15 @@ def test_opposite_moves_keep_one_name_when_content_is_equal() -> None:
 @pytest.mark.slow
 def test_copy_keeps_confirmed_holder_when_another_stalls() -> None:
     async def test(world: SimCluster) -> None:
-        async def stall(node: NodeId, message: Any, *args: Any) -> Any:
-            if node.hex() == node_id(world, staller) and isinstance(message, ReplicateRequest):
+        async def stall(target: str, _request: ReplicateRequest, send: SendRequest) -> Any:
+            if target == staller:
                 return ReplicateResponse(copies=(CopyProgress(0, False),))
-            return await request(node, message, *args)
+            return await send()
 
         await import_latest(world, "n0", make_content(0), copies=2)
         (staller,) = set(list_holders(world, "latest")) - {"n0"}
         (name,) = set(world.running_names()) - {"n0", staller}
-        transport = world.node(name).services.transport
-        request = transport.request
-        with patch.object(transport, "request", stall):
+        with intercept_requests(world, name, ReplicateRequest, stall):
             await copy(world, name)
         assert await read_content(world, name, "other") == make_content(0)
 
@@ -316,7 +314,7 @@ def test_pending_copy_is_removed_when_publisher_dies_before_writing_record() -> 
 
         await import_latest(world, "n0", make_content(0), copies=2)
         is_writing = trio.Event()
-        with patch.object(world.node("n0").services.records, "publish", block):
+        with intercept_requests(world, "n0", WriteRecordsRequest, block):
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(import_latest, world, "n0", make_content(1))
                 await is_writing.wait()

@@ -9,14 +9,15 @@ import trio
 
 from gossipcache.errors import Busy, NoSpace, NotPermitted, QuorumLost
 from gossipcache.model.config import StoreConfig, TransferConfig
+from gossipcache.model.ids import derive_task_id
 from gossipcache.model.results import DrainResult, Progress
-from gossipcache.net.interface import Peer
-from gossipcache.schedule.server import SchedulerServer
+from gossipcache.protocol.messages.schedule import AnnounceRequest, CopiesRequest, CopiesResponse
 from sim.cluster.client import SimNode
 from tests.node.harness import (
     PIECE_BYTES,
+    SendRequest,
     SimCluster,
-    list_references,
+    intercept_requests,
     make_delete_request,
     run_in_cluster,
 )
@@ -390,29 +391,27 @@ def test_drain_refuses_when_other_scheduler_dies_meanwhile() -> None:
     run_in_cluster(test, nodes=2, transfer=SLOW)
 
 
-def test_drain_returns_after_every_replica_forgot_its_copy(monkeypatch: pytest.MonkeyPatch) -> None:
-    schedulers: list[SchedulerServer] = []
-    on_announce = SchedulerServer._on_announce
-
-    async def receive_late(scheduler: SchedulerServer, peer: Peer, message: Any) -> Any:
-        schedulers.append(scheduler)
+def test_drain_returns_after_every_replica_forgot_its_copy() -> None:
+    async def send_late(_target: str, _request: AnnounceRequest, send: SendRequest) -> Any:
         await trio.sleep(0.1)
-        return await on_announce(scheduler, peer, message)
-
-    monkeypatch.setattr(SchedulerServer, "_on_announce", receive_late)
+        return await send()
 
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
-        services = world.node("n0").services
-        (task,) = list_references(world, "n0")
+        request = CopiesRequest(task_ids=(derive_task_id("report", ""),))
 
-        def count_replicas() -> int:
-            copies = (one.list_copies(task.task_id, task.blob_id) for one in set(schedulers))
-            return sum(services.node_id in holders for holders in copies)
+        async def is_listed_by(name: str) -> bool:
+            # A node answers itself without delay, so no late announcement can overtake this.
+            node = world.node(name)
+            response = await node.services.transport.request(
+                node.node_id, request, CopiesResponse, 5.0
+            )
+            return world.node("n0").node_id in (response.copies[0] or ())
 
         await trio.sleep(1)
-        assert count_replicas() == 3
-        await world.run_on_node("n0", drain)
-        assert count_replicas() == 0
+        assert [await is_listed_by(name) for name in world.running_names()] == [True] * 3
+        with intercept_requests(world, "n0", AnnounceRequest, send_late):
+            await world.run_on_node("n0", drain)
+        assert [await is_listed_by(name) for name in world.running_names()] == [False] * 3
 
     run_in_cluster(test)

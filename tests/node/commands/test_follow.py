@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from gossipcache.errors import NoSpace, TaskNotFound
 from gossipcache.model.config import StoreConfig, TransferConfig
 from gossipcache.model.results import FollowedTask
+from gossipcache.protocol.messages.records import ReadRecordsRequest
 from tests.node.commands.test_replace import SIZE
 from tests.node.content.helpers import export_content, import_latest, list_states, make_content
 from tests.node.harness import (
@@ -20,6 +21,7 @@ from tests.node.harness import (
     make_export_request,
     query,
     read,
+    record_requests,
     run_in_cluster,
 )
 
@@ -97,10 +99,9 @@ def test_follower_waits_for_reimport_after_deletion() -> None:
             await wait_for(world, moved.digest, "n1")
             await world.delete("n0", "latest")
             assert get_follow_state(world, "n1") == FollowedTask("latest", "", "waiting", "")
-        records = world.node("n1").services.records
-        with patch.object(records, "read", wraps=records.read) as asked:
+        with record_requests(world, "n1", ReadRecordsRequest) as reads:
             await trio.sleep(300)
-        assert asked.call_count < 30
+        assert 0 < len(reads) < 30
 
     run_in_cluster(test)
 

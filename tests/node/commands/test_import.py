@@ -120,11 +120,11 @@ def test_import_of_different_content_raises_conflict() -> None:
     run_in_cluster(test)
 
 
-def test_large_import_is_rejected_before_copying(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_large_import_is_rejected_before_copying() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", PIECE_BYTES)
         path = world.machines["n1"].write_user_file("large", bytes(EARLY_CHECK_THRESHOLD_BYTES + 1))
-        monkeypatch.setattr("gossipcache.node.commands.import_.ingest_file", None)
+        world.machines["n1"].disk.fail_next("read", count=1000)
         for wanted, error in (({}, Conflict), ({"replace": True}, NotPermitted)):
             request = make_import_request(path, "report", **wanted)
             with pytest.raises(error):

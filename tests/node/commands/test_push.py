@@ -10,13 +10,20 @@ import trio
 from gossipcache.errors import TaskNotFound, UsageError
 from gossipcache.model.config import StoreConfig, TransferConfig
 from gossipcache.model.results import PushResult
-from gossipcache.net.interface import Peer
 from gossipcache.node.content.replicator import UNRESPONSIVE_TIMEOUT_S
-from gossipcache.protocol.messages.replication import ReplicateRequest, ReplicateResponse
+from gossipcache.protocol.messages.replication import ReplicateRequest
 from gossipcache.requests import PushRequest
 from sim.cluster.client import SimNode
 from tests.node.content.helpers import import_latest, make_content
-from tests.node.harness import PIECE_BYTES, SimCluster, list_references, query, run_in_cluster
+from tests.node.harness import (
+    PIECE_BYTES,
+    SendRequest,
+    SimCluster,
+    intercept_requests,
+    list_references,
+    query,
+    run_in_cluster,
+)
 
 SIZE = 3 * PIECE_BYTES
 LONG = 64 * PIECE_BYTES
@@ -120,21 +127,18 @@ def test_target_serves_pushing_nodes_fairly() -> None:
 @pytest.mark.slow
 def test_long_push_survives_lost_response() -> None:
     async def test(world: SimCluster) -> None:
-        transport: Any = world.node("n1").services.transport
-        handlers = transport._transport._handlers._handlers
-        handler, lost = handlers[ReplicateRequest], list[float]()
+        lost: list[float] = []
 
-        async def respond(peer: Peer, message: ReplicateRequest) -> ReplicateResponse:
+        async def lose_once(_target: str, _request: ReplicateRequest, send: SendRequest) -> Any:
             if trio.current_time() > started_at + UNRESPONSIVE_TIMEOUT_S and not lost:
                 lost.append(trio.current_time())
                 await trio.sleep_forever()
-            state: ReplicateResponse = await handler(peer, message)
-            return state
+            return await send()
 
-        handlers[ReplicateRequest] = respond
         await world.import_content("n0", "report", 2 * LONG)
         started_at = trio.current_time()
-        assert get_copy_states(await push(world, "n0", "n1")) == {"n1": "complete"}
+        with intercept_requests(world, "n0", ReplicateRequest, lose_once):
+            assert get_copy_states(await push(world, "n0", "n1")) == {"n1": "complete"}
         assert lost
 
     run_in_cluster(test, transfer=SLOW)

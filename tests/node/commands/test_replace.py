@@ -17,13 +17,15 @@ from gossipcache.dht.records.reads import (
 from gossipcache.errors import Conflict
 from gossipcache.model.config import TransferConfig
 from gossipcache.model.ids import derive_task_id
-from gossipcache.node.content.resolver import Resolver
+from gossipcache.protocol.messages.records import ReadRecordsRequest
 from gossipcache.requests import ImportRequest
 from sim.cluster.client import SimNode
 from sim.cluster.cluster import PIECE_BYTES, SimCluster
 from sim.cluster.machine import NodeKilled
 from tests.node.content.helpers import export_content, import_latest, list_states, make_content
 from tests.node.harness import (
+    SendRequest,
+    intercept_requests,
     query,
     read_content,
     run_in_cluster,
@@ -247,20 +249,18 @@ def test_exactly_one_concurrent_create_succeeds() -> None:
 
 def test_reader_gets_old_version_when_replaced_before_first_piece() -> None:
     async def test(world: SimCluster) -> None:
-        resolve = Resolver.resolve
+        pending = [make_content(1)]
 
-        async def resolve_then_replace(*args: Any, **options: Any) -> Any:
-            found = await resolve(*args, **options)
-            await import_latest(world, "n1", make_content(1))
-            return found
-
-        async def read_all(node: SimNode) -> bytes:
-            async with node.open_reader(query("latest")) as reader:
-                return await reader.read(0, reader.size)
+        async def read_then_replace(_target: str, _request: object, send: SendRequest) -> Any:
+            response = await send()
+            if pending:
+                await import_latest(world, "n1", pending.pop())
+            return response
 
         await import_latest(world, "n0", make_content(0))
-        with patch.object(Resolver, "resolve", resolve_then_replace):
-            assert await world.run_on_node("n2", read_all) == make_content(0)
+        with intercept_requests(world, "n2", ReadRecordsRequest, read_then_replace):
+            assert await read_content(world, "n2", "latest") == make_content(0)
+        assert not pending
 
     run_in_cluster(test)
 

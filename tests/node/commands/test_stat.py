@@ -7,14 +7,12 @@ from functools import partial
 import pytest
 import trio
 
-from gossipcache.dht.records.server import RecordServer
 from gossipcache.errors import GossipcacheError, TimedOut
-from gossipcache.model.ids import NodeId
 from gossipcache.model.results import ChangeEvent
-from gossipcache.net.interface import Peer
-from gossipcache.protocol.messages.records import ListTasksRequest
 from gossipcache.requests import PushRequest
 from sim.cluster.client import SimNode
+from sim.faults.injection.injector import FaultInjector
+from sim.faults.process import Pause
 from tests.node.commands.test_push import LONG, SLOW
 from tests.node.content.helpers import import_latest, make_content
 from tests.node.harness import (
@@ -122,21 +120,10 @@ def test_diagnose_reports_read_timeout_as_failed_export() -> None:
     run_in_cluster(test)
 
 
-def test_list_cluster_names_schedulers_when_two_are_silent(monkeypatch: pytest.MonkeyPatch) -> None:
-    list_tasks = RecordServer._handle_list_tasks
-    silent: list[NodeId] = []
-
-    async def list_unless_silent(
-        server: RecordServer, peer: Peer, message: ListTasksRequest
-    ) -> object:
-        if server.acceptor.me in silent:
-            await trio.sleep_forever()
-        return await list_tasks(server, peer, message)
-
-    monkeypatch.setattr(RecordServer, "_handle_list_tasks", list_unless_silent)
-
+def test_list_cluster_names_schedulers_when_two_are_silent() -> None:
     async def test(world: SimCluster) -> None:
-        silent.extend(world.node(name).services.node_id for name in ("n1", "n2"))
+        for name in ("n1", "n2"):
+            await FaultInjector(world).inject(Pause(node=name, for_s=60.0))
         listing = await world.node("n0").list_cluster_tasks()
         assert {node.name for node in listing.silent} == {"n1", "n2"}
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import ExitStack
 from functools import partial
 from pathlib import PurePath
 from typing import Any
@@ -20,13 +21,20 @@ from gossipcache.node.content.indexes import MissingMember
 from gossipcache.node.node import Node
 from gossipcache.node.warnings import collect_warnings
 from gossipcache.protocol.index import compute_sha256_cid
+from gossipcache.protocol.messages.records import ListTasksRequest
 from gossipcache.protocol.messages.transfer import MAX_INLINE_CONTENT_BYTES
 from gossipcache.requests import CopyRequest, DeleteRequest, ImportRequest, PushRequest, TaskQuery
 from gossipcache.system.concurrency import result_or_error
 from gossipcache.system.filesystem import BytesFile
 from gossipcache.transfer.files.chunks import CHUNK_BYTES
 from sim.storage.inodes import FileInode
-from tests.node.harness import SimCluster, run_in_cluster
+from tests.node.harness import (
+    SendRequest,
+    SimCluster,
+    intercept_requests,
+    record_requests,
+    run_in_cluster,
+)
 
 GRACE_S = 20.0
 PEER: frozenset[Role] = frozenset(["peer"])
@@ -258,9 +266,7 @@ def test_sweep_keeps_members_while_their_index_is_being_published() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("action", ["publish", "move"])
-def test_sweep_keeps_members_when_index_appears_after_its_listing(
-    monkeypatch: pytest.MonkeyPatch, action: str
-) -> None:
+def test_sweep_keeps_members_when_index_appears_after_its_listing(action: str) -> None:
     async def test(world: SimCluster) -> None:
         work: Callable[[Node], Awaitable[object]]
         if action == "publish":
@@ -270,17 +276,25 @@ def test_sweep_keeps_members_when_index_appears_after_its_listing(
             kept = await put_image(world, "n1", "old", b"weights")
             work = partial(Node.copy, request=CopyRequest(TaskQuery("old"), "new", move=True))
         await trio.sleep(2 * GRACE_S)
-        list_tasks, pending = sweeper.Sweeper._list_tasks, [work]
+        listed: list[str] = []
+        published = trio.Event()
 
-        async def list_then_publish(self: Any, prefix: str, is_wanted: Any) -> object:
-            found = await list_tasks(self, prefix, is_wanted)
-            if not prefix and pending:
-                await world.run_on_node("n1", pending.pop())
-            return found
+        async def list_then_publish(
+            target: str, request: ListTasksRequest, send: SendRequest
+        ) -> Any:
+            response = await send()
+            if request.prefix or published.is_set():
+                return response
+            listed.append(target)
+            if len(listed) == len(world.machines):
+                await world.run_on_node("n1", work)
+                published.set()
+            await published.wait()
+            return response
 
-        monkeypatch.setattr(sweeper.Sweeper, "_list_tasks", list_then_publish)
-        assert await run_sweep(world) == 0
-        assert not pending
+        with intercept_requests(world, "n0", ListTasksRequest, list_then_publish):
+            assert await run_sweep(world) == 0
+        assert published.is_set()
         assert await list_members(world) == set(kept)
 
     run_in_cluster(test)
@@ -301,15 +315,13 @@ def test_sweep_aborts_when_listing_is_incomplete() -> None:
     async def test(world: SimCluster) -> None:
         await put_member(world, "n0", b"abandoned")
         await trio.sleep(2 * GRACE_S)
-        records = world.node("n0").services.records
-        list_tasks = records.list_tasks
 
-        async def lose_roots(prefix: str, after: Any) -> Any:
-            page = await list_tasks(prefix, after)
-            return page if prefix else type(page)((), None, (world.node("n1").node_id,))
+        async def lose_roots(target: str, request: ListTasksRequest, send: SendRequest) -> Any:
+            if target != "n0" and not request.prefix:
+                await trio.sleep_forever()
+            return await send()
 
-        with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(records, "list_tasks", lose_roots)
+        with intercept_requests(world, "n0", ListTasksRequest, lose_roots):
             assert isinstance(await result_or_error(partial(run_sweep, world)), Busy)
         assert await list_members(world)
 
@@ -384,18 +396,16 @@ def test_periodic_sweep_runs_only_when_cluster_has_members(
     monkeypatch: pytest.MonkeyPatch, has_members: bool
 ) -> None:
     monkeypatch.setattr(sweeper, "FIRST_SWEEP_DELAY_S", 3 * GRACE_S)
-    list_tasks, prefixes = sweeper.Sweeper._list_tasks, []
-
-    async def record_listing(self: Any, prefix: str, is_wanted: Any) -> object:
-        prefixes.append(prefix)
-        return await list_tasks(self, prefix, is_wanted)
-
-    monkeypatch.setattr(sweeper.Sweeper, "_list_tasks", record_listing)
 
     async def test(world: SimCluster) -> None:
         await put(world, "n1", b"content", retention="indexed" if has_members else "keep")
-        await trio.sleep(4 * GRACE_S)
-        assert bool(prefixes) == has_members
+        with ExitStack() as stack:
+            listings = [
+                stack.enter_context(record_requests(world, name, ListTasksRequest))
+                for name in world.running_names()
+            ]
+            await trio.sleep(4 * GRACE_S)
+        assert any(listings) == has_members
         assert bool(await list_members(world)) != has_members
 
     run_in_cluster(test)

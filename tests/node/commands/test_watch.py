@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
-from unittest.mock import patch
-
 import pytest
 import trio
 
 from gossipcache.model.results import TaskVersion
+from gossipcache.protocol.messages.records import ReadRecordsRequest
 from sim.cluster.cluster import SimCluster
 from sim.storage.inodes import DiskTiming
 from tests.node.content.helpers import import_latest, make_content
-from tests.node.harness import query, run_in_cluster
+from tests.node.harness import (
+    query,
+    record_requests,
+    run_in_cluster,
+)
 
 MAX_NOTIFY_DELAY_S = 0.1
 SLOW = DiskTiming(operation_s=0.1)
@@ -69,12 +72,11 @@ def test_watchers_on_one_node_share_record_read() -> None:
             for _ in range(20):
                 nursery.start_soon(record_versions, world, "n1", seen)
             await trio.sleep(1)
-            records = world.node("n1").services.records
-            with patch.object(records, "read", wraps=records.read) as asked:
+            with record_requests(world, "n1", ReadRecordsRequest) as reads:
                 await import_latest(world, "n0", make_content(1, 100))
                 await trio.sleep(1)
             assert len(seen) == 40
-            assert asked.call_count == 1
+            assert len(reads) == 1
             nursery.cancel_scope.cancel()
 
     run_in_cluster(test)

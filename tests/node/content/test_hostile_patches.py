@@ -14,10 +14,8 @@ from msgspec.structs import replace
 
 from gossipcache.errors import TaskNotFound
 from gossipcache.model.ids import BlobId, derive_task_id
-from gossipcache.net.interface import Peer
 from gossipcache.node.content.patch_creation import PatchCreator
 from gossipcache.node.content.patch_fetch import STALL_TIMEOUT_S
-from gossipcache.node.content.patch_policy import PatchPolicy
 from gossipcache.node.content.publisher import Publication
 from gossipcache.node.content.reconciler import PENDING_TTL_S
 from gossipcache.protocol.blob import PATCH_LEAVES_PER_LEAF
@@ -32,7 +30,9 @@ from tests.fakes.manifests import random_content
 from tests.node.content.helpers import get_current, list_states
 from tests.node.harness import (
     PIECE_BYTES,
+    SendRequest,
     SimCluster,
+    intercept_requests,
     list_references,
     read_content,
     run_in_cluster,
@@ -337,23 +337,24 @@ def test_import_succeeds_when_base_is_hostile(fields: dict[str, object]) -> None
 @pytest.mark.parametrize("rate", [None, 0, 1, 2**63 - 1, math.inf])
 def test_import_creates_patch_when_one_holder_lies_about_rate(rate: float | None) -> None:
     """An infinite rate stands for a holder that never responds."""
-    handle_honestly = PatchPolicy._handle_request
 
-    async def handle(
-        policy: PatchPolicy, peer: Peer, request: DownloadRateRequest
-    ) -> DownloadRateResponse:
-        if policy.membership.me.name != ATTACKER:
-            return await handle_honestly(policy, peer, request)
+    async def lie(target: str, _request: DownloadRateRequest, send: SendRequest) -> Any:
+        if target != ATTACKER:
+            return await send()
+        asked.append(target)
         if isinstance(rate, float):
             await trio.sleep_forever()
         return DownloadRateResponse(bytes_per_s=None if rate is None else int(rate))
 
+    asked: list[str] = []
+
     async def test(world: SimCluster) -> None:
         await world.export(HONEST, "model")
         started = trio.current_time()
-        await world.import_content(HONEST, "model", 0, content=NEW, replace=True)
+        with intercept_requests(world, HONEST, DownloadRateRequest, lie):
+            await world.import_content(HONEST, "model", 0, content=NEW, replace=True)
         assert trio.current_time() - started < 1
         assert (await world.export(VICTIM, "model")).network_bytes < 0.02 * SIZE
 
-    with mock.patch.object(PatchPolicy, "_handle_request", handle):
-        run_with_base(test)
+    run_with_base(test)
+    assert asked

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import errno
-from collections.abc import Sequence
+from typing import Any
 from unittest.mock import patch
 
 import pytest
@@ -12,7 +12,7 @@ import trio
 from gossipcache.errors import TaskNotFound, TimedOut
 from gossipcache.model.config import StoreConfig
 from gossipcache.model.ids import derive_task_id
-from gossipcache.node.content import confirmations
+from gossipcache.protocol.messages.replication import ConfirmCopiesRequest
 from tests.node.content.helpers import (
     export_content,
     flip_bit,
@@ -21,7 +21,14 @@ from tests.node.content.helpers import (
     list_complete,
     make_content,
 )
-from tests.node.harness import PIECE_BYTES, SimCluster, query, run_in_cluster
+from tests.node.harness import (
+    PIECE_BYTES,
+    SendRequest,
+    SimCluster,
+    intercept_requests,
+    query,
+    run_in_cluster,
+)
 
 SIZE = 4 * PIECE_BYTES
 
@@ -68,17 +75,17 @@ def test_gc_keeps_content_replaced_during_collection() -> None:
         await export_content(world, "n1")
         await trio.sleep(20.0)
 
-        ask_holders = confirmations.CopyConfirmer.ask_holders
+        pending = [make_content(1)]
 
-        async def ask_then_replace(
-            confirmer: confirmations.CopyConfirmer, checks: Sequence[confirmations.CopyCheck]
-        ) -> None:
-            await ask_holders(confirmer, checks)
-            assert [confirmer.is_confirmed(check) for check in checks] == [True]
-            await import_latest(world, "n1", make_content(1))
+        async def confirm_then_replace(_target: str, _request: object, send: SendRequest) -> Any:
+            response = await send()
+            if pending:
+                await import_latest(world, "n1", pending.pop())
+            return response
 
-        with patch.object(confirmations.CopyConfirmer, "ask_holders", ask_then_replace):
+        with intercept_requests(world, "n1", ConfirmCopiesRequest, confirm_then_replace):
             await world.node("n1").gc(dry_run=False)
+        assert not pending
         assert await export_content(world, "n1") == make_content(1)
         assert await export_content(world, "n2") == make_content(1)
 
@@ -168,14 +175,11 @@ def test_repair_succeeds_on_retry_after_write_error() -> None:
         stored = get_current(world, "n1", "report")
         flip_bit(world, "n1", "report", PIECE_BYTES + 5)
         assert node.services.store.verify(stored.blob_id) == (1,)
-        disk.fail_next("write", errno.EIO)
-        assert await world.run_on_node("n1", lambda node: node.services.maintenance._repair(stored))
-        assert not node.list_tasks()[0].complete
-        assert (
-            await world.run_on_node("n1", lambda node: node.services.maintenance._repair(stored))
-            is None
-        )
-        assert node.list_tasks()[0].complete
+        disk.fail_next("write", errno.EIO, count=1000)
+        for is_repaired in (False, True):
+            (task,) = (await world.run_on_node("n1", lambda node: node.verify(None))).rotten
+            assert task.repaired == node.list_tasks()[0].complete == is_repaired
+            disk.medium.defects.clear()
 
     run_in_cluster(test)
 

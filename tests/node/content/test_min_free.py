@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-from unittest.mock import patch
-
 import pytest
 import trio
 
 from gossipcache.errors import NoSpace
 from gossipcache.model.config import StoreConfig
+from gossipcache.protocol.messages.schedule import SampleTasksRequest
 from tests.node.content.helpers import (
     list_complete,
 )
@@ -17,6 +16,7 @@ from tests.node.harness import (
     PIECE_BYTES,
     SimCluster,
     make_export_request,
+    record_requests,
     run_in_cluster,
 )
 from tests.node.test_disk_full import fill_disk
@@ -83,11 +83,10 @@ def test_imports_search_for_spare_copies_once_when_below_min_free_with_nothing_t
     async def test(world: SimCluster) -> None:
         await world.import_content("n1", "last", SIZE)
         fill_disk(world, "n1", MIN_FREE - SIZE)
-        announcer = world.node("n1").services.announcer
-        with patch.object(announcer, "sample_spare", wraps=announcer.sample_spare) as search:
+        with record_requests(world, "n1", SampleTasksRequest) as requests:
             for cid in "abc":
                 await world.import_content("n1", cid, PIECE_BYTES)
-        assert search.call_count == 1
+        assert [request.kind for request in requests] == ["spare"] * 2  # One for each replica.
 
     run_in_cluster(test, nodes=2, store=STORE)
 
