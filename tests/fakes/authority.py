@@ -13,7 +13,7 @@ from gossipcache.auth.trust import (
     create_cluster,
     load_authority,
 )
-from gossipcache.model.config import ALL_ROLES
+from gossipcache.model.config import ALL_ROLES, Role
 from gossipcache.protocol.codec import decode
 from gossipcache.protocol.policy import Policy, amend_policy, sign_policy
 from gossipcache.protocol.signing import Identity, Signed
@@ -37,13 +37,15 @@ class FakeCluster:
         assert authority is not None
         return authority
 
-    def credentials(self, node: Identity, **settings: Any) -> Credentials:
-        """Issue scheduler credentials whose policy is amended with `settings`."""
+    def credentials(
+        self, node: Identity, roles: frozenset[Role] = ALL_ROLES, **settings: Any
+    ) -> Credentials:
+        """Issue credentials whose policy is amended with `settings`."""
         authority = self.authority
         policy = decode(decode(self._first.policy, Signed).payload, Policy)
         issued = authority.issue_credentials(
             node.public_key,
-            NodeClaims(node.node_id, ALL_ROLES, FOUNDER_INVITE_ID),
+            NodeClaims(node.node_id, roles, FOUNDER_INVITE_ID),
             decode(self._first.signing_keys, Signed),
             sign_policy(amend_policy(policy, **settings), authority.signing_key),
         )

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, field
 from typing import Any
@@ -11,18 +11,19 @@ from typing import Any
 import trio
 
 from gossipcache.auth.credentials import Credentials
-from gossipcache.auth.trust import load_trust_store
-from gossipcache.errors import DuplicateNodeKey, IntegrityError, NotPermitted
+from gossipcache.auth.trust import TrustStore, load_trust_store
+from gossipcache.errors import ClusterMismatch, DuplicateNodeKey, IntegrityError, NotPermitted
 from gossipcache.model.ids import Address, NodeId
 from gossipcache.net.connection import EnrollmentHandler
 from gossipcache.net.interface import Peer
 from gossipcache.net.pool import ConnectionManager
-from gossipcache.net.tls import TlsSecurity
+from gossipcache.net.tls import Side, TlsSecurity
 from gossipcache.protocol.codec import Message, decode, encode
 from gossipcache.protocol.messages.rpc import RUN_ID_BYTES, ConnectionPurpose, Hello
 from gossipcache.protocol.signing import Identity
 from gossipcache.system.env import BoundPort, ByteStream, Env, Network
 from gossipcache.system.metrics import Metrics
+from gossipcache.system.rate_limit import PerSourceRateLimiter
 from gossipcache.system.real_env import create_real_env
 from gossipcache.system.sockets import TrioNetwork
 from tests.fakes.authority import FakeCluster
@@ -47,6 +48,7 @@ class RpcNode:
 
     identity: Identity
     pool: ConnectionManager
+    trust: TrustStore
     metrics: Metrics
     addresses: dict[NodeId, tuple[Address, ...]]
     address: Address | None = None
@@ -113,6 +115,7 @@ def make_node(
     cluster: FakeCluster | None = None,
     env: Env | None = None,
     enrollment_handler: EnrollmentHandler | None = None,
+    signature_limiter: PerSourceRateLimiter | None = None,
     **settings: Any,
 ) -> RpcNode:
     """Create a node whose key is derived from `number`.
@@ -125,9 +128,9 @@ def make_node(
     tls = make_tls(identity, credentials, env)
     metrics = Metrics()
     pool = ConnectionManager(
-        env, identity, tls.trust, tls, metrics, enrollment_handler=enrollment_handler
+        env, identity, tls.trust, tls, metrics, signature_limiter, enrollment_handler
     )
-    pool.members = node = RpcNode(identity, pool, metrics, {})
+    pool.members = node = RpcNode(identity, pool, tls.trust, metrics, {})
     pool.register_handler(EchoRequest, node.handle_echo)
     return node
 
@@ -182,3 +185,44 @@ async def accept_as_member(port: BoundPort, identity: Identity) -> ByteStream:
     greeting = encode(Hello(run=bytes(RUN_ID_BYTES)))
     await secured.stream.send_all(len(greeting).to_bytes(2) + greeting)
     return secured.stream
+
+
+Wrap = Callable[[ByteStream, Side], Awaitable[ByteStream]]
+
+
+async def passthrough(stream: ByteStream, _side: Side) -> ByteStream:
+    return stream
+
+
+@asynccontextmanager
+async def intercept(victim: RpcNode, target: RpcNode, wrap: Wrap) -> AsyncIterator[bytearray]:
+    """Route `victim`'s connection to `target` through the attacker and yield the traffic."""
+    seen = bytearray()
+    port = await TrioNetwork().bind(LOCALHOST)
+    assert target.address is not None
+    address, victim.addresses[target.node_id] = target.address, (port.address,)
+
+    async def pass_on(source: ByteStream, sink: ByteStream) -> None:
+        try:
+            while data := await source.receive_some():
+                seen.extend(data)
+                await sink.send_all(data)
+            await sink.send_eof()
+        except (trio.BrokenResourceError, trio.ClosedResourceError):
+            await trio.aclose_forcefully(sink)
+
+    async def relay() -> None:
+        async with await port.accept() as raw, await TrioNetwork().dial(address) as other_raw:
+            try:
+                inner, outer = await wrap(raw, "acceptor"), await wrap(other_raw, "dialler")
+            except (trio.BrokenResourceError, ClusterMismatch):
+                return  # The victim or the target rejected the attacker.
+            async with trio.open_nursery() as pumps:
+                pumps.start_soon(pass_on, inner, outer)
+                pumps.start_soon(pass_on, outer, inner)
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(relay)
+        yield seen
+        nursery.cancel_scope.cancel()
+    await port.aclose()

@@ -25,7 +25,7 @@ def make_aead_pair(near: TcpStream, far: TcpStream) -> tuple[AeadStream, AeadStr
     return AeadStream(near, SECRET_A, SECRET_B), AeadStream(far, SECRET_B, SECRET_A)
 
 
-async def receive_exactly(stream: AeadStream, size: int) -> bytes:
+async def receive_exactly(stream: AeadStream | TcpStream, size: int) -> bytes:
     """Receive `size` bytes: on the event loop if they are few, and otherwise in a thread."""
     received = bytearray()
     if size > 1000:
@@ -178,10 +178,15 @@ async def test_send_file_is_cancellable_when_receiver_stalls(tmp_path: Path) -> 
 
 async def test_progress_includes_partial_record() -> None:
     """Otherwise a child on a slow link would conclude that its parents have stalled."""
-    async with tcp_pair() as (near, far), trio.open_nursery() as nursery:
+    async with (
+        tcp_pair() as (near, tap),
+        tcp_pair() as (slow_link, far),
+        trio.open_nursery() as nursery,
+    ):
         sender, receiver = make_aead_pair(near, far)
+        nursery.start_soon(sender.send_all, bytes(100_000))
         nursery.start_soon(receive_exactly, receiver, 100_000)
-        await near.send_all(sender._encrypt_record(memoryview(bytes(100_000)))[:50_000])
+        await slow_link.send_all(await receive_exactly(tap, 50_000))
         with trio.fail_after(10):
             while receiver.progress.size_bytes < 50_000:
                 await trio.testing.wait_all_tasks_blocked(0.01)

@@ -16,18 +16,16 @@ import trio
 from trio_websocket import wrap_client_stream, wrap_server_stream
 
 from gossipcache.errors import NodeUnreachable, ProtocolError
-from gossipcache.net.aead_stream import AeadStream
 from gossipcache.net.interface import PieceChannel
 from gossipcache.net.websocket import WEBSOCKET_PATH
 from gossipcache.protocol.codec import encode
 from gossipcache.protocol.messages.transfer import Have, OpenBlobResponse, PieceRequest
 from gossipcache.protocol.signing import Identity
 from gossipcache.system.disk import OsDisk
-from gossipcache.system.env import BoundPort, ByteStream
+from gossipcache.system.env import BoundPort
 from gossipcache.system.filesystem import DiskFile
 from gossipcache.system.rate_limit import THROTTLED_SLICE_BYTES
 from gossipcache.system.sockets import TrioNetwork
-from gossipcache.system.tcp_stream import TcpStream
 from tests.fakes.authority import FakeCluster
 from tests.fakes.channels import BufferSink
 from tests.net.harness import (
@@ -35,8 +33,10 @@ from tests.net.harness import (
     RpcNode,
     accept_as_member,
     connect_as_member,
+    intercept,
     make_env,
     make_node,
+    passthrough,
     run_nodes,
 )
 from tests.net.memory import MemoryNetwork
@@ -388,22 +388,22 @@ async def test_channel_closes_gracefully_when_handler_returns(file: DiskFile) ->
 # Encryption and rate limits
 
 
+async def is_piece_readable_on_wire(file: DiskFile, parent: RpcNode, child: RpcNode) -> bool:
+    """Transfer a piece, and return whether an eavesdropper sees its content."""
+    serve_pieces(parent, file)
+    async with run_nodes(parent, child), intercept(child, parent, passthrough) as seen:
+        channel = await child.pool.open_channel(parent.node_id)
+        assert await fetch_piece(channel, 1, 0) == CONTENT[:PIECE_BYTES]
+    assert len(seen) > PIECE_BYTES
+    return CONTENT[:64] in seen
+
+
 @pytest.mark.parametrize("cluster", [None, FakeCluster()], ids=["standalone", "cluster"])
 async def test_cluster_encrypts_pieces_even_on_loopback(
     file: DiskFile, cluster: FakeCluster | None
 ) -> None:
     parent, child = make_node(1, cluster=cluster), make_node(2, cluster=cluster)
-    serve_pieces(parent, file)
-    async with run_nodes(parent, child):
-        assert await child.echo(parent) == "HI"
-        channel = await child.pool.open_channel(parent.node_id)
-        stream = cast(Any, channel)._stream._stream
-        assert isinstance(stream, TcpStream if cluster is None else AeadStream)
-        for index in range(3):
-            assert (
-                await fetch_piece(channel, index + 1, index)
-                == CONTENT[index * PIECE_BYTES :][:PIECE_BYTES]
-            )
+    assert await is_piece_readable_on_wire(file, parent, child) == (cluster is None)
 
 
 @pytest.mark.parametrize("cluster", [None, FakeCluster()], ids=["standalone", "cluster"])
@@ -437,21 +437,16 @@ async def test_send_piece_awaits_throttle_before_each_slice(
 
 
 @pytest.mark.parametrize(
-    ("parent_setting", "child_setting", "stream_type"),
-    [("off", "off", TcpStream), ("on", "off", AeadStream), ("off", "on", AeadStream)],
+    ("parent_setting", "child_setting", "is_readable"),
+    [("off", "off", True), ("on", "off", False), ("off", "on", False)],
 )
 async def test_pieces_are_cleartext_only_when_both_nodes_disable_encryption(
-    file: DiskFile, parent_setting: str, child_setting: str, stream_type: type[ByteStream]
+    file: DiskFile, parent_setting: str, child_setting: str, is_readable: bool
 ) -> None:
     cluster = FakeCluster()
     parent = make_node(1, cluster=cluster, encryption=parent_setting)
     child = make_node(2, cluster=cluster, encryption=child_setting)
-    serve_pieces(parent, file)
-    async with run_nodes(parent, child):
-        assert await child.echo(parent) == "HI"
-        channel = await child.pool.open_channel(parent.node_id)
-        assert type(cast(Any, channel)._stream._stream) is stream_type
-        assert await fetch_piece(channel, 1, 0) == CONTENT[:PIECE_BYTES]
+    assert await is_piece_readable_on_wire(file, parent, child) == is_readable
 
 
 # Interoperability with plain trio-websocket and cbor2

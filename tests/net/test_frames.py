@@ -197,8 +197,9 @@ def test_invalid_frame_is_rejected_before_payload_completes(reason: str) -> None
 
 
 def test_oversized_frame_is_rejected_early_when_pieces_are_disabled() -> None:
-    with pytest.raises(FrameError, match="too large"):
+    with pytest.raises(FrameError) as caught:
         scan(make_scanner(pieces=False), [make_piece_frame(1, OVERSIZED_PAYLOAD)[:10]])
+    assert caught.value.reason == "too_large"
 
 
 def test_message_at_size_limit_is_accepted() -> None:
@@ -209,8 +210,9 @@ def test_message_at_size_limit_is_accepted() -> None:
 
 def test_size_limit_applies_to_sum_of_fragments() -> None:
     parts = make_frame(bytes(40_000), 0x02) + make_frame(bytes(40_000), 0x80)
-    with pytest.raises(FrameError, match="too large"):
+    with pytest.raises(FrameError) as caught:
         scan(make_scanner(), [parts])
+    assert caught.value.reason == "too_large"
 
 
 def test_oversized_http_head_is_rejected() -> None:

@@ -18,7 +18,7 @@ from trio_websocket import ConnectionClosed, WebSocketConnection, wrap_client_st
 from gossipcache.errors import ProtocolError
 from gossipcache.model.ids import Address
 from gossipcache.net import pool
-from gossipcache.net.handshake_limiter import HandshakeLimiter
+from gossipcache.net.handshake_limiter import MAX_PENDING_HANDSHAKES_PER_HOST
 from gossipcache.net.interface import Peer
 from gossipcache.net.rpc import MAX_INBOUND_CALLS
 from gossipcache.net.websocket import WEBSOCKET_PATH
@@ -198,16 +198,14 @@ async def test_idle_handshake_flood_does_not_lock_out_members() -> None:
 
 async def test_authenticated_connection_frees_its_handshake_slot() -> None:
     node, honest, other = make_node(1), make_node(2), make_node(3)
-    node.pool._pending_handshakes = HandshakeLimiter(limit_per_host=1)
-    async with run_nodes(node, honest, other):
-        for _ in range(2):
-            await assert_serving(node, honest)
-            await assert_serving(node, other)
-        assert (
-            honest.metrics.value("connections_opened")
-            == other.metrics.value("connections_opened")
-            == 1
-        )
+    async with run_nodes(node, honest, other), AsyncExitStack() as idle_streams:
+        await assert_serving(node, honest)
+        for _ in range(MAX_PENDING_HANDSHAKES_PER_HOST - 1):
+            await idle_streams.enter_async_context(await dial(node))
+        await assert_serving(node, other)  # This takes the last slot.
+        await assert_serving(node, honest)
+        assert node.metrics.value("connections_rejected", reason="handshake_limit") == 0
+        assert honest.metrics.value("connections_opened") == 1
 
 
 # Malicious members

@@ -27,6 +27,7 @@ from gossipcache.errors import (
 )
 from gossipcache.model.ids import NodeId
 from gossipcache.net import pool, rpc
+from gossipcache.net.handshake_limiter import MAX_PENDING_HANDSHAKES_PER_HOST
 from gossipcache.net.interface import Peer, PieceChannel
 from gossipcache.net.websocket import WebSocketStream
 from gossipcache.protocol.codec import decode
@@ -155,20 +156,21 @@ async def test_finished_handlers_release_their_slots(
 
 
 async def test_peer_over_signature_limit_is_rejected() -> None:
-    one, two = make_node(1), make_node(2)
+    limiter = PerSourceRateLimiter()
+    one, two = make_node(1), make_node(2, signature_limiter=limiter)
     async with run_nodes(one, two):
         await one.echo(two, "before")
-        two.pool._signature_limiter.penalize(one.node_id, 1_000_000, trio.current_time())
+        limiter.penalize(one.node_id, 1_000_000, trio.current_time())
         await one.pool.notify(two.node_id, EchoRequest(text="update"))
-        with pytest.raises(Busy, match="signatures"):
+        with pytest.raises(Busy):
             await one.echo(two, "request")
     assert two.received == ["before"]
 
 
 @pytest.mark.parametrize("kind", ["request", "notification"])
 async def test_invalid_signatures_are_charged_to_sender(kind: str) -> None:
-    one, two = make_node(1), make_node(2)
-    two.pool._signature_limiter = PerSourceRateLimiter(burst=INVALID_SIGNATURE_COST, per_s=0.001)
+    limiter = PerSourceRateLimiter(burst=INVALID_SIGNATURE_COST, per_s=0.001)
+    one, two = make_node(1), make_node(2, signature_limiter=limiter)
     async with run_nodes(one, two):
         for _ in range(2):
             if kind == "notification":
@@ -176,18 +178,19 @@ async def test_invalid_signatures_are_charged_to_sender(kind: str) -> None:
                 continue
             with pytest.raises(IntegrityError):
                 await one.echo(two, "forged")
-        with pytest.raises(Busy, match="signatures"):
+        with pytest.raises(Busy):
             await one.echo(two, "request")
 
 
 async def test_failed_handshake_releases_its_slot() -> None:
-    one, outsider = make_node(1), make_node(2, cluster=FakeCluster())
-    async with run_nodes(one, outsider):
-        for _ in range(3):
-            with pytest.raises(NotPermitted):
-                await outsider.echo(one)
-        await trio.testing.wait_all_tasks_blocked(0.01)
-        assert len(one.pool._pending_handshakes) == 0
+    node = make_node(1)
+    async with run_nodes(node):
+        for _ in range(MAX_PENDING_HANDSHAKES_PER_HOST + 1):
+            async with await dial(node) as stream:
+                await stream.send_eof()
+                while await stream.receive_some():
+                    pass
+        assert node.metrics.value("connections_rejected", reason="handshake_limit") == 0
 
 
 async def test_unknown_mistyped_or_oversized_message_is_protocol_error() -> None:
@@ -276,7 +279,7 @@ async def test_revocation_closes_only_revoked_nodes_connections() -> None:
             assert await revoked.echo(one, "not revoked yet") == "NOT REVOKED YET"
 
             credentials = cluster.credentials(one.identity, revoked_nodes=[revoked.node_id])
-            one.pool._trust.apply_update(
+            one.trust.apply_update(
                 decode(credentials.signing_keys, Signed), decode(credentials.policy, Signed)
             )
             one.pool.close_unauthorized()
@@ -299,7 +302,7 @@ async def test_node_revoked_during_handshake_is_rejected(
 
     async def revoke_first(stream: WebSocketStream, *arguments: Any) -> Any:
         credentials = cluster.credentials(one.identity, revoked_nodes=[revoked.node_id])
-        one.pool._trust.apply_update(
+        one.trust.apply_update(
             decode(credentials.signing_keys, Signed), decode(credentials.policy, Signed)
         )
         one.pool.close_unauthorized()
@@ -361,8 +364,7 @@ async def test_request_is_retried_after_graceful_close(
                 )
             else:
                 await one.echo(two, text)
-            for scope in two.pool._connections:
-                scope.cancel()
+            two.pool.on_local_address_lost(LOCALHOST.host)
         assert two.received == ["first", "second"]
         assert one.metrics.value("connections_opened") == 2
     assert one.refused == []
@@ -540,8 +542,7 @@ async def test_closed_connection_releases_its_slot(
     async with run_nodes(one, two):
         for _ in range(3):
             assert await one.echo(two) == "HI"
-            for scope in one.pool._connections:
-                scope.cancel()
+            one.pool.on_local_address_lost(LOCALHOST.host)
             await trio.testing.wait_all_tasks_blocked(0.01)
         assert two.metrics.value("connections_opened") == 3
 

@@ -10,10 +10,10 @@ import pytest
 import trio
 import trio.testing
 
-from gossipcache.errors import Busy, NodeUnreachable, NotPermitted
+from gossipcache.errors import Busy, NodeUnreachable
 from gossipcache.model.ids import Address
 from gossipcache.net import pool
-from gossipcache.net.interface import Peer, PieceChannel
+from gossipcache.net.interface import PieceChannel
 from gossipcache.protocol.messages.rpc import (
     ReverseDialNotification,
     ReverseDialRequest,
@@ -297,19 +297,22 @@ async def test_direct_dial_error_is_raised_when_reverse_dial_fails(
         assert await topology.client.echo(topology.firewalled, "hello") == "HELLO"
 
 
-async def test_reverse_dial_notification_requires_scheduler_role(
-    topology: FirewallTopology,
-) -> None:
-    async with topology.run():
-        target, dialler = topology.scheduler, topology.firewalled
+@pytest.mark.parametrize("role", ["peer", "scheduler"])
+async def test_reverse_dial_notification_requires_scheduler_role(role: str) -> None:
+    cluster = FakeCluster()
+    sender = make_node(1, cluster=cluster, roles=frozenset({role}))
+    dialler, target = make_node(2, cluster=cluster), make_node(3, cluster=cluster)
+    async with run_nodes(sender, dialler, target):
         assert target.address is not None
         notification = ReverseDialNotification(
             node=target.node_id, hosts=(target.address.host,), port=target.address.port
         )
-        peer = Peer(topology.client.node_id, b"", frozenset({"peer"}), target.address)
-        with pytest.raises(NotPermitted, match="only a scheduler"):
-            await dialler.pool._on_reverse_dial_notification(peer, notification)
-        assert target.metrics.value("connections_opened") == 0
+        await sender.pool.notify(dialler.node_id, notification)
+        await sender.echo(dialler)
+        # A connection that the dialler opens later gives the first one time to complete.
+        await dialler.pool.request_address(target.address, EchoRequest(text="x"), EchoResponse, 5.0)
+        await trio.testing.wait_all_tasks_blocked(0.05)
+        assert target.metrics.value("connections_opened") == (2 if role == "scheduler" else 1)
 
 
 async def test_reverse_dial_requests_are_rate_limited(
@@ -356,8 +359,7 @@ async def test_failed_reverse_uploads_are_rate_limited(
 async def test_unsolicited_reverse_channel_is_closed() -> None:
     one, two = make_node(1), make_node(2)
     async with run_nodes(one, two):
-        assert one.address is not None
         with trio.fail_after(TEST_TIMEOUT_S):
-            await two.pool._serve_reverse_channel(one.node_id, [one.address])
+            await one.pool.notify(two.node_id, ReverseUploadNotification())
             while not one.metrics.value("connections_dropped", reason="protocol"):
                 await trio.testing.wait_all_tasks_blocked(0.001)

@@ -133,7 +133,7 @@ async def connect_as(
     target, victim = parse_address(node.address), NodeId(bytes.fromhex(node.id))
     tls, metrics = make_tls(identity, credentials), Metrics()
     pool = ConnectionManager(create_real_env(), identity, tls.trust, tls, metrics)
-    pool.members = RpcNode(identity, pool, metrics, {victim: (target,)})
+    pool.members = RpcNode(identity, pool, tls.trust, metrics, {victim: (target,)})
     async with trio.open_nursery() as nursery:
         await nursery.start(pool.serve, None)
         with trio.fail_after(LIMIT_S):

@@ -2,38 +2,28 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager
-
 import pytest
-import trio
 
 from gossipcache.auth.credentials import Credentials
 from gossipcache.errors import ClusterMismatch, NodeUnreachable
 from gossipcache.net.tls import Side
 from gossipcache.protocol.signing import Identity
 from gossipcache.system.env import ByteStream
-from gossipcache.system.sockets import TrioNetwork
 from tests.fakes.authority import FakeCluster
 from tests.net.harness import (
-    LOCALHOST,
     EchoRequest,
     EchoResponse,
-    RpcNode,
+    Wrap,
+    intercept,
     make_node,
     make_tls,
+    passthrough,
     run_nodes,
 )
 
 CLUSTER = FakeCluster()
 ATTACKER = Identity(b"attacker".ljust(32, b"."))
 MARK = "what nobody else may read"
-
-Wrap = Callable[[ByteStream, Side], Awaitable[ByteStream]]
-
-
-async def passthrough(stream: ByteStream, _side: Side) -> ByteStream:
-    return stream
 
 
 def terminate_tls(credentials: Credentials) -> Wrap:
@@ -46,40 +36,6 @@ def terminate_tls(credentials: Credentials) -> Wrap:
         return (await tls.accept(stream)).stream
 
     return wrap
-
-
-@asynccontextmanager
-async def intercept(victim: RpcNode, target: RpcNode, wrap: Wrap) -> AsyncIterator[bytearray]:
-    """Route `victim`'s connection to `target` through the attacker and yield the traffic."""
-    seen = bytearray()
-    port = await TrioNetwork().bind(LOCALHOST)
-    assert target.address is not None
-    address, victim.addresses[target.node_id] = target.address, (port.address,)
-
-    async def pass_on(source: ByteStream, sink: ByteStream) -> None:
-        try:
-            while data := await source.receive_some():
-                seen.extend(data)
-                await sink.send_all(data)
-            await sink.send_eof()
-        except (trio.BrokenResourceError, trio.ClosedResourceError):
-            await trio.aclose_forcefully(sink)
-
-    async def relay() -> None:
-        async with await port.accept() as raw, await TrioNetwork().dial(address) as other_raw:
-            try:
-                inner, outer = await wrap(raw, "acceptor"), await wrap(other_raw, "dialler")
-            except (trio.BrokenResourceError, ClusterMismatch):
-                return  # The victim or the target rejected the attacker.
-            async with trio.open_nursery() as pumps:
-                pumps.start_soon(pass_on, inner, outer)
-                pumps.start_soon(pass_on, outer, inner)
-
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(relay)
-        yield seen
-        nursery.cancel_scope.cancel()
-    await port.aclose()
 
 
 async def test_passive_eavesdropper_sees_no_plaintext() -> None:

@@ -56,7 +56,7 @@ async def test_tls_refuses_certificate_when_it_names_another_key(thief_is_client
 async def test_pool_closes_connection_when_its_role_came_from_retired_key() -> None:
     # The thief certified one of its peers as a scheduler; the recovery renews it as a peer.
     honest, thief = make_node(1, cluster=CLUSTER), make_node(3, cluster=CLUSTER)
-    trust = honest.pool._trust
+    trust = honest.trust
     assert trust.keys is not None
     new = rotate_signing_key(CLUSTER.root_seed, b"n" * 32, trust.keys)
     authority = CertificateAuthority(
