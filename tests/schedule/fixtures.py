@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -156,6 +156,7 @@ class SchedulerCluster:
         self.board = FakeRpcNetwork()
         self.ring = FixedRing()
         self.dead: set[NodeId] = set()
+        self.zones: dict[NodeId, str] = {}
         self.records: dict[NodeId, dict[TaskId, FakeRecord]] = {}
         self.metrics: dict[NodeId, Metrics] = {}
         self.schedulers: dict[NodeId, SchedulerServer] = {}
@@ -167,9 +168,18 @@ class SchedulerCluster:
         return node_id not in self.dead
 
     async def start_node(
-        self, nursery: trio.Nursery, number: int, *, replica: bool = False
+        self,
+        nursery: trio.Nursery,
+        number: int,
+        *,
+        replica: bool = False,
+        ring: FixedRing | None = None,
+        is_alive: Callable[[NodeId], bool] | None = None,
     ) -> SchedulerClient:
-        """Start a node. If `replica` is true, also run a scheduler and add it to the ring."""
+        """Start a node. If `replica` is true, also run a scheduler and add it to the ring.
+
+        `ring` and `is_alive` give the node's client a view that differs from the shared one.
+        """
         node = identity(number)
         node_id = node.node_id
         records = self.records.setdefault(node_id, {})
@@ -184,7 +194,7 @@ class SchedulerCluster:
 
         client = SchedulerClient(
             fake_env(seed=number), node, LOOPBACK_CLUSTER.cluster_id, transport, metrics,
-            ring=lambda: self.ring, is_alive=self.is_alive,
+            ring=lambda: ring or self.ring, is_alive=is_alive or self.is_alive,
             on_changed=on_changed, on_unknown=on_unknown,
         )  # fmt: skip
         self.clients[node_id] = client
@@ -192,7 +202,7 @@ class SchedulerCluster:
         if replica:
             scheduler = SchedulerServer(
                 fake_env(seed=number), node_id, LOOPBACK_CLUSTER.cluster_id, transport, metrics,
-                record_of=records.get,
+                record_of=records.get, zone_of=lambda node: self.zones.get(node, ""),
                 ring=lambda: self.ring, is_alive=self.is_alive,
             )  # fmt: skip
             self.schedulers[node_id] = scheduler

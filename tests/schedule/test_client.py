@@ -30,7 +30,7 @@ from gossipcache.schedule.client import (
 )
 from tests.fakes.identities import identity
 from tests.fakes.manifests import make_signed_manifest, make_signed_tombstone
-from tests.schedule.fixtures import FakeRecord, SchedulerCluster, make_entry
+from tests.schedule.fixtures import FakeRecord, FixedRing, SchedulerCluster, make_entry
 
 TASK = make_signed_manifest("a")
 REPLICA_1, REPLICA_2, REPLICA_3, SEED, CHILD = (
@@ -219,7 +219,7 @@ async def test_sample_holders_excludes_requester_and_prefers_its_zone(
     assert {scheduler.sample_holders(TASK.task_id, REPLICA_1) for _ in range(20)} == {
         (SEED, CHILD), (CHILD, SEED),
     }  # fmt: skip
-    scheduler._zone_of = {REPLICA_1: "here", SEED: "here", CHILD: "there"}.__getitem__
+    scenario.cluster.zones = {REPLICA_1: "here", SEED: "here", CHILD: "there"}
     assert {scheduler.sample_holders(TASK.task_id, REPLICA_1) for _ in range(20)} == {(SEED, CHILD)}
 
 
@@ -227,8 +227,8 @@ async def test_lookup_reports_locally_dead_holder_as_offline(
     nursery: trio.Nursery, autojump_clock: MockClock
 ) -> None:
     scenario = await start_scenario(nursery)
-    scenario.child._is_alive = lambda node: node != SEED
-    lookup = await scenario.child.find_holders(TASK.task_id, 5.0)
+    child = await scenario.cluster.start_node(nursery, 4, is_alive=lambda node: node != SEED)
+    lookup = await child.find_holders(TASK.task_id, 5.0)
     assert (lookup.online, lookup.offline) == ((), (SEED,))
 
 
@@ -406,18 +406,10 @@ async def test_client_with_stale_ring_follows_redirect(
     nursery: trio.Nursery, autojump_clock: MockClock
 ) -> None:
     scenario = await start_scenario(nursery)
-    outsider = await scenario.cluster.start_node(nursery, 104, replica=True)
-    del outsider
+    await scenario.cluster.start_node(nursery, 104, replica=True)
     scenario.cluster.set_ring(REPLICA_1, REPLICA_2, REPLICA_3)
-    lost = scenario.child
-
-    class StaleRing:
-        digest = b"stale"
-
-        def replicas(self, task_id: object) -> tuple[NodeId, ...]:
-            return (identity(104).node_id,)
-
-    lost._ring = StaleRing
+    stale_ring = FixedRing((identity(104).node_id,))
+    lost = await scenario.cluster.start_node(nursery, 4, ring=stale_ring)
     assert (await lost.find_holders(TASK.task_id, 5.0)).online == (
         HolderInfo(SEED, 8, complete=True),
     )
@@ -459,7 +451,8 @@ async def test_assignment_from_non_replica_is_ignored(
     scenario = await start_scenario(nursery)
     async with scenario.child.open_session(TASK, ()) as swarm:
         assert await swarm.next_parents() == (SEED,)
-        (number,) = scenario.child._sessions
+        sent = (message for _, _, message in scenario.cluster.board.sent)
+        (number,) = {item.session for item in sent if isinstance(item, RegisterPeerRequest)}
         transport = scenario.cluster.board.join(identity(66))
         await transport.notify(
             CHILD,

@@ -119,6 +119,14 @@ def send_report(
     )
 
 
+def count_free_slots(replica: SchedulerHarness) -> int:
+    """Register new children until one is not given the seed, and return how many were."""
+    for count in range(MAX_CHILDREN_PER_PARENT + 1):
+        if SEED.node_id not in replica.register(identity(400 + count), TASK).parents:
+            return count
+    raise AssertionError("the seed has too many children")
+
+
 def advance(replica: SchedulerHarness, seconds: float) -> list[PushAssignment]:
     """Advance the clock and return the assignments that were pushed."""
     pushes: list[PushAssignment] = []
@@ -921,7 +929,8 @@ class TestSessions:
             assert replica.register(child, TASK).parents == (SEED.node_id,)
         replica.announce(identity(3), make_entry(TASK, 1))
         advance(replica, 2 * REASSIGN_INTERVAL_S)
-        assert replica.scheduler._assigner.count_free_slots(SEED.node_id) == 0
+        for child in CHILDREN[:MAX_CHILDREN_PER_PARENT]:
+            assert SEED.node_id in send_report(replica, child).parents
 
     def test_child_waits_for_free_slot_before_overloading_parent(
         self, replica: SchedulerHarness
@@ -964,8 +973,8 @@ class TestSessions:
             SEED.node_id,
             CHILDREN[0].node_id,
         ]
-        assert replica.scheduler._assigner.count_free_slots(SEED.node_id) == MAX_CHILDREN_PER_PARENT
         assert CHILDREN[0].node_id in replica.register(CHILDREN[1], TASK).parents
+        assert count_free_slots(replica) == MAX_CHILDREN_PER_PARENT - 1
         replica.announce(CHILDREN[0], make_entry(TASK))
         replica.announce(CHILDREN[0], withdrawn=(TASK.task_id,))
         assert (CHILDREN[0].node_id, 8) not in list_holders(replica)
@@ -1034,12 +1043,10 @@ class TestSessions:
         ):
             assert replica.register(child, TASK).parents == (SEED.node_id,)
             end()
-        assert (
-            replica.scheduler._assigner.count_free_slots(SEED.node_id)
-            == MAX_CHILDREN_PER_PARENT - 1
-        )
+        monkeypatch.undo()
+        assert count_free_slots(replica) == MAX_CHILDREN_PER_PARENT - 1
         replica.scheduler.on_member_down(child.node_id, replica.now)
-        assert replica.scheduler._assigner.count_free_slots(SEED.node_id) == MAX_CHILDREN_PER_PARENT
+        assert SEED.node_id in replica.register(CHILDREN[1], TASK).parents
 
     def test_deletion_closes_sessions_and_notifies_children(
         self, replica: SchedulerHarness

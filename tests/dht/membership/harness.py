@@ -19,6 +19,7 @@ from gossipcache.dht.membership.effects import (
 from gossipcache.dht.membership.member import (
     GossipVerifier,
     MemberProfile,
+    RoleAuthorizer,
     SavedMember,
     compute_boot_incarnation,
 )
@@ -48,7 +49,14 @@ class VirtualCluster:
     Every datagram is encoded, measured and decoded, as it would be on a real network.
     """
 
-    def __init__(self, *, seed: int = 1, config: SwimConfig | None = None, loss: float = 0) -> None:
+    def __init__(
+        self,
+        *,
+        seed: int = 1,
+        config: SwimConfig | None = None,
+        loss: float = 0,
+        authorize_roles: RoleAuthorizer | None = None,
+    ) -> None:
         self.config = config or SwimConfig()
         self.rng = random.Random(seed)
         self.loss = loss
@@ -63,7 +71,7 @@ class VirtualCluster:
         self.renewals = 0
         self.max_lease_response_bytes = 0
         self.log: list[tuple[float, int, SwimEffect]] = []
-        self._verifier = GossipVerifier(CLUSTER_ID, 100_000)
+        self._verifier = GossipVerifier(CLUSTER_ID, 100_000, authorize_roles)
         self._paused: set[int] = set()
         self._numbers: dict[Address, int] = {}
         self._events: list[tuple[float, int, Callable[[], None]]] = []

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import msgspec
 import pytest
+from msgspec.structs import replace
 
 from gossipcache.dht.membership.member import (
     MAX_INCARNATION,
@@ -17,7 +18,8 @@ from gossipcache.dht.membership.member import (
 from gossipcache.errors import IntegrityError, ProtocolError
 from gossipcache.model.ids import Address
 from gossipcache.model.setting_types import MAX_ZONE_BYTES
-from gossipcache.protocol.codec import encode_unchecked
+from gossipcache.protocol.codec import decode, encode_unchecked
+from gossipcache.protocol.messages.membership import MEMBER_DOMAIN, MemberRecord
 from gossipcache.protocol.policy import MAX_ADMISSION_BYTES
 from gossipcache.protocol.signing import Signed
 from tests.dht.membership.harness import CLUSTER_ID, make_profile
@@ -107,7 +109,7 @@ def test_verify_record_rejects_control_characters_in_name() -> None:
             VERIFIER.verify_record(member.sign_record(identity(1), 1, "active").record)
 
 
-def test_verify_record_validates_zone(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_verify_record_validates_zone() -> None:
     def read(zone: str) -> str:
         made = MemberProfile(CLUSTER_ID, "n", Address("10.0.0.1", 1), frozenset(), zone=zone)
         return VERIFIER.verify_record(made.sign_record(identity(1), 1, "active").record).zone
@@ -117,9 +119,12 @@ def test_verify_record_validates_zone(monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(IntegrityError):
         read("\x1b[2J")
     # Bypass the sender's bounds check, so that the receiver's is exercised.
-    monkeypatch.setattr("gossipcache.dht.membership.member.encode", encode_unchecked)
+    valid = decode(
+        make_profile(1).sign_record(identity(1), 1, "active").record.payload, MemberRecord
+    )
+    payload = encode_unchecked(replace(valid, zone="z" * (MAX_ZONE_BYTES + 1)))
     with pytest.raises(ProtocolError):
-        read("z" * (MAX_ZONE_BYTES + 1))
+        VERIFIER.verify_record(identity(1).sign(MEMBER_DOMAIN, payload))
 
 
 def test_largest_record_fits_payload_limit() -> None:
@@ -169,7 +174,10 @@ def test_verifier_cache_is_bounded() -> None:
     ]
     for record in records * 2:
         verifier.verify_record(record)
-    assert len(verifier._verified_members) == 2
+    assert verifier.verify_count == 8
+    for record in records[-2:]:
+        verifier.verify_record(record)
+    assert verifier.verify_count == 8
 
 
 def test_incarnation_increases_with_each_boot() -> None:

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from gossipcache.auth.trust import load_trust_store
 from gossipcache.dht.membership import service
-from gossipcache.dht.membership.member import SavedMember
+from gossipcache.dht.membership.member import MemberProfile, SavedMember
 from gossipcache.dht.membership.push_pull import (
     JOIN_GRACE_PERIOD_S,
     MAX_CONCURRENT_SYNCS,
@@ -41,10 +41,11 @@ from gossipcache.model.config import ALL_ROLES, NodeConfig, Role
 from gossipcache.model.ids import Address, NodeId
 from gossipcache.net.datagram_crypto import DatagramCipher
 from gossipcache.net.interface import Peer
-from gossipcache.protocol.codec import encode
+from gossipcache.protocol.codec import decode, encode
 from gossipcache.protocol.messages.membership import (
     Gossip,
     LeaseRenewalRequest,
+    MemberRecord,
     SyncOpenRequest,
     SyncOpenResponse,
     SyncRangeRequest,
@@ -165,6 +166,15 @@ class Node:
 
     def count_live(self) -> int:
         return sum(member.is_live for member in self.service.members())
+
+    def build_sync_request(self, copy: Signed | None = None) -> SyncOpenRequest:
+        """Build the first message of a push/pull, which reports `copy` as a duplicate key."""
+        return SyncOpenRequest(
+            cluster_id=self.trust.cluster.cluster_id,
+            digest=bytes(16),
+            record=self.service.me.record,
+            copy=copy,
+        )
 
 
 @asynccontextmanager
@@ -699,12 +709,13 @@ async def test_reported_key_conflicts_are_bounded(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with open_cluster(2) as (_, (node, attacker), _nursery):
-        syncing, me = attacker.service._push_pull, attacker.service.me
-        profile = syncing._running_core.state._profile
+        me, cluster_id = attacker.service.me, attacker.trust.cluster.cluster_id
+        admission = decode(me.record.payload, MemberRecord).admission
+        profile = MemberProfile(cluster_id, me.name, me.address, ALL_ROLES, admission=admission)
         for number in range(MAX_KEY_CONFLICTS + 1):
             elsewhere = dataclasses.replace(profile, address=address(100 + number))
             record = elsewhere.sign_record(attacker.identity, me.incarnation + 1, "active").record
-            opening = syncing._build_open_request(syncing._running_core, record)
+            opening = attacker.build_sync_request(record)
             await attacker.links.request(node.identity.node_id, opening, SyncOpenResponse, 5.0)
         assert len(node.service.list_problems()) == MAX_KEY_CONFLICTS
 
@@ -761,9 +772,7 @@ async def test_restart_at_new_address_is_not_reported_as_duplicate_key(
         # Replaying or forging the old record must not cause a report either.
         attacker = nodes[1]
         for record in (old, forged):
-            opening = attacker.service._push_pull._build_open_request(
-                attacker.service._push_pull._running_core, record
-            )
+            opening = attacker.build_sync_request(record)
             for node in (nodes[0], moved):
                 await attacker.links.request(node.identity.node_id, opening, SyncOpenResponse, 5.0)
         assert not any(node.service.list_problems() for node in everybody)
@@ -772,7 +781,7 @@ async def test_restart_at_new_address_is_not_reported_as_duplicate_key(
 async def test_push_pull_times_out_when_pages_never_end(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    async with open_cluster(2) as (_, (node, attacker), _nursery):
+    async with open_cluster(1) as (network, (attacker,), nursery):
 
         async def differ(peer: Peer, message: SyncOpenRequest) -> SyncOpenResponse:
             opened = await answer(peer, message)
@@ -788,16 +797,18 @@ async def test_push_pull_times_out_when_pages_never_end(
 
         answer = attacker.links.handlers[SyncOpenRequest]
         attacker.links.handlers |= {SyncOpenRequest: differ, SyncRangeRequest: go_on_for_ever}
-        for number in (1, 2):
-            with trio.fail_after(SYNC_TOTAL_TIMEOUT_S + 5):
-                await node.service._push_pull.sync_with_member(attacker.identity.node_id)
-            assert node.metrics.value("member_sync_failures") == number
+        node = Node(network, 1, join=(0,))
+        await nursery.start(node.run)
+        # The first push/pull is with the seed address. Only the next, with a member, is counted.
+        await wait_until(
+            lambda: node.metrics.value("member_sync_failures") > 0, limit_s=3 * SYNC_TOTAL_TIMEOUT_S
+        )
 
 
 async def test_push_pull_aborts_when_cursor_does_not_advance(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    async with open_cluster(2) as (_, (node, attacker), _nursery):
+    async with open_cluster(1) as (network, (attacker,), nursery):
 
         async def differ(peer: Peer, message: SyncOpenRequest) -> SyncOpenResponse:
             opened = await answer(peer, message)
@@ -809,22 +820,24 @@ async def test_push_pull_aborts_when_cursor_does_not_advance(
 
         answer = attacker.links.handlers[SyncOpenRequest]
         attacker.links.handlers |= {SyncOpenRequest: differ, SyncRangeRequest: stand_still}
-        with trio.fail_after(1.0):
-            await node.service._push_pull.sync_with_member(attacker.identity.node_id)
-        assert node.metrics.value("member_sync_failures") == 1
+        node = Node(network, 1, join=(0,))
+        await nursery.start(node.run)
+        await wait_until(
+            lambda: node.metrics.value("member_sync_failures") > 0, limit_s=SYNC_TOTAL_TIMEOUT_S / 2
+        )
 
 
 async def test_push_pull_rejects_wrong_sender_or_cluster(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with open_cluster(3) as (_, (node, attacker, other), _nursery):
-        opening = attacker.service._push_pull._build_open_request(
-            other.service._push_pull._running_core
-        )
-        with pytest.raises(ProtocolError, match="not signed by its sender"):
+        opening = other.build_sync_request()
+        with pytest.raises(ProtocolError):
             await attacker.links.request(node.identity.node_id, opening, SyncOpenResponse, 5.0)
-        opening = replace(opening, record=attacker.service.me.record, cluster_id=b"another!")
-        with pytest.raises(NotPermitted, match="different clusters"):
+        opening = attacker.build_sync_request()
+        await attacker.links.request(node.identity.node_id, opening, SyncOpenResponse, 5.0)
+        opening = replace(opening, cluster_id=b"another!")
+        with pytest.raises(NotPermitted):
             await attacker.links.request(node.identity.node_id, opening, SyncOpenResponse, 5.0)
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import random
 from dataclasses import replace
 
@@ -184,18 +185,30 @@ def test_repeated_connection_refusals_are_rate_limited() -> None:
     assert cluster.cores[0].on_connection_refused(node_id(3), cluster.now) != []
 
 
-def test_health_score_rises_once_per_refuted_incarnation() -> None:
+def measure_health_score(cluster: VirtualCluster, number: int) -> int:
+    """Return by how many probe intervals a core extends its probes. This cuts the core off."""
+    core, target = cluster.cores[number], (number + 1) % 4
+    now = cluster.now
+    core.on_port_unreachable(make_profile(target).address, now)
+    while cluster.get_state(number, target) == "alive":
+        now = max(now, core.next_timeout() or math.inf)
+        core.handle_timeout(now)
+    return round((now - cluster.now) / cluster.config.probe_interval_s) - 1
+
+
+@pytest.mark.parametrize("refutations", [1, 2])
+def test_health_score_rises_once_per_refuted_incarnation(refutations: int) -> None:
     cluster = VirtualCluster()
     cluster.start_converged(10)
     core = cluster.cores[0]
-    for silence in (1, 2):
+    for _ in range(refutations):
         incarnation = core.me.incarnation
         for accuser in range(1, 9):
             claim = sign_accusation(identity(accuser), CLUSTER_ID, node_id(0), incarnation, "dead")
             core.handle_datagram(
                 make_gossip(accuser, accusations=(claim,)), SOURCE_ADDRESS, cluster.now
             )
-        assert core._health.score == silence
+    assert measure_health_score(cluster, 0) == refutations
 
 
 def test_datagram_from_dead_member_triggers_probe() -> None:
@@ -420,17 +433,20 @@ def test_revived_member_is_not_reaped() -> None:
 
 
 def test_revoked_dead_member_is_reaped_only_once() -> None:
-    cluster = VirtualCluster(config=make_swim_config(dead_member_ttl_s=100.0))
-    cluster.start_converged(3)
-    cluster.crash(2)
-    cluster.run_until(lambda: cluster.get_state(0, 2) == "dead", limit_s=60)
+    revoked: set[NodeId] = set()
 
     def grant(node: NodeId, claimed: frozenset[str], _admission: bytes) -> frozenset[str]:
-        if node == node_id(2):
+        if node in revoked:
             raise NotPermitted("revoked")
         return claimed
 
-    cluster._verifier._authorize_roles = grant
+    cluster = VirtualCluster(
+        config=make_swim_config(dead_member_ttl_s=100.0), authorize_roles=grant
+    )
+    cluster.start_converged(3)
+    cluster.crash(2)
+    cluster.run_until(lambda: cluster.get_state(0, 2) == "dead", limit_s=60)
+    revoked.add(node_id(2))
     cluster.apply_effects(0, cluster.cores[0].reauthorize_members(cluster.now))
     cluster.run(200)
     assert cluster.get_state(0, 2) is None
@@ -473,7 +489,7 @@ def test_member_refutes_back_to_back_suspicions() -> None:
             3,
             core.handle_datagram(make_gossip(1, accusations=(doubt,)), SOURCE_ADDRESS, cluster.now),
         )
-    cluster.run(GOSSIP_PERIOD_INTERVALS * core._config.probe_interval_s)
+    cluster.run(GOSSIP_PERIOD_INTERVALS * cluster.config.probe_interval_s)
     assert core.me.incarnation > doubted
 
 
@@ -560,7 +576,7 @@ def test_probing_dead_member_does_not_raise_health_score() -> None:
     cluster.pause(4)
     cluster.run_until(lambda: cluster.get_state(0, 4) == "suspect", limit_s=10)
     cluster.run(1)
-    assert [cluster.cores[number]._health.score for number in range(4)] == [0] * 4
+    assert [measure_health_score(cluster, number) for number in range(4)] == [0] * 4
 
 
 def test_duplicate_nacks_do_not_change_health_score() -> None:
@@ -577,7 +593,7 @@ def test_duplicate_nacks_do_not_change_health_score() -> None:
             0, core.handle_datagram(nack, make_profile(helper).address, cluster.now)
         )
     cluster.run(2)
-    assert core._health.score == 0
+    assert measure_health_score(cluster, 0) == 0
 
 
 def test_idle_cluster_sends_only_pings_and_acks() -> None:
@@ -743,16 +759,20 @@ def test_accusation_with_future_incarnation_is_ignored() -> None:
     assert cluster.is_converged(range(4))
 
 
-def test_ack_from_unrelated_node_is_ignored() -> None:
+@pytest.mark.parametrize(("sender", "state"), [(77, "suspect"), (1, "alive")])
+def test_ack_from_unrelated_node_is_ignored(sender: int, state: str) -> None:
     cluster = VirtualCluster()
     cluster.start_converged(3)
     core = cluster.cores[0]
-    effects = core.on_connection_refused(node_id(1), cluster.now)
+    effects = core.on_port_unreachable(make_profile(1).address, cluster.now)
     ping = next(e.message for e in effects if isinstance(e, SendDatagram))
     assert isinstance(ping, Ping)
-    stranger = Ack(cluster_id=CLUSTER_ID, sender=node_id(77), sequence=ping.sequence)
-    core.handle_datagram(stranger, SOURCE_ADDRESS, cluster.now)
-    assert ("probe", ping.sequence) in core._timers
+    ack = Ack(cluster_id=CLUSTER_ID, sender=node_id(sender), sequence=ping.sequence)
+    core.handle_datagram(ack, SOURCE_ADDRESS, cluster.now)
+    deadline = cluster.now + cluster.config.probe_interval_s
+    while (due := core.next_timeout()) is not None and due <= deadline:
+        core.handle_timeout(due)
+    assert cluster.get_state(0, 1) == state
 
 
 def test_member_table_size_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -7,7 +7,6 @@ from copy import deepcopy
 from dataclasses import replace
 from pathlib import PurePath
 from typing import TypeVar
-from unittest.mock import patch
 
 import pytest
 import trio
@@ -17,7 +16,6 @@ from gossipcache.dht.records.acceptor import Acceptor
 from gossipcache.dht.records.wal import WriteAheadLog
 from gossipcache.model.ids import TaskId
 from gossipcache.protocol.messages.paxos import Ballot, PaxosPrepareRequest
-from gossipcache.system.journal import Journal
 from gossipcache.system.metrics import Metrics
 from sim.storage.disk import SimDisk
 from tests.dht.records.harness import open_cluster
@@ -138,6 +136,9 @@ async def test_promise_is_logged_unless_proposer_is_only_replica(
     autojump_clock: MockClock, schedulers: int, writes: int
 ) -> None:
     async with open_cluster(schedulers) as cluster:
-        with patch.object(Journal, "write", autospec=True, side_effect=Journal.write) as write:
-            await cluster.nodes[0].publish("model")
-    assert write.call_count == writes
+        operations: list[str] = []
+        await trio.sleep(5)
+        for node in cluster.nodes:
+            node.disk.medium.observer = lambda kind, *_: operations.append(kind)
+        await cluster.nodes[0].publish("model")
+        assert operations.count("write") == writes
