@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import socket
 import threading
 from collections.abc import Iterator, Mapping
 from concurrent.futures import Future
@@ -22,7 +23,7 @@ from gossipcache.client.autostart import read_settings
 from gossipcache.client.enroll import join_before_start
 from gossipcache.daemon.embedded import running_node
 from gossipcache.daemon.listeners import ControlServer
-from gossipcache.home.directory import Home, RunningNode
+from gossipcache.home.directory import Home, RunningNode, short_socket_path
 from gossipcache.model.results import ClusterTasks, NamedNode
 from gossipcache.node.node import Node
 from gossipcache.protocol.messages.transfer import MAX_INLINE_CONTENT_BYTES
@@ -230,6 +231,15 @@ def found_cluster(home: Home) -> None:
     home.prepare()
     identity = Identity(home.ensure_node_key_seed())
     home.write_credentials(create_cluster(ROOT_SEED, b"s" * 32, identity))
+
+
+def read_metrics(home: Home) -> list[str]:
+    """Return the lines of `/metrics` of the node that runs in `home`."""
+    with socket.socket(socket.AF_UNIX) as sock, short_socket_path(home.control_path) as name:
+        sock.connect(name)
+        sock.sendall(b"GET /metrics HTTP/1.0\r\n\r\n")
+        with sock.makefile() as response:
+            return response.read().splitlines()
 
 
 def _flip_byte(path: Path, offset: int) -> None:

@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 from msgspec import structs
 
+from gossipcache.cli.app import main
 from gossipcache.client.api import ControlClient
 from gossipcache.direct.sender import SendSource
 from gossipcache.errors import NotPermitted, TaskNotFound, TimedOut, UsageError
@@ -239,7 +240,7 @@ def test_listing_and_selection_work_when_directory_exceeds_quota(
     (source / "big.bin").write_bytes(weights)
     with cluster(nodes=2) as (large, small):
         small.kill()
-        small._flags["store.quota_bytes"] = 2 * 2**20
+        assert main(["--home", str(small.home), "config", "set", "store.quota_bytes", "2MiB"]) == 0
         small.start()
         large.import_file(source, "model")
         assert "big.bin" in [file.path for file in small.files("model")]

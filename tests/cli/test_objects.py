@@ -7,7 +7,10 @@ import hashlib
 import json
 import os
 import re
+import signal
+import threading
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
 from threading import Thread
@@ -409,14 +412,21 @@ def test_export_to_stdout_exits_6_when_piece_is_corrupt(
 
 
 def test_export_cancels_download_and_exits_130_when_interrupted(
-    run: RunCli, daemon: EmbeddedDaemon, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    run: RunCli, daemon: EmbeddedDaemon, tmp_path: Path
 ) -> None:
-    def press_ctrl_c(_bar: object, _event: object) -> None:
-        raise KeyboardInterrupt
+    def press_ctrl_c() -> None:
+        exports.wait_started()
+        signal.pthread_kill(cli_thread, signal.SIGINT)
 
-    monkeypatch.setattr("gossipcache.cli.output.ProgressBar.__call__", press_ctrl_c)
-    exports = daemon.put_stalled("x")
-    result = run("export", "-i", "x", "-O", str(tmp_path / "out"))
+    exports, cli_thread = daemon.put_stalled("x"), threading.get_ident()
+    # A test run that was started in the background ignores SIGINT.
+    previous = signal.signal(signal.SIGINT, signal.default_int_handler)
+    try:
+        with ThreadPoolExecutor() as pool:
+            pool.submit(press_ctrl_c)
+            result = run("export", "-i", "x", "-O", str(tmp_path / "out"))
+    finally:
+        signal.signal(signal.SIGINT, previous)
     assert result.code == 130
     assert re.fullmatch(r"error: .+\nhint: .+\n", result.err)
     exports.wait_cancelled()

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from gossipcache.cli.output import ProgressBar
 from gossipcache.model.results import Progress
 from tests.cli.conftest import RunCli
@@ -33,9 +35,12 @@ def test_progress_bar_resets_when_phase_changes() -> None:
         assert not bar._progress.finished
 
 
-def test_progress_bar_shows_transferred_bytes_when_progress_is_ahead() -> None:
-    with ProgressBar("export", enabled=True, notify=print) as bar:
-        for done_bytes, expected in ((2048, "2 sources"), (2**19, "2.0 KiB transferred")):
+def test_progress_bar_shows_transferred_bytes_when_progress_is_ahead(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    for name, value in (("FORCE_COLOR", "1"), ("TERM", "xterm"), ("COLUMNS", "200")):
+        monkeypatch.setenv(name, value)
+    for done_bytes, expected in ((2048, "2 sources"), (2**19, "2.0 KiB transferred")):
+        with ProgressBar("export", enabled=True, notify=print) as bar:
             bar(Progress("export", done_bytes, 2**20, {"a": 1024, "b": 1024}))
-            assert bar._progress is not None
-            assert bar._progress.tasks[0].fields["sources"] == expected
+        assert expected in capsys.readouterr().err

@@ -503,7 +503,7 @@ def test_invalid_request_does_not_fail_rest_of_batch(cache: Cache, tmp_path: Pat
 
 @pytest.mark.parametrize("create", [io.BytesIO, TemporaryFile, SpooledTemporaryFile])
 def test_import_bytes_refuses_stream_when_positioned_at_end(
-    cache: Cache, create: Callable[[], Any]
+    daemon: EmbeddedDaemon, cache: Cache, create: Callable[[], Any]
 ) -> None:
     cache.import_bytes(b"step 1", "checkpoint")
     with create() as stream:
@@ -513,7 +513,7 @@ def test_import_bytes_refuses_stream_when_positioned_at_end(
             cache.import_bytes(stream, "checkpoint", replace=True)
         assert "seek(0)" in caught.value.hint
         with pytest.raises(UsageError):
-            trio.run(AsyncCache(cache._home.path).import_bytes, stream, "other")
+            trio.run(AsyncCache(daemon.home.path).import_bytes, stream, "other")
         assert cache.read("checkpoint") == b"step 1"
         stream.seek(5)
         assert cache.import_bytes(stream, "tail").size == 1

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import os
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -12,12 +13,13 @@ from fsspec.implementations.cached import WholeFileCacheFileSystem
 from fsspec.implementations.local import LocalFileSystem
 from fsspec.tests import abstract
 
-from gossipcache.client.api import ControlClient, Upload
+from gossipcache.client.api import ControlClient
 from gossipcache.client.fsspec import CacheFileSystem
-from gossipcache.errors import NodeUnreachable, NoSpace, NotPermitted, TimedOut
+from gossipcache.errors import NodeUnreachable, TimedOut
 from gossipcache.home.directory import Home
+from gossipcache.requests import InviteRequest
 from gossipcache.testing import LocalNode, cluster
-from tests.embedded import EmbeddedDaemon
+from tests.embedded import EmbeddedDaemon, found_cluster, read_metrics
 
 
 @pytest.fixture(scope="module")
@@ -110,16 +112,20 @@ def test_open_file_never_mixes_versions(files: Any, node: LocalNode) -> None:
         assert file.read(3) == b"111"
 
 
-def test_copy_and_move_read_no_content(
-    files: Any, node: LocalNode, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def count_streaming_reads(node: LocalNode) -> float:
+    (line,) = (line for line in read_metrics(Home(node.home)) if "first_byte_seconds_count" in line)
+    return float(line.split()[-1])
+
+
+def test_copy_and_move_read_no_content(files: Any, node: LocalNode) -> None:
     files.pipe_file("a?tag=v1", b"content")
-    with monkeypatch.context() as patch:
-        patch.delattr(ControlClient, "stream_content")
-        files.copy("a?tag=v1", "b")
-        files.mv("b", "c")
+    reads = count_streaming_reads(node)
+    files.copy("a?tag=v1", "b")
+    files.mv("b", "c")
+    assert count_streaming_reads(node) == reads
     assert [(task.cid, task.tag) for task in node.list_all().tasks] == [("a", "v1"), ("c", "")]
     assert files.cat_file("c") == b"content"
+    assert count_streaming_reads(node) > reads
 
 
 def test_failed_write_imports_nothing(files: Any, caplog: pytest.LogCaptureFixture) -> None:
@@ -276,17 +282,24 @@ def test_invalid_calls_raise_builtin_errors(files: Any, node: LocalNode, tmp_pat
         files.put_file(str(tmp_path / "missing"), "x")
 
 
-@pytest.mark.parametrize(("cause", "code"), [(NotPermitted, errno.EACCES), (NoSpace, errno.ENOSPC)])
-def test_rejected_write_raises_os_error(
-    files: Any, monkeypatch: pytest.MonkeyPatch, cause: type[Exception], code: int
-) -> None:
-    def reject(*_args: object) -> None:
-        raise cause("rejected")
+def test_write_raises_enospc_when_quota_is_exhausted(tmp_path: Path) -> None:
+    with EmbeddedDaemon(Home(tmp_path / "home"), {"store.quota_bytes": "64KiB"}) as daemon:
+        files = CacheFileSystem(str(daemon.home.path), start=False)
+        with pytest.raises(OSError) as caught:
+            files.pipe_file("x", os.urandom(2**17))
+    assert caught.value.errno == errno.ENOSPC
 
-    monkeypatch.setattr(Upload, "finish", reject)
-    with pytest.raises(OSError) as caught:
-        files.pipe_file("x", b"1")
-    assert caught.value.errno == code
+
+def test_write_raises_eacces_when_name_is_outside_invite(tmp_path: Path) -> None:
+    home = Home(tmp_path / "home")
+    found_cluster(home)
+    with EmbeddedDaemon(home, {"listen": "127.0.0.1:0"}) as daemon:
+        invite = ControlClient(home).send(InviteRequest(role="peer", write=("other/",)))
+        member = daemon.add_peer(invite=invite.code)
+        files = CacheFileSystem(str(member.home.path), start=False)
+        with pytest.raises(OSError) as caught:
+            files.pipe_file("x", b"1")
+    assert caught.value.errno == errno.EACCES
 
 
 def test_exists_fails_when_node_is_unreachable(tmp_path: Path) -> None:
@@ -358,12 +371,11 @@ def test_get_rejects_name_that_escapes_destination(files: Any, tmp_path: Path) -
 
 
 @pytest.mark.slow
-def test_recursive_copy_and_move_read_no_content(
-    tree: Any, node: LocalNode, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.delattr(ControlClient, "stream_content")
+def test_recursive_copy_and_move_read_no_content(tree: Any, node: LocalNode) -> None:
+    reads = count_streaming_reads(node)
     tree.copy("d", "e", recursive=True)
     tree.mv("d", "f", recursive=True)
+    assert count_streaming_reads(node) == reads
     assert list_names(node) == ["e/a", "e/set", "e/sub/b", "f/a", "f/set", "f/sub/b"]
 
 

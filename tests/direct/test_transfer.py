@@ -318,9 +318,9 @@ def test_full_disk_fails_get_and_leaves_no_files(
     monkeypatch.undo()
 
     def fail(*_: object) -> None:
-        raise NoSpace("the disk is full")
+        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
-    monkeypatch.setattr(receiving, "write_sparse", fail)
+    monkeypatch.setattr(os, "pwrite", fail)
     with pytest.raises(NoSpace):
         get(sender.code, tmp_path / "copy")
     assert os.listdir(tmp_path) == ["file"]
@@ -391,18 +391,16 @@ def test_staging_directory_is_removed_on_nfs(
     assert sorted(os.listdir(tmp_path)) == ["copy", "file"]
 
 
-def test_foreign_directory_at_staging_path_is_not_removed(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    write_random_file(tmp_path / "file", 10)
-    (tmp_path / "moved").mkdir()
-    (tmp_path / "moved" / "work").write_text("of the receiver")
+def test_foreign_directory_at_staging_path_is_not_removed(tmp_path: Path) -> None:
+    write_random_file(tmp_path / "file", 3 * PART_SIZE_BYTES)
     sender = send(tmp_path / "file")
-    with monkeypatch.context() as patch:
-        patch.setattr(receiving, "staging_dir_name", lambda _token: "moved")
-        with pytest.raises(Conflict, match="moved"):
-            get(sender.code, tmp_path / "copy")
-    assert (tmp_path / "moved" / "work").exists()
+    with pytest.raises(KeyboardInterrupt):
+        get(sender.code, tmp_path / "copy", interrupt_after(1))
+    (staging,) = (path for path in tmp_path.iterdir() if path.is_dir())
+    (staging / "work").write_text("of the receiver")
+    with pytest.raises(Conflict, match=str(staging)):
+        get(sender.code, tmp_path / "copy")
+    (staging / "work").unlink()
     get(sender.code, tmp_path / "copy")
 
 
@@ -788,28 +786,20 @@ def test_get_leaves_no_partial_download_when_file_size_changed(tmp_path: Path, s
     assert sorted(os.listdir(tmp_path)) == ["copy", "elsewhere", "file"]
 
 
-def test_get_keeps_earlier_output_when_its_cleanup_was_interrupted(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    first, second = (
-        write_random_file(tmp_path / "first", 100),
-        write_random_file(tmp_path / "second", 100),
-    )
+def test_get_keeps_earlier_output_when_its_cleanup_was_interrupted(tmp_path: Path) -> None:
+    write_random_file(tmp_path / "first", 3 * PART_SIZE_BYTES)
+    second = write_random_file(tmp_path / "second", 100)
     sender = send(tmp_path / "first")
-
-    def interrupt(_arrival: object) -> None:
-        raise KeyboardInterrupt
-
-    with monkeypatch.context() as patch:
-        patch.setattr(receiving.PartialDownload, "remove", interrupt)
-        with pytest.raises(KeyboardInterrupt):
-            get(sender.code, tmp_path / "copy")
-    (tmp_path / "copy").rename(tmp_path / "moved")
+    with pytest.raises(KeyboardInterrupt):
+        get(sender.code, tmp_path / "copy", interrupt_after(2))
+    # A `get` that dies after its commit leaves the output linked to the staged content.
+    (staged,) = tmp_path.glob("*/staged-content")
+    os.link(staged, tmp_path / "moved")
+    earlier = staged.read_bytes()
     get(sender.code, tmp_path / "elsewhere")  # Let the first sender finish.
-
     get(send(tmp_path / "second").code, tmp_path / "copy")
     assert (tmp_path / "copy").read_bytes() == second
-    assert (tmp_path / "moved").read_bytes() == first
+    assert (tmp_path / "moved").read_bytes() == earlier
 
 
 def test_connect_omits_firewall_hint_when_connection_is_reset(tmp_path: Path) -> None:

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import socket
 import time
 from pathlib import Path
 
 import pytest
 
-from gossipcache.home.directory import short_socket_path
 from tests.e2e.cluster import Cluster, Node, create_cluster, wait_until
+from tests.embedded import read_metrics
 
 RING_HANDOFF_S = 3.0
 """Until the new ring has taken over, its records need the founder. No API reports that."""
@@ -40,14 +39,6 @@ def create_conflict(cluster: Cluster, loser: Node, others: list[Node], cid: str)
     wait_until(lambda: loser.metric("write_conflicts") == 1, "the conflict copy exists")
 
 
-def read_metrics(node: Node) -> list[str]:
-    with socket.socket(socket.AF_UNIX) as sock, short_socket_path(node.home.control_path) as name:
-        sock.connect(name)
-        sock.sendall(b"GET /metrics HTTP/1.0\r\n\r\n")
-        with sock.makefile() as response:
-            return response.read().splitlines()
-
-
 @pytest.mark.soak
 def test_status_doctor_log_and_metrics_report_conflict(tmp_path: Path) -> None:
     with create_cluster(tmp_path) as cluster:
@@ -56,7 +47,7 @@ def test_status_doctor_log_and_metrics_report_conflict(tmp_path: Path) -> None:
         assert "'model' (tag conflict-" in loser.run("node", "status").stderr
         assert "'model' (tag conflict-" in loser.run("doctor").stdout
         assert "kept under tag conflict-" in loser.home.log_path.read_text()
-        assert "gossipcache_write_conflicts_total 1.0" in read_metrics(loser)
+        assert "gossipcache_write_conflicts_total 1.0" in read_metrics(loser.home)
 
 
 @pytest.mark.soak
@@ -75,12 +66,12 @@ def test_status_doctor_log_and_metrics_report_degraded_records_and_epoch(tmp_pat
             assert "degraded, because schedulers are offline (epoch 1)" in status.stdout
             assert status.stderr.count(f"cluster forget {lost.name}") == 1
             assert "FAIL records: degraded" in node.run("doctor").stdout
-        assert "gossipcache_records_degraded 1.0" in read_metrics(scheduler)
+        assert "gossipcache_records_degraded 1.0" in read_metrics(scheduler.home)
 
         scheduler.client.call("POST", "/v1/forget", body={"names": [lost.name]})
         wait_until(lambda: is_degraded(peer) is False, "the records have a quorum")
         assert "all have a quorum (epoch 2)" in peer.run("node", "status").stdout
-        assert "gossipcache_records_epoch 2.0" in read_metrics(scheduler)
+        assert "gossipcache_records_epoch 2.0" in read_metrics(scheduler.home)
         log = scheduler.home.log_path.read_text()
         assert "records are degraded" in log
         assert "the records are now in epoch 2" in log

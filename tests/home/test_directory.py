@@ -10,6 +10,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from threading import Barrier
 from types import SimpleNamespace
+from typing import Any
 
 import pytest
 
@@ -90,6 +91,18 @@ def test_group_readable_key_is_made_private(home: Home, caplog: pytest.LogCaptur
     assert len(caplog.records) == 1
 
 
+def refuse_to_create_files(monkeypatch: pytest.MonkeyPatch, code: int) -> None:
+    """Make every open that may create a file fail with the errno `code`."""
+    real_open = os.open
+
+    def refuse(path: Path, flags: int, *args: Any, **options: Any) -> int:
+        if flags & os.O_CREAT:
+            raise OSError(code, os.strerror(code), str(path))
+        return real_open(path, flags, *args, **options)
+
+    monkeypatch.setattr(os, "open", refuse)
+
+
 def make_world_readable(home: Home, monkeypatch: pytest.MonkeyPatch) -> None:
     """Make the home and its key world-readable, and turn chmod into a no-op."""
     home.ensure_node_key_seed()
@@ -102,8 +115,16 @@ def make_world_readable(home: Home, monkeypatch: pytest.MonkeyPatch) -> None:
 def test_volume_without_file_modes_is_accepted_with_warning(
     home: Home, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
+    real_open, real_fchmod = os.open, os.fchmod
+
+    def open_with_fixed_mode(path: Path, flags: int, *args: Any, **options: Any) -> int:
+        descriptor = real_open(path, flags, *args, **options)
+        if flags & os.O_CREAT:
+            real_fchmod(descriptor, 0o644)
+        return descriptor
+
     make_world_readable(home, monkeypatch)
-    monkeypatch.setattr("gossipcache.home.directory._supports_file_modes", lambda _directory: False)
+    monkeypatch.setattr(os, "open", open_with_fixed_mode)
     home.prepare()
     assert len(home.ensure_node_key_seed()) == 32
     assert len(caplog.records) == 2
@@ -162,10 +183,10 @@ def test_home_falls_back_to_var_tmp_when_user_home_is_unusable(
 def test_control_socket_avoids_directory_owned_by_another_user(
     home: Home, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(
-        "gossipcache.home.directory._user_temp_path", lambda: str(tmp_path / "shared")
-    )
-    hijacked = tmp_path / "shared-sockets"
+    # Without a standard temporary directory, the one that `tempfile` names is used.
+    monkeypatch.setattr(os, "access", lambda path, _mode: Path(path).is_relative_to(tmp_path))
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
+    hijacked = tmp_path / "gossipcache-0-sockets"
     hijacked.mkdir()
     status = home.path.stat()
     (hijacked / f"{status.st_dev:x}-{status.st_ino:x}").touch()
@@ -198,12 +219,9 @@ def test_group_owned_home_is_accepted_unless_parent_is_world_writable(
 def test_error_names_home_owned_by_another_user(
     home: Home, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def refuse(path: Path, _flags: int) -> int:
-        raise PermissionError(errno.EACCES, "Permission denied", str(path))
-
     with home.lock_node():
         pass
-    monkeypatch.setattr("gossipcache.home.directory.open_private_file", refuse)
+    refuse_to_create_files(monkeypatch, errno.EACCES)
     with pytest.raises(NotPermitted, match=str(home.path)):
         home.is_locked()
 
@@ -211,12 +229,9 @@ def test_error_names_home_owned_by_another_user(
 def test_home_can_be_locked_on_read_only_file_system(
     home: Home, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def refuse(_path: Path, _flags: int) -> int:
-        raise OSError(errno.EROFS, "Read-only file system")
-
     with home.lock_node():  # Like `node run`, which creates only this lock file.
         pass
-    monkeypatch.setattr("gossipcache.home.directory.open_private_file", refuse)
+    refuse_to_create_files(monkeypatch, errno.EROFS)
     with home.lock_startup(), home.lock_node():
         assert home.is_locked()
 

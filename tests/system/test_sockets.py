@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import errno
+import fcntl
 import os
 import socket
 import struct
-from contextlib import aclosing, nullcontext
-from ipaddress import IPv4Address
+from contextlib import aclosing
+from typing import Any
+from unittest.mock import mock_open
 
 import pytest
 import trio
@@ -24,15 +26,16 @@ from tests.fakes.forked import forked_child
 async def test_dial_tries_next_address_when_first_hangs(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    async def two_hosts(_address: Address) -> list[tuple[int, str]]:
-        return [(socket.AF_INET, "127.0.0.2"), (socket.AF_INET, "127.0.0.1")]
+    def two_hosts(_host: str, port: int, **_options: int) -> list[tuple[object, ...]]:
+        hosts = ("127.0.0.2", "127.0.0.1")
+        return [(socket.AF_INET, socket.SOCK_STREAM, 0, "", (host, port)) for host in hosts]
 
     port = await TrioNetwork().bind(Address("127.0.0.1", 0))
-    monkeypatch.setattr(sockets, "resolve_host", two_hosts)
     monkeypatch.setattr(sockets, "CONNECT_FALLBACK_DELAY_S", 0.01)
     silent = "127.0.0.2", port.address.port
     # With a full backlog, the kernel drops SYNs, so connecting to this address hangs.
     with socket.create_server(silent, backlog=0), socket.create_connection(silent):
+        monkeypatch.setattr(socket, "getaddrinfo", two_hosts)
         with trio.fail_after(5):
             stream = await TrioNetwork().dial(Address("a name", port.address.port))
     assert stream.remote == port.address
@@ -69,22 +72,24 @@ async def test_accept_retries_when_out_of_descriptors(
     monkeypatch: pytest.MonkeyPatch, autojump_clock: object
 ) -> None:
     port = await TrioNetwork().bind(Address("127.0.0.1", 0))
-    refusals, accept = [errno.EMFILE, errno.ENFILE, errno.ECONNABORTED], port._listener.accept
+    refusals, accept = [errno.EMFILE, errno.ENFILE, errno.ECONNABORTED], socket.socket._accept  # type: ignore[attr-defined]
 
-    async def refuse_first() -> object:
+    def refuse_first(listener: socket.socket) -> object:
         if refusals:
             raise OSError(refusals.pop(), "refused")
-        return await accept()
+        return accept(listener)
 
-    monkeypatch.setattr(port._listener, "accept", refuse_first)
+    # Trio binds `socket.accept` when it is imported, so replace the system call below that.
+    monkeypatch.setattr(socket.socket, "_accept", refuse_first)
     sender = await TrioNetwork().dial(port.address)
     started_at = trio.current_time()
     receiver = await port.accept()
     assert not refusals
     assert trio.current_time() - started_at >= 0.2, "accept should back off between retries"
     refusals.append(errno.EINVAL)
-    with pytest.raises(OSError, match="refused"):
+    with pytest.raises(OSError) as caught:
         await port.accept()
+    assert caught.value.errno == errno.EINVAL
     for end in (sender, receiver, port):
         await end.aclose()
 
@@ -110,6 +115,34 @@ async def _bind_when_free(address: Address) -> TrioPort:
             await trio.sleep(0.001)
 
 
+def fake_network(
+    monkeypatch: pytest.MonkeyPatch, interfaces: dict[str, str], routes: dict[str, str]
+) -> None:
+    """Make the kernel report other interfaces and routes.
+
+    `interfaces` maps a name to its address, and `routes` maps a remote host or "default" to the
+    source address.
+    """
+
+    class RoutedSocket(socket.socket):
+        source: str | None = None
+
+        def connect(self, address: Any) -> None:
+            self.source = routes.get(address[0], routes.get("default"))
+            if self.source is None:
+                raise OSError(errno.ENETUNREACH, os.strerror(errno.ENETUNREACH))
+
+        def getsockname(self) -> Any:
+            return super().getsockname() if self.source is None else (self.source, 0)
+
+    def read_address(_socket: object, _request: int, name: bytes) -> bytes:
+        return bytes(20) + socket.inet_aton(interfaces[name.rstrip(b"\0").decode()])
+
+    monkeypatch.setattr(socket, "socket", RoutedSocket)
+    monkeypatch.setattr(socket, "if_nameindex", lambda: list(enumerate(interfaces)))
+    monkeypatch.setattr(fcntl, "ioctl", read_address)
+
+
 @pytest.mark.parametrize(
     ("any_host", "external_ip", "advertised"),
     [
@@ -122,7 +155,8 @@ async def _bind_when_free(address: Address) -> TrioPort:
 def test_advertised_address_replaces_wildcard_host(
     monkeypatch: pytest.MonkeyPatch, any_host: str, external_ip: str | None, advertised: str
 ) -> None:
-    monkeypatch.setattr(sockets, "find_external_ip", lambda _family: external_ip)
+    fake_network(monkeypatch, {}, routes={"default": external_ip} if external_ip else {})
+    monkeypatch.setattr("builtins.open", mock_open(read_data=""))  # The table of IPv6 addresses.
     family = socket.AF_INET6 if ":" in any_host else socket.AF_INET
     assert sockets.advertised_address(Address(any_host, 7), family) == Address(advertised, 7)
 
@@ -148,12 +182,7 @@ def test_route_lookup_uses_family_of_bound_address(
 def test_advertised_address_uses_interface_without_default_route(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    def refuse(_socket: socket.socket, _address: object) -> None:
-        raise OSError(errno.ENETUNREACH, "no route")
-
-    found = [("lo", IPv4Address("127.0.0.1")), ("eth0", IPv4Address("192.0.2.7"))]
-    monkeypatch.setattr(socket.socket, "connect", refuse)
-    monkeypatch.setattr(sockets, "iter_interface_addresses", lambda: found)
+    fake_network(monkeypatch, {"lo": "127.0.0.1", "eth0": "192.0.2.7"}, routes={})
     assert sockets.advertised_address(Address("0.0.0.0", 7), socket.AF_INET) == Address(
         "192.0.2.7", 7
     )
@@ -173,37 +202,43 @@ async def test_list_hosts_ranks_routed_host_first_and_container_bridge_last(
 ) -> None:
     interfaces = {"lo": "127.0.0.1", "docker0": "172.17.0.1", "tun0": "10.8.0.2"}
     interfaces |= {"eth0": "10.0.2.15", "br0": "192.0.2.7"}
-    found = [(name, IPv4Address(host)) for name, host in interfaces.items()]
-    monkeypatch.setattr(sockets, "iter_interface_addresses", lambda: found)
-    monkeypatch.setattr(sockets, "find_external_ip", lambda _family: "10.0.2.15")
-    monkeypatch.setattr(sockets, "_find_source_ip", lambda _family, _host: "192.0.2.7")
+    routes = {"default": "10.0.2.15", "192.0.2.9": "192.0.2.7"}
     async with aclosing(await TrioNetwork().bind(Address("0.0.0.0", 0))) as port:
+        fake_network(monkeypatch, interfaces, routes)
         assert port.list_hosts(remote_hosts, current) == expected
 
 
 async def test_list_hosts_keeps_current_host_when_network_is_down(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(sockets, "iter_interface_addresses", list)
-    monkeypatch.setattr(sockets, "find_external_ip", lambda _family: None)
     async with aclosing(await TrioNetwork().bind(Address("0.0.0.0", 0))) as port:
+        fake_network(monkeypatch, interfaces={}, routes={})
         assert port.list_hosts([], "192.0.2.7") == ["192.0.2.7"]
 
 
-@pytest.mark.parametrize(
-    ("number", "taken", "tries"), [(0, 3, 4), (0, 1000, sockets._MAX_BIND_ATTEMPTS), (7000, 3, 1)]
-)
-async def test_bind_retries_only_for_ephemeral_port(
-    monkeypatch: pytest.MonkeyPatch, number: int, taken: int, tries: int
+def refuse_binds(monkeypatch: pytest.MonkeyPatch, count: int) -> None:
+    """Make the next `count` ports appear to be in use."""
+    real_bind, refusals = socket.socket.bind, [errno.EADDRINUSE] * count
+
+    def bind(sock: socket.socket, address: tuple[str, int]) -> None:
+        if refusals:
+            raise OSError(refusals.pop(), os.strerror(errno.EADDRINUSE))
+        real_bind(sock, address)
+
+    monkeypatch.setattr(socket.socket, "bind", bind)
+
+
+async def test_bind_retries_when_ephemeral_port_is_in_use(monkeypatch: pytest.MonkeyPatch) -> None:
+    refuse_binds(monkeypatch, 3)
+    port = await TrioNetwork().bind(Address("127.0.0.1", 0))
+    await port.aclose()
+
+
+@pytest.mark.parametrize(("number", "refusals"), [(0, 1000), (7000, 1)])
+async def test_bind_fails_when_chosen_port_or_every_port_is_in_use(
+    monkeypatch: pytest.MonkeyPatch, number: int, refusals: int
 ) -> None:
-    tried: list[int] = []
-
-    def bind(_family: int, _host: str, port: int) -> None:
-        tried.append(port)
-        if len(tried) <= taken:
-            raise OSError(errno.EADDRINUSE, "it is taken")
-
-    monkeypatch.setattr(sockets, "_bind_tcp_and_udp", bind)
-    with pytest.raises(OSError, match="taken") if tries <= taken else nullcontext():
+    refuse_binds(monkeypatch, refusals)
+    with pytest.raises(OSError) as caught:
         await TrioNetwork().bind(Address("127.0.0.1", number))
-    assert tried == [number] * tries
+    assert caught.value.errno == errno.EADDRINUSE

@@ -55,13 +55,13 @@ class ManagerHarness:
         self.sessions = 0
         self.announced_pieces: list[int] = []
         """The pieces announced to the schedulers when the most recent session started."""
-        self.downloads = DownloadManager(self.child.downloader, self._session)
+        self.downloads = DownloadManager(self.child.downloader, self.open_session)
 
     async def download(self, reference: Reference, into: DiskFile | None = None) -> DownloadResult:
         async with self.downloads.join(reference, into=into) as handle:
             return await handle.wait_durable()
 
-    def _session(
+    def open_session(
         self, signed: SignedManifest, have: Collection[int]
     ) -> AbstractAsyncContextManager[ParentSource]:
         self.sessions += 1
@@ -215,7 +215,7 @@ async def test_sync_completes_during_node_shutdown(
     bench: ManagerHarness, autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     blocked_sync = BlockedSync(bench, monkeypatch)
-    downloads = DownloadManager(bench.child.downloader, bench._session)
+    downloads = DownloadManager(bench.child.downloader, bench.open_session)
     async with trio.open_nursery() as node:
         await node.start(downloads.run)
         async with downloads.join(REFERENCE) as handle:

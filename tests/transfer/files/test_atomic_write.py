@@ -305,11 +305,15 @@ def test_close_removes_staged_tree_of_any_depth_and_mode(
 def test_output_works_in_write_only_directory(
     os_harness: StoreHarness, sync: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def opened(path: PurePath | str, flags: int, directory: int | None = None) -> int:
-        is_box = str(path).endswith("drop box")  # Root ignores the mode, so simulate it.
-        return os.open(path, flags | (os.O_PATH if is_box else 0), dir_fd=directory)
+    real_open = os.open
 
-    monkeypatch.setattr("gossipcache.system.disk._open_dir_fd", opened)
+    def refuse_to_list(path: PurePath | str, flags: int, *args: Any, **options: Any) -> int:
+        # Root ignores the mode, so simulate it.
+        if str(path).endswith("drop box") and not flags & os.O_PATH:
+            raise PermissionError(errno.EACCES, os.strerror(errno.EACCES))
+        return real_open(path, flags, *args, **options)
+
+    monkeypatch.setattr(os, "open", refuse_to_list)
     directory = Path(os_harness.root) / "drop box"
     directory.mkdir(mode=0o300)
     out = open_output(os_harness, "drop box/out", sync=sync)
