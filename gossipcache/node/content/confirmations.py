@@ -212,7 +212,7 @@ class CopyConfirmer:
         def get_status(blob_id: BlobId | None) -> CopyStatus:
             if self.is_draining:
                 return "draining"
-            if blob_id is None or blob_id not in openable:
+            if blob_id not in openable:
                 return "missing"
             if blob_id in evicting:
                 return "evicting"
