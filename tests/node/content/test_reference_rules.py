@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
+
 import pytest
 from msgspec.structs import replace
 
 from gossipcache.dht.records.mutations import TaskRecord
-from gossipcache.node.content.reference_rules import plan_degraded_references, plan_references
-from gossipcache.protocol.manifest import SignedManifest
+from gossipcache.model.ids import BlobId
+from gossipcache.node.content.reference_rules import Plan, plan_degraded_references, plan_references
+from gossipcache.protocol.manifest import Patch, SignedManifest
 from gossipcache.protocol.messages.records import RecordRevision
-from gossipcache.transfer.store.rows import Reference, ReferenceState
+from gossipcache.transfer.store.rows import Reference, ReferenceState, RemovalReason
 from tests.fakes.manifests import make_signed_manifest, make_signed_tombstone
 
 EPOCH = 7
@@ -39,6 +42,7 @@ def make_record(*writes: SignedManifest | None) -> TaskRecord:
 OLDER, OURS, NEXT, LAST = (make_version(number, 10 * number) for number in range(1, 5))
 ROLLED_BACK = make_version(2, 50)
 EXPIRED = make_version(3, 30, expires_at=NOW_S)
+PATCHED = make_signed_manifest(generation=35, patches=(Patch(OURS.blob_id, 10, bytes(32)),))
 
 
 def plan(
@@ -48,14 +52,35 @@ def plan(
     is_idle: bool = False,
     is_pending: bool = False,
     epoch: int = EPOCH,
-) -> Reference | str:
+) -> Reference | RemovalReason:
     """Plan a pinned reference to `OURS`."""
     reference = replace(Reference.create(OURS, state, 20, epoch), is_pinned=True)
     pending = [OURS.blob_id] if is_pending else []
-    (planned,) = plan_references(
-        [reference], record, NOW_S, pending, lambda _item: is_idle, lambda _item: True, EPOCH
-    )
+    (planned,) = plan_all([reference], record, pending=pending, is_idle=is_idle)
     return planned
+
+
+def make_reference(
+    signed: SignedManifest, state: ReferenceState = "current", epoch: int = EPOCH
+) -> Reference:
+    return Reference.create(signed, state, signed.manifest.generation, epoch)
+
+
+def plan_all(
+    references: list[Reference],
+    record: TaskRecord | None,
+    *,
+    pending: Collection[BlobId] = (),
+    is_idle: bool = False,
+    can_replay: bool = True,
+) -> Plan:
+    return plan_references(
+        references, record, NOW_S, pending, lambda _item: is_idle, lambda _item: can_replay, EPOCH
+    )
+
+
+def describe(planned: Plan) -> list[str]:
+    return [item.state if isinstance(item, Reference) else f"removed: {item}" for item in planned]
 
 
 # The state of our reference, the writes to the record, and the outcome in use and when idle.
@@ -72,6 +97,8 @@ RULES: dict[str, tuple[ReferenceState, list[SignedManifest | None], str, str]] =
     "deleted and reused": ("current", [OURS, None, NEXT], "removed: deleted", "removed: deleted"),
     "deleted and restored": ("current", [OURS, None, ROLLED_BACK], "current", "current"),
     "expired": ("current", [OURS, EXPIRED], "removed: expired", "removed: expired"),
+    "too old for history": ("current", [NEXT, LAST], "superseded", "superseded"),
+    "record lost, old content": ("previous", [], "removed: deleted", "removed: deleted"),
     "record lost": ("current", [], "current", "current"),
     "record older": ("current", [OLDER], "current", "current"),
     "tombstone older": ("current", [OLDER, None], "current", "current"),
@@ -92,9 +119,7 @@ def test_plan_references_follows_record(rule: str) -> None:
     state, writes, *expected = RULES[rule]
     record = make_record(*writes) if writes else None
     planned = [plan(state, record, is_idle=is_idle) for is_idle in (False, True)]
-    assert [
-        item.state if isinstance(item, Reference) else f"removed: {item}" for item in planned
-    ] == expected
+    assert describe(planned) == expected
 
 
 @pytest.mark.parametrize("rule", RULES)
@@ -140,3 +165,116 @@ def test_plan_references_unpins_replaced_content() -> None:
     planned = plan("current", make_record(OURS, NEXT))
     assert isinstance(planned, Reference)
     assert not planned.is_pinned
+
+
+def test_plan_references_confirms_provisional_when_record_has_same_blob() -> None:
+    under_other_digest = make_signed_manifest(pieces=2, generation=20, digest=f"sha256:{2:064x}")
+    planned = plan_all([make_reference(OURS, epoch=0)], make_record(under_other_digest))
+    assert planned == [make_reference(under_other_digest)]
+
+
+def test_plan_references_replays_when_record_has_older_write_of_same_blob() -> None:
+    provisional = make_reference(ROLLED_BACK, epoch=0)
+    assert plan_all([provisional], make_record(OURS)) == [provisional]
+
+
+def test_plan_references_supersedes_when_record_has_other_blob_of_same_generation() -> None:
+    assert describe([plan("current", make_record(make_version(3, 20)))]) == ["superseded"]
+
+
+@pytest.mark.parametrize(("writes", "expected"), [([], "current"), ([OLDER], "superseded")])
+def test_plan_references_keeps_unreplayable_write_only_when_name_is_vacant(
+    writes: list[SignedManifest], expected: str
+) -> None:
+    record = make_record(*writes) if writes else None
+    assert describe(plan_all([make_reference(OURS)], record, can_replay=False)) == [expected]
+
+
+def test_plan_references_does_not_replay_replaced_content_of_other_epoch() -> None:
+    replaced = plan("previous", make_record(NEXT), epoch=EPOCH - 1)
+    published_and_replaced = plan("unpublished", make_record(OURS, NEXT), epoch=EPOCH - 1)
+    assert describe([replaced, published_and_replaced]) == ["superseded", "previous"]
+
+
+def test_plan_references_keeps_state_and_epoch_of_write_in_progress() -> None:
+    planned = plan("unpublished", make_record(OLDER), is_pending=True, epoch=EPOCH - 1)
+    assert isinstance(planned, Reference)
+    assert (planned.state, planned.epoch) == ("unpublished", EPOCH - 1)
+
+
+def test_plan_references_follows_record_while_other_write_awaits_replay() -> None:
+    references = [make_reference(LAST, epoch=0), make_reference(OURS)]
+    assert describe(plan_all(references, make_record(OURS, NEXT))) == ["current", "previous"]
+
+
+def test_plan_references_keeps_content_in_use_until_lost_record_is_restored() -> None:
+    current, previous = make_reference(NEXT), make_reference(OURS, "previous")
+    references = [current, previous, make_reference(LAST, "unpublished")]
+    provisional = replace(current, epoch=0)
+    assert plan_all(references, None) == [provisional, previous, "superseded"]
+    assert plan_all(references, None, is_idle=True) == [provisional, "superseded", "superseded"]
+
+
+def test_plan_references_removes_expired_content_when_name_lives_on() -> None:
+    references = [make_reference(EXPIRED), make_reference(LAST)]
+    assert plan_all(references, make_record(EXPIRED, LAST)) == ["expired", make_reference(LAST)]
+
+
+@pytest.mark.parametrize(("known_version", "expected"), [(10, [40, 10, 40]), (99, [40, 40, 40])])
+def test_plan_references_remembers_version_of_record(
+    known_version: int, expected: list[int]
+) -> None:
+    """Only the first reference, the current one, and those ahead of the record are rewritten."""
+    references = [
+        Reference.create(signed, "superseded", known_version, EPOCH)
+        for signed in (NEXT, OURS, LAST)
+    ]
+    planned = plan_all(references, make_record(OURS, NEXT, LAST))
+    assert [item.version for item in planned if isinstance(item, Reference)] == expected
+
+
+@pytest.mark.parametrize(
+    ("writes", "is_pending", "is_kept"),
+    [
+        ([OURS, PATCHED], False, True),
+        ([PATCHED, LAST], False, True),
+        ([PATCHED, LAST, ROLLED_BACK], False, False),
+        ([OURS], False, False),
+        ([OURS], True, True),
+        ([PATCHED, None], True, False),
+    ],
+)
+def test_plan_references_keeps_patch_only_while_it_may_be_listed(
+    writes: list[SignedManifest | None], is_pending: bool, is_kept: bool
+) -> None:
+    patch = make_reference(PATCHED.patch_views[0], "patch")
+    pending = [PATCHED.blob_id] if is_pending else []
+    planned = plan_all([patch], make_record(*writes), pending=pending)
+    assert describe(planned) == ["patch" if is_kept else "removed: superseded"]
+
+
+@pytest.mark.parametrize("is_pending", [False, True])
+@pytest.mark.parametrize(
+    ("state", "signed", "expected"),
+    [
+        ("unpublished", OURS, ("current", 0)),
+        ("previous", OURS, ("current", 0)),
+        ("superseded", OURS, ("superseded", 20)),
+        ("superseded", ROLLED_BACK, ("current", 0)),
+        ("current", ROLLED_BACK, ("current", 20)),
+    ],
+)
+def test_plan_degraded_references_adopts_manifest_without_confirming_its_version(
+    state: ReferenceState, signed: SignedManifest, expected: tuple[str, int], is_pending: bool
+) -> None:
+    pending = [OURS.blob_id] if is_pending else []
+    reference = make_reference(OURS, state)
+    (planned,) = plan_degraded_references([reference], make_record(signed), pending)
+    assert isinstance(planned, Reference)
+    assert (planned.state, planned.version) == expected
+    assert (planned.signed, planned.is_pending) == (signed, is_pending)
+
+
+def test_plan_degraded_references_keeps_unpublished_write_pending() -> None:
+    reference = make_reference(OURS, "unpublished")
+    assert plan_degraded_references([reference], None, ()) == [replace(reference, is_pending=True)]
