@@ -9,9 +9,18 @@ import trio
 
 from gossipcache.errors import NodeUnreachable, NotPermitted, TaskNotFound
 from gossipcache.protocol.messages.replication import ReconcileRequest, ReconcileResponse
+from gossipcache.requests import DeleteRequest
 from sim.cluster.machine import DATA_DIR
 from sim.faults.injection.injector import FaultInjector
 from sim.faults.process import OldSnapshot, Pause
+from tests.node.content.helpers import (
+    download_first_piece,
+    get_current,
+    list_complete,
+    list_states,
+    request_copy,
+    sign_next_version,
+)
 from tests.node.harness import (
     PIECE_BYTES,
     SimCluster,
@@ -304,3 +313,37 @@ def test_deletion_survives_rollback_of_all_record_replicas() -> None:
             assert world.node(name).list_tasks() == ()
 
     run_in_cluster(test, nodes=4)
+
+
+def test_local_delete_keeps_copy_when_query_does_not_match() -> None:
+    async def test(world: SimCluster) -> None:
+        await world.import_content("n0", "report", SIZE)
+        for task in (query("absent"), query("report", digest=f"sha256:{'0' * 64}")):
+            with pytest.raises(TaskNotFound):
+                await world.node("n0").delete(DeleteRequest(task, local=True, force=True))
+        assert list_complete(world, "n0") == ["report"]
+
+    run_in_cluster(test, nodes=1)
+
+
+def test_local_delete_keeps_copy_that_another_node_is_publishing() -> None:
+    async def test(world: SimCluster) -> None:
+        await world.import_content("n0", "draft", SIZE)
+        await world.import_content("n0", "report", SIZE, copies=2)
+        signed = sign_next_version(world, "n0", get_current(world, "n0", "draft").signed, "report")
+        assert (await request_copy(world, "n0", "n1", signed, "pending")).is_complete
+        await world.delete("n1", "report", local=True)
+        assert list_states(world, "n1", "report") == ["unpublished"]
+
+    run_in_cluster(test, nodes=2)
+
+
+def test_local_delete_of_partial_copy_needs_no_other_copy() -> None:
+    async def test(world: SimCluster) -> None:
+        await world.import_content("n0", "report", 16 * SIZE)
+        await download_first_piece(world, "n1", "report")
+        await world.delete("n0", "report", local=True, force=True)
+        await world.delete("n1", "report", local=True)
+        assert list_states(world, "n1", "report") == []
+
+    run_in_cluster(test, nodes=2)

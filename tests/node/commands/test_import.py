@@ -25,6 +25,7 @@ from gossipcache.errors import (
 from gossipcache.model.ids import derive_task_id
 from gossipcache.model.results import BatchItemResult, ImportResult
 from gossipcache.node.commands.import_ import EARLY_CHECK_THRESHOLD_BYTES
+from gossipcache.protocol.index import compute_sha256_cid
 from gossipcache.requests import ImportRequest
 from gossipcache.schedule.announcer import HEARTBEAT_INTERVAL_S
 from gossipcache.transfer.files.ingest import IngestResult
@@ -640,3 +641,45 @@ def test_batch_import_needs_no_more_syncs_than_single_import(syncs: list[str]) -
         assert all(isinstance(outcome, ImportResult) for outcome in found.values())
 
     run_in_cluster(test, nodes=1)
+
+
+def test_concurrent_reimports_raise_both_guarantees() -> None:
+    async def test(world: SimCluster) -> None:
+        await world.import_content("n0", "report", 100, ttl_s=100.0)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(partial(world.import_content, "n0", "report", 100))
+            nursery.start_soon(
+                partial(world.import_content, "n1", "report", 100, ttl_s=100.0, copies=2)
+            )
+        manifest = (await world.node("n0").resolve(query("report"))).manifest
+        assert (manifest.expires_at, manifest.copies) == (None, 2)
+
+    run_in_cluster(test, nodes=2)
+
+
+def test_peer_reimports_digest_name_of_another_member_unless_it_needs_longer_ttl() -> None:
+    async def test(world: SimCluster) -> None:
+        cid = compute_sha256_cid(b"layer")
+        reimport = partial(world.import_content, "n1", cid, 0, content=b"layer")
+        first = await world.import_content("n0", cid, 0, content=b"layer", ttl_s=100.0)
+        assert (await reimport(ttl_s=50.0, copies=2)).expires_at == first.expires_at
+        assert (await reimport(retention="cache")).expires_at == first.expires_at
+        with pytest.raises(NotPermitted):
+            await reimport(ttl_s=1000.0)
+
+    run_in_cluster(test, nodes=1, peers=1, prefixes=["own/"])
+
+
+def test_concurrent_imports_of_same_content_agree_on_one_publisher() -> None:
+    async def import_on(world: SimCluster, name: str) -> None:
+        results.append(await world.import_content(name, "report", 100))
+
+    async def test(world: SimCluster) -> None:
+        async with trio.open_nursery() as nursery:
+            for name in ("n0", "n1"):
+                nursery.start_soon(import_on, world, name)
+
+    results: list[ImportResult] = []
+    run_in_cluster(test, nodes=2)
+    assert sorted(result.already_present for result in results) == [False, True]
+    assert len({(result.publisher, result.version) for result in results}) == 1

@@ -401,3 +401,16 @@ def test_replace_takes_effect_when_only_executable_bit_differs() -> None:
         assert signed.manifest.executable
 
     run_in_cluster(test, nodes=1)
+
+
+def test_replace_enforces_if_version() -> None:
+    async def test(world: SimCluster) -> None:
+        with pytest.raises(Conflict):
+            await import_latest(world, "n0", make_content(0), if_version=1)
+        first = await import_latest(world, "n0", make_content(0))
+        await import_latest(world, "n0", make_content(1), if_version=first.version)
+        with pytest.raises(Conflict):
+            await import_latest(world, "n0", make_content(2), if_version=first.version)
+        assert await read_content(world, "n0", "latest") == make_content(1)
+
+    run_in_cluster(test, nodes=1)

@@ -21,13 +21,14 @@ from gossipcache.node.content.indexes import MissingMember
 from gossipcache.node.node import Node
 from gossipcache.node.warnings import collect_warnings
 from gossipcache.protocol.index import compute_sha256_cid
-from gossipcache.protocol.messages.records import ListTasksRequest
+from gossipcache.protocol.messages.records import MAX_TASKS_PER_PAGE, ListTasksRequest
 from gossipcache.protocol.messages.transfer import MAX_INLINE_CONTENT_BYTES
 from gossipcache.requests import CopyRequest, DeleteRequest, ImportRequest, PushRequest, TaskQuery
 from gossipcache.system.concurrency import result_or_error
 from gossipcache.system.filesystem import BytesFile
 from gossipcache.transfer.files.chunks import CHUNK_BYTES
 from sim.storage.inodes import FileInode
+from tests.node.content.helpers import list_complete
 from tests.node.harness import (
     SendRequest,
     SimCluster,
@@ -448,3 +449,49 @@ def test_peer_cannot_delete_its_layer_when_trusted_image_lists_it() -> None:
         assert await list_members(world) == {digest}
 
     run_in_cluster(test, nodes=1)
+
+
+def test_sweep_follows_nested_indexes_and_deletes_them_once_unlisted() -> None:
+    async def test(world: SimCluster) -> None:
+        layer = await put_member(world, "n0", b"layer")
+        image = await put(world, "n0", encode_image(b"layer"), retention="indexed", indexed_size=5)
+        children = [{"digest": digest} for digest in (compute_sha256_cid(b"absent"), image)]
+        document = json.dumps({"manifests": children}).encode()
+        await put(world, "n0", document, "app", indexed_size=1)
+        await trio.sleep(2 * GRACE_S)
+        await run_sweep(world)
+        assert await list_members(world) == {layer, image}
+        await world.node("n0").delete(DeleteRequest(TaskQuery("app")))
+        await run_sweep(world)
+        assert await list_members(world) == set()
+
+    run_in_cluster(test, nodes=1)
+
+
+@pytest.mark.slow
+def test_sweep_keeps_members_of_index_beyond_first_page_of_names() -> None:
+    async def test(world: SimCluster) -> None:
+        await world.import_many("n0", [f"a{number}" for number in range(MAX_TASKS_PER_PAGE)], 0)
+        listed = await put_image(world, "n0", "image", b"listed")
+        await put_member(world, "n0", b"abandoned")
+        await trio.sleep(2 * GRACE_S)
+        await run_sweep(world)
+        assert await list_members(world) == set(listed)
+
+    run_in_cluster(test, nodes=1)
+
+
+def test_pinned_index_keeps_only_its_members_and_only_until_unpinned() -> None:
+    async def test(world: SimCluster) -> None:
+        members = await put_image(world, "n0", "image", b"a" * 5000)
+        await world.import_content("n0", "unrelated", 5000)
+        await world.export("n1", "unrelated", sync=True)
+        await world.node("n0").push(PushRequest(TaskQuery("image"), ("n1",)))
+        node = world.node("n1")
+        for is_pinned, kept in ((True, ["image", *members]), (False, [])):
+            await node.pin(TaskQuery("image"), is_pinned)
+            node.services.store.set_quota(1)
+            await node.gc()
+            assert list_complete(world, "n1") == kept
+
+    run_in_cluster(test, nodes=2)

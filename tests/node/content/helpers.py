@@ -4,9 +4,19 @@ from __future__ import annotations
 
 from pathlib import PurePath
 
+import trio
+from msgspec.structs import replace
+
 from gossipcache.errors import NotPermitted
 from gossipcache.model.ids import derive_task_id
 from gossipcache.model.results import ImportResult
+from gossipcache.protocol.manifest import SignedManifest, sign_manifest
+from gossipcache.protocol.messages.replication import (
+    CopyProgress,
+    ReplicateRequest,
+    ReplicateResponse,
+    ReplicationMode,
+)
 from gossipcache.requests import CopyRequest
 from gossipcache.transfer.store.rows import Reference
 from tests.node.harness import (
@@ -80,3 +90,29 @@ def get_content_path(world: SimCluster, machine: str, cid: str, tag: str = "") -
 def flip_bit(world: SimCluster, machine: str, cid: str, offset: int, tag: str = "") -> None:
     """Corrupt a machine's copy without its node noticing."""
     world.machines[machine].disk.flip_bit(get_content_path(world, machine, cid, tag), offset)
+
+
+async def download_first_piece(world: SimCluster, machine: str, cid: str) -> None:
+    """Leave a machine with a partial copy that nothing uses."""
+    await world.read_ranges(machine, cid, [(0.0, 1)])
+    await trio.sleep(15.0)  # The download lingers for further reads.
+
+
+def sign_next_version(
+    world: SimCluster, machine: str, signed: SignedManifest, cid: str
+) -> SignedManifest:
+    """Sign the manifest with which a machine would publish the content of `signed` as `cid`."""
+    generation = signed.manifest.generation + 1
+    task_id = derive_task_id(cid, "")
+    manifest = replace(signed.manifest, cid=cid, task_id=task_id, generation=generation)
+    return sign_manifest(manifest, world.machines[machine].identity)
+
+
+async def request_copy(
+    world: SimCluster, sender: str, receiver: str, signed: SignedManifest, mode: ReplicationMode
+) -> CopyProgress:
+    """Send one `ReplicateRequest`, and return the receiver's answer."""
+    request = ReplicateRequest(manifests=(signed.signed,), mode=mode, wait=True)
+    transport, node = world.node(sender).services.transport, world.node(receiver).node_id
+    response = await transport.request(node, request, ReplicateResponse, 5.0)
+    return response.copies[0]

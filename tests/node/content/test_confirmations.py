@@ -7,8 +7,15 @@ import trio
 
 from gossipcache.errors import NoSpace
 from gossipcache.model.config import StoreConfig
+from gossipcache.protocol.messages.replication import ConfirmCopiesRequest, ConfirmCopiesResponse
 from sim.cluster.machine import SimMachine
-from tests.node.content.helpers import delete_local, get_content_path, list_complete
+from tests.node.content.helpers import (
+    delete_local,
+    download_first_piece,
+    get_content_path,
+    get_current,
+    list_complete,
+)
 from tests.node.harness import PIECE_BYTES, SimCluster, run_in_cluster
 from tests.security.scenario import AttackScenario, run_scenario
 
@@ -119,3 +126,31 @@ def test_copy_is_not_relied_on_when_its_file_is_gone() -> None:
         await world.export("n1", "model")
 
     run_in_cluster(test, nodes=2)
+
+
+def test_holder_confirms_only_complete_copies_of_current_version() -> None:
+    async def test(world: SimCluster) -> None:
+        for cid in ("complete", "replaced", "partial"):
+            await world.import_content("n0", cid, 16 * SIZE if cid == "partial" else SIZE)
+        references = [get_current(world, "n0", cid) for cid in ("complete", "replaced", "partial")]
+        for cid in ("complete", "replaced"):
+            await world.export("n1", cid, sync=True)
+        await world.import_content("n0", "replaced", SIZE + 1, replace=True)
+        await download_first_piece(world, "n1", "partial")
+        tasks = tuple((item.task_id, item.manifest_hash) for item in references)
+        other_version = (references[0].task_id, bytes(32))
+        request = ConfirmCopiesRequest(tasks=(*tasks, other_version))
+        transport, holder = world.node("n0").services.transport, world.node("n1").node_id
+        response = await transport.request(holder, request, ConfirmCopiesResponse, 5.0)
+        assert response.statuses == ("confirmed", "missing", "missing", "missing")
+
+    run_in_cluster(test, nodes=2)
+
+
+def test_trusted_member_relies_on_untrusted_copy_when_peer_has_published_it() -> None:
+    async def test(world: SimCluster) -> None:
+        await world.import_content("n1", "model", SIZE)
+        await world.export("n0", "model", sync=True)
+        assert await delete_local(world, "n0", "model")
+
+    run_in_cluster(test, nodes=1, peers=1, prefixes=["model"])

@@ -10,13 +10,14 @@ import trio
 
 from gossipcache.errors import NoSpace
 from gossipcache.model.config import StoreConfig
-from gossipcache.model.results import BatchItemResult, ImportResult
+from gossipcache.model.results import BatchItemResult, GcResult, ImportResult
 from gossipcache.node.commands.export import NOT_CACHED_WARNING
 from sim.cluster.client import SimNode
 from sim.storage.inodes import Defect
 from tests.node.content.helpers import (
     copy_name,
     delete_local,
+    download_first_piece,
     export_content,
     get_content_path,
     get_current,
@@ -24,6 +25,8 @@ from tests.node.content.helpers import (
     list_complete,
     list_states,
     make_content,
+    request_copy,
+    sign_next_version,
 )
 from tests.node.harness import (
     PIECE_BYTES,
@@ -224,3 +227,114 @@ def test_eviction_finds_expired_task_without_inspecting_others() -> None:
         assert list_states(world, "n0") == []
 
     run_in_cluster(test, nodes=1, store=FOUR_FILE_STORE)
+
+
+async def evict_all(world: SimCluster, machine: str) -> GcResult:
+    """Collect garbage under a quota that leaves room for nothing."""
+    world.node(machine).services.store.set_quota(1)
+    return await world.run_on_node(machine, lambda node: node.gc())
+
+
+def test_gc_evicts_only_partial_copies_when_no_scheduler_responds() -> None:
+    """The node may have missed a rollback to the version that it takes to be replaced."""
+
+    async def test(world: SimCluster) -> None:
+        await import_latest(world, "n0", make_content(0))
+        await export_content(world, "n1")
+        await import_latest(world, "n0", make_content(1))
+        await world.import_content("n0", "partial", 16 * SIZE)
+        await download_first_piece(world, "n1", "partial")
+        assert list_states(world, "n1", "partial") == ["current"]
+        await world.kill("n0")
+        await evict_all(world, "n1")
+        assert list_states(world, "n1", "partial") == []
+        assert list_states(world, "n1") == ["previous"]
+
+    run_in_cluster(test, nodes=1, peers=1)
+
+
+def test_gc_keeps_copy_that_another_node_is_publishing() -> None:
+    async def test(world: SimCluster) -> None:
+        await world.import_content("n0", "old", SIZE)
+        await world.export("n1", "old", sync=True)
+        signed = sign_next_version(world, "n0", get_current(world, "n0", "old").signed, "new")
+        assert (await request_copy(world, "n0", "n1", signed, "link")).is_complete
+        await evict_all(world, "n1")
+        assert list_states(world, "n1", "new") == ["unpublished"]
+
+    run_in_cluster(test, nodes=2)
+
+
+def test_gc_keeps_wanted_copies_of_content_with_cache_retention() -> None:
+    async def test(world: SimCluster) -> None:
+        await import_latest(world, "n0", make_content(0), retention="cache", copies=2)
+        result = await evict_all(world, "n1")
+        assert (result.removed, result.kept_last_copies) == ((), 1)
+
+    run_in_cluster(test, nodes=2)
+
+
+def test_export_does_not_evict_last_copy_with_cache_retention() -> None:
+    async def test(world: SimCluster) -> None:
+        await import_latest(world, "n1", make_content(0, SIZE), retention="cache")
+        await world.import_content("n0", "other", 4 * SIZE)
+        assert (await world.export("n1", "other")).warnings == (NOT_CACHED_WARNING,)
+        assert list_complete(world, "n1") == ["latest"]
+
+    run_in_cluster(test, nodes=2, store=FOUR_FILE_STORE)
+
+
+def test_export_evicts_wanted_copy_with_cache_retention_when_another_exists() -> None:
+    async def test(world: SimCluster) -> None:
+        await import_latest(world, "n0", make_content(0, SIZE), retention="cache", copies=2)
+        await world.import_content("n0", "other", SIZE)
+        world.node("n1").services.store.set_quota(SIZE)
+        await world.export("n1", "other", sync=True)
+        assert list_complete(world, "n1") == ["other"]
+
+    run_in_cluster(test, nodes=2)
+
+
+def test_gc_dry_run_stops_once_quota_would_be_met() -> None:
+    async def test(world: SimCluster) -> None:
+        await fill_store(world)
+        world.node("n1").services.store.set_quota(3 * SIZE)
+        assert (await world.node("n1").gc(dry_run=True)).freed_bytes == SIZE
+
+    run_in_cluster(test, nodes=2)
+
+
+def test_gc_keeps_import_when_other_machines_have_copies() -> None:
+    async def test(world: SimCluster) -> None:
+        await world.import_content("n0", "model", SIZE)
+        await world.export("n1", "model", sync=True)
+        assert not (await evict_all(world, "n0")).removed
+        assert (await evict_all(world, "n1")).removed
+
+    run_in_cluster(test, nodes=2)
+
+
+def test_import_keeps_last_copy_when_it_also_has_name_with_cache_retention() -> None:
+    async def test(world: SimCluster) -> None:
+        await world.import_content("n0", "kept", 0, content=make_content(0, SIZE))
+        await world.export("n1", "kept", sync=True)
+        assert await delete_local(world, "n0", "kept")
+        await import_latest(world, "n1", make_content(0, SIZE), retention="cache")
+        with pytest.raises(NoSpace):
+            await world.import_content("n1", "other", 4 * SIZE)
+
+    run_in_cluster(test, nodes=2, store=FOUR_FILE_STORE)
+
+
+def test_gc_keeps_only_newest_version_of_followed_name() -> None:
+    async def test(world: SimCluster) -> None:
+        await import_latest(world, "n0", make_content(0))
+        await world.node("n1").subscriptions.subscribe(query("latest"))
+        await trio.sleep(2.0)
+        await import_latest(world, "n0", make_content(1))
+        await trio.sleep(5.0)
+        assert list_states(world, "n1") == ["current", "previous"]
+        await evict_all(world, "n1")
+        assert list_states(world, "n1") == ["current"]
+
+    run_in_cluster(test, nodes=2)

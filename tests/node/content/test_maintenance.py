@@ -14,6 +14,7 @@ from gossipcache.model.config import StoreConfig
 from gossipcache.model.ids import derive_task_id
 from gossipcache.protocol.messages.replication import ConfirmCopiesRequest
 from tests.node.content.helpers import (
+    copy_name,
     export_content,
     flip_bit,
     get_current,
@@ -217,3 +218,19 @@ def test_look_up_reports_deletion_when_issued_on_another_node() -> None:
         assert (found.digests, found.deleted) == ({task_ids[0]: kept.digest}, (task_ids[1],))
 
     run_in_cluster(test)
+
+
+def test_gc_dry_run_predicts_removal_of_expired_names_and_space_they_free() -> None:
+    async def test(world: SimCluster) -> None:
+        await world.import_content("n0", "alone", SIZE, ttl_s=5.0)
+        await world.import_content("n0", "shared", 2 * SIZE, ttl_s=5.0)
+        await copy_name(world, "n0", "shared", "lasting")
+        await trio.sleep(10.0)
+        expired = {derive_task_id(cid, "").hex() for cid in ("alone", "shared")}
+        would = await world.node("n0").gc(dry_run=True)
+        done = await world.node("n0").gc(dry_run=False)
+        assert set(would.removed) == set(done.removed) == expired
+        assert would.freed_bytes == done.freed_bytes == SIZE
+        assert list_complete(world, "n0") == ["lasting"]
+
+    run_in_cluster(test, nodes=1, store=StoreConfig(gc_interval_s=1e6))

@@ -119,3 +119,13 @@ def test_export_evicts_nothing_when_content_exceeds_disk() -> None:
         assert list_complete(world, "n1") == ["a", "b", "last"]
 
     run_in_cluster(test, store=STORE)
+
+
+def test_import_does_not_evict_wanted_copy_with_cache_retention_to_keep_min_free() -> None:
+    async def test(world: SimCluster) -> None:
+        await world.import_content("n0", "wanted", PIECE_BYTES, retention="cache", copies=2)
+        fill_disk(world, "n1", MIN_FREE - SIZE)
+        await world.import_content("n1", "new", PIECE_BYTES)
+        assert list_complete(world, "n1") == ["new", "wanted"]
+
+    run_in_cluster(test, nodes=2, store=STORE)

@@ -9,17 +9,24 @@ from unittest.mock import patch
 import pytest
 import trio
 
-from gossipcache.errors import NoSpace, TimedOut
+from gossipcache.errors import Conflict, NoSpace, NotPermitted, TimedOut
 from gossipcache.model.config import StoreConfig, TransferConfig
 from gossipcache.model.ids import NodeId, TaskId, derive_task_id
 from gossipcache.model.results import BatchItemResult, ImportResult, Progress
 from gossipcache.node.content.replicator import CopyGoal, rank_nodes
+from gossipcache.protocol.index import compute_sha256_cid
 from gossipcache.requests import TaskQuery
 from gossipcache.schedule import holder_table
 from sim.cluster.client import SimNode
 from sim.storage.inodes import Defect
 from tests.node.content.helpers import (
+    get_current,
+    import_latest,
     list_complete,
+    list_states,
+    make_content,
+    request_copy,
+    sign_next_version,
 )
 from tests.node.harness import (
     PIECE_BYTES,
@@ -589,3 +596,39 @@ def test_rank_nodes_prefers_zones_with_fewest_copies() -> None:
     assert zones[0] == "c"
     assert sorted(zones[:3]) == ["b", "c", "c"]
     assert sorted(zones) == sorted(zone_of.values())
+
+
+def test_node_refuses_copy_of_replaced_content() -> None:
+    async def test(world: SimCluster) -> None:
+        await import_latest(world, "n0", make_content(0))
+        replaced = get_current(world, "n0", "latest").signed
+        await import_latest(world, "n0", make_content(1))
+        assert (await request_copy(world, "n0", "n1", replaced, "copy")).code == Conflict.code
+        assert list_states(world, "n1") == []
+
+    run_in_cluster(test, nodes=2)
+
+
+def test_node_refuses_pending_copy_when_peer_signs_digest_name_of_another_member() -> None:
+    async def test(world: SimCluster) -> None:
+        cid = compute_sha256_cid(b"layer")
+        await world.import_content("n0", cid, 0, content=b"layer")
+        await world.export("n1", cid, sync=True)
+        signed = sign_next_version(world, "n1", get_current(world, "n1", cid).signed, cid)
+        assert (await request_copy(world, "n1", "n0", signed, "pending")).code == NotPermitted.code
+
+    run_in_cluster(test, nodes=1, peers=1, prefixes=["shared/"])
+
+
+@pytest.mark.parametrize("size", [100, LONG], ids=["inline", "download"])
+def test_node_evicts_nothing_for_copy_when_peer_has_published_it(size: int) -> None:
+    async def test(world: SimCluster) -> None:
+        await world.import_content("n1", "own", LONG, retention="cache")
+        await world.import_content("n2", "shared/model", size)
+        await world.export("n0", "shared/model", sync=True)
+        world.node("n1").services.store.set_quota(LONG)
+        signed = get_current(world, "n0", "shared/model").signed
+        assert (await request_copy(world, "n0", "n1", signed, "copy")).code == NoSpace.code
+        assert list_complete(world, "n1") == ["own"]
+
+    run_in_cluster(test, nodes=2, peers=1, prefixes=["shared/"])
