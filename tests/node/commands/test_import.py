@@ -20,12 +20,14 @@ from gossipcache.errors import (
     NodeUnreachable,
     NotPermitted,
     TaskNotFound,
+    TimedOut,
     UsageError,
 )
 from gossipcache.model.ids import derive_task_id
 from gossipcache.model.results import BatchItemResult, ImportResult
 from gossipcache.node.commands.import_ import EARLY_CHECK_THRESHOLD_BYTES
 from gossipcache.protocol.index import compute_sha256_cid
+from gossipcache.protocol.messages.records import WriteRecordsRequest
 from gossipcache.requests import ImportRequest
 from gossipcache.schedule.announcer import HEARTBEAT_INTERVAL_S
 from gossipcache.transfer.files.ingest import IngestResult
@@ -37,8 +39,10 @@ from tests.node.content.helpers import get_content_path
 from tests.node.harness import (
     DATA_DIR,
     PIECE_BYTES,
+    SendRequest,
     SimCluster,
     get_stored_blob,
+    intercept_requests,
     list_references,
     make_delete_request,
     make_export_request,
@@ -46,6 +50,7 @@ from tests.node.harness import (
     node_id,
     query,
     read,
+    read_content,
     run_in_cluster,
     wait_for_recovery,
 )
@@ -683,3 +688,21 @@ def test_concurrent_imports_of_same_content_agree_on_one_publisher() -> None:
     run_in_cluster(test, nodes=2)
     assert sorted(result.already_present for result in results) == [False, True]
     assert len({(result.publisher, result.version) for result in results}) == 1
+
+
+def test_import_keeps_content_when_its_write_arrives_after_timeout() -> None:
+    delayed: list[SendRequest] = []
+
+    async def delay(_target: str, _request: object, send: SendRequest) -> None:
+        delayed.append(send)
+        await trio.sleep_forever()
+
+    async def test(world: SimCluster) -> None:
+        with intercept_requests(world, "n1", WriteRecordsRequest, delay), pytest.raises(TimedOut):
+            await world.import_content("n1", "report", 0, content=b"only copy")
+        await trio.sleep(5.0)
+        await delayed[0]()
+        await wait_for_recovery(world, "n1")
+        assert await read_content(world, "n0", "report") == b"only copy"
+
+    run_in_cluster(test, nodes=1, peers=1, prefixes=["report"])

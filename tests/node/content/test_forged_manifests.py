@@ -193,3 +193,14 @@ def test_copy_does_not_replace_genuine_content_when_source_only_claims_its_diges
         assert await read_content(world, PEER, CID) == CONTENT
 
     run_with_peers(test)
+
+
+def test_read_rejects_small_content_that_lacks_digest_in_its_name() -> None:
+    async def test(cluster: AttackScenario, attacker: SimMachine) -> None:
+        forged = forge_manifest(attacker, b"small enough to be sent inline", leaf_size=PIECE_BYTES)
+        await write_record(cluster, attacker, forged)
+        await store_on_attacker(cluster, attacker, forged, b"small enough to be sent inline")
+        with pytest.raises(IntegrityError):
+            await read_content(cluster.world, PEER, CID)
+
+    run_with_peers(test)

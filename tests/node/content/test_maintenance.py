@@ -27,6 +27,7 @@ from tests.node.harness import (
     SendRequest,
     SimCluster,
     intercept_requests,
+    list_references,
     query,
     run_in_cluster,
 )
@@ -234,3 +235,15 @@ def test_gc_dry_run_predicts_removal_of_expired_names_and_space_they_free() -> N
         assert list_complete(world, "n0") == ["lasting"]
 
     run_in_cluster(test, nodes=1, store=StoreConfig(gc_interval_s=1e6))
+
+
+def test_pin_applies_only_to_current_version_and_can_be_undone() -> None:
+    async def test(world: SimCluster) -> None:
+        for number in range(2):
+            await import_latest(world, "n0", make_content(number, 100))
+        for is_pinned, expected in ((True, ["current"]), (False, [])):
+            await world.node("n0").pin(query("latest"), is_pinned)
+            pinned = [item.state for item in list_references(world, "n0") if item.is_pinned]
+            assert pinned == expected
+
+    run_in_cluster(test, nodes=1)

@@ -15,6 +15,7 @@ from gossipcache.model.ids import NodeId, TaskId, derive_task_id
 from gossipcache.model.results import BatchItemResult, ImportResult, Progress
 from gossipcache.node.content.replicator import CopyGoal, rank_nodes
 from gossipcache.protocol.index import compute_sha256_cid
+from gossipcache.protocol.messages.replication import ReplicateRequest, ReplicateResponse
 from gossipcache.requests import TaskQuery
 from gossipcache.schedule import holder_table
 from sim.cluster.client import SimNode
@@ -30,7 +31,9 @@ from tests.node.content.helpers import (
 )
 from tests.node.harness import (
     PIECE_BYTES,
+    SendRequest,
     SimCluster,
+    intercept_requests,
     list_references,
     make_delete_request,
     make_import_request,
@@ -460,6 +463,7 @@ def test_slow_copy_resumes_across_time_slices() -> None:
         result = await world.import_content(slow.name, "report", LONG, copies=2)
         assert (result.copies, result.warnings) == (2, ())
         assert result.seconds < 130
+        assert list_complete(world, "n0") == ["report"]
 
     run_in_cluster(test, nodes=1, transfer=SLOW)
 
@@ -632,3 +636,59 @@ def test_node_evicts_nothing_for_copy_when_peer_has_published_it(size: int) -> N
         assert list_complete(world, "n1") == ["own"]
 
     run_in_cluster(test, nodes=2, peers=1, prefixes=["shared/"])
+
+
+def test_replace_with_no_wait_does_not_wait_for_backup() -> None:
+    async def test(world: SimCluster) -> None:
+        await world.import_content("n0", "report", 1, copies=2)
+        result = await world.import_content("n0", "report", LONG, replace=True, no_wait=True)
+        assert result.seconds < 1
+
+    run_in_cluster(test, nodes=2, transfer=SLOW)
+
+
+def test_import_does_not_count_copy_when_response_is_invalid() -> None:
+    async def omit_copies(_target: str, _request: object, _send: SendRequest) -> ReplicateResponse:
+        return ReplicateResponse(copies=())
+
+    async def test(world: SimCluster) -> None:
+        with intercept_requests(world, "n0", ReplicateRequest, omit_copies):
+            result = await world.import_content("n0", "report", 1, copies=2)
+        assert (result.copies, len(result.warnings)) == (1, 1)
+        assert result.seconds < 1
+
+    run_in_cluster(test, nodes=2)
+
+
+def test_import_places_no_copy_on_node_without_peer_role() -> None:
+    async def test(world: SimCluster) -> None:
+        await world.start(world.add_machine(roles=frozenset(["scheduler"])).name)
+        await world.wait_converged(2)
+        assert (await world.import_content("n0", "report", 1, copies=2)).copies == 1
+        assert list_references(world, "n1") == []
+
+    run_in_cluster(test, nodes=1)
+
+
+def test_node_refuses_pending_copy_when_peer_may_not_create_name() -> None:
+    async def test(world: SimCluster) -> None:
+        await world.import_content("n1", "shared/draft", 1)
+        draft = get_current(world, "n1", "shared/draft").signed
+        signed = sign_next_version(world, "n1", draft, "private/model")
+        assert (await request_copy(world, "n1", "n0", signed, "pending")).code == NotPermitted.code
+
+    run_in_cluster(test, nodes=1, peers=1, prefixes=["shared/"])
+
+
+@pytest.mark.parametrize("size", [100, SIZE], ids=["inline", "download"])
+def test_node_evicts_last_cached_copy_for_wanted_copy_but_not_for_push(size: int) -> None:
+    async def test(world: SimCluster) -> None:
+        await world.import_content("n1", "own", SIZE, retention="cache")
+        await world.import_content("n0", "model", size)
+        world.node("n1").services.store.set_quota(SIZE)
+        signed = get_current(world, "n0", "model").signed
+        assert (await request_copy(world, "n0", "n1", signed, "push")).code == NoSpace.code
+        assert (await request_copy(world, "n0", "n1", signed, "copy")).is_complete
+        assert list_complete(world, "n1") == ["model"]
+
+    run_in_cluster(test, nodes=2)

@@ -10,7 +10,14 @@ from gossipcache.model.config import StoreConfig
 from gossipcache.model.warnings import STALE_READ_WARNING
 from gossipcache.protocol.index import compute_sha256_cid
 from tests.node.content.helpers import export_content, import_latest, make_content
-from tests.node.harness import SimCluster, make_delete_request, query, read_content, run_in_cluster
+from tests.node.harness import (
+    PIECE_BYTES,
+    SimCluster,
+    make_delete_request,
+    query,
+    read_content,
+    run_in_cluster,
+)
 
 CONTENT = b"layer"
 DIGEST = compute_sha256_cid(CONTENT)
@@ -122,3 +129,16 @@ def test_version_of_renewal_selects_renewed_content() -> None:
         assert await read_content(world, "n0", "latest", version=renewed.version) == CONTENT
 
     run_in_cluster(test, nodes=1)
+
+
+def test_read_fails_at_once_when_content_with_cache_retention_was_evicted() -> None:
+    async def test(world: SimCluster) -> None:
+        for cid in ("evicted", "kept"):
+            await world.import_content("n0", cid, 4 * PIECE_BYTES, retention="cache")
+        await world.delete("n0", "evicted", local=True, force=True)
+        await trio.sleep(30.0)
+        assert await read_content(world, "n1", "kept")
+        with trio.fail_after(1.0), pytest.raises(TaskNotFound):
+            await read_content(world, "n1", "evicted")
+
+    run_in_cluster(test, nodes=2)
