@@ -101,7 +101,7 @@ def _print_progress(result: MutantResult) -> None:
 
 
 def _format_table(results: list[MutantResult]) -> Iterator[str]:
-    """Yield the lines of the Markdown table for `sim/RESULTS.md`."""
+    """Yield the lines of a Markdown table of the results."""
     yield "| mutant | what it breaks | found by | violation | seeds | CPU s |"
     yield "|---|---|---|---|---|---|"
     for result in results:
