@@ -28,7 +28,7 @@ from gossipcache.system.concurrency import result_or_error
 from gossipcache.system.filesystem import BytesFile
 from gossipcache.transfer.files.chunks import CHUNK_BYTES
 from sim.storage.inodes import FileInode
-from tests.node.content.helpers import list_complete
+from tests.node.content.helpers import export_content, get_current, list_complete
 from tests.node.harness import (
     SendRequest,
     SimCluster,
@@ -493,5 +493,41 @@ def test_pinned_index_keeps_only_its_members_and_only_until_unpinned() -> None:
             node.services.store.set_quota(1)
             await node.gc()
             assert list_complete(world, "n1") == kept
+
+    run_in_cluster(test, nodes=2)
+
+
+def test_gc_does_not_count_swept_member_that_only_another_node_stores() -> None:
+    async def test(world: SimCluster) -> None:
+        await put_member(world, "n1", b"abandoned")
+        await trio.sleep(2 * GRACE_S)
+        result = await world.node("n0").gc()
+        assert (result.removed, result.freed_bytes) == ((), 0)
+        assert await list_members(world) == set()
+
+    run_in_cluster(test, nodes=2)
+
+
+def test_retain_members_counts_only_bytes_from_other_nodes() -> None:
+    async def test(world: SimCluster) -> None:
+        await put_image(world, "n0", "image", b"layer")
+        await export_content(world, "n1", "image")
+        indexes, image = world.node("n1").services.indexes, get_current(world, "n1", "image")
+        assert await indexes.retain_members(image) == len(b"layer")
+        assert await indexes.retain_members(image) == 0
+
+    run_in_cluster(test, nodes=2)
+
+
+def test_followed_index_keeps_its_members_when_node_restarts() -> None:
+    async def test(world: SimCluster) -> None:
+        members = await put_image(world, "n0", "image", b"a" * 5000)
+        await world.node("n1").subscriptions.subscribe(TaskQuery("image"))
+        await trio.sleep(2.0)
+        await world.stop("n1")
+        await world.start("n1")
+        world.node("n1").services.store.set_quota(1)
+        await world.node("n1").gc()
+        assert list_complete(world, "n1") == ["image", *members]
 
     run_in_cluster(test, nodes=2)

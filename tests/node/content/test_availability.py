@@ -11,7 +11,7 @@ import trio
 from gossipcache.dht.records.reads import (
     Confirmed,
 )
-from gossipcache.errors import GossipcacheError, TaskNotFound, TimedOut
+from gossipcache.errors import GossipcacheError, NodeUnreachable, TaskNotFound, TimedOut
 from gossipcache.model.config import TransferConfig
 from gossipcache.model.ids import NodeId
 from gossipcache.model.results import ClockOffset
@@ -358,3 +358,13 @@ def test_stat_finds_empty_file_without_live_holder() -> None:
         assert (await world.stat("n1", "empty")).holders == ()
 
     run_in_cluster(test)
+
+
+def test_stat_does_not_report_name_as_missing_when_all_other_members_are_dead() -> None:
+    async def test(world: SimCluster) -> None:
+        await world.kill("n1")
+        await trio.sleep(30.0)
+        with pytest.raises(NodeUnreachable):
+            await world.stat("n0", "absent")
+
+    run_in_cluster(test, nodes=1, peers=1)

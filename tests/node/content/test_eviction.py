@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 from functools import partial
 from unittest.mock import patch
 
@@ -338,3 +339,52 @@ def test_gc_keeps_only_newest_version_of_followed_name() -> None:
         assert list_states(world, "n1") == ["current"]
 
     run_in_cluster(test, nodes=2)
+
+
+def test_batch_import_retries_each_file_when_disk_refuses_whole_batch() -> None:
+    async def test(world: SimCluster) -> None:
+        machine, found = world.machines["n0"], dict[int, BatchItemResult]()
+        paths = [machine.write_user_file(cid, cid.encode() * 100) for cid in "ab"]
+        requests = [make_import_request(path, path.name) for path in paths]
+        machine.disk.fail_next("sync", errno.ENOSPC)
+        await world.run_on_node("n0", lambda node: node.import_files(requests, found.__setitem__))
+        assert [type(found[number]) for number in range(2)] == [ImportResult, ImportResult]
+        assert list_complete(world, "n0") == ["a", "b"]
+
+    run_in_cluster(test, nodes=1)
+
+
+def test_gc_dry_run_does_not_list_copy_that_is_being_read() -> None:
+    async def test(world: SimCluster) -> None:
+        await world.import_content("n0", "model", SIZE)
+        await world.export("n1", "model", sync=True)
+        node = world.node("n1")
+        async with node.open_reader(query("model")):
+            node.services.store.set_quota(1)
+            assert not (await node.gc(dry_run=True)).removed
+
+    run_in_cluster(test, nodes=2)
+
+
+def test_gc_keeps_followed_version_when_next_one_is_not_published_yet() -> None:
+    async def test(world: SimCluster) -> None:
+        await import_latest(world, "n0", make_content(0))
+        await world.node("n1").subscriptions.subscribe(query("latest"))
+        await trio.sleep(2.0)
+        await world.import_content("n0", "draft", SIZE)
+        signed = sign_next_version(world, "n0", get_current(world, "n0", "draft").signed, "latest")
+        assert (await request_copy(world, "n0", "n1", signed, "pending")).is_complete
+        await evict_all(world, "n1")
+        assert list_complete(world, "n1") == ["latest"]
+
+    run_in_cluster(test, nodes=2)
+
+
+def test_gc_evicts_empty_file_when_it_is_idle() -> None:
+    async def test(world: SimCluster) -> None:
+        await world.import_content("n0", "empty", 0)
+        await world.export("n1", "empty", sync=True)
+        await trio.sleep(15.0)
+        assert (await world.node("n1").gc()).removed
+
+    run_in_cluster(test, nodes=2, store=StoreConfig(idle_ttl_s=10.0, gc_interval_s=1e6))

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 import trio
 
-from gossipcache.errors import IntegrityError, NodeUnreachable
+from gossipcache.errors import IntegrityError, NodeUnreachable, NotPermitted
 from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.protocol.messages.records import (
     RecordChange,
@@ -17,13 +17,15 @@ from gossipcache.protocol.messages.records import (
     WriteRecordsResponse,
 )
 from gossipcache.protocol.messages.replication import ReplicateRequest, ReplicateResponse
+from gossipcache.protocol.messages.transfer import InlineContentEntry
 from gossipcache.requests import CopyRequest, ImportRequest, TaskQuery
 from gossipcache.system.filesystem import BytesFile
 from gossipcache.transfer.store.store import NewBlob
 from sim.cluster.machine import SimMachine
 from tests.fakes.env import START_S
 from tests.fakes.manifests import build_digest_tree, make_reference, manifest_for
-from tests.node.harness import PIECE_BYTES, read_content
+from tests.node.content.helpers import get_current, request_copy
+from tests.node.harness import PIECE_BYTES, SimCluster, read_content, run_in_cluster
 from tests.security.scenario import AttackScenario, run_scenario
 from tests.security.test_malicious_members import start_with_attacker
 
@@ -204,3 +206,62 @@ def test_read_rejects_small_content_that_lacks_digest_in_its_name() -> None:
             await read_content(cluster.world, PEER, CID)
 
     run_with_peers(test)
+
+
+@pytest.mark.parametrize(
+    ("publisher", "copy", "code"),
+    [
+        ("n1", "none", NotPermitted.code),
+        ("n2", "verified", NotPermitted.code),
+        ("n2", "none", IntegrityError.code),
+        ("n2", "partial", IntegrityError.code),
+    ],
+)
+def test_scheduler_examines_dispute_of_peer_only_when_name_is_in_doubt(
+    publisher: str, copy: str, code: str
+) -> None:
+    async def test(world: SimCluster) -> None:
+        await world.import_content(publisher, CID, 0, content=CONTENT)
+        if copy == "verified":
+            await world.export("n0", CID, sync=True)
+        elif copy == "partial":
+            signed = get_current(world, publisher, CID).signed
+            fetcher = world.node("n0").services.fetcher
+            async with fetcher.open_blob(make_reference(signed), fetch_all=False):
+                await trio.sleep(1)
+        await world.import_content("n3", "own/other", 0, content=b"other")
+        genuine = get_current(world, publisher, CID).signed.manifest
+        forged = forge_manifest(
+            world.machines["n3"],
+            b"other",
+            leaf_size=genuine.leaf_size,
+            generation=genuine.generation + 1,
+        )
+        await world.node("n3").services.fetcher.store_references([make_reference(forged)])
+        assert (await request_copy(world, "n3", "n0", forged, "pending")).code == code
+
+    run_in_cluster(test, nodes=2, peers=2, prefixes=["own/"])
+
+
+def test_read_document_rejects_forged_content_when_store_is_full() -> None:
+    async def test(cluster: AttackScenario, attacker: SimMachine) -> None:
+        content = CONTENT.upper()
+        forged = forge_manifest(attacker, content)
+        await write_record(cluster, attacker, forged)
+        await store_on_attacker(cluster, attacker, forged, content)
+        services = cluster.world.node(PEER).services
+        services.store.set_quota(1)
+        with pytest.raises(IntegrityError):
+            await services.indexes.read_document(TaskQuery(CID))
+
+    run_with_peers(test)
+
+
+def test_inline_content_is_rejected_when_it_has_digest_but_not_root_of_manifest() -> None:
+    async def test(world: SimCluster) -> None:
+        node = world.node("n0")
+        forged = forge_manifest(world.machines["n0"], OTHER_CONTENT)
+        entry = InlineContentEntry(blob_id=forged.blob_id, data=CONTENT, holders=())
+        assert node.services.resolver.inline.verify_entry(forged, node.node_id, entry) is None
+
+    run_in_cluster(test, nodes=1)

@@ -247,3 +247,14 @@ def test_pin_applies_only_to_current_version_and_can_be_undone() -> None:
             assert pinned == expected
 
     run_in_cluster(test, nodes=1)
+
+
+def test_verify_checks_only_given_name() -> None:
+    async def test(world: SimCluster) -> None:
+        for cid in ("intact", "corrupt"):
+            await world.import_content("n0", cid, SIZE)
+        flip_bit(world, "n0", "corrupt", 0)
+        result = await world.node("n0").verify(query("intact"))
+        assert (result.checked, result.rotten) == (1, ())
+
+    run_in_cluster(test, nodes=1)

@@ -9,7 +9,9 @@ from gossipcache.errors import NoSpace
 from gossipcache.model.config import StoreConfig
 from gossipcache.protocol.messages.schedule import SampleTasksRequest
 from tests.node.content.helpers import (
+    get_current,
     list_complete,
+    request_copy,
 )
 from tests.node.harness import (
     DATA_DIR,
@@ -129,3 +131,14 @@ def test_import_does_not_evict_wanted_copy_with_cache_retention_to_keep_min_free
         assert list_complete(world, "n1") == ["new", "wanted"]
 
     run_in_cluster(test, nodes=2, store=STORE)
+
+
+@pytest.mark.parametrize("size", [100, SIZE], ids=["inline", "download"])
+def test_node_refuses_copy_for_peer_when_it_would_use_min_free(size: int) -> None:
+    async def test(world: SimCluster) -> None:
+        await world.import_content("n1", "shared/model", size)
+        fill_disk(world, "n0", MIN_FREE - SIZE)
+        signed = get_current(world, "n1", "shared/model").signed
+        assert (await request_copy(world, "n1", "n0", signed, "copy")).code == NoSpace.code
+
+    run_in_cluster(test, nodes=1, peers=1, prefixes=["shared/"], store=STORE)

@@ -13,6 +13,8 @@ from gossipcache.errors import TaskNotFound
 from gossipcache.model.config import StoreConfig, TransferConfig
 from gossipcache.node.content import patch_policy
 from gossipcache.protocol.manifest import MAX_PATCHES
+from gossipcache.protocol.messages.replication import ReconcileRequest
+from gossipcache.protocol.messages.transfer import DownloadRateRequest
 from gossipcache.requests import LimitsChange
 from gossipcache.transfer.store.rows import Reference
 from sim.cluster.client import SimNode
@@ -23,7 +25,10 @@ from tests.node.harness import (
     DATA_DIR,
     PIECE_BYTES,
     SimCluster,
+    intercept_requests,
     list_references,
+    lose_request,
+    make_delete_request,
     make_export_request,
     make_import_request,
     read,
@@ -451,3 +456,52 @@ def test_copy_lists_no_patches() -> None:
         assert not get_current(world, "n0", "alias").signed.manifest.patches
 
     run_in_cluster(test)
+
+
+def test_import_lists_no_patch_when_base_was_replaced_unnoticed() -> None:
+    async def test(world: SimCluster) -> None:
+        await seed(world)
+        await world.import_content("n2", "model", 1, replace=True)
+        await publish(world, 1)
+        assert not get_current(world, "n0", "model").signed.manifest.patches
+
+    run_in_cluster(test)
+
+
+def test_import_lists_no_patch_when_base_was_deleted_unnoticed() -> None:
+    """The patch would reveal most of the deleted content."""
+
+    async def test(world: SimCluster) -> None:
+        await seed(world)
+        with intercept_requests(world, "n2", ReconcileRequest, lose_request):
+            await world.node("n2").delete(make_delete_request("model", timeout_s=0.5))
+            await publish(world, 1)
+        assert not get_current(world, "n0", "model").signed.manifest.patches
+
+    run_in_cluster(test)
+
+
+def test_import_creates_patch_when_holder_does_not_report_its_rate() -> None:
+    async def test(world: SimCluster) -> None:
+        await seed(world)
+        with intercept_requests(world, "n0", DownloadRateRequest, lose_request):
+            await publish(world, 1)
+        assert list_patches(world, "n0")
+
+    run_in_cluster(test, nodes=2)
+
+
+def test_node_neither_uses_nor_creates_patches_when_only_it_disables_them() -> None:
+    async def test(world: SimCluster) -> None:
+        disabled = TransferConfig(leaf_size_bytes=PIECE_BYTES, patches=False)
+        await world.start(world.add_machine(transfer=disabled).name)
+        await world.wait_converged(3)
+        await seed(world)
+        await export(world, "n2")
+        await publish(world, 1)
+        assert await export(world, "n1") < MAX_PATCH_BYTES
+        assert await export(world, "n2") == SIZE
+        await publish(world, 2, "n2")
+        assert not list_patches(world, "n2")
+
+    run_in_cluster(test, nodes=2)

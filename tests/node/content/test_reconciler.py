@@ -15,7 +15,12 @@ from tests.node.content.helpers import (
     request_copy,
     sign_next_version,
 )
-from tests.node.harness import SimCluster, list_references, make_delete_request, run_in_cluster
+from tests.node.harness import (
+    SimCluster,
+    list_references,
+    make_delete_request,
+    run_in_cluster,
+)
 
 TASK = derive_task_id("latest", "")
 
@@ -70,3 +75,16 @@ def test_apply_keeps_content_when_only_degraded_record_shows_it_deleted() -> Non
         assert list_states(world, "n1") == ["current"]
 
     run_in_cluster(test, nodes=1, peers=1)
+
+
+def test_pending_copy_is_removed_when_record_shows_it_published_and_deleted() -> None:
+    async def test(world: SimCluster) -> None:
+        await world.import_content("n0", "draft", 0, content=make_content(0))
+        signed = sign_next_version(world, "n0", get_current(world, "n0", "draft").signed, "latest")
+        assert (await request_copy(world, "n0", "n1", signed, "pending")).is_complete
+        await import_latest(world, "n0", make_content(0))
+        await world.node("n0").delete(make_delete_request("latest"))
+        await world.node("n1").services.reconciler.apply_and_replay([TASK])
+        assert list_states(world, "n1") == []
+
+    run_in_cluster(test, nodes=2)
