@@ -464,11 +464,6 @@ class TestAbstractSuite(
 ):
     """The tests that fsspec provides for its implementations."""
 
-    # Each matrix of 32 patterns is slow, so CI runs only that of `copy`. `get` matches patterns
-    # with the same code, and those of `put` are matched by fsspec's local file system.
-    test_get_glob_edge_cases = pytest.mark.soak(abstract.AbstractGetTests.test_get_glob_edge_cases)
-    test_put_glob_edge_cases = pytest.mark.soak(abstract.AbstractPutTests.test_put_glob_edge_cases)
-
     @pytest.fixture
     def fs(self, files: Any) -> Any:
         return files
