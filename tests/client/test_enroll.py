@@ -73,7 +73,8 @@ def unrelated_server(
 def test_enrollment_tries_next_address_after_unrelated_server(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, response: Message, pause_s: float, reason: str
 ) -> None:
-    monkeypatch.setattr(enroll, "REQUEST_TIMEOUT_S", 0.5)
+    if pause_s:
+        monkeypatch.setattr(enroll, "REQUEST_TIMEOUT_S", 0.5)
     home = Home(tmp_path / "home")
     home.prepare()
     with unrelated_server(tmp_path, response, pause_s=pause_s) as address:

@@ -75,7 +75,8 @@ def read_running(home: Home) -> tuple[dict[str, Any], dict[str, str]]:
 
 @pytest.mark.parametrize("command", [start_command, restart_command])
 def test_flag_table_is_complete(command: click.Command) -> None:
-    common = {option.opts[0] for option in global_options(click.Command("")).params}
+    bare_command = click.command("bare")(global_options(lambda _options: None))
+    common = {option.opts[0] for option in bare_command.params}
     flags = {option.opts[0] for option in command.params}
     assert flags - common == FLAGS.keys() | MEMBERSHIP_FLAGS
 

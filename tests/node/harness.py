@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
@@ -9,15 +10,18 @@ from pathlib import PurePath
 from typing import Any, TypeVar
 from unittest.mock import patch
 
+import pytest
 import trio
 
 from gossipcache.errors import TimedOut
 from gossipcache.model.ids import NodeId, derive_task_id
 from gossipcache.model.results import ExportResult
+from gossipcache.node.commands import import_
 from gossipcache.node.content.reconciler import PENDING_TTL_S
 from gossipcache.protocol.codec import Message
 from gossipcache.requests import DeleteRequest, ExportRequest, ImportRequest, TaskQuery
 from gossipcache.system.concurrency import unwrap_single_error
+from gossipcache.transfer.files.ingest import IngestResult, ingest_file
 from gossipcache.transfer.store.rows import Blob, Reference
 from sim.cluster.client import SimNode
 from sim.cluster.cluster import PIECE_BYTES, SimCluster
@@ -103,6 +107,15 @@ def make_delete_request(cid: str, **options: object) -> DeleteRequest:
 def read(world: SimCluster, machine: str, name: str) -> bytes | None:
     """Read the file `name` from a machine's data directory."""
     return world.machines[machine].read_file(DATA_DIR / name)
+
+
+def claim_digest(monkeypatch: pytest.MonkeyPatch, digest: str) -> None:
+    """Make every import of a file sign `digest`, as a lying publisher would."""
+
+    def ingest_and_lie(*args: Any, **options: Any) -> IngestResult:
+        return dataclasses.replace(ingest_file(*args, **options), digest=digest)
+
+    monkeypatch.setattr(import_, "ingest_file", ingest_and_lie)
 
 
 def node_id(world: SimCluster, machine: str) -> str:

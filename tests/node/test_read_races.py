@@ -154,7 +154,7 @@ async def test_export_fails_when_linked_file_is_modified_after_verification(
             source.chmod(0o600)
             with source.open("r+b") as file:
                 file.write(b"edited")
-            yield structs.replace(result, is_verified=True), fds, wait_until_verified
+            yield structs.replace(result, is_verified=True), fds, lambda: None
 
     async with open_node(tmp_path / "home") as cache:
         await cache.import_file(source, "weights", link=True)

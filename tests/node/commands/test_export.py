@@ -16,7 +16,6 @@ from gossipcache.errors import Conflict, IntegrityError, NodeUnreachable, TaskNo
 from gossipcache.node.commands import read as reading
 from gossipcache.requests import ExportRequest, FetchRequest
 from gossipcache.transfer.files import ingest_tree
-from gossipcache.transfer.files.ingest import IngestResult
 from gossipcache.transfer.files.listing import Listing, build_listing, encode_listing
 from sim.cluster.client import SimNode
 from tests.node.content.helpers import get_content_path
@@ -24,6 +23,7 @@ from tests.node.harness import (
     DATA_DIR,
     PIECE_BYTES,
     SimCluster,
+    claim_digest,
     count_bytes_by_source,
     make_export_request,
     make_import_request,
@@ -339,7 +339,7 @@ def test_pinned_digest_is_verified_for_cached_content(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     claimed = f"blake3:{'0' * 64}"
-    monkeypatch.setattr(IngestResult, "digest", claimed)
+    claim_digest(monkeypatch, claimed)
 
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
@@ -366,7 +366,7 @@ def test_range_read_returns_nothing_when_content_has_wrong_digest(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     claimed, pieces = f"blake3:{'0' * 64}", 50
-    monkeypatch.setattr(IngestResult, "digest", claimed)
+    claim_digest(monkeypatch, claimed)
 
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", pieces * PIECE_BYTES)

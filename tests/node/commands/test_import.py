@@ -30,7 +30,6 @@ from gossipcache.protocol.index import compute_sha256_cid
 from gossipcache.protocol.messages.records import WriteRecordsRequest
 from gossipcache.requests import ImportRequest
 from gossipcache.schedule.announcer import HEARTBEAT_INTERVAL_S
-from gossipcache.transfer.files.ingest import IngestResult
 from sim.cluster.client import SimNode
 from sim.cluster.machine import NodeKilled
 from sim.storage.disk import SimDisk
@@ -41,6 +40,7 @@ from tests.node.harness import (
     PIECE_BYTES,
     SendRequest,
     SimCluster,
+    claim_digest,
     get_stored_blob,
     intercept_requests,
     list_references,
@@ -582,7 +582,7 @@ def test_import_detects_record_with_forged_digest(monkeypatch: pytest.MonkeyPatc
     async def test(world: SimCluster) -> None:
         path = world.machines["n0"].write_user_file("wrong", bytes(len(right)))
         with monkeypatch.context() as patched:
-            patched.setattr(IngestResult, "digest", f"blake3:{blake3(right).hexdigest()}")
+            claim_digest(patched, f"blake3:{blake3(right).hexdigest()}")
             await world.run_on_node(
                 "n0", lambda node: node.import_file(make_import_request(path, "model"))
             )
