@@ -27,7 +27,7 @@ from sim.runner.discovery import find_scenario
 
 @click.command()
 @click.option("--mutant", "names", multiple=True, help="Mutant to test. Repeatable; default: all.")
-@seeds_option("1..5")
+@seeds_option("1..20")
 @click.option(
     "--scenario",
     "scenarios",

@@ -33,8 +33,8 @@ STORE_MUTANTS = (
         name="unpublished-shown",
         breaks="an interrupted import is listed as a task",
         module="gossipcache.transfer.store.catalog",
-        old="for item in references if item.is_current)",
-        new="for item in references)",
+        old="self.get_references(task_id) if item.is_current)",
+        new="self.get_references(task_id))",
         scenarios=("import-cut-off",),
     ),
     Mutant(

@@ -45,6 +45,8 @@ async def replicas_die(ctx: ScenarioContext) -> None:
     await cluster.start_cluster(ctx.nodes)
     owner, replicas, (holder, child, *_) = await cluster.find_record_replicas("n0", CID)
     await cluster.import_content(holder, CID, FILE_BYTES)
+    # Let the holder finish reconciling, so that only its announcement can reveal the loss.
+    await trio.sleep(RESTORE_TIMEOUT_S)
     for replica in (owner, *replicas):
         await ctx.faults.inject(Kill(node=replica))
     task_id = derive_task_id(CID, "")
