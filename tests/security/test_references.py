@@ -22,7 +22,7 @@ from gossipcache.protocol.messages.replication import (
 from tests.node.content.helpers import export_content, get_current, list_complete, list_states
 from tests.node.content.test_forged_manifests import write_record
 from tests.security.scenario import AttackScenario, run_scenario
-from tests.security.test_store_space import SIZE, start_with_peers
+from tests.security.test_store_space import CAPACITY, SIZE, start_with_peers
 
 
 def sign_as(
@@ -113,7 +113,7 @@ def test_many_names_for_last_copy_do_not_get_it_evicted() -> None:
             alias = sign_as(cluster, peer, genuine, f"alias {number}")
             await write_record(cluster, cluster.world.machines[peer], alias)
             assert await request_copy(cluster, peer, victim, alias, "copy") == ""
-        for number in range(15):
+        for number in range(CAPACITY - 1):
             await cluster.world.import_content(victim, f"mine {number}", SIZE)
         with pytest.raises(NoSpace):
             await cluster.world.import_content(victim, "one too many", SIZE)
