@@ -100,7 +100,8 @@ def invite_command(
         ttl_s = TRUSTED_INVITE_TTL_S if is_trusted else PEER_INVITE_TTL_S
     else:
         ttl_s = 0.0 if ttl == "none" else parse_duration_with_unit(ttl)
-    request = InviteRequest((role or "auto") if is_trusted else "peer", ttl_s, write=write, **flags)
+    trusted_role = role or "auto"
+    request = InviteRequest(trusted_role if is_trusted else "peer", ttl_s, write=write, **flags)
     invite = ControlClient(options.home).send(request)
     if target is not None:
         write_private_file(Path(target).absolute(), invite.code.encode() + b"\n")

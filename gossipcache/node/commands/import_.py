@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import PurePath
-from typing import TypeVar
+from typing import Literal, TypeVar
 
 import trio
 from msgspec.structs import replace
@@ -209,14 +209,14 @@ class Importer:
                 f"digest mismatch: expected {cid}, found {ingested.digest}",
                 "omit -i to name the file after its digest",
             )
-        is_tree, info = ingested.listing_size > 0, ingested.info
+        info = ingested.info
         manifest = Manifest(
             cluster_id=self.trust.cluster.cluster_id,
             task_id=derive_task_id(cid, request.tag),
             cid=cid,
             tag=request.tag,
             generation=1,
-            kind="tree" if is_tree else "file" if request.indexed_size is None else "index",
+            kind=_choose_kind(request, ingested),
             size=info.size,
             listing_size=ingested.listing_size,
             segments=ingested.segments,
@@ -344,6 +344,14 @@ class Importer:
         finally:
             with trio.CancelScope(shield=True):
                 await run(ingester.close)
+
+
+def _choose_kind(
+    request: ImportRequest, ingested: IngestResult
+) -> Literal["file", "tree", "index"]:
+    if ingested.listing_size:
+        return "tree"
+    return "file" if request.indexed_size is None else "index"
 
 
 def _report_warnings(result: ImportResult) -> ImportResult:

@@ -405,10 +405,13 @@ class Inspector:
         """List recent imports, replacements and deletions, newest first."""
         responses, silent = await self._query_schedulers(ListChangesRequest(), ListChangesResponse)
         latest: dict[TaskName, ChangedTask] = {}
-        for task in (task for response in responses for task in response.tasks if task.history):
-            known = latest.setdefault(task.name, task)
-            if task.history[-1].version > known.history[-1].version:
-                latest[task.name] = task
+        for response in responses:
+            for task in response.tasks:
+                if not task.history:
+                    continue
+                known = latest.setdefault(task.name, task)
+                if task.history[-1].version > known.history[-1].version:
+                    latest[task.name] = task
         found = [change for task in latest.values() for change in self._iter_changes(task)]
         found.sort(key=lambda change: change.version, reverse=True)
         return ClusterChanges(tuple(found[:MAX_LISTED_CHANGES]), silent)
