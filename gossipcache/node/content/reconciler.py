@@ -51,6 +51,8 @@ PENDING_TTL_S = 60.0
 """How long a reference stays pending after the last sign of life from its publisher."""
 SUPERSEDED_IDLE_TTL_S = 600.0
 """How long unused content stays once it is neither current nor previous. It may have readers."""
+MAX_SUPERSEDED_VERSIONS = 16
+"""How many such versions of one name stay."""
 RETRY_INTERVAL_S = 2.0
 BATCH_SIZE = 512
 PROBE_BATCH_SIZE = 32
@@ -226,7 +228,7 @@ class Reconciler:
                 return list(references)
             planned = self._plan(task_id, references, read, now_s)
             self._start_idle_times(references, planned, now_s)
-            return planned
+            return self._limit_superseded(planned)
 
         def write() -> None:
             self._store.add_deletions(_list_tombstones(reads[task_id] for task_id in outdated))
@@ -266,6 +268,19 @@ class Reconciler:
             if is_superseded and old.state != "superseded":
                 self._catalog.touch(old.blob_id, now_s)
 
+    def _limit_superseded(self, plan: Plan) -> Plan:
+        """Remove the least recently used superseded versions beyond the limit.
+
+        A task's references are read and written as one row, so each of them slows every replace.
+        """
+        kept = (item for item in plan if isinstance(item, Reference) and not item.is_pending)
+        superseded = [item for item in kept if item.state == "superseded"]
+        superseded.sort(key=self._get_last_use, reverse=True)
+        for item in superseded[MAX_SUPERSEDED_VERSIONS:]:
+            if self._get_last_use(item) < math.inf:
+                plan[plan.index(item)] = "superseded"
+        return plan
+
     def _schedule_expiry(self, task_id: TaskId, expires_at: int) -> None:
         """Reconcile a task when it expires, because garbage collection sees only cached TTLs."""
         if self._catalog.get_references(task_id) and not self._catalog.find_current(task_id):
@@ -274,11 +289,15 @@ class Reconciler:
 
     def is_idle(self, reference: Reference) -> bool:
         """Return whether a superseded reference has been unused for long enough to remove it."""
+        unused_until = self._get_last_use(reference) + SUPERSEDED_IDLE_TTL_S
+        return unused_until <= self._records.clock.confirmed_time()
+
+    def _get_last_use(self, reference: Reference) -> float:
+        """Return when a version was last used, or infinity if it is in use."""
         blob = self._catalog.find_blob(reference.blob_id)
         if blob is None or self._catalog.is_protected(blob.blob_id) or self.is_followed(reference):
-            return False
-        unused_until = self._catalog.get_last_use(blob) + SUPERSEDED_IDLE_TTL_S
-        return unused_until <= self._records.clock.confirmed_time()
+            return math.inf
+        return self._catalog.get_last_use(blob)
 
     def is_followed(self, reference: Reference) -> bool:
         """Return whether this is the newest complete content of a followed task."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from contextlib import nullcontext
 from functools import partial
 from unittest.mock import patch
 
@@ -15,8 +16,10 @@ from gossipcache.node.content import reconciler
 from sim.cluster.client import SimNode
 from sim.cluster.invariants.oracle import Tree, write_tree
 from sim.storage.inodes import Defect
+from tests.node.commands.test_follow import follow
 from tests.node.content.helpers import (
     export_content,
+    get_current,
     import_latest,
     list_states,
     make_content,
@@ -28,6 +31,7 @@ from tests.node.harness import (
     make_export_request,
     make_import_request,
     query,
+    read_content,
     run_in_cluster,
 )
 
@@ -126,6 +130,60 @@ def test_superseded_content_is_removed_when_idle_and_not_previous() -> None:
 
     with patch.object(reconciler, "SUPERSEDED_IDLE_TTL_S", 1.5 * GC_S):
         run_in_cluster(test)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("role", ["copy holder", "reader", "follower"])
+@patch.object(reconciler, "MAX_SUPERSEDED_VERSIONS", 2)
+def test_replace_keeps_limited_number_of_references(role: str) -> None:
+    """A replace reads and writes every reference of its name, so their number is its cost."""
+
+    async def test(world: SimCluster) -> None:
+        copies = 2 if role == "copy holder" else 1
+        await import_latest(world, "n0", make_content(0, 100), copies=copies)
+        if role == "follower":
+            await follow(world, "n1")
+        for number in range(1, 8):
+            await import_latest(world, "n0", make_content(number, 100))
+            if role == "reader":
+                await export_content(world, "n1")
+            await trio.sleep(10.0)
+        for name in ("n0", "n1"):
+            assert list_states(world, name) == ["current", "previous", "superseded", "superseded"]
+            assert len(list(world.node(name).services.catalog.iter_blobs())) == 4
+
+    run_in_cluster(test, nodes=2)
+
+
+@patch.object(reconciler, "MAX_SUPERSEDED_VERSIONS", 2)
+def test_replace_keeps_limited_number_of_references_when_other_machine_is_off() -> None:
+    async def test(world: SimCluster) -> None:
+        await world.stop("n1")
+        for number in range(8):
+            await import_latest(world, "n0", make_content(number, 100))
+        assert len(list_states(world, "n0")) <= 5
+
+    run_in_cluster(test, nodes=2)
+
+
+@pytest.mark.parametrize("is_open", [False, True])
+@patch.object(reconciler, "MAX_SUPERSEDED_VERSIONS", 2)
+def test_replace_keeps_old_version_when_it_is_being_read(is_open: bool) -> None:
+    """A reader either holds its version open, or asks for it again with every range."""
+
+    async def test(world: SimCluster) -> None:
+        await import_latest(world, "n0", make_content(0))
+        blob_id = get_current(world, "n0", "latest").blob_id
+        await read_content(world, "n0", "latest")
+        protection = world.node("n0").services.store.protect(blob_id)
+        with protection if is_open else nullcontext():
+            for number in range(1, 8):
+                await import_latest(world, "n0", make_content(number, 100))
+                if not is_open:
+                    await read_content(world, "n0", "latest", blob_id=blob_id.hex())
+        assert await read_content(world, "n0", "latest", blob_id=blob_id.hex()) == make_content(0)
+
+    run_in_cluster(test, nodes=1)
 
 
 def test_delete_removes_superseded_content() -> None:
