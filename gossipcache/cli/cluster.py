@@ -167,7 +167,7 @@ def _format_member_row(member: MemberInfo) -> tuple[object, ...]:
     is_standby = member.is_trusted and member.invite and "scheduler" not in member.roles
     return (
         member.name,
-        member.state,
+        f"disk {member.disk_fault}" if member.disk_fault else member.state,
         format_address(member.address),
         ",".join((*member.roles, "trusted") if is_standby else member.roles),
         member.zone or "-",

@@ -28,6 +28,7 @@ from gossipcache.errors import (
     GossipcacheError,
     HomeInUse,
     NodeUnreachable,
+    NoSpace,
     NotFound,
     QuorumLost,
     TimedOut,
@@ -75,7 +76,7 @@ _SOCKET_REASONS = {
     "user": "default home",
     "home": "set by --home or GOSSIPCACHE_HOME",
 }
-_NON_FATAL_PROBLEM_CODES = (NodeUnreachable.code, QuorumLost.code, Conflict.code)
+_NON_FATAL_PROBLEM_CODES = (NodeUnreachable.code, QuorumLost.code, Conflict.code, NoSpace.code)
 
 
 def _resolve_path_option(

@@ -538,6 +538,8 @@ class MemberInfo(Struct, frozen=True):
     """Whether the member has the signing key, even if it currently acts as a peer."""
     addresses: tuple[str, ...] = ()
     """All the addresses that the member announces, starting with `address`."""
+    disk_fault: str = ""
+    """Either "full", "hung" or "failing" if the member is live, but counts as offline."""
 
 
 class ClockOffset(Struct, frozen=True):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import shlex
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import TypeVar
@@ -133,6 +133,17 @@ class Members:
         member = self._membership.get_member(node)
         return member.name if member is not None else node.hex()
 
+    def describe_offline(self, nodes: Sequence[NodeId]) -> tuple[str, str]:
+        """Return the names of schedulers that count as offline, and how to get them back."""
+        names = list(map(self.get_name, nodes))
+        hint = f"start them, or run 'gossipcache cluster forget {shlex.join(names)}'"
+        for position, fault in enumerate(map(self._membership.get_disk_fault, nodes)):
+            if fault:
+                remedy = "free up space" if fault == "full" else "check the disk"
+                hint = f"{remedy} on {names[position]}"
+                names[position] += f" (its disk is {fault})"
+        return ", ".join(names), hint
+
     def format_offline_since(self, timestamp: float) -> str:
         return f"offline since {format_time(timestamp, self._env.wall_time())}"
 
@@ -148,13 +159,15 @@ class Members:
     async def request_while_alive(
         self, node: NodeId, request: Message, response_type: type[M]
     ) -> M:
-        """Send a request for bulk work, and wait for as long as `node` is alive, within a limit.
+        """Send a request for bulk work, and wait for as long as `node` can work, within a limit.
 
         A short timeout would have a busy node discard its work, only to be asked again.
         """
 
         async def cancel_when_down() -> None:
-            while self._membership.is_alive(node):
+            while (
+                self._membership.is_alive(node) and self._membership.get_disk_fault(node) != "hung"
+            ):
                 await self._membership.wait_for_change(self._membership.version)
             scope.deadline = started_at + RPC_TIMEOUT_S
 
@@ -162,7 +175,9 @@ class Members:
         send = partial(self._transport.request, node, request, response_type, BULK_RPC_TIMEOUT_S)
         with trio.CancelScope() as scope:
             return await run_with_background(cancel_when_down, send)
-        raise NodeUnreachable("it went offline")
+        raise NodeUnreachable(
+            "its disk is hung" if self._membership.is_alive(node) else "it went offline"
+        )
 
     async def request_all(
         self, nodes: Iterable[NodeId], request: Message, response_type: type[M], timeout_s: float

@@ -205,6 +205,7 @@ class NodeServices:
                 ),
                 may_found_ring=self._may_found_ring,
                 is_first_join=lambda: self._is_first_join,
+                on_disk_fault=membership.update_disk_fault,
                 on_reset=lambda: self._scheduler.reset(),
                 get_epoch_floor=lambda: max(
                     self.records.epoch, get_epoch_floor(trust.recovery_count)
@@ -723,7 +724,7 @@ class NodeServices:
 
     def _may_found_ring(self) -> bool:
         members = self.membership.members()
-        is_missing = any(member.is_scheduler and not member.is_live for member in members)
+        is_missing = any(member.is_scheduler and not member.is_available for member in members)
         has_joined = self.membership.joined.is_set() and not self.membership.is_discovering
         return has_joined and not is_missing
 

@@ -13,12 +13,22 @@ import trio
 from gossipcache.errors import NoSpace
 from gossipcache.model.config import StoreConfig, TransferConfig
 from gossipcache.requests import ExportRequest, TaskQuery
+from gossipcache.system.journal import RESERVE_BYTES
 from gossipcache.transfer.download.writer import DETACHED_COPY_DELAY_S
 from gossipcache.transfer.store.store import MIN_DETACHED_LEAVES
 from sim.cluster.cluster import HOME, PIECE_BYTES
 from sim.cluster.invariants import final_checks
 from sim.cluster.machine import DATA_DIR, NodeKilled, SimMachine
-from sim.faults import BandwidthCap, BitRot, DiskFull, Kill, PowerLoss, Restart
+from sim.faults import (
+    BandwidthCap,
+    BitRot,
+    DiskFull,
+    Kill,
+    PowerLoss,
+    ReadOnlyDisk,
+    Restart,
+    SlowSync,
+)
 from sim.harness.scenario import ScenarioContext, scenario
 from sim.storage.disk import SimDisk
 
@@ -58,6 +68,36 @@ async def disk_full(ctx: ScenarioContext) -> None:
     await cluster.export("n2", CID)
     await trio.sleep(21.0)
     await cluster.export("n1", CID)
+
+
+@scenario("disk-fault-in-a-pair", nodes=2)
+async def disk_fault_in_a_pair(ctx: ScenarioContext) -> None:
+    """Fill, hang and write-protect a scheduler's disk; the other machine must keep working."""
+    cluster = ctx.cluster
+    await cluster.start_cluster(ctx.nodes)
+    await cluster.import_content("n0", CID, FILE_BYTES)
+    services = cluster.node("n0").services
+    epoch, other = services.records.epoch, cluster.machines["n1"].identity.node_id
+    faults: dict[str, DiskFull | SlowSync | ReadOnlyDisk] = {
+        # The journal's reserve does not help, as if another program took what it frees.
+        "full": DiskFull(node="n1", free_bytes=-2 * RESERVE_BYTES, for_s=40.0),
+        "hung": SlowSync(node="n1", seconds=40.0, for_s=40.0),
+        "failing": ReadOnlyDisk(node="n1", for_s=40.0),
+    }
+    for cause, fault in faults.items():
+        await ctx.faults.inject(fault)
+        await cluster.import_content("n0", cause, FILE_BYTES)
+        await cluster.export("n0", CID)
+        if services.membership.get_disk_fault(other) != cause:
+            cluster.report_violation(f"n0 does not know that the disk of n1 is {cause}")
+        await cluster.expect_eventually(
+            "n1 recovers", lambda: not services.membership.get_disk_fault(other), within_s=120.0
+        )
+        await trio.sleep(10.0)
+        if (await cluster.export("n1", cause)).warnings:
+            cluster.report_violation("the provisional write was not confirmed")
+    if services.records.epoch != epoch:
+        cluster.report_violation("a disk fault started an epoch")
 
 
 @scenario("child-power-loss")

@@ -22,6 +22,7 @@ from gossipcache.protocol.messages.membership import (
     ACCUSATION_DOMAIN,
     MEMBER_DOMAIN,
     Accusation,
+    DiskFault,
     MemberPhase,
     MemberRecord,
     MemberState,
@@ -89,6 +90,8 @@ class Member:
     digest_term: int
     """A 128-bit hash of the ID and incarnation. The table digest is the sum of these."""
     state: MemberState = "alive"
+    disk_fault: DiskFault = ""
+    """Why a live scheduler cannot write its journal. Empty if it can, or if it is not live."""
 
     @property
     def address(self) -> Address:
@@ -106,6 +109,11 @@ class Member:
         return self.state in ("alive", "suspect")
 
     @property
+    def is_available(self) -> bool:
+        """Whether the member is live and can store data. Otherwise it counts as offline."""
+        return self.is_live and not self.disk_fault
+
+    @property
     def is_dead(self) -> bool:
         """Whether the member was declared dead, as opposed to leaving gracefully."""
         return self.state == "dead"
@@ -117,7 +125,8 @@ class Member:
 
     def with_state(self, state: MemberState) -> Member:
         """Return a copy with `state` replaced."""
-        return replace(self, state=state)
+        disk_fault = self.disk_fault if state == "suspect" else ""
+        return replace(self, state=state, disk_fault=disk_fault)
 
 
 @dataclass(frozen=True, slots=True)
@@ -143,6 +152,7 @@ class MemberProfile:
     zone: str = ""
     alternate_hosts: tuple[str, ...] = ()
     """The other hosts at which the node listens on the same port."""
+    disk_fault: DiskFault = ""
 
     def sign_record(self, identity: Identity, incarnation: int, phase: MemberPhase) -> Member:
         """Sign a record for this node and return the resulting member."""
@@ -158,6 +168,7 @@ class MemberProfile:
             protocol_max=MAX_PROTOCOL_VERSION,
             zone=self.zone,
             admission=self.admission,
+            disk_fault="" if phase == "left" else self.disk_fault,
         )
         return _build_member(identity.sign(MEMBER_DOMAIN, encode(payload)), payload)
 
@@ -309,6 +320,7 @@ def _build_member(signed: Signed, payload: MemberRecord) -> Member:
         invite=b"" if admission is None else admission.invite,
         digest_term=_hash_incarnation(signed.signer, payload.incarnation),
         state="left" if payload.phase == "left" else "alive",
+        disk_fault=payload.disk_fault,
     )
 
 

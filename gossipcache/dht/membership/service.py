@@ -51,6 +51,7 @@ from gossipcache.net.interface import Peer, RpcTransport, TransportSecurity
 from gossipcache.protocol.codec import Message, decode, encode_unchecked
 from gossipcache.protocol.messages.membership import (
     Datagram,
+    DiskFault,
     Gossip,
     LeaseRenewalRequest,
     LeaseRenewalResponse,
@@ -343,6 +344,11 @@ class MembershipService:
         if self._core is not None:
             self._apply_effects(self._core.update_admission(admission, trio.current_time()))
 
+    def update_disk_fault(self, fault: DiskFault) -> None:
+        """Announce why this node cannot write its journal, or that it can again."""
+        if self._core is not None:
+            self._apply_effects(self._core.update_disk_fault(fault, trio.current_time()))
+
     def preload_members(self, members: Sequence[Member]) -> None:
         """Add live members directly, so that large simulations can skip the join phase."""
         assert self._core is not None
@@ -377,10 +383,12 @@ class MembershipService:
         return self._cached_members
 
     def schedulers(self) -> list[NodeId]:
-        """Return the alive and suspect schedulers, including this node if it is one."""
+        """Return the available schedulers, including this node if it is one."""
         if self._cached_schedulers is None:
             members = self.members()
-            self._cached_schedulers = [m.node_id for m in members if m.is_live and m.is_scheduler]
+            self._cached_schedulers = [
+                m.node_id for m in members if m.is_available and m.is_scheduler
+            ]
         return list(self._cached_schedulers)
 
     def forget(self, nodes: Iterable[NodeId]) -> None:
@@ -417,6 +425,11 @@ class MembershipService:
         """Return whether the member is alive or suspect."""
         member = self.get_member(node_id)
         return member is not None and member.is_live
+
+    def get_disk_fault(self, node_id: NodeId) -> DiskFault:
+        """Return why a live member counts as offline, or an empty string."""
+        member = self.get_member(node_id)
+        return "" if member is None else member.disk_fault
 
     def iter_trusted_machines(self, nodes: Iterable[NodeId]) -> Iterator[NodeId]:
         """Yield the first trusted node of each machine among `nodes`."""
@@ -466,9 +479,14 @@ class MembershipService:
         return self._core.table.get_lease_schedulers(node_id)
 
     def ring(self) -> Ring:
-        """Return the hash ring of the live, active schedulers."""
+        """Return the hash ring of the live, active schedulers.
+
+        Those with a disk fault are left out, unless no other remains. They can still serve degraded
+        records and track holders, which takes only memory.
+        """
         if self._is_ring_stale:
-            self._ring = Ring(self._ring_members)
+            available = self._ring_members & set(self.schedulers())
+            self._ring = Ring(available or self._ring_members)
             self._is_ring_stale = False
         return self._ring
 
@@ -583,6 +601,8 @@ class MembershipService:
         if member.is_on_ring != (member.node_id in self._ring_members):
             self._ring_members ^= {member.node_id}
             self._is_ring_stale = True
+        if member.is_scheduler:
+            self._is_ring_stale = True  # Its disk may have failed or recovered.
         if member.state != "alive":
             self._outages[member.node_id] = trio.current_time(), member.state != "left"
         if member.is_live:

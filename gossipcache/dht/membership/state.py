@@ -35,7 +35,7 @@ from gossipcache.dht.membership.timers import TimerHeap
 from gossipcache.errors import NotPermitted
 from gossipcache.model.config import SwimConfig
 from gossipcache.model.ids import Address, NodeId, derive_node_id
-from gossipcache.protocol.messages.membership import Accusation, MemberPhase, Verdict
+from gossipcache.protocol.messages.membership import Accusation, DiskFault, MemberPhase, Verdict
 from gossipcache.protocol.signing import Identity, Signed
 from gossipcache.system.metrics import Metrics
 
@@ -303,6 +303,11 @@ class MembershipState:
     def update_admission(self, admission: bytes) -> None:
         """Publish a new record with a renewed admission."""
         self._profile = replace(self._profile, admission=admission)
+        self.set_phase(self.me.phase)
+
+    def update_disk_fault(self, fault: DiskFault) -> None:
+        """Publish a new record that says whether this node can write its journal."""
+        self._profile = replace(self._profile, disk_fault=fault)
         self.set_phase(self.me.phase)
 
     def update_address(self, address: Address, alternate_hosts: tuple[str, ...]) -> None:

@@ -30,6 +30,7 @@ from gossipcache.protocol.messages.membership import (
     Accusation,
     Ack,
     Datagram,
+    DiskFault,
     Gossip,
     IndirectPing,
     LeaseRenewalRequest,
@@ -360,6 +361,12 @@ class SwimCore:
     def update_admission(self, admission: bytes, now: float) -> list[SwimEffect]:
         """Announce this node's renewed admission."""
         self.state.update_admission(admission)
+        return self._drain_effects(now)
+
+    def update_disk_fault(self, fault: DiskFault, now: float) -> list[SwimEffect]:
+        """Announce why this node cannot write its journal, or that it can again."""
+        if fault != self.me.disk_fault:
+            self.state.update_disk_fault(fault)
         return self._drain_effects(now)
 
     def update_roles(self, roles: frozenset[str], now: float) -> list[SwimEffect]:

@@ -73,6 +73,7 @@ from gossipcache.protocol.messages.diagnostics import (
     ListChangesRequest,
     ListChangesResponse,
 )
+from gossipcache.protocol.messages.membership import DiskFault
 from gossipcache.protocol.messages.paxos import (
     NO_RING,
     PaxosAcceptRequest,
@@ -147,7 +148,7 @@ class RecordDependencies:
 
     is_alive: Callable[[NodeId], bool]
     schedulers: Callable[[], Iterable[NodeId]]
-    """Returns the live schedulers, including this node if it is one."""
+    """Returns the available schedulers, including this node if it is one."""
     is_sole_scheduler: Callable[[], bool]
     """Returns whether the cluster has no other scheduler, not even an unreachable one."""
     is_forgotten: Callable[[NodeId], bool]
@@ -167,6 +168,8 @@ class RecordDependencies:
     """Called when this replica accepts or copies a new version of a record."""
     on_reset: Callable[[], None]
     """Called when this replica has discarded its records, because it met a higher epoch."""
+    on_disk_fault: Callable[[DiskFault], None]
+    """Called when the journal becomes unwritable, and with an empty string once it recovers."""
 
 
 class RecordServer:
@@ -239,7 +242,9 @@ class RecordServer:
     def _reset_paxos_state(self) -> None:
         self.acceptor = Acceptor(self._me)
         self._names = NameTable(self.acceptor, self._get_offer)
-        self._log = WriteAheadLog(self._env, self._path, self._metrics, self.acceptor)
+        self._log = WriteAheadLog(
+            self._env, self._path, self._metrics, self.acceptor, self._dependencies.on_disk_fault
+        )
         self._proposer = Proposer(self.acceptor, self, self._env.rng)
         self._unreported_changes: list[TaskId] = []
         """The transferred records and expired offers that have yet to be reported."""
@@ -270,6 +275,8 @@ class RecordServer:
                 for name, loop in (
                     ("record repair loop", self._repair_loop),
                     ("ring reconfiguration loop", self._reconfigure_loop),
+                    ("journal watchdog", self._log.watchdog_loop),
+                    ("journal probe loop", self._log.probe_loop),
                 ):
                     nursery.start_soon(supervise, self._metrics, name, loop)
                 await trio.sleep_forever()
@@ -280,6 +287,7 @@ class RecordServer:
     def set_active(self, is_active: bool) -> None:
         """Start or stop acting as a scheduler. Call this only outside `run`."""
         self.is_active = is_active
+        self._dependencies.on_disk_fault("")  # A peer has no journal.
         self._synced = trio.Event()
 
     async def wait_synced(self) -> None:
@@ -406,6 +414,8 @@ class RecordServer:
             raise NotPermitted("only schedulers may send this message")
         if self._background.nursery is None:
             raise NotReady("scheduler is starting or stopping")
+        if self._log.fault:
+            raise NotReady(f"the scheduler's disk is {self._log.fault}")
         proposals = message.proposals if isinstance(message, PaxosAcceptRequest) else ()
         before = {
             TaskId(proposal.key): self.acceptor.get_register(proposal.key)

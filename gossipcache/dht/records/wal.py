@@ -1,19 +1,34 @@
-"""Persist an acceptor's changes with group commit, so that concurrent writers share an fsync."""
+"""Persist an acceptor's changes with group commit, so that concurrent writers share an fsync.
+
+A scheduler that cannot write still answers pings, so the others would wait for it in vain. The log
+therefore reports a write that fails or takes too long, and then probes the disk until it recovers.
+"""
 
 from __future__ import annotations
 
 import logging
+from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
+from math import inf
 from pathlib import PurePath
 
 import trio
 
 from gossipcache.dht.records.acceptor import Acceptor, PendingWrite
-from gossipcache.errors import GossipcacheError, IntegrityError, NotReady
+from gossipcache.errors import GossipcacheError, IntegrityError, NoSpace, NotReady
+from gossipcache.protocol.messages.membership import DiskFault
 from gossipcache.system.concurrency import log_errors
 from gossipcache.system.env import Env
 from gossipcache.system.journal import Journal
 from gossipcache.system.metrics import Metrics
+
+HUNG_WRITE_S = 10.0
+PROBE_INTERVAL_S = 2.0
+PROBE_BYTES = 32 * 1024
+"""Several blocks, because a small write may fit in the journal's last block on a full disk."""
+_PROBE_KEY = b"probe"
 
 _log = logging.getLogger(__name__)
 
@@ -32,7 +47,15 @@ class _CommitBatch:
 class WriteAheadLog:
     """A log that persists the changes of an `Acceptor` in a `Journal`, which it owns."""
 
-    def __init__(self, env: Env, path: PurePath, metrics: Metrics, acceptor: Acceptor) -> None:
+    def __init__(
+        self,
+        env: Env,
+        path: PurePath,
+        metrics: Metrics,
+        acceptor: Acceptor,
+        on_fault: Callable[[DiskFault], None],
+    ) -> None:
+        self._on_fault = on_fault
         self._acceptor = acceptor
         self._env = env
         self._path = path
@@ -40,19 +63,25 @@ class WriteAheadLog:
         self._journal: Journal | None = None
         self._open_batch = _CommitBatch()
         self._lock = trio.Lock()
+        self._write_timer = trio.CancelScope()
+        """The scope in which `watchdog_loop` sleeps. A write sets its deadline."""
+        self.fault: DiskFault = ""
 
     async def open(self) -> None:
         """Load the journal into the acceptor, starting with an empty one if it is corrupt."""
-        try:
-            await self._env.workers.run(self._load_journal)
-        except IntegrityError as error:
-            _log.warning("starting with an empty record journal: %s", error.message)
-            await self._env.workers.run(self._load_journal)
+        await self._access_disk(self._load_journal)
+        self._on_fault("")  # An earlier attempt may have failed.
 
     def _load_journal(self) -> None:
-        journal = Journal.open(self._env.disk, self._path, reserve=True)
+        open_journal = partial(Journal.open, self._env.disk, self._path, reserve=True)
+        try:
+            journal = open_journal()
+        except IntegrityError as error:
+            _log.warning("starting with an empty record journal: %s", error.message)
+            journal = open_journal()
         for key, value in journal.items():
-            self._acceptor.load_journal_entry(key, value)
+            if key != _PROBE_KEY:
+                self._acceptor.load_journal_entry(key, value)
         self._journal = journal
 
     @property
@@ -87,7 +116,7 @@ class WriteAheadLog:
         elif batch.changes:
             try:
                 changes = [(change.key, change.value) for change in batch.changes]
-                await self._env.workers.run(lambda: journal.write(changes))
+                await self._access_disk(lambda: journal.write(changes))
             except (OSError, GossipcacheError) as error:
                 self._metrics.record_journal_failures.inc()
                 # Later changes may depend on the failed ones, so they must be rolled back too.
@@ -95,6 +124,46 @@ class WriteAheadLog:
                 batch.error = later.error = error
                 dependent = [*later.changes, *self._acceptor.pop_pending_writes()]
                 self._acceptor.roll_back([*batch.changes, *dependent])
+
+    async def _access_disk(self, work: Callable[[], None]) -> None:
+        """Run `work` in a worker thread, and report a fault if it fails or hangs."""
+        self._write_timer.deadline = trio.current_time() + HUNG_WRITE_S
+        try:
+            await self._env.workers.run(work)
+        except (NoSpace, OSError) as error:
+            self._set_fault("full" if isinstance(error, NoSpace) else "failing")
+            raise
+        finally:
+            self._write_timer.deadline = inf
+
+    def _set_fault(self, fault: DiskFault) -> None:
+        if fault != self.fault:
+            _log.warning("the disk of the record journal is %s", fault or "working again")
+            self.fault = fault
+            self._on_fault(fault)
+
+    async def watchdog_loop(self) -> None:
+        """Report the writes that take longer than `HUNG_WRITE_S`, until cancelled."""
+        while True:
+            with self._write_timer:
+                await trio.sleep_forever()
+            self._write_timer = trio.CancelScope()
+            self._set_fault("hung")
+
+    async def probe_loop(self) -> None:
+        """Clear a fault as soon as a write succeeds in time, until cancelled."""
+        assert self._journal is not None
+        probe = partial(self._journal.put, _PROBE_KEY, bytes(PROBE_BYTES))
+        while True:
+            await trio.sleep(PROBE_INTERVAL_S)
+            if not self.fault:
+                continue
+            with suppress(NoSpace, OSError):
+                async with self._lock:
+                    deadline = trio.current_time() + HUNG_WRITE_S
+                    await self._access_disk(probe)
+                    if trio.current_time() < deadline:
+                        self._set_fault("")
 
     async def close(self) -> None:
         """Close the journal after any write in progress has finished."""

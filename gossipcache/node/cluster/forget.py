@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from dataclasses import dataclass
+from itertools import filterfalse
 
 import trio
 
@@ -109,13 +109,14 @@ class ForgetService:
         while True:
             await trio.sleep(AUTO_FORGET_INTERVAL_S)
             now, policy = trio.current_time(), self.trust.policy
-            offline_since = {
-                node: offline_since.get(node, now) for node in record_server.list_offline_members()
-            }
+            offline = record_server.list_offline_members()
+            # A disk fault must not start an epoch, so it does not count toward the delay.
+            gone = filterfalse(self.membership.is_alive, offline)
+            offline_since = {node: offline_since.get(node, now) for node in gone}
             if not (offline_since and policy and policy.forget_after_s):
                 continue
             ring = record_server.ring.members
-            has_majority = 2 * sum(node not in offline_since for node in ring) > len(ring)
+            has_majority = 2 * sum(node not in offline for node in ring) > len(ring)
             if has_majority and now >= max(offline_since.values()) + policy.forget_after_s:
                 names = ",".join(map(self.members.get_name, offline_since))
                 self.audit.log_event("members forgotten", members=names)
@@ -124,16 +125,15 @@ class ForgetService:
     def _check_no_other_offline_member(self, nodes: dict[NodeId, str]) -> None:
         offline = self.record_server.list_offline_members()
         others = [
-            self.members.get_name(node)
-            for node in offline
-            if node not in nodes and not self.membership.is_forgotten(node)
+            node for node in offline if node not in nodes and not self.membership.is_forgotten(node)
         ]
         if others and nodes.keys() & offline:
-            arguments = shlex.join([*nodes.values(), *others])
+            names, _ = self.members.describe_offline(others)
+            _, hint = self.members.describe_offline([*nodes, *others])
             raise QuorumLost(
                 f"cannot forget {', '.join(nodes.values())}: the records are also on"
-                f" {', '.join(others)}, which must be online",
-                f"start them, or run 'gossipcache cluster forget {arguments}'",
+                f" {names}, which must be online",
+                hint,
             )
 
     async def handle_request(self, peer: Peer, request: ForgetRequest) -> ForgetResponse:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import shlex
 from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
@@ -15,7 +14,7 @@ from gossipcache.auth.trust import TrustStore
 from gossipcache.dht.membership.service import MembershipService
 from gossipcache.dht.records.client import RecordClient
 from gossipcache.dht.records.server import RecordServer
-from gossipcache.errors import Conflict, QuorumLost, TimedOut
+from gossipcache.errors import Conflict, NoSpace, QuorumLost, TimedOut
 from gossipcache.model.config import NodeConfig
 from gossipcache.model.ids import NodeId, derive_task_id, format_task_name
 from gossipcache.model.results import JoinFailure, MemberInfo, NodeStatus, RingResult, RingShare
@@ -79,16 +78,21 @@ class StatusReporter:
                 invite=member.invite.hex(),
                 is_trusted=self.trust.is_trusted(member.node_id),
                 addresses=tuple(map(str, member.addresses)),
+                disk_fault=member.disk_fault,
             )
             for member in self.membership.members()
         )
 
     def list_problems(self) -> tuple[JoinFailure, ...]:
-        """Return warnings about join failures, duplicate keys, degraded records and conflicts."""
+        """Return warnings about joins, duplicate keys, degraded records, disks and conflicts."""
         problems = list(self.membership.list_problems())
         offline = self.record_server.list_offline_members()
         if offline and self.record_server.is_degraded:
             problems.append(self.describe_degraded_records(offline))
+        for member in self.membership.members():
+            if member.disk_fault:
+                name, hint = self.members.describe_offline([member.node_id])
+                problems.append(JoinFailure(NoSpace.code, f"{name} counts as offline", hint))
         conflicts = self.list_recent_conflicts()
         if conflicts:
             names = [format_task_name(name.cid, name.tag) for name in conflicts]
@@ -102,12 +106,12 @@ class StatusReporter:
 
     def describe_degraded_records(self, offline: Sequence[NodeId]) -> JoinFailure:
         """Return the warning that records have no quorum without the `offline` schedulers."""
-        names = [self.members.get_name(node) for node in offline]
+        names, hint = self.members.describe_offline(offline)
         return JoinFailure(
             QuorumLost.code,
             "some records have no quorum, so reads may be stale and writes provisional:"
-            f" schedulers offline: {', '.join(names)}",
-            f"start them, or run 'gossipcache cluster forget {shlex.join(names)}'",
+            f" schedulers offline: {names}",
+            hint,
         )
 
     async def wait_for_members(self, expect: int, timeout_s: float) -> tuple[MemberInfo, ...]:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import shlex
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -186,11 +185,12 @@ class Drainer:
         return False
 
     def _check_no_offline_member(self) -> None:
-        if names := list(map(self.members.get_name, self.record_server.list_offline_members())):
+        names, hint = self.members.describe_offline(self.record_server.list_offline_members())
+        if names:
             raise QuorumLost(
                 "cannot drain this scheduler: the records need it for a quorum while others are"
-                f" offline ({', '.join(names)})",
-                f"start them, or run 'gossipcache cluster forget {shlex.join(names)}'",
+                f" offline: {names}",
+                hint,
             )
 
     def count_staying_machines(self, draining: Sequence[NodeId]) -> int:

@@ -199,7 +199,7 @@ class _ClaimChain:
         if (member := owner.membership.get_member(node)) is not None:
             claimed = dict(claim.manifest.metadata).get(PROCESS_KEY, "")
             process_id = int(claimed) if claimed.isdecimal() else 0
-            if not member.is_live or get_process_id(member) > process_id:
+            if not member.is_available or get_process_id(member) > process_id:
                 return False
             if member.state == "alive":
                 self._suspect_since.pop(claim.hash, None)

@@ -437,7 +437,7 @@ class Inspector:
         self, request: Message, response_type: type[R]
     ) -> tuple[list[R], tuple[NamedNode, ...]]:
         """Send `request` to every scheduler, and return the responses and the silent schedulers."""
-        schedulers = self.membership.schedulers()
+        schedulers = self.membership.schedulers() or self.membership.ring().members
         responses = await self.members.request_all(
             schedulers, request, response_type, RPC_TIMEOUT_S
         )

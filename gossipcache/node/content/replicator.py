@@ -201,6 +201,7 @@ class Replicator:
             member.node_id
             for member in self.membership.members()
             if member.state == "alive"
+            and member.is_available
             and "peer" in member.roles
             and member.node_id != self.members.node_id
         ]

@@ -24,6 +24,7 @@ MAX_PAGE_BYTES = 48 * 1024
 """Size budget for the records and accusations in a page, so that it fits in a control message."""
 
 MemberPhase = Literal["joining", "active", "left"]
+DiskFault = Literal["", "full", "hung", "failing"]
 Verdict = Literal["suspect", "dead"]
 MemberState = Literal["alive", "suspect", "dead", "left"]
 SequenceNumber = Annotated[int, Meta(ge=0, le=2**32 - 1)]
@@ -37,7 +38,8 @@ class MemberRecord(CompactRecord, frozen=True):
     `incarnation` versions the record, with the boot epoch in the upper 31 bits and a counter in the
     lower 32. `hosts` are unicast IP addresses or host names, in the order in which to try them.
     `name` and `zone` must be printable, and `zone` is empty if none is configured. `admission`
-    proves that a scheduler admitted the node.
+    proves that a scheduler admitted the node. `disk_fault` is why a scheduler cannot write its
+    journal, and is empty if it can.
     """
 
     cluster_id: ClusterIdBytes
@@ -51,6 +53,7 @@ class MemberRecord(CompactRecord, frozen=True):
     protocol_max: Annotated[int, Meta(ge=1, le=2**16)]
     zone: Annotated[str, Meta(max_length=32)]
     admission: EncodedAdmission
+    disk_fault: DiskFault
 
 
 class Accusation(CompactRecord, frozen=True):

@@ -77,6 +77,7 @@ class Node:
                 if node.is_scheduler
             ),
             is_first_join=lambda: False,
+            on_disk_fault=lambda _fault: None,
             on_reset=lambda: None,
             get_epoch_floor=lambda: self.service.epoch,
             permissions=cluster,
@@ -202,6 +203,9 @@ class Cluster:
 
     def schedulers(self) -> list[NodeId]:
         return self.live
+
+    def get_disk_fault(self, _node: NodeId) -> str:
+        return ""
 
     def is_alive(self, node: NodeId) -> bool:
         """Return whether `node` is a live scheduler or a peer."""

@@ -38,7 +38,10 @@ class Scheduler:
     def __init__(self, disk: SimDisk) -> None:
         self.replica = Acceptor(node_id(1))
         env = replace(fake_env(disk), workers=SlowWorkers())
-        self.log = WriteAheadLog(env, PurePath("/records"), Metrics(), self.replica)
+        self.faults: list[str] = []
+        self.log = WriteAheadLog(
+            env, PurePath("/records"), Metrics(), self.replica, self.faults.append
+        )
 
     async def start(self) -> None:
         await self.log.open()
