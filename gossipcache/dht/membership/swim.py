@@ -560,6 +560,10 @@ class SwimCore:
                 self._renewal_count += 1
                 self._emit(RenewLease(schedulers[self._renewal_count % len(schedulers)]))
             return
+        if self.table.live_count <= 2:
+            # The score keeps one slow node from accusing many healthy ones. In a pair, each outage
+            # raises it on both sides, and every command waits until the other is declared dead.
+            self._health.score = min(self._health.score, 1)
         interval_s = self._config.probe_interval_s * self._health.multiplier
         self._timers.set("probe-tick", now + interval_s)
         # Alternate between our successor and the shuffled order. The former bounds the time to

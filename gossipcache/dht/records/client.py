@@ -19,6 +19,7 @@ from itertools import count
 from math import inf
 from operator import attrgetter
 from typing import Any, Protocol, TypeVar
+from weakref import WeakKeyDictionary
 
 import trio
 from msgspec.structs import replace
@@ -205,6 +206,9 @@ class RecordClient:
         self._local_replica = local_replica
         self._ring_changed = trio.Event()
         """Set when schedulers join or leave, which may give a record a new owner."""
+        self._schedulers: set[NodeId] = set()
+        self._request_scopes = WeakKeyDictionary[trio.CancelScope, None]()
+        """The scopes of the requests in progress. Unlike a set, this has a reproducible order."""
         self._cache: dict[TaskId, ReachableRead] = {}
         """Recently read records, oldest first."""
         self.clock = ClusterClock(env.wall_time, trio.lowlevel.current_clock().current_time)
@@ -230,7 +234,13 @@ class RecordClient:
         self.epoch = 0
 
     def on_members_changed(self) -> None:
-        """Restart the watches, because their records may have new owners."""
+        """Restart the watches, whose owners may have changed, and requests that may be stuck."""
+        before, self._schedulers = self._schedulers, set(self._directory.ring().members)
+        if before - self._schedulers:
+            # A coordinator would keep waiting for the lost scheduler, and keep retrying. If it is
+            # asked again, it says at once which records are degraded.
+            for scope in self._request_scopes:
+                scope.cancel()
         self._ring_changed.set()
         self._ring_changed = trio.Event()
 
@@ -714,16 +724,13 @@ class RecordClient:
         Earlier attempts stay in flight, and are not repeated while they do. All attempts but the
         first use `retry_request`, if given. A batch of writes moves on only if its scheduler fails,
         because two coordinators would preempt each other's ballots and double the work.
+
+        If a scheduler goes offline, all attempts are cancelled, and we start over.
         """
         outcomes: list[ResponseT | GossipcacheError] = []
         in_flight: set[NodeId] = set()
         finished = trio.Event()
-        if isinstance(request, ReadRecordsRequest):
-            task_id, write_count = request.task_ids[0], 0
-            delay_s = READ_HEDGE_DELAY_S * (1 + len(request.task_ids) // READS_PER_HEDGE_DELAY)
-        else:
-            task_id, write_count = request.changes[0].task_id, len(request.changes)
-            delay_s = WRITE_HEDGE_DELAY_S
+        task_id, write_count, delay_s = _plan_hedging(request)
 
         async def send_to(node: NodeId, request: ReadRecordsRequest | WriteRecordsRequest) -> None:
             sent_at = trio.current_time()
@@ -746,18 +753,22 @@ class RecordClient:
                 if not (write_count > 1 and self._directory.is_alive(node)):
                     return
 
-        async with trio.open_nursery() as nursery:
-            scope: trio.CancelScope = nursery.cancel_scope
-            scope.deadline = deadline
-            for attempt in count():
-                for node in self._rank_coordinators(TaskId(task_id), owner_first=write_count == 1):
-                    if node not in in_flight and not outcomes:
-                        in_flight.add(node)
-                        finished = trio.Event()
-                        nursery.start_soon(send_to, node, request)
-                        request = retry_request or request
-                        await wait_for_attempt(node)
-                await trio.sleep(compute_backoff_s(attempt, self._env.rng))
+        while not outcomes and trio.current_time() < deadline:
+            in_flight.clear()
+            async with trio.open_nursery() as nursery:
+                scope: trio.CancelScope = nursery.cancel_scope
+                scope.deadline = deadline
+                self._request_scopes[scope] = None
+                for attempt in count():
+                    nodes = self._rank_coordinators(TaskId(task_id), owner_first=write_count == 1)
+                    for node in nodes:
+                        if node not in in_flight and not outcomes:
+                            in_flight.add(node)
+                            finished = trio.Event()
+                            nursery.start_soon(send_to, node, request)
+                            request = retry_request or request
+                            await wait_for_attempt(node)
+                    await trio.sleep(compute_backoff_s(attempt, self._env.rng))
         if not outcomes:
             raise make_quorum_timeout_error()
         if isinstance(outcomes[0], GossipcacheError):
@@ -782,6 +793,14 @@ class RecordClient:
         local = [self._me] if is_local else []
         order = (*replicas, *local) if owner_first else (*local, *replicas)
         return list(dict.fromkeys(order)) or list(self._directory.schedulers())[:RECORD_REPLICAS]
+
+
+def _plan_hedging(request: ReadRecordsRequest | WriteRecordsRequest) -> tuple[bytes, int, float]:
+    """Return the task that routes a request, its number of writes, and its hedge delay."""
+    if isinstance(request, WriteRecordsRequest):
+        return request.changes[0].task_id, len(request.changes), WRITE_HEDGE_DELAY_S
+    delay_s = READ_HEDGE_DELAY_S * (1 + len(request.task_ids) // READS_PER_HEDGE_DELAY)
+    return request.task_ids[0], 0, delay_s
 
 
 def _merge_pages(pages: Collection[ListTasksResponse]) -> tuple[_Listings, TaskName | None]:

@@ -138,6 +138,8 @@ class Resolver:
             task_ids = [task_id for task_id in task_ids if catalog.get_references(task_id)]
         if local or all(map(catalog.find_current, task_ids)):
             timeout_s = min(timeout_s, self.config.request_timeout_s)
+            if self.membership.is_isolated:  # The schedulers have been silent for much longer.
+                timeout_s = RPC_RETRY_INTERVAL_S
 
         async def reconcile_records() -> None:
             reads = await self.reconciler.apply_and_replay(task_ids, timeout_s) if task_ids else {}

@@ -1,0 +1,90 @@
+"""Tests of a cluster of two machines, one of which is off. All times are virtual."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+import trio
+
+from gossipcache.errors import QuorumLost
+from gossipcache.protocol.messages.records import WriteRecordsRequest
+from sim.faults import Isolation
+from sim.faults.injection.injector import FaultInjector
+from tests.node.harness import (
+    SendRequest,
+    SimCluster,
+    intercept_requests,
+    read_content,
+    run_in_cluster,
+)
+from tests.node.test_partitions import LARGE, put
+
+MAX_FIRST_WAIT_S = 7.5
+MAX_LATER_WAIT_S = 0.5
+
+
+async def unplug(world: SimCluster, machine: str, for_s: float = 500) -> None:
+    """Drop all packets to and from a machine, as if it had lost power."""
+    world.oracle.is_linearizable = False
+    await FaultInjector(world).inject(Isolation(node=machine, for_s=for_s))
+
+
+async def check_only_first_write_waits(world: SimCluster, machine: str) -> None:
+    with trio.fail_after(MAX_FIRST_WAIT_S):
+        assert (await put(world, machine, b"first", replace=True)).warnings
+    with trio.fail_after(MAX_LATER_WAIT_S):
+        assert (await put(world, machine, b"second", replace=True)).warnings
+
+
+@pytest.mark.parametrize("earlier_outages", [0, 1, pytest.param(6, marks=pytest.mark.slow)])
+def test_write_waits_briefly_when_other_machine_vanishes(earlier_outages: int) -> None:
+    async def test(world: SimCluster) -> None:
+        await put(world, "n0", LARGE, copies=2)
+        for number in range(earlier_outages):
+            # These raise the measured round trips and Lifeguard's health score.
+            await unplug(world, "n0", for_s=3)
+            await put(world, "n1", b"delayed", f"delayed-{number}")
+            await trio.sleep(1)
+        await unplug(world, "n0")
+        await check_only_first_write_waits(world, "n1")
+
+    run_in_cluster(test, nodes=2)
+
+
+@pytest.mark.parametrize("is_conditional", [False, True])
+def test_write_waits_briefly_when_other_machine_vanishes_during_it(is_conditional: bool) -> None:
+    async def test(world: SimCluster) -> None:
+        async def unplug_and_send(_target: str, _request: Any, send: SendRequest) -> Any:
+            await unplug(world, "n0")
+            return await send()
+
+        digest = (await put(world, "n0", b"base")).digest
+        with intercept_requests(world, "n1", WriteRecordsRequest, unplug_and_send):
+            if not is_conditional:
+                await check_only_first_write_waits(world, "n1")
+                return
+            with trio.fail_after(MAX_FIRST_WAIT_S), pytest.raises(QuorumLost):
+                await put(world, "n1", b"new", if_digest=digest)
+
+    run_in_cluster(test, nodes=2)
+
+
+def test_write_is_confirmed_when_other_machine_is_only_briefly_silent() -> None:
+    async def test(world: SimCluster) -> None:
+        await unplug(world, "n0", for_s=2)
+        assert not (await put(world, "n1", b"patient")).warnings
+
+    run_in_cluster(test, nodes=2)
+
+
+def test_cached_read_does_not_wait_when_only_scheduler_is_off() -> None:
+    async def test(world: SimCluster) -> None:
+        await put(world, "n0", LARGE)
+        await world.export("n1", "model")
+        await unplug(world, "n0")
+        await trio.sleep(15)
+        with trio.fail_after(MAX_LATER_WAIT_S):
+            assert await read_content(world, "n1", "model") == LARGE
+
+    run_in_cluster(test, nodes=1, peers=1)
