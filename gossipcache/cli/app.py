@@ -128,7 +128,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     """Run a command and return its exit code. Errors are printed without a traceback."""
     args = list(sys.argv[1:] if argv is None else argv)
     options = GlobalOptions()
-    token = warning_handler.set(options.warn_once)
+    token = warning_handler.set(options.warn)
     try:
         exit_code = cli.main(args, prog_name="gossipcache", standalone_mode=False, obj=options)
         sys.stdout.flush()

@@ -72,7 +72,9 @@ def watch_command(options: GlobalOptions, task: TaskQuery, command: str | None) 
                     ["/bin/sh", "-c", command], env=os.environ | variables, check=False
                 )
                 if process.returncode:
-                    options.warn(f"--exec command exited with status {process.returncode}")
+                    options.notify(
+                        f"warning: --exec command exited with status {process.returncode}"
+                    )
     return Interrupted.exit_code
 
 

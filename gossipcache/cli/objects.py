@@ -190,7 +190,7 @@ def stat_command(options: GlobalOptions, /, **fields: Any) -> None:
             "omit --local to search the cluster",
         )
     for warning in info.warnings:
-        options.warn_once(warning)
+        options.warn(warning)
     options.print_result(info, lambda: _format_stat_result(info))
 
 
@@ -259,7 +259,7 @@ def print_export_result(
 ) -> None:
     """Print the warnings and the result of an export. `more` is added to its JSON."""
     for warning in result.warnings:
-        options.warn_once(warning)
+        options.warn(warning)
     print_beside_content(options, target, result, lambda: _format_export_result(result), **more)
 
 
@@ -509,7 +509,7 @@ def print_import_warnings(
             " partial downloads and node home directories cannot be imported"
         )
     for warning in result.warnings:
-        options.warn_once(warning)
+        options.warn(warning)
 
 
 def _iter_stdin_chunks(bar: ProgressBar) -> Iterator[bytes | PipeChunk]:

@@ -116,7 +116,7 @@ def once_command(
     if isinstance(result, ExportResult):
         print_export_result(options, result, target, created=imported is not None, private=False)
         return
-    options.warn_once(result)
+    options.warn(result)
     fields = {"created": False, "private": True, "path": path, "warnings": [result]}
     print_beside_content(options, target, fields, lambda: [f"saved a private result to {path}"])
 

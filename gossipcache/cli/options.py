@@ -113,16 +113,16 @@ class GlobalOptions:
             print_stderr(escape_control_chars(insert_home_flag(message, self.home_path)))
 
     def warn(self, message: str, hint: str | None = None) -> None:
-        """Print a `warning:` line and an optional `hint:` line, unless `--quiet` is set."""
+        """Print a `warning:` line and an optional `hint:` line, unless `--quiet` is set.
+
+        A warning is printed once, although it may arrive in several headers and results.
+        """
+        if message in self._warnings:
+            return
         self._warnings.add(message)
         self.notify(f"warning: {message}")
         if hint:
             self.print_hint(hint)
-
-    def warn_once(self, message: str) -> None:
-        """Print a warning that may arrive both in a header and in a result."""
-        if message not in self._warnings:
-            self.warn(message)
 
     def warn_about_problems(self, problems: Iterable[JoinFailure]) -> None:
         for problem in problems:

@@ -47,6 +47,8 @@ def push_command(options: GlobalOptions, /, **fields: Any) -> None:
         raise UsageError("missing option '--to'", "add '--to all', or name a node or zone")
     with options.create_progress_bar("copying") as bar:
         result = options.connect().send(request, bar)
+    for warning in result.warnings:
+        options.warn(warning)
     options.print_result(result, lambda: map(_format_copy_state, result.copies))
     missing = [copy for copy in result.copies if copy.state == "missing"]
     if missing:

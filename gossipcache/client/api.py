@@ -51,6 +51,7 @@ from gossipcache.model.results import (
     ProgressCallback,
     TaskVersion,
 )
+from gossipcache.model.warnings import OFFLINE_CAUSE
 from gossipcache.requests import (
     MAX_SMALL_IMPORT_BYTES,
     ClaimRequest,
@@ -185,7 +186,7 @@ class ControlClient:
         while after is not None:
             page = self.send(ListRequest(prefix, *after, all=True))
             if page.degraded and self._consistent:
-                raise QuorumLost(f"cannot list {prefix!r}: too many schedulers are offline")
+                raise QuorumLost(f"cannot list {prefix!r}: {OFFLINE_CAUSE}")
             yield page
             after = page.next
 

@@ -29,9 +29,6 @@ from gossipcache.model.results import ImportResult, ProgressCallback
 from gossipcache.requests import ClaimRequest, ImportRequest, StatRequest, TaskQuery
 
 MAX_ATTEMPTS = 3
-NO_QUORUM_WARNING = (
-    "no quorum of schedulers is reachable, so this result is private and was not imported"
-)
 
 R = TypeVar("R")
 
@@ -67,8 +64,9 @@ def get_or_create(
                 with _create_output(name, create) as path:
                     try:
                         imported = _import_output(client, replace(request, path=path), on_progress)
-                    except QuorumLost:
-                        return keep_private(path, NO_QUORUM_WARNING), None
+                    except QuorumLost as error:
+                        warning = f"{error.message}, so this result is private and was not imported"
+                        return keep_private(path, warning), None
         if claim.warning:
             with _create_output(name, create) as path:
                 return keep_private(path, claim.warning), None

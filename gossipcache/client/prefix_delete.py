@@ -17,6 +17,7 @@ from gossipcache.errors import (
     from_code,
 )
 from gossipcache.model.results import ClusterTask, ClusterTasks, PrefixDeleteResult
+from gossipcache.model.warnings import OFFLINE_CAUSE
 from gossipcache.requests import DeleteRequest, TaskQuery
 
 
@@ -39,7 +40,7 @@ def plan_deletion(client: ControlClient, prefix: str, keep_last: int) -> PrefixD
         raise UsageError(f"invalid number of entries to keep: {keep_last}", "pass 0 or more")
     listing = client.list_cluster_tasks(prefix)
     if listing.degraded:
-        raise QuorumLost(f"cannot list {prefix!r}: too many schedulers are offline")
+        raise QuorumLost(f"cannot list {prefix!r}: {OFFLINE_CAUSE}")
     tasks = sorted(require_complete(listing, prefix), key=lambda task: task.version)
     split = max(0, len(tasks) - keep_last)
     return PrefixDeleteResult(tuple(tasks[:split]), tuple(tasks[split:]), dry_run=True)

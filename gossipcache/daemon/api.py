@@ -52,7 +52,7 @@ class ControlApi:
         if exchange.request.user is not None:
             current_caller.set(Caller(str(exchange.request.user)))
         try:
-            with collect_warnings() as exchange.warnings:
+            with collect_warnings(self._node.name_offline_machines) as exchange.warnings:
                 await self._dispatch(exchange, role)
         finally:
             self.active_requests -= 1
@@ -64,6 +64,7 @@ class ControlApi:
         If an NDJSON response has started, the error becomes its last line. Any other response that
         has started is aborted.
         """
+        error = self._node.name_offline_machines(error)
         if exchange.response_started:
             if not exchange.is_ndjson:
                 raise trio.BrokenResourceError("response already started")
@@ -93,6 +94,7 @@ class ControlApi:
         if isawaitable(result):
             result = await result
         if result is not None:
+            result = self._node.name_offline_machines(result)
             response = {request.result_key: result} if request.result_key else result
             await exchange.respond(200, encode_line(response), [JSON_HEADER])
 

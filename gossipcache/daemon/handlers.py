@@ -99,7 +99,7 @@ async def drain_node(call: ApiCall, request: requests.DrainRequest) -> None:
         return result
 
     try:
-        await _stream_operation(call.exchange, drain)
+        await _stream_operation(call, drain)
     finally:
         if is_drained:  # Even if the client has disconnected.
             call.stop()
@@ -171,9 +171,7 @@ async def resolve_task(call: ApiCall, request: requests.ResolveRequest) -> resul
 
 
 async def push_task(call: ApiCall, request: requests.PushRequest) -> None:
-    await _stream_operation(
-        call.exchange, lambda progress: call.node.push(request, progress=progress)
-    )
+    await _stream_operation(call, lambda progress: call.node.push(request, progress=progress))
 
 
 async def claim_task(call: ApiCall, request: requests.ClaimRequest) -> None:
@@ -189,7 +187,7 @@ async def claim_task(call: ApiCall, request: requests.ClaimRequest) -> None:
         )
         return results.ClaimResult(True, warning=warning)
 
-    await _stream_operation(call.exchange, wait)
+    await _stream_operation(call, wait)
 
 
 async def list_files(
@@ -235,7 +233,7 @@ async def import_task(
         if headers.get("accept") == JSON_HEADER[1]:
             return await import_body(None)
         await exchange.send_continue()
-        await _stream_operation(exchange, import_body)
+        await _stream_operation(call, import_body)
         return None
     request = request.from_parameters(query | decode_json_object(await exchange.read_body()))
     if not call.is_admin:
@@ -250,7 +248,7 @@ async def import_task(
         result = await _run_with_progress_stream(
             exchange, lambda progress: node.import_file(request, file, progress=progress)
         )
-    await _finish_with_result(exchange, result)
+    await _finish_with_result(exchange, node.name_offline_machines(result))
     return None
 
 
@@ -306,7 +304,8 @@ async def fetch_task(call: ApiCall, request: requests.FetchRequest) -> None:
             if used_fallback
             else [stack.enter_context(_borrow_or_copy_fd(file)) for file in files]
         )
-        line = encode_line({"result": export.result, "used_fallback": used_fallback})
+        result = call.node.name_offline_machines(export.result)
+        line = encode_line({"result": result, "used_fallback": used_fallback})
         await exchange.write(line, fds=fds)
         if export.verify is not None:
             await export.verify()
@@ -383,10 +382,11 @@ def _check_batch_size(entries: int) -> None:
 
 
 async def _stream_operation(
-    exchange: Exchange, operation: Callable[[ProgressCallback], Awaitable[object]]
+    call: ApiCall, operation: Callable[[ProgressCallback], Awaitable[object]]
 ) -> None:
     """Respond in NDJSON with the progress of `operation`, and then with its result."""
-    await _finish_with_result(exchange, await _run_with_progress_stream(exchange, operation))
+    result = await _run_with_progress_stream(call.exchange, operation)
+    await _finish_with_result(call.exchange, call.node.name_offline_machines(result))
 
 
 async def _run_with_progress_stream(

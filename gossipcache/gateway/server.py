@@ -48,6 +48,7 @@ class Gateway:
         extra_frontends: Mapping[str, FrontendFactory],
     ) -> None:
         self._load_tokens = load_tokens
+        self._name_offline_machines = node.name_offline_machines
         self._access = AccessPolicy(None if load_tokens is None else (), address)
         self._background = BackgroundTasks(node.metrics)
         services, config = node.services, node.config.gateway
@@ -103,13 +104,14 @@ class Gateway:
             await self._access.check_may_write(exchange, token)
         current_token.set(token)
         current_caller.set(Caller("gateway", token.label, exchange.client_host))
-        with collect_warnings() as exchange.warnings:
+        with collect_warnings(self._name_offline_machines) as exchange.warnings:
             await frontend.handle_request(exchange)
 
     async def send_error(self, exchange: Exchange, error: GossipcacheError) -> None:
         """Send an error response, or abort the connection if a response has already started."""
         if exchange.response_started and not exchange.is_ndjson:
             raise trio.BrokenResourceError("the response has already started")
+        error = self._name_offline_machines(error)
         await self._select_frontend(exchange.request).send_error(exchange, error)
 
     def _select_frontend(self, request: HttpRequest) -> Frontend:

@@ -737,6 +737,7 @@ class PushResult(Struct, frozen=True):
     digest: str
     seconds: float
     copies: tuple[PushedCopy, ...]
+    warnings: tuple[str, ...] = ()
 
 
 class FollowedTask(Struct, frozen=True):

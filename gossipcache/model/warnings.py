@@ -1,10 +1,9 @@
-"""The warnings for operations that no quorum of schedulers has confirmed."""
+"""The texts for operations that no quorum of schedulers has confirmed."""
 
 WARNING_HEADER = "x-gossipcache-warning"
-STALE_READ_WARNING = (
-    "no quorum of schedulers is reachable, so this may have been replaced or deleted"
+OFFLINE_CAUSE = "another machine is offline"
+"""Part of warnings and errors. `StatusReporter.name_offline_machines` puts the names in."""
+STALE_READ_WARNING = PROVISIONAL_WRITE_WARNING = (
+    f"{OFFLINE_CAUSE}; results may be out of date, and changes are synchronized later"
 )
-PROVISIONAL_WRITE_WARNING = (
-    "no quorum of schedulers is reachable, so this write is provisional; if the name has changed"
-    " elsewhere, it will be kept under a tag that starts with 'conflict-'"
-)
+"""Reads and writes have the same text, so that a command with several steps prints it once."""

@@ -137,7 +137,10 @@ class Members:
         """Return the names of schedulers that count as offline, and how to get them back."""
         names = list(map(self.get_name, nodes))
         hint = f"start them, or run 'gossipcache cluster forget {shlex.join(names)}'"
-        for position, fault in enumerate(map(self._membership.get_disk_fault, nodes)):
+        for position, node in enumerate(nodes):
+            # The hint needs the id of a scheduler that is no longer in the member list.
+            names[position] = self._membership.last_names.get(node, names[position])
+            fault = self._membership.get_disk_fault(node)
             if fault:
                 remedy = "free up space" if fault == "full" else "check the disk"
                 hint = f"{remedy} on {names[position]}"

@@ -226,7 +226,7 @@ class Node:
         outcomes = await self.services.importer.import_files(requests, contents)
         for number, outcome in enumerate(outcomes):
             record_command_metrics(self.metrics, "import", started_at, outcome)
-            on_outcome(number, outcome)
+            on_outcome(number, self.name_offline_machines(outcome))
 
     async def copy(self, request: CopyRequest) -> ImportResult:
         """Publish existing content under another name, without transferring it."""
@@ -279,8 +279,9 @@ class Node:
         self, request: PushRequest, *, progress: ProgressCallback | None = None
     ) -> PushResult:
         """Copy a task to the nodes that the request selects."""
-        with time_command(self.metrics, "push"):
-            return await run_with_progress(progress, partial(self.services.pusher.push, request))
+        with time_command(self.metrics, "push"), collect_warnings() as warnings:
+            result = await run_with_progress(progress, partial(self.services.pusher.push, request))
+        return replace(result, warnings=tuple(warnings))
 
     async def drain(
         self, progress: ProgressCallback | None = None, *, force: bool = False, leave: bool = False
@@ -316,6 +317,7 @@ class Node:
     wait_for_members = _delegate(lambda services: services.status.wait_for_members)
     describe_ring = _delegate(lambda services: services.status.describe_ring)
     list_problems = _delegate(lambda services: services.status.list_problems)
+    name_offline_machines = _delegate(lambda services: services.status.name_offline_machines)
     collect_metrics = _delegate(lambda services: services.status.collect_metrics)
     collect_overview = _delegate(lambda services: services.status_poller.collect)
     measure_clock_offsets = _delegate(lambda services: services.health.measure_clock_skews)

@@ -6,18 +6,23 @@ field of the result, or through an HTTP header.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 
-_collectors: ContextVar[tuple[dict[str, None], ...]] = ContextVar("warnings", default=())
+_collectors: ContextVar[tuple[tuple[dict[str, None], Callable[[str], str]], ...]] = ContextVar(
+    "warnings", default=()
+)
 
 
 @contextmanager
-def collect_warnings() -> Iterator[dict[str, None]]:
-    """Yield an ordered set that receives the warnings of this task and of those it starts."""
+def collect_warnings(render: Callable[[str], str] = str) -> Iterator[dict[str, None]]:
+    """Yield an ordered set that receives the warnings of this task and of those it starts.
+
+    Each is passed through `render`.
+    """
     found: dict[str, None] = {}
-    token = _collectors.set((*_collectors.get(), found))
+    token = _collectors.set((*_collectors.get(), (found, render)))
     try:
         yield found
     finally:
@@ -26,5 +31,5 @@ def collect_warnings() -> Iterator[dict[str, None]]:
 
 def warn(message: str) -> None:
     """Add a warning to every enclosing `collect_warnings` block."""
-    for found in _collectors.get():
-        found[message] = None
+    for found, render in _collectors.get():
+        found[render(message)] = None

@@ -480,7 +480,11 @@ async def test_socket_is_retired_only_without_pending_clients(tmp_path: Path) ->
     home = Home(tmp_path / "home")
     home.prepare()
     server, client = (
-        ControlServer(home, Mock(Node, metrics=Metrics()), lambda: None),
+        ControlServer(
+            home,
+            Mock(Node, metrics=Metrics(), name_offline_machines=lambda outcome: outcome),
+            lambda: None,
+        ),
         ControlClient(home),
     )
     async with trio.open_nursery() as nursery:

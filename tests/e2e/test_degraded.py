@@ -10,7 +10,7 @@ import trio
 
 from gossipcache import AsyncCache, Cache
 from gossipcache.errors import QuorumLost
-from gossipcache.model.warnings import PROVISIONAL_WRITE_WARNING, STALE_READ_WARNING
+from gossipcache.model.warnings import OFFLINE_CAUSE, STALE_READ_WARNING
 from tests.e2e.cluster import create_cluster, random_file, wait_until
 
 READS = ("get", "read", "files", "exists", "stat", "history", "push", "list_all", "delete_prefix")
@@ -50,16 +50,22 @@ def test_survivor_warns_until_other_machine_is_forgotten(
         wait_until(lambda: len(lost.ring("model")["schedulers"]) == 2, "both keep records")
         lost.import_file(old, "model", copies=2)
         lost.kill()
+        warning = STALE_READ_WARNING.replace(OFFLINE_CAUSE, f"{lost.name} is offline")
 
         imported = survivor.run("import", "-i", "model", "--replace", str(new))
-        assert (imported.returncode, imported.stderr.count(PROVISIONAL_WRITE_WARNING)) == (0, 1)
+        assert (imported.returncode, imported.stderr) == (0, f"warning: {warning}\n")
         exported = survivor.run("export", "model", str(tmp_path / "out"), "--json")
-        assert json.loads(exported.stdout)["warnings"] == [STALE_READ_WARNING]
+        assert json.loads(exported.stdout)["warnings"] == [warning]
         assert (tmp_path / "out").read_bytes() == new.read_bytes()
         for command in (("stat", "model"), ("history", "model"), ("ls", "--all")):
-            assert survivor.run(*command).stderr.count(STALE_READ_WARNING) == 1
+            assert survivor.run(*command).stderr == f"warning: {warning}\n"
+        several = survivor.run("import", "--copies", "2", str(old), str(new))
+        assert (several.returncode, several.stderr) == (0, f"warning: {warning}\n")
+        conditional = survivor.run("import", "-i", "new", "--if-digest", "none", str(new))
+        assert conditional.returncode == QuorumLost.exit_code
+        assert f"{lost.name} is offline" in conditional.stderr
         assert Cache(survivor.home.path).read("model") == new.read_bytes()
-        assert STALE_READ_WARNING in caplog.messages
+        assert warning in caplog.messages
         check_consistent_reads_fail(survivor.home.path, tmp_path / "refused")
         trio.run(check_consistent_async_reads_fail, survivor.home.path, tmp_path / "refused")
         for refused in ("stat model --consistent", "delete model", "mv model x"):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import re
 import time
 from pathlib import Path
 from typing import Literal
@@ -59,7 +60,7 @@ class Operation(Struct, omit_defaults=True):
     @property
     def is_degraded(self) -> bool:
         """Whether the client was told that no quorum has confirmed the outcome."""
-        return any("quorum" in text for text in (*self.warnings, self.error))
+        return any(re.search("quorum|(is|are) offline", t) for t in (*self.warnings, self.error))
 
     @property
     def is_confirmed(self) -> bool:

@@ -31,7 +31,7 @@ def find_violations(history: History) -> list[str]:
 WRITE_A = op("replace", 0, 1, "a", copies=2, digest="digest-a")
 WRITE_B = op("replace", 2, 3, "b", copies=2)
 FAILED_B = op("replace", 2, 3, "b", "timeout")
-PROVISIONAL_B = op("replace", 2, 3, "b", digest="digest-b", warnings=("no quorum",))
+PROVISIONAL_B = op("replace", 2, 3, "b", digest="digest-b", warnings=("n1 is offline",))
 DELETE = op("delete", 2, 3)
 
 # Each of these histories follows WRITE_A.
@@ -125,7 +125,7 @@ VALID_HISTORIES = {
     ],
     "deleted": [DELETE, op("export", 4, 5, None, "not_found", is_final=True)],
     "old-version-by-digest": [WRITE_B, op("export-digest", 4, 5, "a", expected="a")],
-    "stale-read-with-warning": [WRITE_B, op("export", 4, 5, "a", warnings=("no quorum",))],
+    "stale-read-with-warning": [WRITE_B, op("export", 4, 5, "a", warnings=("n1 is offline",))],
     "provisional-write-applies-late": [
         PROVISIONAL_B,
         op("get", 4, 5, "a"),

@@ -88,3 +88,22 @@ def test_cached_read_does_not_wait_when_only_scheduler_is_off() -> None:
             assert await read_content(world, "n1", "model") == LARGE
 
     run_in_cluster(test, nodes=1, peers=1)
+
+
+@pytest.mark.parametrize("has_restarted", [False, True])
+def test_warning_and_error_name_machine_that_is_off(has_restarted: bool) -> None:
+    async def test(world: SimCluster) -> None:
+        await put(world, "n0", LARGE, copies=2)
+        await trio.sleep(5)
+        await world.kill("n0")
+        if has_restarted:
+            await world.kill("n1")
+            await world.start("n1")
+        name_machines = world.node("n1").name_offline_machines
+        (warning,) = name_machines(await put(world, "n1", b"new", replace=True)).warnings
+        assert warning.startswith("n0 is offline")
+        with pytest.raises(QuorumLost) as refusal:
+            await put(world, "n1", b"new", "other", if_digest="none")
+        assert "n0 is offline" in name_machines(refusal.value).message
+
+    run_in_cluster(test, nodes=2)

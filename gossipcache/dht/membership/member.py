@@ -137,6 +137,7 @@ class SavedMember:
     addresses: tuple[Address, ...]
     was_alive: bool
     """Whether the member was alive when saved. After a restart, we wait only for such members."""
+    name: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -190,7 +191,7 @@ def select_members_to_save(
 
     others = (member for member in members if member.node_id != me and member.address.port)
     known = [
-        SavedMember(member.node_id, member.addresses, member.is_live)
+        SavedMember(member.node_id, member.addresses, member.is_live, member.name)
         for member in nsmallest(MAX_SAVED_MEMBERS, others, key=rank)
     ]
     return (*known, *unseen_saved_members)[:MAX_SAVED_MEMBERS]

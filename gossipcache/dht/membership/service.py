@@ -218,6 +218,8 @@ class MembershipService:
         self._forgotten: set[NodeId] = set()
         self.revoked: dict[NodeId, Member] = {}
         """The members that this process has removed because they were revoked."""
+        self.last_names: dict[NodeId, str] = {}
+        """The names of schedulers, for when they are offline after a day or after our restart."""
         self._changed = trio.Event()
         self._changed_at = 0.0
         self._down_since: dict[NodeId, float] = {}
@@ -285,6 +287,7 @@ class MembershipService:
         )
         self._transport.datagrams = datagrams
         self._timer_deadline = _get_next_deadline(core)
+        self.last_names = {saved.node_id: saved.name for saved in saved_members}
         self._on_member_changed(core.me)
         self._push_pull.start(core, seeds, saved_members)
         async with self._background.open() as nursery:
@@ -602,6 +605,7 @@ class MembershipService:
             self._ring_members ^= {member.node_id}
             self._is_ring_stale = True
         if member.is_scheduler:
+            self.last_names[member.node_id] = member.name
             self._is_ring_stale = True  # Its disk may have failed or recovered.
         if member.state != "alive":
             self._outages[member.node_id] = trio.current_time(), member.state != "left"

@@ -104,6 +104,7 @@ class MemberSnapshot:
                     "id": member.node_id.hex(),
                     "addresses": [str(address) for address in member.addresses],
                     "was_alive": member.was_alive,
+                    "name": member.name,
                 }
                 for member in members
             ],
@@ -118,4 +119,4 @@ def _parse_member(fields: dict[str, Any]) -> SavedMember:
     if len(node_id) != NODE_ID_BYTES:
         raise ValueError(f"invalid node ID length: {len(node_id)}")
     addresses = tuple(parse_address(str(address)) for address in fields["addresses"])
-    return SavedMember(NodeId(node_id), addresses, bool(fields["was_alive"]))
+    return SavedMember(NodeId(node_id), addresses, bool(fields["was_alive"]), str(fields["name"]))

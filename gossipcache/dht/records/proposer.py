@@ -19,6 +19,7 @@ from gossipcache.dht.records.acceptor import (
 )
 from gossipcache.errors import GossipcacheError, QuorumLost, TimedOut
 from gossipcache.model.ids import NodeId, TaskId
+from gossipcache.model.warnings import OFFLINE_CAUSE
 from gossipcache.protocol.codec import Message
 from gossipcache.protocol.messages.paxos import (
     Ballot,
@@ -266,10 +267,10 @@ def _find_committed(
 
 def make_quorum_timeout_error() -> TimedOut:
     return TimedOut(
-        "timed out waiting for a quorum of schedulers",
-        "run 'gossipcache members' to check for offline schedulers",
+        f"timed out: {OFFLINE_CAUSE} or overloaded",
+        "run 'gossipcache members' to check for offline machines",
     )
 
 
 def make_quorum_lost_error() -> QuorumLost:
-    return QuorumLost("cannot reach a quorum: too many schedulers are offline")
+    return QuorumLost(f"cannot confirm the current version: {OFFLINE_CAUSE}")

@@ -6,20 +6,22 @@ import math
 from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from typing import get_args
+from typing import Any, TypeVar, cast, get_args
 
 import trio
+from msgspec.structs import replace
 
 from gossipcache.auth.trust import TrustStore
 from gossipcache.dht.membership.service import MembershipService
 from gossipcache.dht.records.client import RecordClient
 from gossipcache.dht.records.server import RecordServer
-from gossipcache.errors import Conflict, NoSpace, QuorumLost, TimedOut
+from gossipcache.errors import Conflict, GossipcacheError, NoSpace, QuorumLost, TimedOut
 from gossipcache.model.config import NodeConfig
 from gossipcache.model.ids import NodeId, derive_task_id, format_task_name
 from gossipcache.model.results import JoinFailure, MemberInfo, NodeStatus, RingResult, RingShare
 from gossipcache.model.units import MAX_NAMES_IN_MESSAGE, format_count, format_truncated_list
 from gossipcache.model.version import __version__
+from gossipcache.model.warnings import OFFLINE_CAUSE, STALE_READ_WARNING
 from gossipcache.net.interface import Peer
 from gossipcache.node.members import Members
 from gossipcache.protocol.messages.diagnostics import (
@@ -39,6 +41,8 @@ from gossipcache.transfer.download.manager import DownloadManager
 from gossipcache.transfer.limits import TransferLimits
 from gossipcache.transfer.store.catalog import Catalog
 from gossipcache.transfer.store.quota import SpaceQuota
+
+T = TypeVar("T")
 
 
 @dataclass
@@ -106,13 +110,43 @@ class StatusReporter:
 
     def describe_degraded_records(self, offline: Sequence[NodeId]) -> JoinFailure:
         """Return the warning that records have no quorum without the `offline` schedulers."""
+        message, hint = self._insert_names(STALE_READ_WARNING, offline)
+        return JoinFailure(QuorumLost.code, message, hint)
+
+    def name_offline_machines(self, outcome: T) -> T:
+        """Replace `OFFLINE_CAUSE` in a text, an error or the warnings of a result with the names.
+
+        The control API and the gateways pass everything that they tell a user through here.
+        """
+        named: Any = outcome
+        if isinstance(outcome, GossipcacheError) and OFFLINE_CAUSE in outcome.message:
+            message, hint = self._insert_names(outcome.message, self._list_offline())
+            # After a mere timeout, nobody should be told to forget a machine.
+            is_lost = outcome.hint == QuorumLost.default_hint
+            named = type(outcome)(message, hint if is_lost else outcome.hint)
+        elif isinstance(outcome, str):
+            named, _ = self._insert_names(outcome, self._list_offline())
+        elif getattr(outcome, "warnings", ()):
+            named = replace(named, warnings=tuple(map(self.name_offline_machines, named.warnings)))
+        return cast(T, named)
+
+    def _insert_names(self, text: str, offline: Sequence[NodeId]) -> tuple[str, str]:
+        """Return `text` with the names of the `offline` schedulers, and a hint."""
+        if not offline:
+            return text, QuorumLost.default_hint
         names, hint = self.members.describe_offline(offline)
-        return JoinFailure(
-            QuorumLost.code,
-            "some records have no quorum, so reads may be stale and writes provisional:"
-            f" schedulers offline: {names}",
-            hint,
-        )
+        verb = "is" if len(offline) == 1 else "are"
+        return text.replace(OFFLINE_CAUSE, f"{names} {verb} offline"), hint
+
+    def _list_offline(self) -> list[NodeId]:
+        """Return the schedulers that are most likely to be the reason for a lack of quorum."""
+        membership, me = self.membership, self.members.node_id
+        others = [item for item in membership.members() if item.is_scheduler and item.node_id != me]
+        # A peer does not know the ring, and a request can time out before a death is declared.
+        if len(others) > 1 and not membership.is_isolated:
+            others = [item for item in others if item.state != "alive" or item.disk_fault]
+        guessed = [item.node_id for item in others] or membership.list_unseen()
+        return self.record_server.list_offline_members() or guessed
 
     async def wait_for_members(self, expect: int, timeout_s: float) -> tuple[MemberInfo, ...]:
         """Wait until exactly `expect` members are alive, and then return the member list.

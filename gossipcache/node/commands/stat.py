@@ -246,7 +246,7 @@ class Inspector:
         names = {node: self.members.get_name(node) for node in (signed.publisher, *replicas)}
         ambiguous = {name for name, count in Counter(names.values()).items() if count > 1}
         complete = [holder for holder in holders if holder.complete]
-        if len(complete) == 1:
+        if len(complete) == 1 and not warnings:  # Otherwise the offline machine is the news.
             warnings += ("only one node has a complete copy",)
         return StatResult(
             cid=manifest.cid,

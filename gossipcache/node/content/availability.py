@@ -34,6 +34,7 @@ from gossipcache.model.ids import (
 )
 from gossipcache.model.timeouts import RPC_RETRY_INTERVAL_S, RPC_TIMEOUT_S
 from gossipcache.model.units import format_count, format_time
+from gossipcache.model.warnings import OFFLINE_CAUSE
 from gossipcache.net.interface import Peer, RpcTransport
 from gossipcache.node.cluster.health_checks import HealthChecker
 from gossipcache.node.members import Members
@@ -159,7 +160,7 @@ class AvailabilityChecker:
         record = read.record
         live = self.records.get_live_manifest(record)
         if isinstance(read, Degraded) and live is None:
-            cause = "the reachable schedulers do not list it, but they have no quorum"
+            cause = f"it is not known here, and {OFFLINE_CAUSE}"
             return not_found_error(query, cause, QuorumLost.default_hint)
         if record is not None and record.tombstone is not None:
             at = format_time(record.tombstone.tombstone.deleted_at, self.env.wall_time())

@@ -259,7 +259,9 @@ class Publisher:
             warnings.append(
                 STALE_READ_WARNING if publication.is_redundant else PROVISIONAL_WRITE_WARNING
             )
-        if goal.missing_count and not goal.is_obsolete:
+        # The warning that a machine is offline also explains the copy that it lacks.
+        is_explained = publication.is_degraded and not (goal.failures or goal.uncounted)
+        if goal.missing_count and not (goal.is_obsolete or is_explained):
             warnings.append(
                 f"only {len(goal.counted_holders)} of {goal.count} copies were created"
                 f" ({self.replicator.explain_shortage(goal)}); the rest will be added"

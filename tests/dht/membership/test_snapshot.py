@@ -31,7 +31,7 @@ def make_member(number: int, *, roles: tuple[str, ...] = ("scheduler",)) -> Memb
 
 
 def make_saved_member(number: int, *, was_alive: bool = True) -> SavedMember:
-    return SavedMember(node_id(number), (address(number),), was_alive)
+    return SavedMember(node_id(number), (address(number),), was_alive, make_profile(number).name)
 
 
 class StubMembership:

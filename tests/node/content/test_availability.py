@@ -290,7 +290,7 @@ def test_stat_qualifies_miss_when_isolated() -> None:
         stat = await capture_failure(
             lambda: world.run_on_node("n1", lambda node: node.stat(query("report")))
         )
-        assert "quorum" in stat.text
+        assert "offline" in stat.text
         assert stat.code == 3
 
     run_in_cluster(test)
