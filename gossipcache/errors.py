@@ -130,12 +130,10 @@ class Conflict(GossipcacheError):
 
 
 class StaleVersion(Conflict):
-    """The manifest was signed for a version that the record has already reached."""
+    """The record has changed since the manifest was signed."""
 
     code = "outdated"
     default_hint = "try again"
-    version: int = 0
-    """The record's current version."""
 
 
 class PreconditionFailed(Conflict):

@@ -338,7 +338,8 @@ def _delete_task(options: GlobalOptions, request: DeleteRequest, should_prompt: 
         result, lambda: _format_delete_result(name, result.copies, local=request.local)
     )
     pending = [f"{_format_node(copy)}: {copy.cause}" for copy in result.copies if not copy.dropped]
-    if pending:
+    # A provisional deletion has its warning. No other node may drop its copy yet.
+    if pending and result.record_copies:
         raise PartialFailure(
             f"deleted {name}, but some nodes did not confirm: {'; '.join(pending)}",
             PENDING_DELETE_HINT,

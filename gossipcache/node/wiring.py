@@ -12,7 +12,7 @@ import trio
 from gossipcache.auth import credentials as credentials_file
 from gossipcache.auth.credentials import Credentials
 from gossipcache.auth.trust import TrustStore, load_trust_store
-from gossipcache.dht.membership.member import Member
+from gossipcache.dht.membership.member import INCARNATION_COUNTER_BITS, Member
 from gossipcache.dht.membership.service import MembershipService, keepalive_loop
 from gossipcache.dht.membership.snapshot import SNAPSHOT_FILE_NAME, MemberSnapshot
 from gossipcache.dht.records.client import INITIAL_SYNC_TIMEOUT_S, RecordClient
@@ -85,6 +85,7 @@ from gossipcache.system.rate_limit import PerSourceRateLimiter
 from gossipcache.transfer.download.manager import DownloadManager
 from gossipcache.transfer.download.runner import Downloader
 from gossipcache.transfer.limits import TransferLimits
+from gossipcache.transfer.store.rows import Deletion
 from gossipcache.transfer.store.store import Store
 from gossipcache.transfer.upload.server import PieceServer
 
@@ -240,7 +241,7 @@ class NodeServices:
             repair_grace_period_s=config.store.repair_grace_period_s,
             iter_trusted_machines=membership.iter_trusted_machines,
         )
-        replayer = Replayer(env, cluster.cluster_id, catalog, records)
+        self.replayer = replayer = Replayer(env, identity, trust, store, catalog, records)
         self.announcer = announcer = SchedulerClient(
             env,
             identity,
@@ -386,6 +387,7 @@ class NodeServices:
             records,
             announcer,
             catalog,
+            replayer,
             reconciler,
             batcher,
             availability,
@@ -443,11 +445,11 @@ class NodeServices:
             membership,
             members,
             audit,
-            trust,
             records,
             announcer,
             store,
             catalog,
+            replayer,
             reconciler,
             replicator,
             confirmer,
@@ -609,6 +611,7 @@ class NodeServices:
             downloads,
             limits,
             conflicts.list_recent,
+            replayer.failures,
         )
         self.status_poller = StatusPoller(
             env, transport, membership, records, background, self.status
@@ -636,9 +639,7 @@ class NodeServices:
 
         Calls `task_status.started()` when the node is ready to accept commands.
         """
-        await self.env.workers.run(
-            partial(self.store.forget_foreign_deletions, self.cluster.cluster_id)
-        )
+        await self.env.workers.run(partial(self.store.remove_deletions, self._is_foreign_deletion))
         async with trio.open_nursery() as nursery:
             await self.start_networking(nursery, port)
             await nursery.start(self.announcer.run)
@@ -662,6 +663,7 @@ class NodeServices:
             await self.indexes.load_retained_members()
             interrupted = self.reconciler.resume_publishes()
             self.reconciler.announce(self.catalog.list_task_ids())
+            self.replayer.recheck_deletions()
             nursery.start_soon(self.reconciler.run)
             if interrupted:
                 # Wait briefly, so that local users see their tasks as soon as the node is ready.
@@ -677,7 +679,6 @@ class NodeServices:
                     await self.conflicts.keep_conflicts()
             for description, loop in (
                 ("conflict loop", self.conflicts.run),
-                ("tombstone repair loop", self.deleter.tombstone_repair_loop),
                 ("sweep loop", self.sweeper.run),
                 ("store cleanup loop", self.maintenance.cleanup_loop),
                 ("garbage collection loop", self.maintenance.gc_loop),
@@ -771,6 +772,9 @@ class NodeServices:
                         self._pool.on_local_address_lost(host)
                 self.membership.update_address(address, alternates)
 
+    def _is_foreign_deletion(self, deletion: Deletion) -> bool:
+        return deletion.tombstone.manifest.manifest.cluster_id != self.cluster.cluster_id
+
     async def _watch_membership(self) -> None:
         """Notify the other services of ring changes and of members that fail or move."""
         while True:
@@ -780,6 +784,8 @@ class NodeServices:
             self.records.on_members_changed()
             self.record_server.trigger_reconfiguration()
             self.announcer.on_ring_change()
+            if _list_scheduler_starts(self._last_live_members) - _list_scheduler_starts(before):
+                self.replayer.recheck_deletions()
             for node, old in before.items():
                 new = self._last_live_members.get(node)
                 if new is None:
@@ -857,3 +863,12 @@ class NodeServices:
         nursery.start_soon(run_supervised, self.metrics, "record server", run_records)
         nursery.start_soon(activate)
         await attempted.wait()
+
+
+def _list_scheduler_starts(members: dict[NodeId, Member]) -> set[tuple[NodeId, int]]:
+    """Return the schedulers with their start times, so that a restart counts as a change."""
+    return {
+        (node, member.incarnation >> INCARNATION_COUNTER_BITS)
+        for node, member in members.items()
+        if member.is_scheduler
+    }

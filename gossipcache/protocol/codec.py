@@ -13,13 +13,14 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from functools import cache
 from types import UnionType
-from typing import Any, NoReturn, TypeVar, get_args
+from typing import Annotated, Any, NoReturn, TypeVar, get_args
 
 import cbor2
 import msgspec
 import msgspec.inspect
 
 from gossipcache.errors import EncodeError, ProtocolError
+from gossipcache.model.ids import NODE_ID_BYTES
 
 MIN_PROTOCOL_VERSION = 1
 MAX_PROTOCOL_VERSION = 1
@@ -29,6 +30,9 @@ MAX_MESSAGE_BYTES = 66 * 1024
 
 MAX_RESPONSE_ROWS_BYTES = 56 * 1024
 """Size budget for the rows of a paginated response."""
+
+Count = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
+NodeIdBytes = Annotated[bytes, msgspec.Meta(min_length=NODE_ID_BYTES, max_length=NODE_ID_BYTES)]
 
 T = TypeVar("T")
 _SCALAR_TYPES = (

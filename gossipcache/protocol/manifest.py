@@ -23,7 +23,6 @@ from gossipcache.errors import IntegrityError, ProtocolError
 from gossipcache.model.ids import (
     MAX_CID_BYTES,
     MAX_TAG_BYTES,
-    NODE_ID_BYTES,
     TASK_ID_BYTES,
     BlobId,
     NodeId,
@@ -38,8 +37,16 @@ from gossipcache.protocol.blob import (
     BlobInfo,
     choose_piece_size,
 )
-from gossipcache.protocol.codec import CompactRecord, MapRecord, decode, encode
+from gossipcache.protocol.codec import (
+    CompactRecord,
+    Count,
+    MapRecord,
+    decode,
+    decode_noncanonical,
+    encode,
+)
 from gossipcache.protocol.signing import Identity, Signed, verify, verify_batched
+from gossipcache.protocol.versions import MAX_CONTEXT_ENTRIES, Context, Dot
 from gossipcache.requests import Retention
 
 MANIFEST_DOMAIN = b"gossipcache/manifest/1"
@@ -49,7 +56,9 @@ MAX_METADATA_BYTES = 4 * 1024
 MAX_PATCHES = 8
 MAX_PATCH_FRACTION = 0.5
 """The limit on the total size of a manifest's patches, relative to its content."""
-MAX_MANIFEST_BYTES = 4 * 1024 + MAX_METADATA_BYTES + 19 * MAX_SEGMENTS + 78 * MAX_PATCHES + 512
+MAX_MANIFEST_BYTES = (
+    5 * 1024 + MAX_METADATA_BYTES + 19 * MAX_SEGMENTS + 78 * MAX_PATCHES + 40 * MAX_CONTEXT_ENTRIES
+)
 MAX_TOMBSTONE_BYTES = 8 * 1024
 MAX_RENEWAL_BYTES = 2 * 1024
 MAX_PIECES = 2**22
@@ -60,10 +69,8 @@ MAX_LISTING_BYTES = 64 * 2**20
 """The size limit of a directory listing, which allows about 700,000 files."""
 
 TaskIdBytes = Annotated[bytes, Meta(min_length=TASK_ID_BYTES, max_length=TASK_ID_BYTES)]
-NodeIdBytes = Annotated[bytes, Meta(min_length=NODE_ID_BYTES, max_length=NODE_ID_BYTES)]
 ClusterIdBytes = Annotated[bytes, Meta(min_length=8, max_length=8)]
 Digest = Annotated[bytes, Meta(min_length=32, max_length=32)]
-Count = Annotated[int, Meta(ge=0, le=2**63 - 1)]
 Copies = Annotated[int, Meta(ge=1, le=1000)]
 Generation = Annotated[int, Meta(ge=1, le=2**63 - 1)]
 BlobIdBytes = Digest
@@ -88,6 +95,7 @@ class Manifest(CompactRecord, frozen=True, kw_only=True):
     cid: Annotated[str, Meta(min_length=1, max_length=MAX_CID_BYTES)]
     tag: Annotated[str, Meta(max_length=MAX_TAG_BYTES)]
     generation: Generation
+    """The version that users see: the publisher's time in milliseconds, if that is high enough."""
     kind: Literal["file", "tree", "index"]
     """An index is a file that lists `sha256:` tasks: an OCI manifest or image index."""
     size: Count
@@ -115,11 +123,14 @@ class Manifest(CompactRecord, frozen=True, kw_only=True):
     """The total size of the tasks that an index lists."""
     segments: Annotated[tuple[tuple[Count, Count], ...], Meta(max_length=MAX_SEGMENTS)] = ()
     """The offset and size of a tree's largest files, which holders store as separate files."""
-    base: Digest | None = None
-    """The hash of the last confirmed manifest or tombstone that the publisher saw under this name.
-
-    If this manifest has to be replayed, it may displace only its base.
-    """
+    branch: Count = 0
+    """See `Dot.branch`. This is the epoch if the publisher had a quorum, and otherwise random."""
+    first_generation: Generation | None = None
+    """Set if the manifest was signed again to correct its time, which does not change its dot."""
+    context: Context = ()
+    """The writes that this one replaces, as far as its publisher may replace them."""
+    previous: Dot | None = None
+    """The version that `rollback` restores."""
     patches: Annotated[tuple[Patch, ...], Meta(max_length=MAX_PATCHES)] = ()
     """The patch that yields this content, then the one that yields that patch's base, and so on."""
 
@@ -196,6 +207,14 @@ class SignedManifest:
         return hash_manifest(self.signed)
 
     @cached_property
+    def dot(self) -> Dot:
+        """The identity of this write."""
+        manifest = self.manifest
+        return Dot(
+            self.publisher, manifest.branch, manifest.first_generation or manifest.generation
+        )
+
+    @cached_property
     def blob_id(self) -> BlobId:
         return self.manifest.blob.blob_id
 
@@ -238,20 +257,19 @@ class SignedManifest:
 
 
 class Tombstone(MapRecord, frozen=True, kw_only=True):
-    """A statement that one generation of a task has been deleted."""
+    """A statement that a manifest, and all that it has replaced, are deleted."""
 
     version: Literal[1] = 1
-    cluster_id: ClusterIdBytes
-    task_id: TaskIdBytes
-    generation: Generation
-    """The deleted generation. All earlier ones are deleted too."""
+    context: Context
+    """The deleted writes, as far as the signer may delete them."""
     manifest_hash: Digest
+    """This also binds the tombstone to its cluster and its task."""
     deleted_at: Count
 
 
 @dataclass(frozen=True)
 class SignedTombstone:
-    """A tombstone whose signature, cluster ID and accompanying manifest have been verified."""
+    """A tombstone whose signature and accompanying manifest have been verified."""
 
     signed: Signed
     manifest: SignedManifest
@@ -263,16 +281,12 @@ class SignedTombstone:
         return self.signed.signer
 
     @property
-    def hash(self) -> bytes:
-        return hash_manifest(self.signed)
-
-    @property
     def task_id(self) -> TaskId:
-        return TaskId(self.tombstone.task_id)
+        return self.manifest.task_id
 
 
 def hash_manifest(signed: Signed) -> bytes:
-    """Return the BLAKE2b-256 digest of an encoded manifest or tombstone and its signer's key."""
+    """Return the BLAKE2b-256 digest of an encoded manifest and its signer's key."""
     return hashlib.blake2b(signed.payload + signed.key, digest_size=32).digest()
 
 
@@ -368,6 +382,12 @@ def decode_trusted_manifest(signed: Signed, cluster_id: bytes) -> SignedManifest
     return SignedManifest(signed, manifest)
 
 
+def decode_manifest(signed: Signed, renewal: Signed | None) -> SignedManifest:
+    """Decode a manifest that has been verified and validated before, and apply its renewal."""
+    manifest = SignedManifest(signed, decode_noncanonical(signed.payload, Manifest))
+    return manifest if renewal is None else apply_renewal(manifest, renewal)
+
+
 def validate_manifest(manifest: Manifest) -> None:
     """Raise `ProtocolError` or `IntegrityError` if `manifest` is inconsistent or over a limit."""
     if _is_too_large(manifest.blob):
@@ -432,13 +452,11 @@ def is_digest_cid(cid: str) -> bool:
 
 
 def sign_tombstone(
-    deleted: SignedManifest, identity: Identity, *, deleted_at: int
+    deleted: SignedManifest, identity: Identity, context: Context, *, deleted_at: int
 ) -> SignedTombstone:
-    """Create and sign a tombstone for the manifest `deleted`."""
+    """Create and sign a tombstone for the manifest `deleted`, which `context` has to cover."""
     tombstone = Tombstone(
-        cluster_id=deleted.manifest.cluster_id,
-        task_id=deleted.manifest.task_id,
-        generation=deleted.manifest.generation,
+        context=context,
         manifest_hash=deleted.hash,
         deleted_at=deleted_at,
     )
@@ -446,18 +464,18 @@ def sign_tombstone(
     return SignedTombstone(signed, deleted, tombstone)
 
 
-def verify_tombstone(signed: Signed, deleted: Signed, cluster_id: bytes) -> SignedTombstone:
-    """Verify a tombstone and check that it refers to the manifest `deleted`.
+def verify_tombstone(signed: Signed, deleted: SignedManifest) -> SignedTombstone:
+    """Verify a tombstone and check that it refers to the verified manifest `deleted`.
 
-    Raises `IntegrityError` or `ProtocolError` if either is invalid.
+    Raises `IntegrityError` or `ProtocolError` if it is invalid.
     """
-    manifest = verify_manifest(deleted, cluster_id)
-    tombstone = decode(verify(signed, TOMBSTONE_DOMAIN), Tombstone, MAX_TOMBSTONE_BYTES)
-    if (
-        tombstone.cluster_id != cluster_id
-        or tombstone.task_id != manifest.manifest.task_id
-        or tombstone.generation != manifest.manifest.generation
-        or tombstone.manifest_hash != manifest.hash
-    ):
+    verify(signed, TOMBSTONE_DOMAIN)
+    decoded = decode_tombstone(signed, deleted)
+    if decoded.tombstone.manifest_hash != deleted.hash:
         raise IntegrityError("tombstone does not match its manifest")
-    return SignedTombstone(signed, manifest, tombstone)
+    return decoded
+
+
+def decode_tombstone(signed: Signed, deleted: SignedManifest) -> SignedTombstone:
+    """Decode a tombstone whose signature has already been verified."""
+    return SignedTombstone(signed, deleted, decode(signed.payload, Tombstone, MAX_TOMBSTONE_BYTES))

@@ -17,8 +17,8 @@ from msgspec.structs import replace
 from gossipcache.errors import IntegrityError, ProtocolError, UsageError
 from gossipcache.model.config import Role
 from gossipcache.model.ids import INVITE_ID_BYTES, NodeId
-from gossipcache.protocol.codec import CompactRecord, MapRecord, decode, encode
-from gossipcache.protocol.manifest import ClusterIdBytes, NodeIdBytes
+from gossipcache.protocol.codec import CompactRecord, MapRecord, NodeIdBytes, decode, encode
+from gossipcache.protocol.manifest import ClusterIdBytes
 from gossipcache.protocol.signing import Identity, PublicKey, Signature, Signed, verify
 
 ADMISSION_DOMAIN = b"gossipcache/admission/1"

@@ -90,10 +90,14 @@ class ClusterState:
         return next(filter(None, (signed.find_blob(blob_id) for signed in known if signed)), None)
 
     def is_deleted(self, task_id: TaskId, generation: int) -> bool:
-        """Return whether the task has a tombstone that applies to `generation`."""
+        """Return whether the task has a tombstone that applies to `generation`.
+
+        Generations only approximate the order of writes. That suffices to end a download early,
+        because the child's store decides whether the content stays.
+        """
         record = self.record_of(task_id)
         deletion = None if record is None else record.tombstone
-        return deletion is not None and deletion.tombstone.generation >= generation
+        return deletion is not None and deletion.manifest.manifest.generation >= generation
 
 
 @dataclass(slots=True)

@@ -11,7 +11,7 @@ from typing import TypeVar
 
 import trio
 
-from gossipcache.dht.records.mutations import TaskRecord
+from gossipcache.dht.records.task_record import TaskRecord
 from gossipcache.errors import GossipcacheError, NotReady
 from gossipcache.model.config import ALL_ROLES
 from gossipcache.model.ids import derive_task_id

@@ -22,19 +22,19 @@ RECORD_MUTANTS = (
         scenarios=("rival-imports",),
     ),
     Mutant(
-        name="replay-ignores-base",
+        name="replay-ignores-context",
         breaks="a provisional write displaces a write that its publisher never saw",
-        module="gossipcache.dht.records.mutations",
-        old="is_base = manifest.base == hash_manifest(value.tombstone or known.signed)",
-        new="is_base = True",
+        module="gossipcache.dht.records.merge",
+        old="and covers(context, record.manifest.dot)\n        if not replaces_head",
+        new="\n        if not replaces_head",
         scenarios=("partition-writes",),
     ),
     Mutant(
         name="provisional-condition",
         breaks="a conditional write succeeds on both sides of a partition",
         module="gossipcache.node.content.publisher",
-        old="return is_unconditional and isinstance",
-        new="return isinstance",
+        old="return is_unconditional and not",
+        new="return not",
         scenarios=("partition-writes",),
     ),
     Mutant(
@@ -64,9 +64,9 @@ RECORD_MUTANTS = (
     Mutant(
         name="provisional-supersedes-confirmed",
         breaks="a provisional write gets the confirmed version evicted",
-        module="gossipcache.transfer.store.rows",
-        old="newer.epoch == older.epoch and newer.version > (older.version or older.generation)",
-        new="newer.generation > older.generation",
+        module="gossipcache.node.content.reference_rules",
+        old="was_confirmed = bool(reference.epoch or reference.version)",
+        new="was_confirmed = False",
         scenarios=("cluster-faults",),
     ),
     Mutant(
@@ -88,9 +88,9 @@ RECORD_MUTANTS = (
     Mutant(
         name="replay-ignores-permissions",
         breaks="a confined peer writes any name by replaying or offering it",
-        module="gossipcache.dht.records.mutations",
-        old="if permissions.may_write(signed.publisher, cid, publisher):",
-        new="if permissions.is_admitted(signed.publisher):",
+        module="gossipcache.dht.records.merge",
+        old="any(permissions.may_write(node, cid, None) for node",
+        new="any(permissions.is_admitted(node) for node",
         scenarios=("cluster-faults",),
     ),
     Mutant(

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from gossipcache.auth.invites import WANTED_SCHEDULERS
 from gossipcache.dht.records.client import ManifestWrite
+from gossipcache.dht.records.merge import build_offered_record
 from gossipcache.errors import GossipcacheError, TaskNotFound
 from gossipcache.model.ids import derive_task_id
 from gossipcache.protocol.manifest import sign_manifest
@@ -234,9 +235,10 @@ async def _write_forbidden_names(node: SimNode) -> None:
     manifest = replace(own.manifest, cid="forbidden", task_id=task_id, generation=generation)
     signed = sign_manifest(manifest, services.identity)
     for send in (
-        partial(services.records.publish, [ManifestWrite(signed, lambda _version: signed)], 2.0),
+        partial(services.records.publish, [ManifestWrite(signed, lambda *_: signed)], 2.0),
         partial(services.records.replay, signed, 2.0),
     ):
         with suppress(GossipcacheError):
             await send()
-    assert not await services.records.offer({task_id: (signed, 0)}), "a scheduler took the offer"
+    offered = build_offered_record(services.members.trust, signed, 0)
+    assert not await services.records.offer({task_id: offered}), "a scheduler took the offer"

@@ -144,7 +144,9 @@ async def _delete_and_reimport(storm: _DeleteStormState) -> None:
         except GossipcacheError:
             continue  # The deletion was not acknowledged, so it guarantees nothing.
         catalog = cluster.node(name).services.store.catalog
-        storm.deleted_generation = catalog.get_deleted_generation(storm.task_id)
+        deletion = catalog.find_deletion(storm.task_id)
+        assert deletion is not None
+        storm.deleted_generation = deletion.tombstone.manifest.manifest.generation
         storm.is_deleted = True
         await trio.sleep(rng.uniform(0.0, 4.0))
         if rng.random() < 0.4 and not storm.has_rolled_back_node():
@@ -231,9 +233,10 @@ async def _check_not_found(storm: _DeleteStormState, name: str) -> None:
             name, lambda node: node.services.records.read(storm.task_id, timeout_s=0.5)
         )
         found = read.record
-        if found is not None and found.manifest is not None and found.generation <= dead:
+        head = None if found is None else found.manifest
+        if head is not None and head.manifest.generation <= dead:
             storm.cluster.report_violation(
-                f"{name} found generation {found.generation} after {dead} was deleted"
+                f"{name} found generation {head.manifest.generation} after {dead} was deleted"
             )
 
 
@@ -252,7 +255,8 @@ async def _check_final_state(storm: _DeleteStormState, name: str) -> None:
             )
         return
     record = cluster.node(name).services.record_server.get_record(storm.task_id)
-    if record is not None and record.generation <= storm.deleted_generation:
-        cluster.report_violation(f"{name} still finds deleted generation {record.generation}")
+    generation = None if record is None else record.last_manifest.manifest.generation
+    if generation is not None and generation <= storm.deleted_generation:
+        cluster.report_violation(f"{name} still finds deleted generation {generation}")
     elif storm.is_deleted:
         cluster.report_violation(f"{name} still finds the deleted task")

@@ -9,7 +9,7 @@ from functools import partial
 import trio
 
 from gossipcache.dht.records.client import ManifestWrite
-from gossipcache.dht.records.mutations import TaskRecord
+from gossipcache.dht.records.task_record import NO_RECORD, TaskRecord
 from gossipcache.errors import GossipcacheError
 from gossipcache.model.ids import derive_task_id
 from gossipcache.protocol.manifest import Manifest, SignedManifest, sign_manifest
@@ -122,7 +122,7 @@ async def _read_record(node: SimNode, cid: str) -> TaskRecord | None:
 async def _write_record(node: SimNode, cid: str, content: str) -> None:
     services = node.services
 
-    def sign(version: int) -> SignedManifest:
+    def sign(record: TaskRecord, version: int) -> SignedManifest:
         manifest = Manifest(
             cluster_id=services.cluster.cluster_id,
             task_id=derive_task_id(cid, ""),
@@ -136,13 +136,13 @@ async def _write_record(node: SimNode, cid: str, content: str) -> None:
             root=bytes(32),
             digest=f"blake3:{content:0>64}",
             created_at=0,
+            context=record.known_writes,
         )
         return sign_manifest(manifest, services.identity)
 
-    before = await _read_record(node, cid)
-    seen = 0 if before is None else before.version
-    first = sign(services.records.next_version(seen))
-    write = ManifestWrite(first, sign, Unconditional(), seen)
+    before = await _read_record(node, cid) or NO_RECORD
+    first = sign(before, services.records.next_version(before.version))
+    write = ManifestWrite(first, sign, Unconditional(), before.version)
     (outcome,) = await services.records.publish([write], OPERATION_TIMEOUT_S)
     if isinstance(outcome, GossipcacheError):
         raise outcome

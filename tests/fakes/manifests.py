@@ -15,9 +15,10 @@ from gossipcache.protocol.manifest import (
     sign_tombstone,
 )
 from gossipcache.protocol.signing import Identity
+from gossipcache.protocol.versions import join_contexts
 from gossipcache.transfer.files.ingest import IngestResult
 from gossipcache.transfer.merkle import DigestTree, hash_leaf, hash_leaves
-from gossipcache.transfer.store.rows import Reference, ReferenceState
+from gossipcache.transfer.store.rows import Deletion, Reference, ReferenceState
 
 PUBLISHER = Identity(b"p" * 32)
 PIECE = 1000
@@ -87,6 +88,15 @@ def make_reference(signed: SignedManifest, state: ReferenceState = "current") ->
     return Reference.create(signed, state, signed.manifest.generation, epoch=1)
 
 
-def make_signed_tombstone(manifest: SignedManifest, deleted_at: int = 0) -> SignedTombstone:
-    """Sign a tombstone for `manifest` as the default publisher."""
-    return sign_tombstone(manifest, PUBLISHER, deleted_at=deleted_at)
+def make_signed_tombstone(
+    manifest: SignedManifest, deleted_at: int = 0, signer: Identity = PUBLISHER
+) -> SignedTombstone:
+    """Sign a tombstone for `manifest` and for all that it has replaced."""
+    context = join_contexts(manifest.manifest.context, [manifest.dot])
+    return sign_tombstone(manifest, signer, context, deleted_at=deleted_at)
+
+
+def make_deletion(manifest: SignedManifest, epoch: int = 1) -> Deletion:
+    """Return the row of a deletion of `manifest`, which is provisional if `epoch` is 0."""
+    signed = make_signed_tombstone(manifest)
+    return Deletion(signed.signed, manifest.signed, signed.tombstone.context, epoch)

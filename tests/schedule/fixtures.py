@@ -45,7 +45,7 @@ class FakeRecord:
     @property
     def version(self) -> int:
         if self.tombstone is not None:
-            return self.tombstone.tombstone.generation + 1
+            return self.tombstone.manifest.manifest.generation + 1
         assert self.manifest is not None
         return self.manifest.manifest.generation + self.renewals
 

@@ -273,7 +273,10 @@ async def try_record_change(
 def forge_tombstones(genuine: SignedManifest, attacker: SimMachine) -> list[SignedTombstone]:
     """Return malicious tombstones for the genuine and a re-signed manifest."""
     own = sign_manifest(genuine.manifest, attacker.identity)
-    return [sign_tombstone(dead, attacker.identity, deleted_at=0) for dead in (genuine, own)]
+    return [
+        sign_tombstone(dead, attacker.identity, (genuine.dot, own.dot), deleted_at=0)
+        for dead in (genuine, own)
+    ]
 
 
 async def try_to_delete(cluster: AttackScenario, attacker: SimMachine) -> None:
@@ -281,7 +284,11 @@ async def try_to_delete(cluster: AttackScenario, attacker: SimMachine) -> None:
     for tombstone in forge_tombstones(await read_manifest(cluster), attacker):
         notice = ReconcileRequest(task_ids=(tombstone.task_id,), ends_publish=True)
         for honest in cluster.honest:
-            assert await try_record_change(cluster, attacker, honest, tombstone=tombstone.signed)
+            change = {"manifest": tombstone.manifest.signed, "tombstone": tombstone.signed}
+            for is_replay in (False, True):
+                assert await try_record_change(
+                    cluster, attacker, honest, is_replay=is_replay, **change
+                )
             await cluster.request(attacker.name, honest, notice, ReconcileResponse)
     held = cluster.world.node("n0").list_tasks()
     assert [task.cid for task in held] == [CID]

@@ -60,7 +60,7 @@ def forge(genuine: SignedManifest, cid: str, signer: Identity) -> SignedManifest
         generation=genuine.manifest.generation + 1,
         root=bytes(32),
         digest=f"blake3:{'0' * 64}",
-        base=genuine.hash,
+        context=(genuine.dot,),
     )
     return sign_manifest(manifest, signer)
 

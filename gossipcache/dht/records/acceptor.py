@@ -33,14 +33,12 @@ from gossipcache.model.ids import NodeId, TaskId
 from gossipcache.protocol.codec import (
     MAX_RESPONSE_ROWS_BYTES,
     CompactRecord,
+    Count,
     Message,
     decode,
-    decode_noncanonical,
     encode,
-    encode_unchecked,
     take_response_page,
 )
-from gossipcache.protocol.manifest import Count
 from gossipcache.protocol.messages.paxos import (
     FINGERPRINT_BYTES,
     MAX_FINGERPRINTS,
@@ -62,7 +60,6 @@ from gossipcache.protocol.messages.paxos import (
     TransferredRegister,
     VersionedRing,
 )
-from gossipcache.protocol.messages.records import RecordValue
 
 MAX_SCANNED_PER_PAGE = 5000
 """Limits how long one state transfer request can block the event loop."""
@@ -97,18 +94,6 @@ def quorum_size(group: Collection[object]) -> int:
 def pick_newest_register(registers: Iterable[Register]) -> Register:
     """Return the register with the highest accepted ballot."""
     return max(registers, key=lambda register: register.accepted, default=Register())
-
-
-def decode_value(register: Register) -> RecordValue | None:
-    """Decode the value of a register, or return None if it is empty."""
-    if not register.value:
-        return None
-    return decode_noncanonical(register.value, RecordValue)
-
-
-def encode_value(value: RecordValue) -> bytes:
-    """Encode a record for storage in a register."""
-    return encode_unchecked(value)
 
 
 class AcceptorState(CompactRecord, frozen=True):

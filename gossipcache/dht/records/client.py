@@ -27,12 +27,7 @@ from msgspec.structs import replace
 from gossipcache.dht.records.acceptor import quorum_size
 from gossipcache.dht.records.clock import ClusterClock, estimate_remote_time
 from gossipcache.dht.records.epoch import get_epoch_counter
-from gossipcache.dht.records.mutations import (
-    TaskRecord,
-    WritePermissions,
-    decode_record,
-    is_unauthorized_offer,
-)
+from gossipcache.dht.records.merge import WritePermissions, merge_records
 from gossipcache.dht.records.proposer import compute_backoff_s, make_quorum_timeout_error
 from gossipcache.dht.records.reads import (
     Confirmed,
@@ -44,6 +39,7 @@ from gossipcache.dht.records.reads import (
     select_reachable,
 )
 from gossipcache.dht.records.round_trips import RoundTripEstimator
+from gossipcache.dht.records.task_record import NO_RECORD, TaskRecord, decode_record
 from gossipcache.dht.ring import RECORD_REPLICAS, Ring
 from gossipcache.errors import (
     Busy,
@@ -105,7 +101,6 @@ EPOCH_TTL_S = 30.0
 """How long we ignore lower epochs after reading from a higher one, whose schedulers may all die."""
 RETRY_INTERVAL_S = 0.1
 MAX_CONCURRENT_WRITES = 32
-RETRY_VERSION_INCREMENT_MS = 10
 RECORD_CACHE_SIZE = 1000
 """The number of recently read records kept as a fallback for when no scheduler responds."""
 LIST_PAGE_TIMEOUT_S = 2.0
@@ -127,8 +122,8 @@ class ManifestWrite:
     """A conditional write of a manifest."""
 
     manifest: SignedManifest
-    sign_for_version: Callable[[int], SignedManifest]
-    """Signs the manifest again if its version turns out to be stale."""
+    sign_again: Callable[[TaskRecord, int], SignedManifest]
+    """Signs the manifest for the given record and generation, if the record has changed."""
     condition: WriteCondition = field(default_factory=IfAbsentOrSame)
     seen_version: int | None = None
     """The record version that the caller last read."""
@@ -139,7 +134,7 @@ class PublishResult:
     """The outcome of a successful write."""
 
     record: TaskRecord
-    """The record after the write. It lacks the history and the previous manifest if `is_written`.
+    """The record after the write. If `is_written`, it may have only the manifest and the version.
 
     If the write was retried, this may already reflect later writes.
     """
@@ -158,6 +153,13 @@ class TaskListPage:
     """The schedulers that did not respond. Empty unless the listing may be incomplete."""
     is_degraded: bool = False
     """Whether some records are degraded, so that the listing may be incomplete or out of date."""
+
+
+@dataclass
+class _StaleRecord(Exception):
+    """A `StaleVersion`, with the record for which the manifest has to be signed again."""
+
+    record: TaskRecord
 
 
 class SchedulerDirectory(Protocol):
@@ -325,37 +327,21 @@ class RecordClient:
                 del batch[: len(response.records) or None]
 
         await self._query_live_replicas(task_ids, peek)
-        return {task_id: self._choose_newest(task_id, peeked) for task_id, peeked in found.items()}
+        return {task_id: self._merge_peeked(task_id, peeked) for task_id, peeked in found.items()}
 
-    def _choose_newest(self, task_id: TaskId, peeked: Sequence[PeekedRecord]) -> Degraded:
+    def _merge_peeked(self, task_id: TaskId, peeked: Sequence[PeekedRecord]) -> Degraded:
         decoded = (_decode_record(item.value, item.epoch, item.is_offered) for item in peeked)
         records = [record for record in (*decoded, self.get_cached(task_id)) if record]
         if not records:
             return Degraded(None, is_vacant=any(item.epoch for item in peeked))
+        return Degraded(merge_records(self._permissions, records, self.clock.now()))
 
-        def rank(record: TaskRecord) -> tuple[bool, int, int]:
-            others = (other.get_live_manifest(self.clock.now()) for other in records)
-            is_authorized = not any(self.is_unauthorized_offer(record, item) for item in others)
-            return is_authorized, record.version, record.epoch
-
-        return Degraded(max(records, key=rank))
-
-    def is_unauthorized_offer(self, record: TaskRecord, other: SignedManifest | None) -> bool:
-        """Return whether `record` is an offer whose signer may not replace `other`."""
-        return is_unauthorized_offer(self._permissions, record, other)
-
-    async def offer(self, manifests: Mapping[TaskId, tuple[SignedManifest, int]]) -> set[TaskId]:
-        """Offer manifests for degraded records, and return the tasks that a scheduler accepted.
-
-        Each manifest comes with the epoch that confirmed it, or 0 if it is provisional.
-        """
+    async def offer(self, records: Mapping[TaskId, TaskRecord]) -> set[TaskId]:
+        """Offer the last write of degraded records, and return those that a scheduler accepted."""
         accepted: set[TaskId] = set()
 
         async def send_offers(node: NodeId, task_ids: list[TaskId]) -> None:
-            offers = [
-                RecordOffer(signed.signed, signed.renewal, epoch)
-                for signed, epoch in map(manifests.__getitem__, task_ids)
-            ]
+            offers = [_build_offer(records[task_id]) for task_id in task_ids]
             for batch in split_into_messages(offers, _estimate_offer_size):
                 request = OfferRecordsRequest(offers=tuple(batch))
                 response = await self._rpc.request(
@@ -363,7 +349,7 @@ class RecordClient:
                 )
                 accepted.update(map(TaskId, response.accepted))
 
-        await self._query_live_replicas(manifests, send_offers)
+        await self._query_live_replicas(records, send_offers)
         return accepted
 
     async def _query_live_replicas(
@@ -599,16 +585,14 @@ class RecordClient:
         self, write: ManifestWrite, change: RecordChange, deadline: float, is_retry: bool
     ) -> PublishResult:
         manifest = write.manifest
-        for attempt in count(1):
+        while True:
             try:
                 return await self._write_with_retries(manifest, change, deadline, is_retry=is_retry)
-            except StaleVersion as error:
-                # Increase the headroom exponentially, so that contention cannot starve us.
-                manifest = write.sign_for_version(
-                    self.next_version(error.version) + RETRY_VERSION_INCREMENT_MS * 2**attempt
-                )
-                change, is_retry = replace(change, manifest=manifest.signed), False
-        raise AssertionError
+            except _StaleRecord as stale:
+                generation = self.next_version(stale.record.version)
+                manifest = write.sign_again(stale.record, generation)
+                change = replace(change, manifest=manifest.signed, seen=stale.record.version)
+                is_retry = False
 
     def _build_change(self, task_id: TaskId, **fields: Any) -> RecordChange:
         # A write whose ID another member could predict and use first would count as done.
@@ -639,11 +623,13 @@ class RecordClient:
         Raises:
             Conflict: The content was replaced, or the record is no longer at `version`.
             NotPermitted: The cluster policy forbids the deletion.
+            QuorumLost: The record is degraded. An earlier attempt may still take effect.
             TimedOut: The outcome is unknown, and the write may still take effect.
         """
         condition = Unconditional() if version is None else IfVersion(version)
         change = self._build_change(
             tombstone.task_id,
+            manifest=tombstone.manifest.signed,
             tombstone=tombstone.signed,
             condition=condition,
             seen=tombstone.manifest.manifest.generation,
@@ -652,28 +638,46 @@ class RecordClient:
         return self.write_quorum
 
     async def replay(
-        self, manifest: SignedManifest, timeout_s: float, *, disproves: SignedManifest | None = None
+        self,
+        manifest: SignedManifest,
+        timeout_s: float,
+        *,
+        previous: SignedManifest | None = None,
+        has_conflict_copy: bool = False,
+        disproves: SignedManifest | None = None,
     ) -> TaskRecord:
-        """Write a manifest that this epoch has not confirmed, and return the record.
+        """Merge a manifest that this epoch has not confirmed, and return the record.
 
-        Nothing is written if the record has this content, or has had this manifest.
-
-        A scheduler may overwrite a forged manifest, by passing it as `disproves`.
+        If that has not seen the manifest, they conflict. See `RecordChange` for the options.
 
         Raises:
-            Conflict: The record holds something other than the manifest's base.
-            TaskNotFound: The record is missing, and the task may have been deleted long ago.
-            TimedOut: The outcome is unknown, and the write may still take effect.
+            TaskNotFound: The task may have been deleted long ago.
+            ClockSkew: The manifest's version is too far in the future.
+            NotPermitted, QuorumLost, TimedOut
         """
         change = self._build_change(
             manifest.task_id,
             manifest=manifest.signed,
             renewal=manifest.renewal,
             is_replay=True,
+            previous=None if previous is None else previous.signed,
+            has_conflict_copy=has_conflict_copy,
             disproves=None if disproves is None else disproves.hash,
         )
         deadline = trio.current_time() + timeout_s
         return (await self._write_with_retries(manifest, change, deadline)).record
+
+    async def replay_tombstone(self, tombstone: SignedTombstone, timeout_s: float) -> TaskRecord:
+        """Merge a deletion that this epoch has not confirmed, and return the record.
+
+        Raises `NotPermitted`, `QuorumLost` or `TimedOut`.
+        """
+        deleted = tombstone.manifest
+        change = self._build_change(
+            deleted.task_id, manifest=deleted.signed, tombstone=tombstone.signed, is_replay=True
+        )
+        deadline = trio.current_time() + timeout_s
+        return (await self._write_with_retries(deleted, change, deadline)).record
 
     async def _write_with_retries(
         self,
@@ -699,7 +703,8 @@ class RecordClient:
                     return _build_publish_result(manifest, result, response.epoch)
                 error = from_code(result.code, result.message)
                 if isinstance(error, StaleVersion):
-                    error.version = result.version
+                    record = _decode_record(result.value, response.epoch) or NO_RECORD
+                    raise _StaleRecord(dataclasses.replace(record, version=result.version))
                 if not _is_transient(error):
                     raise error
             await self._sleep_before_retry(next(attempts), deadline)
@@ -820,8 +825,15 @@ def _is_transient(error: GossipcacheError) -> bool:
     return isinstance(error, _TRANSIENT_ERRORS) and not isinstance(error, QuorumLost)
 
 
+def _build_offer(record: TaskRecord) -> RecordOffer:
+    last = record.last_manifest
+    tombstone = None if record.tombstone is None else record.tombstone.signed
+    return RecordOffer(last.signed, last.renewal, record.epoch, tombstone)
+
+
 def _estimate_offer_size(offer: RecordOffer) -> int:
-    return sum(item.encoded_size_bound for item in (offer.manifest, offer.renewal) if item)
+    statements = offer.manifest, offer.renewal, offer.tombstone
+    return sum(item.encoded_size_bound for item in statements if item)
 
 
 def _decode_record(value: bytes, epoch: int, is_offered: bool = False) -> TaskRecord | None:

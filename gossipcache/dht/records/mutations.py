@@ -1,40 +1,38 @@
-"""The rules for publishing, renewing, deleting and replaying a task record.
+"""The rules for publishing, renewing and deleting a task record. `merge` has those for replays.
 
-The coordinating scheduler validates every write in `RecordMutation.apply`, so readers decode
-records without verifying their signatures again.
+The coordinating scheduler validates every write in `RecordMutation.apply`.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass
-from functools import lru_cache
+from dataclasses import dataclass, replace
 from operator import attrgetter
-from typing import Protocol
 
-from msgspec.structs import replace
-
-from gossipcache.dht.records.acceptor import Acceptor, decode_value, encode_value, get_replicas
+from gossipcache.dht.records.acceptor import Acceptor, get_replicas
+from gossipcache.dht.records.merge import (
+    Replay,
+    WritePermissions,
+    add_replaced,
+    get_replaced,
+    set_head,
+)
+from gossipcache.dht.records.task_record import NO_RECORD, TaskRecord, decode_record, encode_record
 from gossipcache.errors import (
     ClockSkew,
     Conflict,
     NotPermitted,
     StaleVersion,
-    TaskNotFound,
     TimedOut,
 )
 from gossipcache.model.ids import NodeId, TaskId
-from gossipcache.protocol.codec import decode, decode_noncanonical
+from gossipcache.protocol.codec import decode
 from gossipcache.protocol.manifest import (
     MAX_RENEWAL_BYTES,
-    MAX_TOMBSTONE_BYTES,
     Manifest,
     Renewal,
     SignedManifest,
-    SignedTombstone,
-    Tombstone,
-    apply_renewal,
-    hash_manifest,
+    verify_manifest,
     verify_renewal,
     verify_tombstone,
 )
@@ -47,46 +45,16 @@ from gossipcache.protocol.messages.records import (
     IfVersion,
     RecordChange,
     RecordRevision,
-    RecordValue,
     Unconditional,
     WriteCondition,
 )
 from gossipcache.protocol.signing import Signed
+from gossipcache.protocol.versions import covers
 
 MAX_CLOCK_SKEW_MS = 300_000
 """How far a publisher's clock may run ahead. If it lags by more than this, the record is given a
 higher version than the manifest."""
 TOMBSTONE_RETENTION_S = 30 * 24 * 3600.0
-_DECODED_RECORD_CACHE_SIZE = 256
-"""Enough for two full requests. Every write adds an entry of about 8 KB, and nothing invalidates
-the entries of older versions."""
-
-
-class WritePermissions(Protocol):
-    """The part of `TrustStore` that authorizes writes."""
-
-    def is_admitted(self, node: NodeId) -> bool: ...
-
-    def is_trusted(self, node: NodeId) -> bool: ...
-
-    def may_write(self, node: NodeId, cid: str, publisher: NodeId | None) -> bool: ...
-
-
-def may_replay(
-    permissions: WritePermissions,
-    signed: SignedManifest,
-    sender: NodeId,
-    live: SignedManifest | None,
-) -> bool:
-    """Return whether a holder, `sender`, may make `signed` the current manifest instead of `live`.
-
-    The signer's permissions apply. If the signer has lost them, or is no longer a member, its
-    manifest may only fill a vacant name, under the sender's permissions.
-    """
-    cid, publisher = signed.manifest.cid, None if live is None else live.publisher
-    if permissions.may_write(signed.publisher, cid, publisher):
-        return True
-    return live is None and permissions.may_write(sender, cid, None)
 
 
 def is_takeover(permissions: WritePermissions, writer: NodeId, live: SignedManifest | None) -> bool:
@@ -115,113 +83,6 @@ def apply_permitted_renewal(
     return signed
 
 
-def decode_manifest(value: RecordValue) -> SignedManifest | None:
-    """Decode a record's manifest and apply its renewal, if any."""
-    return _decode_renewed(value.manifest, value.renewal)
-
-
-def decode_live_manifest(value: RecordValue | None, now_s: float) -> SignedManifest | None:
-    """Decode a record's manifest, or return None if the task is deleted or expired."""
-    if value is None or value.tombstone is not None:
-        return None
-    found = decode_manifest(value)
-    return None if found is None or found.manifest.is_expired(now_s) else found
-
-
-@dataclass(frozen=True)
-class TaskRecord:
-    """A decoded record, holding either the task's manifest or its tombstone."""
-
-    manifest: SignedManifest | None
-    tombstone: SignedTombstone | None
-    version: int
-    history: tuple[RecordRevision, ...]
-    previous: SignedManifest | None = None
-    """The manifest that `manifest` replaced."""
-    epoch: int = 0
-    """The epoch in which the record was read or written, or 0 if it is provisional."""
-    is_offered: bool = False
-    """Whether this comes from a holder, so that no replica may have checked it."""
-
-    @property
-    def generation(self) -> int:
-        """The generation of the current or deleted content."""
-        if self.tombstone is not None:
-            return self.tombstone.tombstone.generation
-        return self.version if self.manifest is None else self.manifest.manifest.generation
-
-    @property
-    def deleted_version(self) -> int:
-        """The version of the latest deletion in `history`, or 0."""
-        return max((item.version for item in self.history if not item.digest), default=0)
-
-    def get_live_manifest(self, now_s: float) -> SignedManifest | None:
-        """Return the current manifest, unless the task is deleted or expired."""
-        return _unless_expired(self.manifest, now_s)
-
-    def get_live_previous(self, now_s: float) -> SignedManifest | None:
-        """Return the previous manifest, unless it or the task is deleted or expired."""
-        return self.get_live_manifest(now_s) and _unless_expired(self.previous, now_s)
-
-    def has_revision(self, manifest: Manifest) -> bool:
-        """Return whether the history shows `manifest`, or a later write of the same content."""
-        is_deleted = self.tombstone is not None and self.tombstone.manifest.manifest == manifest
-        return is_deleted or _has_revision(self.history, manifest)
-
-    def get_generation(self, version: int) -> int:
-        """Translate a version in `history` to the generation of its manifest.
-
-        The two are usually equal. They differ for a renewal, and if the publisher's clock lagged.
-        """
-        return next((item.generation for item in self.history if item.version == version), version)
-
-
-def is_unauthorized_offer(
-    permissions: WritePermissions, record: TaskRecord, other: SignedManifest | None
-) -> bool:
-    """Return whether `record` is an offer whose signer may not replace the manifest `other`.
-
-    A scheduler that lacks a record takes the name for vacant, so whoever knows better has to check.
-    """
-    if not record.is_offered or record.manifest is None or other is None:
-        return False
-    signer, publisher = record.manifest.publisher, other.publisher
-    return signer != publisher and not permissions.may_write(signer, other.manifest.cid, publisher)
-
-
-def _has_revision(history: Iterable[RecordRevision], manifest: Manifest) -> bool:
-    return any(
-        item.digest == manifest.digest and item.generation >= manifest.generation
-        for item in history
-    )
-
-
-def _unless_expired(signed: SignedManifest | None, now_s: float) -> SignedManifest | None:
-    return None if signed is None or signed.manifest.is_expired(now_s) else signed
-
-
-def _decode_renewed(signed: Signed | None, renewal: Signed | None) -> SignedManifest | None:
-    if signed is None:
-        return None
-    manifest = SignedManifest(signed, decode_noncanonical(signed.payload, Manifest))
-    return manifest if renewal is None else apply_renewal(manifest, renewal)
-
-
-@lru_cache(_DECODED_RECORD_CACHE_SIZE)
-def decode_record(value: bytes) -> TaskRecord | None:
-    """Decode a register value without verifying signatures. Return None if it is empty."""
-    found = decode_value(Register(value=value))
-    task = None if found is None else decode_manifest(found)
-    if found is None or task is None:
-        return None
-    if found.tombstone is None:
-        previous = _decode_renewed(found.previous, found.previous_renewal)
-        return TaskRecord(task, None, found.version, found.history, previous)
-    tombstone = decode(found.tombstone.payload, Tombstone, MAX_TOMBSTONE_BYTES)
-    signed_tombstone = SignedTombstone(found.tombstone, task, tombstone)
-    return TaskRecord(None, signed_tombstone, found.version, found.history)
-
-
 @dataclass
 class RecordMutation:
     """The CASPaxos change function for one client write."""
@@ -239,8 +100,13 @@ class RecordMutation:
     """The cluster time of the write. Set by `apply`."""
     last_version: int = 0
     """The version of the record before the write. Set by `apply`."""
+    last_value: bytes = b""
+    """The encoded record before the write. Set by `apply`."""
     is_redundant: bool = False
     """Whether another write had already produced the desired state. Set by `apply`."""
+
+    def __post_init__(self) -> None:
+        self._seen_version = self.change.seen
 
     def apply(self, register: Register) -> Register | None:
         """Return the updated register, or None if no change is needed.
@@ -250,158 +116,154 @@ class RecordMutation:
             TaskNotFound: A replayed manifest is older than a purged deletion.
             NotPermitted: The sender is not authorized.
             ClockSkew: The manifest's version is too far in the future.
-            StaleVersion: The manifest must be signed again for a higher version.
+            StaleVersion: The manifest must be signed again for the current record.
             TimedOut: The history is too short to show whether an earlier attempt succeeded.
         """
         self.now_s = self.get_cluster_time()
-        value, change = decode_value(register), self.change
-        history = () if value is None else value.history
-        self.last_version = max(register.version, 0 if value else self.max_purged_version)
-        if any(entry.write_id == change.write_id for entry in history):
+        record = decode_record(register.value) or NO_RECORD
+        self.last_value = register.value
+        self.last_version = max(register.version, 0 if register.value else self.max_purged_version)
+        if self._was_applied(record):
             return None
-        if change.seen is None:
-            change = self.change = replace(change, seen=register.version)
-        elif len(history) == MAX_HISTORY_ENTRIES and change.seen < history[0].version:
-            raise TimedOut("the write may or may not have succeeded: too many concurrent updates")
-        changed = self._compute_new_value(value)
-        self.is_redundant = changed is None
-        if changed is None:
+        changed = self._compute_new_record(record)
+        self.is_redundant = changed == record
+        if self.is_redundant:
             return None
-        digest, generation = "", 0
-        written = None if changed.tombstone else self.manifest or decode_manifest(changed)
-        if written is not None:
-            digest, generation = written.manifest.digest, written.manifest.generation
-        publisher = self.sender if self.manifest is None else self.manifest.publisher
-        revision = RecordRevision(
-            changed.version, int(self.now_s), publisher, digest, change.write_id, generation
-        )
-        changed = replace(changed, history=(*history, revision)[-MAX_HISTORY_ENTRIES:])
-        return Register(version=changed.version, value=encode_value(changed))
+        # A replay that leaves the head alone must not make a conditional write fail.
+        has_new_head = (changed.manifest, changed.tombstone) != (record.manifest, record.tombstone)
+        if has_new_head or changed.version != record.version:
+            changed = self._add_revision(changed)
+        return Register(version=changed.version, value=encode_record(changed))
 
-    def _compute_new_value(self, value: RecordValue | None) -> RecordValue | None:
-        """Return the record after the change, without its new history entry."""
-        change, last = self.change, self.last_version
-        version = max(last + 1, int(self.now_s * 1000))
-        if change.tombstone is not None:
-            return self._apply_tombstone(value, version)
-        if change.renewal is not None and not change.is_replay:
-            return self._apply_renewal(value, version)
-        if self.manifest is None:
-            raise NotPermitted("invalid record change: no manifest, renewal or tombstone")
-        version = self.manifest.manifest.generation
-        if change.is_replay:
-            if not self._should_replay(value, self.manifest):
-                return None
-        elif not self._should_publish(value, self.manifest):
-            return None
-        elif version <= last:
-            raise StaleVersion(f"record is already at version {last}")
-        # Allow for `last`, so that a record at the maximum skew can still be overwritten.
-        if version > max(last, self.now_s * 1000) + MAX_CLOCK_SKEW_MS:
-            raise ClockSkew("the publisher's clock is ahead of the scheduler's")
-        # Keep the version recent, because `find_missed_writes` only looks at recent ones.
-        version = max(version, int(self.now_s * 1000) - MAX_CLOCK_SKEW_MS)
-        # Keep the renewal, or the replayed task would revert to its original, shorter TTL.
-        renewal = apply_permitted_renewal(self.permissions, self.manifest, change.renewal).renewal
-        # A digest names only one content, so whatever it replaces was forged.
-        previous = decode_live_manifest(value, self.now_s)
-        if previous is not None and previous.manifest.is_content_addressed:
-            previous = None
-        return RecordValue(
-            version=max(version, last + 1),
-            manifest=change.manifest,
-            renewal=renewal,
-            previous=None if previous is None else previous.signed,
-            previous_renewal=None if previous is None else previous.renewal,
+    def _was_applied(self, record: TaskRecord) -> bool:
+        """Return whether an earlier attempt has succeeded, or raise `TimedOut` if it may have."""
+        history = record.history
+        if any(entry.write_id == self.change.write_id for entry in history):
+            return True
+        if self._seen_version is None:
+            self._seen_version = record.version
+        is_truncated = (
+            len(history) == MAX_HISTORY_ENTRIES and self._seen_version < history[0].version
         )
+        if is_truncated and not self.change.is_replay:  # A replay is idempotent.
+            raise TimedOut("the write may or may not have succeeded: too many concurrent updates")
+        return False
+
+    def _add_revision(self, record: TaskRecord) -> TaskRecord:
+        """Give a changed record its next version, and an entry in its history."""
+        now_ms, head = int(self.now_s * 1000), record.manifest
+        digest, generation = "", 0
+        if head is not None:
+            digest, generation = head.manifest.digest, head.manifest.generation
+        publisher, version = self.sender, now_ms
+        if head is not None and self.manifest is not None:
+            # Allow for the last version, so that a record at the maximum skew can be overwritten.
+            if generation > max(self.last_version, now_ms) + MAX_CLOCK_SKEW_MS:
+                raise ClockSkew("the publisher's clock is ahead of the scheduler's")
+            # Keep the version recent, because `find_missed_writes` only looks at recent ones.
+            publisher, version = head.publisher, max(generation, now_ms - MAX_CLOCK_SKEW_MS)
+        version = max(version, self.last_version + 1)
+        revision = RecordRevision(
+            version, int(self.now_s), publisher, digest, self.change.write_id, generation
+        )
+        history = (*record.history, revision)[-MAX_HISTORY_ENTRIES:]
+        return replace(record, version=version, history=history)
+
+    def _compute_new_record(self, record: TaskRecord) -> TaskRecord:
+        """Return the record after the change, without its new history entry."""
+        change, signed = self.change, self.manifest
+        if signed is None:
+            if change.renewal is None:
+                raise NotPermitted("invalid record change: no manifest or renewal")
+            return self._apply_renewal(record, change.renewal)
+        replay = Replay(self.permissions, self.sender, self.now_s, self.max_purged_version)
+        if change.tombstone is not None:
+            tombstone = verify_tombstone(change.tombstone, signed)
+            if not change.is_replay:
+                self._check_deletable(record, signed)
+            return replay.merge_tombstone(record, tombstone)
+        # Keep the renewal, or a replayed task would revert to its original, shorter TTL.
+        signed = apply_permitted_renewal(self.permissions, signed, change.renewal)
+        if change.is_replay:
+            return self._apply_replay(record, signed, replay)
+        return self._apply_manifest(record, signed)
 
     def _may_change(self, node: NodeId, current: SignedManifest) -> bool:
         return self.permissions.may_write(node, current.manifest.cid, current.publisher)
 
-    def _should_replay(self, value: RecordValue | None, signed: SignedManifest) -> bool:
-        """Return whether a manifest that no quorum has confirmed has yet to be written.
+    def _apply_replay(
+        self, record: TaskRecord, signed: SignedManifest, replay: Replay
+    ) -> TaskRecord:
+        change, head = self.change, record.manifest
+        is_disproved = head is not None and change.disproves == head.hash
+        if is_disproved and self.permissions.is_trusted(self.sender):
+            return add_replaced(set_head(record, signed), record.known_writes, self.now_s)
+        attached = None
+        if change.previous is not None:
+            attached = verify_manifest(change.previous, self.cluster_id)
+            if attached.task_id != signed.task_id:
+                raise NotPermitted("the previous manifest belongs to a different task")
+        merged = replay.merge_manifest(record, signed, attached)
+        if merged.has_seen(signed) or not change.has_conflict_copy:
+            return merged
+        if not self._may_change(self.sender, signed):
+            raise NotPermitted("this node may not replace that publisher's writes")
+        return add_replaced(merged, [signed.dot], self.now_s)
 
-        It may displace only its base, so that no write is lost without its publisher's knowledge.
-        """
-        manifest = signed.manifest
-        known = None if value is None else decode_manifest(value)
-        live = decode_live_manifest(value, self.now_s)
-        is_permitted = may_replay(self.permissions, signed, self.sender, live)
-        if value is None or known is None:
-            if manifest.generation <= self.max_purged_version:
-                raise TaskNotFound("the record may have been deleted and purged")
-            if not is_permitted:
-                raise NotPermitted("the publisher may not write this name")
-            return True
-        if self.permissions.is_trusted(self.sender) and self.change.disproves == known.hash:
-            return True
-        if _has_revision(value.history, manifest):
-            return False
-        is_newer = manifest.generation > known.manifest.generation
-        is_base = manifest.base == hash_manifest(value.tombstone or known.signed)
-        has_expired = live is None and value.tombstone is None
-        is_same = live is not None and live.blob_id == signed.blob_id
-        loses_nothing = has_expired or (is_same and manifest.outlasts(known.manifest))
-        if is_permitted and (is_base or (is_newer and loses_nothing)):
-            return True
-        if is_same:
-            return False
-        raise Conflict("the entry has changed since the manifest was signed")
-
-    def _should_publish(self, value: RecordValue | None, manifest: SignedManifest) -> bool:
-        live = decode_live_manifest(value, self.now_s)
-        is_change = check_condition(self.change.condition, live, manifest.manifest)
+    def _apply_manifest(self, record: TaskRecord, signed: SignedManifest) -> TaskRecord:
+        live = record.get_live_manifest(self.now_s)
+        is_change = check_condition(self.change.condition, live, signed.manifest)
         if not (is_change or is_takeover(self.permissions, self.sender, live)):
-            return False
-        if manifest.publisher != self.sender:
+            return record
+        if signed.publisher != self.sender:
             raise NotPermitted("the manifest was signed by another node")
         publisher = None if live is None else live.publisher
-        if not self.permissions.may_write(self.sender, manifest.manifest.cid, publisher):
+        if not self.permissions.may_write(self.sender, signed.manifest.cid, publisher):
             raise NotPermitted("this node may not write this name")
-        return True
+        context = get_replaced(self.permissions, signed)
+        # If the record is lost, only the context can tell that this write came after the head.
+        misses_head = live is not None and not covers(context, live.dot)
+        if (
+            misses_head
+            or record.has_seen(signed)
+            or signed.manifest.generation <= self.last_version
+        ):
+            raise StaleVersion(f"record is already at version {self.last_version}")
+        return add_replaced(set_head(record, signed), context, self.now_s)
 
-    def _apply_renewal(self, value: RecordValue | None, version: int) -> RecordValue:
-        current = decode_live_manifest(value, self.now_s)
-        if value is None or current is None or self.change.renewal is None:
+    def _apply_renewal(self, record: TaskRecord, signed: Signed) -> TaskRecord:
+        current = record.get_live_manifest(self.now_s)
+        if current is None:
             raise Conflict("the entry was deleted or has expired")
-        renewal = decode(self.change.renewal.payload, Renewal, MAX_RENEWAL_BYTES)
+        renewal = decode(signed.payload, Renewal, MAX_RENEWAL_BYTES)
         if renewal.manifest_hash != current.hash:
             raise Conflict("the entry has been replaced")
-        renewed = verify_renewal(current, self.change.renewal)
+        renewed = verify_renewal(current, signed)
         if not self.permissions.may_write(self.sender, current.manifest.cid, None):
             raise NotPermitted("this node may not write this name")
+        # Every renewal counts as a write, because a new version keeps sweeps away.
+        record = replace(record, version=record.version + 1)
         if not self._may_change(self.sender, current):
             if renewed.manifest != current.manifest:
                 raise NotPermitted("another node has published this name")
-            # A peer that reuses a layer needs only a new version, which keeps sweeps away.
-            return replace(value, version=version)
+            return record  # A peer that reuses a layer needs nothing else.
         # A record holds a single renewal, so the new one must subsume the old.
         merged = renewed.manifest
         requested = renewal.expires_at, renewal.copies, renewal.retention
         if requested != (merged.expires_at, merged.copies, merged.retention):
             raise Conflict("the entry already has a longer TTL or more copies")
-        return replace(value, version=version, renewal=renewed.renewal)
+        return replace(record, manifest=renewed)
 
-    def _apply_tombstone(self, value: RecordValue | None, version: int) -> RecordValue | None:
-        if value is None or value.manifest is None or self.change.tombstone is None:
+    def _check_deletable(self, record: TaskRecord, deleted: SignedManifest) -> None:
+        if record.tombstone is not None:
+            return
+        if record.manifest is None:
             raise Conflict("the entry does not exist")
-        if value.tombstone is not None:
-            return None
         condition = self.change.condition
-        if isinstance(condition, IfVersion) and condition.version != value.version:
+        if isinstance(condition, IfVersion) and condition.version != record.version:
             raise Conflict("the record was modified concurrently")
-        target_hash = decode(
-            self.change.tombstone.payload, Tombstone, MAX_TOMBSTONE_BYTES
-        ).manifest_hash
-        known = decode_manifest(value)
-        if known is not None and target_hash != known.hash:
+        if deleted.dot != record.manifest.dot:
             raise Conflict("the entry has been replaced")
-        tombstone = verify_tombstone(self.change.tombstone, value.manifest, self.cluster_id)
-        # A holder that restores a lost deletion sends another node's tombstone.
-        writers = tombstone.signer, self.sender
-        if not any(self._may_change(node, tombstone.manifest) for node in writers):
-            raise NotPermitted("this node may not delete this entry")
-        return RecordValue(version=version, manifest=value.manifest, tombstone=tombstone.signed)
 
 
 def is_condition_met(condition: WriteCondition, old: Manifest | None, new: Manifest) -> bool:
@@ -451,6 +313,5 @@ def is_purgeable(register: Register, cutoff_s: float) -> bool:
     """Return whether the task was deleted or expired before the Unix time `cutoff_s`."""
     if register.version >= cutoff_s * 1000:
         return False
-    value = decode_value(register)
-    is_known = value is not None and (value.manifest or value.tombstone) is not None
-    return is_known and decode_live_manifest(value, cutoff_s) is None
+    record = decode_record(register.value)
+    return record is not None and record.get_live_manifest(cutoff_s) is None

@@ -10,7 +10,7 @@ from bisect import bisect_left, bisect_right, insort
 from collections.abc import Callable, Sequence
 
 from gossipcache.dht.records.acceptor import Acceptor, get_replicas
-from gossipcache.dht.records.mutations import TaskRecord, decode_record
+from gossipcache.dht.records.task_record import TaskRecord, decode_record
 from gossipcache.model.ids import NODE_ID_BYTES, NodeId, TaskId, derive_task_id
 from gossipcache.protocol.codec import MAX_RESPONSE_ROWS_BYTES
 from gossipcache.protocol.manifest import Manifest
@@ -38,7 +38,7 @@ _Name = tuple[str, str]
 class NameTable:
     """The tasks stored in an acceptor, sorted by cid and tag.
 
-    `get_offer` returns the record that a holder has offered in place of the acceptor's, if any.
+    `get_offer` returns the record to serve in place of the acceptor's, if holders have made offers.
     """
 
     def __init__(
@@ -148,7 +148,8 @@ class NameTable:
         offer = self._get_offer(key)
         record = offer or decode_record(self._acceptor.get_register(key).value)
         if record is None or record.manifest is None:
-            del self._entries[bisect_left(self._entries, name)]
+            if offer is None:  # An offered deletion may never reach the register.
+                del self._entries[bisect_left(self._entries, name)]
             return None
         task, manifest = record.manifest, record.manifest.manifest
         if manifest.is_expired(now_s):

@@ -1,24 +1,17 @@
-"""The manifests that a scheduler serves for degraded records.
+"""The writes that a scheduler serves for degraded records.
 
-Holders offer their provisional manifests, and the confirmed ones that a scheduler lacks. Offers
-never enter a register and are not persisted. The durable state is the holder's reference, which it
-offers again for as long as the record is degraded, and replays afterwards.
+Holders offer their provisional manifests and tombstones, and the confirmed ones that a scheduler
+lacks. Offers never enter a register and are not persisted. The durable state is in the holder's
+store. The holder offers it again for as long as the record is degraded, and replays it afterwards.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
-from gossipcache.dht.records.acceptor import encode_value
+from gossipcache.dht.records.task_record import TaskRecord, decode_record, encode_record
 from gossipcache.model.ids import NodeId, TaskId
-from gossipcache.protocol.manifest import SignedManifest
-from gossipcache.protocol.messages.records import (
-    WRITE_ID_BYTES,
-    PeekedRecord,
-    RecordRevision,
-    RecordValue,
-)
 
 OFFER_TTL_S = 300.0
 """Holders repeat their offers about once a minute."""
@@ -29,13 +22,15 @@ MAX_BYTES_PER_SENDER = 2**28
 
 @dataclass(frozen=True, slots=True)
 class _Offer:
-    record: PeekedRecord
+    value: bytes
+    """The encoded record, which takes a tenth of the memory."""
+    epoch: int
     sender: NodeId
     expires_at: float
 
 
 class OfferTable:
-    """The latest offer for each task. Times are monotonic."""
+    """The merged offers for each task. Times are monotonic."""
 
     def __init__(self) -> None:
         self._offers: dict[TaskId, _Offer] = {}
@@ -46,20 +41,23 @@ class OfferTable:
     def __len__(self) -> int:
         return len(self._offers)
 
-    def get(self, task_id: TaskId) -> PeekedRecord | None:
+    def get(self, task_id: TaskId) -> TaskRecord | None:
         offer = self._offers.get(task_id)
-        return None if offer is None else offer.record
+        if offer is None:
+            return None
+        record = decode_record(offer.value)
+        return record and replace(record, epoch=offer.epoch, is_offered=True)
 
-    def put(self, signed: SignedManifest, epoch: int, sender: NodeId, now: float) -> bool:
+    def put(self, task_id: TaskId, record: TaskRecord, sender: NodeId, now: float) -> bool:
         """Add or refresh an offer. Return False if the sender has used up its quota."""
-        record = PeekedRecord(encode_value(_build_value(signed)), epoch, is_offered=True)
         limit_bytes = MAX_BYTES_PER_SENDER
         if self._total_bytes >= MAX_TOTAL_BYTES:
             limit_bytes = min(limit_bytes, MAX_TOTAL_BYTES // len(self._bytes_by_sender))
-        if self._bytes_by_sender[sender] >= limit_bytes and self.get(signed.task_id) != record:
+        if self._bytes_by_sender[sender] >= limit_bytes and self.get(task_id) != record:
             return False
-        self._remove(signed.task_id)
-        self._offers[signed.task_id] = offer = _Offer(record, sender, now + OFFER_TTL_S)
+        self._remove(task_id)
+        offer = _Offer(encode_record(record), record.epoch, sender, now + OFFER_TTL_S)
+        self._offers[task_id] = offer
         self._charge(offer, 1)
         return True
 
@@ -80,17 +78,7 @@ class OfferTable:
             self._charge(offer, -1)
 
     def _charge(self, offer: _Offer, sign: int) -> None:
-        self._total_bytes += sign * len(offer.record.value)
-        self._bytes_by_sender[offer.sender] += sign * len(offer.record.value)
+        self._total_bytes += sign * len(offer.value)
+        self._bytes_by_sender[offer.sender] += sign * len(offer.value)
         if not self._bytes_by_sender[offer.sender]:
             del self._bytes_by_sender[offer.sender]
-
-
-def _build_value(signed: SignedManifest) -> RecordValue:
-    manifest, version = signed.manifest, signed.manifest.generation
-    revision = RecordRevision(
-        version, version // 1000, signed.publisher, manifest.digest, bytes(WRITE_ID_BYTES), version
-    )
-    return RecordValue(
-        version=version, manifest=signed.signed, renewal=signed.renewal, history=(revision,)
-    )

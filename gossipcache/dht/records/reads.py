@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from gossipcache.dht.records.mutations import TaskRecord
 from gossipcache.dht.records.proposer import make_quorum_timeout_error
+from gossipcache.dht.records.task_record import TaskRecord
 from gossipcache.model.ids import TaskId
 
 

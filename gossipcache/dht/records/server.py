@@ -30,24 +30,23 @@ from gossipcache.dht.records.acceptor import (
     NEXT_RING_KEY,
     ROW_OVERHEAD_BYTES,
     Acceptor,
-    decode_value,
     get_replicas,
 )
 from gossipcache.dht.records.clock import estimate_remote_time
 from gossipcache.dht.records.epoch import get_epoch_counter
+from gossipcache.dht.records.merge import (
+    WritePermissions,
+    build_offered_record,
+    may_replay,
+    merge_records,
+)
 from gossipcache.dht.records.mutations import (
     MAX_CLOCK_SKEW_MS,
     TOMBSTONE_RETENTION_S,
     RecordMutation,
-    TaskRecord,
-    WritePermissions,
     apply_permitted_renewal,
-    decode_manifest,
-    decode_record,
     find_purgeable,
     is_purgeable,
-    is_unauthorized_offer,
-    may_replay,
 )
 from gossipcache.dht.records.name_table import NameTable
 from gossipcache.dht.records.offers import OfferTable
@@ -59,14 +58,27 @@ from gossipcache.dht.records.proposer import (
 )
 from gossipcache.dht.records.reconfiguration import Reconfigurer, SchedulerView
 from gossipcache.dht.records.round_trips import MAX_ROUND_TRIP_S, RoundTripEstimator
+from gossipcache.dht.records.task_record import TaskRecord, decode_record, encode_record
 from gossipcache.dht.records.wal import WriteAheadLog
 from gossipcache.dht.ring import RECORD_REPLICAS
-from gossipcache.errors import GossipcacheError, IntegrityError, NoSpace, NotPermitted, NotReady
+from gossipcache.errors import (
+    GossipcacheError,
+    IntegrityError,
+    NoSpace,
+    NotPermitted,
+    NotReady,
+    StaleVersion,
+)
 from gossipcache.model.ids import NodeId, TaskId
 from gossipcache.model.timeouts import LONG_POLL_TIMEOUT_S
 from gossipcache.net.interface import Peer, RpcTransport
 from gossipcache.protocol.codec import Message, encode_unchecked, take_response_page
-from gossipcache.protocol.manifest import SignedManifest, verify_manifest
+from gossipcache.protocol.manifest import (
+    SignedManifest,
+    SignedTombstone,
+    verify_manifest,
+    verify_tombstone,
+)
 from gossipcache.protocol.messages.diagnostics import (
     MAX_CHANGED_TASKS,
     ChangedTask,
@@ -550,14 +562,19 @@ class RecordServer:
         return self._get_offer(key) or decode_record(self.acceptor.get_register(key).value)
 
     def _get_offer(self, key: TaskId) -> TaskRecord | None:
-        """Return the offer for a degraded record, if it is newer than our register."""
+        """Return a degraded record merged with its offers, if they add anything to it."""
         offer = self._offers.get(key)
         if offer is None or not self._accepts_offers(key):
             return None
-        record = decode_record(offer.value)
-        if record is None or record.version <= self.acceptor.get_register(key).version:
-            return None
-        return dataclasses.replace(record, epoch=offer.epoch, is_offered=True)
+        stored = decode_record(self.acceptor.get_register(key).value)
+        if stored is None:
+            return offer
+        stored = dataclasses.replace(stored, epoch=self.acceptor.ring.epoch)
+        merged = self._merge_records(stored, offer)
+        return None if merged == stored else merged
+
+    def _merge_records(self, *records: TaskRecord) -> TaskRecord:
+        return merge_records(self._dependencies.permissions, records, self._get_cluster_time())
 
     def _accepts_offers(self, key: TaskId) -> bool:
         return self._reconfigurer.is_degraded(key) or self._reconfigurer.is_transfer_blocked
@@ -578,9 +595,9 @@ class RecordServer:
         )
 
     def _peek_record(self, key: TaskId) -> PeekedRecord:
-        offer = self._offers.get(key)
-        if offer is not None and self._get_offer(key):
-            return offer
+        offer = self._get_offer(key)
+        if offer is not None:
+            return PeekedRecord(encode_record(offer), offer.epoch, offer.is_offered)
         ring, value = self.acceptor.ring, self.acceptor.get_register(key).value
         rings = (ring.as_previous, *ring.earlier) if self.acceptor.state.is_ready else ring.earlier
         is_replica = any(self._me in get_replicas(item.members, key) for item in rings)
@@ -592,56 +609,52 @@ class RecordServer:
         if self._background.nursery is None or not self._dependencies.is_alive(peer.node_id):
             raise NotReady("the scheduler does not know this node yet")
         try:
-            manifests = await self._env.workers.run(
+            writes = await self._env.workers.run(
                 lambda: list(map(self._verify_offer, message.offers))
             )
         except IntegrityError:
             self._dependencies.on_invalid_signatures(peer.node_id, 1)
             raise
         accepted = [
-            signed.task_id
-            for signed, offer in zip(manifests, message.offers, strict=True)
-            if self._accept_offer(signed, offer.epoch, peer.node_id)
+            write.task_id
+            for write, offer in zip(writes, message.offers, strict=True)
+            if self._accept_offer(write, offer.epoch, peer.node_id)
         ]
         return OfferRecordsResponse(accepted=tuple(accepted))
 
-    def _verify_offer(self, offer: RecordOffer) -> SignedManifest:
+    def _verify_offer(self, offer: RecordOffer) -> SignedManifest | SignedTombstone:
         signed = verify_manifest(offer.manifest, self._cluster_id)
+        if offer.tombstone is not None:
+            return verify_tombstone(offer.tombstone, signed)
         return apply_permitted_renewal(self._dependencies.permissions, signed, offer.renewal)
 
-    def _accept_offer(self, signed: SignedManifest, epoch: int, sender: NodeId) -> bool:
-        """Apply the rules for a write to the newest version that we know."""
-        key, generation = signed.task_id, signed.manifest.generation
-        now_s = self._get_cluster_time()
-        if not self._accepts_offers(key) or generation > now_s * 1000 + MAX_CLOCK_SKEW_MS:
+    def _accept_offer(
+        self, write: SignedManifest | SignedTombstone, epoch: int, sender: NodeId
+    ) -> bool:
+        """Merge a write into the offers for its record, and return whether it is permitted."""
+        key, permissions = write.task_id, self._dependencies.permissions
+        offered = build_offered_record(permissions, write, epoch)
+        max_version = self._get_cluster_time() * 1000 + MAX_CLOCK_SKEW_MS
+        if not self._accepts_offers(key) or offered.version > max_version:
             return False
-        permissions = self._dependencies.permissions
-        known = self._find_rival_record(signed, sender, now_s)
-        live = None if known is None else known.get_live_manifest(now_s)
-        is_repeated = known is not None and known.is_offered and live == signed
-        if known is not None and known.version >= generation and not is_repeated:
+        if isinstance(write, SignedTombstone):
+            if not offered.has_seen(write.manifest):
+                return False  # Its signer may not delete that manifest.
+        elif may_replay(permissions, write, sender):
+            self._names.add_name(write.manifest)
+        else:
+            return False
+        known = self._offers.get(key)
+        merged = offered if known is None else self._merge_records(known, offered)
+        # Only its own holders may keep a write on offer, or it would outlive them.
+        if merged == known and merged.manifest != offered.manifest:
             return True
-        if not (is_repeated or may_replay(permissions, signed, sender, live)):
+        if not self._offers.put(key, merged, sender, trio.current_time()):
             return False
-        if not self._offers.put(signed, epoch, sender, trio.current_time()):
-            return False
-        self._names.add_name(signed.manifest)
-        if not is_repeated:
+        if merged != known:
             self._wake_watches(key)
             self._dependencies.on_changed(key)
         return True
-
-    def _find_rival_record(
-        self, signed: SignedManifest, sender: NodeId, now_s: float
-    ) -> TaskRecord | None:
-        """Return the record that an offer of `signed` has to be newer than."""
-        known, permissions = self.get_record(signed.task_id), self._dependencies.permissions
-        if known is None or not is_unauthorized_offer(permissions, known, signed):
-            return known
-        # It took the name only because we did not know of this manifest.
-        if may_replay(permissions, signed, sender, known.get_live_manifest(now_s)):
-            return decode_record(self.acceptor.get_register(signed.task_id).value)
-        return known
 
     # Requests from any node
 
@@ -691,11 +704,10 @@ class RecordServer:
 
     def _iter_changed_tasks(self, keys: Iterable[TaskId]) -> Iterator[ChangedTask]:
         for key in keys:
-            value = decode_value(self.acceptor.get_register(key))
-            signed = None if value is None else decode_manifest(value)
-            if value is not None and signed is not None:
-                name = TaskName(signed.manifest.cid, signed.manifest.tag)
-                yield ChangedTask(name, value.history)
+            record = decode_record(self.acceptor.get_register(key).value)
+            if record is not None:
+                manifest = record.last_manifest.manifest
+                yield ChangedTask(TaskName(manifest.cid, manifest.tag), record.history)
 
     @property
     def has_index_members(self) -> bool:
@@ -890,7 +902,10 @@ def _build_write_result(
     outcome: Register | GossipcacheError, write: RecordMutation | None
 ) -> WriteResult:
     if isinstance(outcome, GossipcacheError):
-        version = 0 if write is None else write.last_version
-        return WriteResult(version, b"", outcome.code, outcome.message[:1000])
-    value = outcome.value if write is None or write.is_redundant else b""
+        version, value = 0, b""
+        if write is not None and isinstance(outcome, StaleVersion):
+            version, value = write.last_version, write.last_value
+        return WriteResult(version, value, outcome.code, outcome.message[:1000])
+    is_as_written = write is not None and not (write.is_redundant or write.change.is_replay)
+    value = b"" if is_as_written else outcome.value
     return WriteResult(outcome.version, value, "", "")

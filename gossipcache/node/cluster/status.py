@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, TypeVar, cast, get_args
 
@@ -17,7 +17,7 @@ from gossipcache.dht.records.client import RecordClient
 from gossipcache.dht.records.server import RecordServer
 from gossipcache.errors import Conflict, GossipcacheError, NoSpace, QuorumLost, TimedOut
 from gossipcache.model.config import NodeConfig
-from gossipcache.model.ids import NodeId, derive_task_id, format_task_name
+from gossipcache.model.ids import NodeId, TaskId, derive_task_id, format_task_name
 from gossipcache.model.results import JoinFailure, MemberInfo, NodeStatus, RingResult, RingShare
 from gossipcache.model.units import MAX_NAMES_IN_MESSAGE, format_count, format_truncated_list
 from gossipcache.model.version import __version__
@@ -62,6 +62,7 @@ class StatusReporter:
     downloads: DownloadManager
     limits: TransferLimits
     list_recent_conflicts: Callable[[], list[TaskName]]
+    replay_failures: Mapping[TaskId, str]
     _started_at: float = field(default_factory=trio.current_time)
     _was_ready: bool = False
 
@@ -105,6 +106,13 @@ class StatusReporter:
                 f"writes were kept under another tag, because their names had changed: {listed}"
             )
             hint = "export or delete them; 'gossipcache ls --all' lists them"
+            problems.append(JoinFailure(Conflict.code, message, hint))
+        if self.replay_failures:
+            listed = format_truncated_list(
+                list(self.replay_failures.values()), MAX_NAMES_IN_MESSAGE
+            )
+            message = f"cannot publish changes that only this machine has: {listed}"
+            hint = "import them again, or drop them with 'gossipcache delete --local --force NAME'"
             problems.append(JoinFailure(Conflict.code, message, hint))
         return tuple(problems)
 

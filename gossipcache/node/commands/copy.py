@@ -12,7 +12,8 @@ import trio
 from msgspec.structs import replace
 
 from gossipcache.dht.records.client import RecordClient
-from gossipcache.errors import Conflict, TimedOut, UsageError
+from gossipcache.dht.records.reads import Confirmed, Degraded
+from gossipcache.errors import Conflict, QuorumLost, TimedOut, UsageError
 from gossipcache.model.ids import derive_task_id, format_task_name
 from gossipcache.model.results import ImportResult
 from gossipcache.model.timeouts import LOOKUP_TIMEOUT_S, RPC_TIMEOUT_S
@@ -31,7 +32,7 @@ from gossipcache.node.content.resolver import Resolver
 from gossipcache.node.members import Members
 from gossipcache.node.progress import ProgressTracker
 from gossipcache.protocol.manifest import Manifest, SignedManifest, is_digest_cid
-from gossipcache.protocol.messages.records import IfVersion
+from gossipcache.protocol.messages.records import IfVersion, Unconditional, WriteCondition
 from gossipcache.requests import CopyRequest, DeleteRequest, TaskQuery
 from gossipcache.schedule.client import SchedulerClient
 from gossipcache.transfer.store.catalog import Catalog
@@ -67,10 +68,8 @@ class Copier:
         action, query = "move" if request.move else "copy", request.task
         target = request.destination
         with _fail_after(request.timeout_s, action, query):
-            source = await self.resolver.resolve_manifest(
-                replace(query, consistent=True), LOOKUP_TIMEOUT_S
-            )
-            record = self.records.get_cached(source.task_id)
+            source = await self.resolver.resolve_manifest(query, LOOKUP_TIMEOUT_S)
+            read = self.records.get_cached_read(source.task_id)
             if is_digest_cid(target.cid):
                 await self._verify_digest(source, target.cid, action)
             if request.move:
@@ -90,7 +89,10 @@ class Copier:
                 if members:
                     self.evictor.index_members[item.task_id] = members  # The pin has moved too.
                 # A concurrent move to the source changes its version, even if the content is equal.
-                version = None if record is None else record.version
+                # Without a quorum, it is a new write instead, which our tombstone does not cover.
+                version = (
+                    read.record.version if isinstance(read, Confirmed) and read.record else None
+                )
                 deletion = DeleteRequest(query, record_version=version)
                 try:
                     await self.deleter.delete_manifest(source, deletion)
@@ -129,9 +131,7 @@ class Copier:
             NotPermitted, TimedOut
         """
         with _fail_after(timeout_s, "roll back", query):
-            read = await self.resolver.resolve_record(
-                replace(query, consistent=True), LOOKUP_TIMEOUT_S
-            )
+            read = await self.resolver.resolve_record(query, LOOKUP_TIMEOUT_S)
             record = read.record
             if record is None or record.manifest is None:
                 raise await self.availability.explain_not_found(query, read)
@@ -140,23 +140,32 @@ class Copier:
                 raise not_found_error(
                     query, "it has no previous version", format_history_hint(query)
                 )
-            expected = (
-                record.generation if query.version is None else record.get_generation(query.version)
-            )
+            condition: WriteCondition = IfVersion(record.manifest.manifest.generation)
+            if query.version is not None:
+                condition = IfVersion(record.get_generation(query.version))
+            elif isinstance(read, Degraded):
+                condition = Unconditional()
             item = Publication(
                 manifest=previous.manifest,
                 content=previous,
-                condition=IfVersion(expected),
+                condition=condition,
                 action="rollback",
             )
             return await self._publish_existing(item)
 
     async def _publish_existing(self, item: Publication) -> ImportResult:
         started_at, tracker = trio.current_time(), ProgressTracker()
-        if isinstance(item.content, SignedManifest) and item.manifest.kind == "index":
+        assert isinstance(item.content, SignedManifest)
+        if item.manifest.kind == "index":
             document = await self.indexes.read_document(select_blob(item.content))
             await self.indexes.renew_members(document)
         await self.publisher.publish([item], tracker)
+        if isinstance(item.error, QuorumLost) and item.may_be_provisional:
+            # A provisional write needs the content on this node.
+            reference, _ = await self.resolver.resolve(select_blob(item.content))
+            await self.fetcher.fetch_blob(reference, is_wanted=True)
+            item.error = None
+            await self.publisher.publish([item], tracker)
         if item.error is not None:
             raise item.error
         await self.publisher.complete_copies([item], tracker)

@@ -12,7 +12,7 @@ import trio
 
 from gossipcache.dht.membership.service import MembershipService
 from gossipcache.dht.records.client import RecordClient
-from gossipcache.dht.records.mutations import TaskRecord
+from gossipcache.dht.records.task_record import TaskRecord
 from gossipcache.errors import GossipcacheError, NodeUnreachable, TimedOut
 from gossipcache.model.ids import NodeId, TaskId, derive_task_id
 from gossipcache.model.results import (

@@ -1,12 +1,13 @@
 """Keep the writes that lost their name, under the tag `conflict-HASH`.
 
-A provisional write loses its name if the record has changed by the time it is replayed. Every
-holder derives the same tag from the manifest, so they all create the same copy. A holder that may
-not write the name has a scheduler create it.
+A provisional write loses its name if its replay finds a concurrent write there. Every holder
+derives the same tag from the write's dot, so they all create the same copy. Only then is the write
+marked as replaced. A holder that may not replace it has a scheduler take both steps.
 """
 
 from __future__ import annotations
 
+import hashlib
 import logging
 from collections import deque
 from dataclasses import dataclass
@@ -17,7 +18,6 @@ from msgspec.structs import replace
 from gossipcache.auth.trust import TrustStore
 from gossipcache.dht.records.client import RecordClient
 from gossipcache.dht.records.mutations import apply_permitted_renewal
-from gossipcache.dht.records.reads import Confirmed
 from gossipcache.errors import GossipcacheError, NotPermitted, NotReady
 from gossipcache.model.ids import INTERNAL_PREFIX, derive_task_id, format_task_name
 from gossipcache.model.timeouts import RPC_TIMEOUT_S
@@ -27,8 +27,9 @@ from gossipcache.node.content.reconciler import Reconciler
 from gossipcache.node.content.replay import Replayer
 from gossipcache.node.members import Members
 from gossipcache.node.progress import ProgressTracker
+from gossipcache.protocol.codec import encode
 from gossipcache.protocol.manifest import Manifest, SignedManifest, verify_manifest
-from gossipcache.protocol.messages.records import MAX_HISTORY_ENTRIES, IfAbsentOrSame, TaskName
+from gossipcache.protocol.messages.records import IfAbsentOrSame, TaskName
 from gossipcache.protocol.messages.replication import ConflictCopyRequest, ConflictCopyResponse
 from gossipcache.system.env import Env
 from gossipcache.system.metrics import Metrics
@@ -75,50 +76,53 @@ class ConflictKeeper:
         replayer, delay_s = self.replayer, MIN_RETRY_INTERVAL_S
         while True:
             await self.keep_conflicts()
-            is_unfinished = any(replayer.conflicts.values())
+            is_unfinished = bool(replayer.conflicts)
             retry_at = trio.current_time() + delay_s if is_unfinished else None
             has_more = await replayer.conflict_found.wait_until(retry_at)
             delay_s = MIN_RETRY_INTERVAL_S if has_more else min(2 * delay_s, MAX_RETRY_INTERVAL_S)
 
     async def keep_conflicts(self) -> None:
-        """Copy the references whose replay was refused, and then release them."""
+        """Copy the references that have lost their name, and then release them."""
         replayer = self.replayer
-        for key in [key for key, is_due in replayer.conflicts.items() if is_due]:
-            reference = self.catalog.find_reference(*key)
+        for task_id, blob_id in list(replayer.conflicts):
+            reference = self.catalog.find_reference(task_id, blob_id)
             if reference is not None and reference.is_provisional:
                 try:
                     await self._keep_conflict(reference)
                 except GossipcacheError as error:
-                    name = format_task_name(
-                        reference.signed.manifest.cid, reference.signed.manifest.tag
-                    )
-                    _log.warning(
-                        "cannot publish this node's version of %s: %s", name, error.message
-                    )
-                    replayer.conflicts[key] = not isinstance(error, NotPermitted)
+                    replayer.report_failure(reference.signed, error)
                     continue
-                await self.reconciler.supersede(reference)
-            replayer.conflicts.pop(key, None)
+            replayer.conflicts.pop((task_id, blob_id), None)
+            self.reconciler.schedule([task_id])
 
     async def _keep_conflict(self, reference: Reference) -> None:
         signed, old = reference.signed, reference.signed.manifest
         if old.retention == "cache" or old.cid.startswith(INTERNAL_PREFIX):
-            return  # Its last copy may be evicted anyway, or no user could find it.
-        if self.trust.may_write(self.members.node_id, old.cid, None):
-            await self._publish_copy(signed, pin=reference.is_pinned)
-        elif replicas := self.members.get_record_replicas(signed.task_id):
-            request = ConflictCopyRequest(manifest=signed.signed, renewal=signed.renewal)
-            await self.transport.request(
-                self.env.rng.choice(replicas), request, ConflictCopyResponse, PUBLISH_TIMEOUT_S
-            )
+            # Its last copy may be evicted anyway, or no user could find it.
+            await self.reconciler.supersede(reference)
+            return
+        if self.trust.may_write(self.members.node_id, old.cid, signed.publisher):
+            is_copied = await self._copy_if_concurrent(signed, pin=reference.is_pinned)
         else:
-            raise NotReady("no scheduler is online")
+            is_copied = await self._request_copy(signed)
+        if not is_copied:
+            return
         name, tag = format_task_name(old.cid, old.tag), _build_copy_manifest(signed).tag
         _log.warning(
             "%s has changed elsewhere; this node's version is kept under tag %s", name, tag
         )
         self.metrics.write_conflicts.inc()
         self._recent.append((trio.current_time(), TaskName(old.cid, tag)))
+
+    async def _request_copy(self, signed: SignedManifest) -> bool:
+        replicas = self.members.get_record_replicas(signed.task_id)
+        if not replicas:
+            raise NotReady("no scheduler is online")
+        request = ConflictCopyRequest(manifest=signed.signed, renewal=signed.renewal)
+        response = await self.transport.request(
+            self.env.rng.choice(replicas), request, ConflictCopyResponse, PUBLISH_TIMEOUT_S
+        )
+        return response.is_copied
 
     async def _handle_request(
         self, _peer: Peer, request: ConflictCopyRequest
@@ -131,36 +135,34 @@ class ConflictKeeper:
         if not trust.is_trusted(signed.publisher):  # We would sign it as a trusted member.
             raise NotPermitted("this node may not write the name, and the publisher is not trusted")
         signed = apply_permitted_renewal(trust, signed, request.renewal)
-        copy_id = derive_task_id(signed.manifest.cid, _build_copy_manifest(signed).tag)
-        read = await self.records.read(signed.task_id, timeout_s=RPC_TIMEOUT_S)
-        copy = (await self.records.read(copy_id, timeout_s=RPC_TIMEOUT_S)).record
-        # Without a record, nothing can have conflicted, but a deletion may have been purged.
-        if read == Confirmed(None):
-            return ConflictCopyResponse()
-        # Do not bring back what a writer has knowingly replaced or deleted.
-        record = read.record
-        if (record and record.has_revision(signed.manifest)) or (copy and copy.tombstone):
-            return ConflictCopyResponse()
-        history = () if record is None else record.history
-        if len(history) == MAX_HISTORY_ENTRIES and signed.manifest.generation < history[0].version:
-            raise NotPermitted("this node may not write the name, and the version is too old")
-        await self._publish_copy(signed)
-        return ConflictCopyResponse()
+        return ConflictCopyResponse(is_copied=await self._copy_if_concurrent(signed))
 
-    async def _publish_copy(self, signed: SignedManifest, *, pin: bool = False) -> None:
+    async def _copy_if_concurrent(self, signed: SignedManifest, *, pin: bool = False) -> bool:
+        """Settle a write that has lost its name, and return whether it needed a copy."""
+        records = self.records
+        # It may have been deleted or copied since its first replay.
+        if (await records.replay(signed, RPC_TIMEOUT_S)).has_seen(signed):
+            return False
         item = Publication(
             manifest=_build_copy_manifest(signed),
             content=signed,
             condition=IfAbsentOrSame(),
             pin=pin,
+            needs_quorum=True,
             action="conflict copy",
         )
-        await self.publisher.publish([item], ProgressTracker())
-        if item.error is not None:
-            raise item.error
+        copy = (await records.read(item.task_id, timeout_s=RPC_TIMEOUT_S)).record
+        is_deleted = copy is not None and copy.tombstone is not None
+        if not is_deleted:
+            await self.publisher.publish([item], ProgressTracker())
+            if item.error is not None:
+                raise item.error
+        await records.replay(signed, RPC_TIMEOUT_S, has_conflict_copy=True)
+        return not is_deleted
 
 
 def _build_copy_manifest(signed: SignedManifest) -> Manifest:
-    tag = CONFLICT_TAG_PREFIX + signed.hash[:TAG_HASH_BYTES].hex()
+    tag_hash = hashlib.blake2b(encode(signed.dot), digest_size=TAG_HASH_BYTES)
+    tag = CONFLICT_TAG_PREFIX + tag_hash.hexdigest()
     task_id = derive_task_id(signed.manifest.cid, tag)
     return replace(signed.manifest, tag=tag, task_id=task_id, retention="keep")

@@ -9,31 +9,34 @@ from functools import partial
 import trio
 from msgspec.structs import replace
 
-from gossipcache.auth.trust import TrustStore
-from gossipcache.dht.membership.member import INCARNATION_COUNTER_BITS
 from gossipcache.dht.membership.service import MembershipService
 from gossipcache.dht.records.client import RecordClient
-from gossipcache.dht.records.mutations import TaskRecord
-from gossipcache.dht.records.reads import Confirmed, select_reachable
+from gossipcache.dht.records.reads import Confirmed, Degraded
+from gossipcache.dht.records.task_record import TaskRecord
 from gossipcache.errors import (
     GossipcacheError,
     IntegrityError,
     NodeUnreachable,
     NotPermitted,
+    QuorumLost,
     TimedOut,
 )
 from gossipcache.model.ids import BlobId, NodeId, TaskId
 from gossipcache.model.results import DeletedCopy, DeleteResult
-from gossipcache.model.timeouts import RECORD_TIMEOUT_S, RPC_RETRY_INTERVAL_S, RPC_TIMEOUT_S
+from gossipcache.model.timeouts import RPC_RETRY_INTERVAL_S, RPC_TIMEOUT_S
+from gossipcache.model.warnings import PROVISIONAL_WRITE_WARNING
 from gossipcache.node.audit import AuditLog
 from gossipcache.node.content.availability import AvailabilityChecker
 from gossipcache.node.content.confirmations import CopyConfirmer
 from gossipcache.node.content.reconciler import Reconciler
+from gossipcache.node.content.replay import Replayer
 from gossipcache.node.content.replicator import Replicator
 from gossipcache.node.content.resolver import Resolver
 from gossipcache.node.members import Members
+from gossipcache.node.warnings import warn
 from gossipcache.protocol.manifest import SignedManifest, SignedTombstone, sign_tombstone
 from gossipcache.protocol.signing import Identity
+from gossipcache.protocol.versions import join_contexts, prune_context
 from gossipcache.requests import DeleteRequest
 from gossipcache.schedule.client import SchedulerClient
 from gossipcache.system.env import Env
@@ -41,25 +44,21 @@ from gossipcache.transfer.store.catalog import Catalog
 from gossipcache.transfer.store.rows import Reference, RemovalReason
 from gossipcache.transfer.store.store import Store
 
-TOMBSTONE_CHECK_DELAYS_S = (2.0, 3.0, 5.0)
-MAX_TOMBSTONES_CHECKED = 10_000
-"""Only this many of the most recent deletions are checked against the records."""
-
 
 @dataclass
 class Deleter:
-    """Deletes names and local copies, and restores lost tombstones."""
+    """Deletes names and local copies."""
 
     env: Env
     identity: Identity
     membership: MembershipService
     members: Members
     audit: AuditLog
-    trust: TrustStore
     records: RecordClient
     announcer: SchedulerClient
     store: Store
     catalog: Catalog
+    replayer: Replayer
     reconciler: Reconciler
     replicator: Replicator
     confirmer: CopyConfirmer
@@ -69,19 +68,19 @@ class Deleter:
     async def delete(self, request: DeleteRequest) -> DeleteResult:
         """Delete a name with all its versions, and wait for its holders or for the timeout.
 
+        If the record is degraded, the deletion is provisional, and other nodes keep their copies.
+
         Raises:
             TaskNotFound: The task does not exist.
             NotPermitted: This node may not delete it.
             Conflict: It was replaced in the meantime, or the record is not at `record_version`.
-            QuorumLost: Its record is degraded.
+            QuorumLost: Its record is degraded, and the request has a condition.
             TimedOut: The tombstone could not be made durable in time.
         """
         if request.local:
             return await self._delete_local_copy(request)
         deadline = trio.current_time() + request.timeout_s
-        signed = await self.resolver.resolve_manifest(
-            replace(request.task, consistent=True), request.timeout_s
-        )
+        signed = await self.resolver.resolve_manifest(request.task, request.timeout_s)
         remaining_s = max(0.0, deadline - trio.current_time())
         return await self.delete_manifest(signed, replace(request, timeout_s=remaining_s))
 
@@ -91,14 +90,22 @@ class Deleter:
         self.members.check_write_permission(signed.manifest, signed.publisher, "delete")
         holders, offline = await self._find_holders_and_offline_copies(signed)
         tombstone = self._create_tombstone(signed)
-        record_copies = await self.records.delete(
-            tombstone, max(0.0, deadline - trio.current_time()), request.record_version
-        )
+        try:
+            record_copies = await self.records.delete(
+                tombstone, max(0.0, deadline - trio.current_time()), request.record_version
+            )
+        except QuorumLost:
+            if _is_conditional(request):
+                raise
+            await self._delete_provisionally(tombstone)
+            copies = [self._describe_provisional_copy(node) for node in holders]
+            return _build_delete_result((*copies, *offline), record_copies=0)
         self.audit.log_task_event("delete", signed.manifest)
-        await self.env.workers.run(partial(self.store.add_deletions, [tombstone]))
+        epoch, context = self.records.epoch, tombstone.tombstone.context
+        await self.replayer.store_deletions([tombstone], epoch)
         version = self.catalog.get_known_version(signed.task_id)
         version = max(version, signed.manifest.generation)
-        record = TaskRecord(None, tombstone, version, (), epoch=self.records.epoch)
+        record = TaskRecord(None, tombstone, version, (), replaced=context, epoch=epoch)
         await self.reconciler.apply({signed.task_id: Confirmed(record)})
         others = [holder for holder in holders if holder != self.members.node_id]
         failures = await self._notify_holders(signed.task_id, others, deadline)
@@ -106,7 +113,29 @@ class Deleter:
         return _build_delete_result((*online, *offline), record_copies)
 
     def _create_tombstone(self, signed: SignedManifest) -> SignedTombstone:
-        return sign_tombstone(signed, self.identity, deleted_at=int(self.records.clock.now()))
+        """Sign the deletion of `signed`, and of all that is known to have been replaced."""
+        now_s = self.records.clock.now()
+        record = self.replayer.merge_local(signed.task_id, self.records.get_cached(signed.task_id))
+        replaced = () if record is None else record.replaced
+        context = prune_context(join_contexts(replaced, [signed.dot]), now_s)
+        return sign_tombstone(signed, self.identity, context, deleted_at=int(now_s))
+
+    async def _delete_provisionally(self, tombstone: SignedTombstone) -> None:
+        """Store and offer a tombstone, which is replayed once its record has a quorum."""
+        task_id = tombstone.task_id
+        with trio.CancelScope(shield=True):  # A stored tombstone must be polled for its replay.
+            await self.replayer.store_deletions([tombstone], epoch=0)
+            self.replayer.add_unconfirmed([task_id])
+        self.audit.log_task_event("delete", tombstone.manifest.manifest)
+        await self.replayer.offer([task_id])
+        await self.reconciler.apply({task_id: Degraded(None)})
+        warn(PROVISIONAL_WRITE_WARNING)
+
+    def _describe_provisional_copy(self, node: NodeId) -> DeletedCopy:
+        is_kept = node != self.members.node_id
+        return self._describe_deleted_copy(
+            node, "waits for the offline machines" if is_kept else ""
+        )
 
     def _describe_deleted_copy(self, node: NodeId, failure: str = "") -> DeletedCopy:
         member, down_since = self.membership.get_member(node), self.membership.down_since(node)
@@ -173,60 +202,14 @@ class Deleter:
                     nursery.start_soon(request_drop, holder)
         return failures
 
-    async def tombstone_repair_loop(self) -> None:
-        """Restore tombstones that all record replicas have lost, until cancelled.
-
-        That happens when their disks fail together or are restored from an old image. Each node
-        remembers its deletions and checks the records whenever a scheduler starts. It checks
-        several times, because a stale holder may restore the old record after the first check.
-        """
-        version, seen = self.membership.version, self._get_scheduler_start_times()
-        while True:
-            version = await self.membership.wait_for_change(version)
-            before, seen = seen, self._get_scheduler_start_times()
-            if seen - before:
-                for delay_s in TOMBSTONE_CHECK_DELAYS_S:
-                    await trio.sleep(delay_s)
-                    await self._restore_lost_tombstones()
-
-    def _get_scheduler_start_times(self) -> frozenset[tuple[NodeId, int]]:
-        """Return the live schedulers with their start times, so that restarts can be detected."""
-        members = self.membership.members()
-        return frozenset(
-            (member.node_id, member.incarnation >> INCARNATION_COUNTER_BITS)
-            for member in members
-            if member.is_live and member.is_scheduler
-        )
-
-    async def _restore_lost_tombstones(self) -> None:
-        catalog, is_trusted = self.catalog, self.trust.is_trusted(self.members.node_id)
-        latest = catalog.list_deleted_tasks()[-MAX_TOMBSTONES_CHECKED:]
-        if not latest:
-            return
-        reads = await self.records.read_many(latest)
-        for task_id, read in select_reachable(reads).items():
-            current = None if read.record is None else read.record.manifest
-            if current is None or current.manifest.generation > catalog.get_deleted_generation(
-                task_id
-            ):
-                continue
-            tombstone = await self.env.workers.run(
-                partial(self.store.read_tombstone, task_id, self.trust.cluster.cluster_id)
-            )
-            if tombstone is None or tombstone.manifest.hash != current.hash:
-                if current.publisher != self.members.node_id and not is_trusted:
-                    continue
-                tombstone = self._create_tombstone(current)
-            with suppress(GossipcacheError):
-                await self.records.delete(tombstone, timeout_s=RECORD_TIMEOUT_S)
-
     async def _delete_local_copy(self, request: DeleteRequest) -> DeleteResult:
         current = self.resolver.get_local(request.task)
         task_id = current.task_id
+        known_blobs = {item.blob_id for item in self.catalog.get_references(task_id)}
 
         def plan_removal(item: Reference) -> Reference | RemovalReason:
             # A concurrent import may have added a newer version, which the user has not named.
-            return item if item.is_pending or item.generation > current.generation else "deleted"
+            return item if item.is_pending or item.blob_id not in known_blobs else "deleted"
 
         async def drop(_blob_ids: list[BlobId]) -> None:
             await self.reconciler.update([task_id], plan_removal)
@@ -246,6 +229,12 @@ class Deleter:
         return _build_delete_result(
             (self._describe_deleted_copy(self.members.node_id),), record_copies=0
         )
+
+
+def _is_conditional(request: DeleteRequest) -> bool:
+    query = request.task
+    conditions = request.record_version, query.digest, query.publisher, query.version
+    return query.consistent or any(item is not None for item in conditions)
 
 
 def _build_delete_result(copies: tuple[DeletedCopy, ...], record_copies: int) -> DeleteResult:

@@ -11,7 +11,8 @@ from msgspec.structs import replace
 
 from gossipcache.auth.trust import TrustStore
 from gossipcache.dht.records.client import RecordClient
-from gossipcache.dht.records.mutations import TaskRecord, is_takeover
+from gossipcache.dht.records.mutations import is_takeover
+from gossipcache.dht.records.task_record import TaskRecord
 from gossipcache.errors import (
     Conflict,
     GossipcacheError,

@@ -15,6 +15,7 @@ import trio
 from msgspec.structs import replace
 
 from gossipcache.dht.records.client import RecordClient
+from gossipcache.dht.records.mutations import TOMBSTONE_RETENTION_S
 from gossipcache.dht.records.reads import select_reachable
 from gossipcache.errors import GossipcacheError, IntegrityError, NodeUnreachable
 from gossipcache.model.config import StoreConfig
@@ -37,14 +38,13 @@ from gossipcache.system.concurrency import for_each_concurrent, log_errors, resu
 from gossipcache.system.env import Env
 from gossipcache.system.metrics import Metrics
 from gossipcache.transfer.store.catalog import Catalog
-from gossipcache.transfer.store.rows import Blob, Reference
+from gossipcache.transfer.store.rows import Blob, Deletion, Reference
 from gossipcache.transfer.store.store import Store
 
 _log = logging.getLogger(__name__)
 
 MAX_CONCURRENT_REPAIRS = 16
 COMPACTION_INTERVAL_S = 24 * 3600.0
-DELETION_PROOF_TTL_S = 30 * 24 * 3600.0
 POLL_INTERVAL_S = 2.0
 """How often to check for released, unsynced and suspect blobs."""
 SCRUB_AGE_S = 30 * 24 * 3600.0
@@ -176,8 +176,13 @@ class StoreMaintainer:
             await run(store.flush)
             if trio.current_time() >= compacted_at + COMPACTION_INTERVAL_S:
                 compacted_at = trio.current_time()
-                before_s = self.records.clock.confirmed_time() - DELETION_PROOF_TTL_S
-                await run(partial(store.compact_deletions, before_s))
+                await run(partial(store.remove_deletions, self._is_deletion_expired))
+
+    def _is_deletion_expired(self, deletion: Deletion) -> bool:
+        """Return whether a deletion has been replayed, and its record is due to be purged."""
+        expires_at = deletion.tombstone.tombstone.deleted_at + TOMBSTONE_RETENTION_S
+        is_confirmed = bool(deletion.epoch) and deletion.epoch == self.records.epoch
+        return is_confirmed and expires_at < self.records.clock.confirmed_time()
 
     async def cleanup_loop(self) -> None:
         """Free released blobs, and recheck those that cannot be served, until cancelled."""

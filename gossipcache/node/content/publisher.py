@@ -8,7 +8,7 @@
 The content is durable before the record names it, so any node may die at any point. If the outcome
 of step 3 is unknown, the references stay pending, and `Reconciler` finds out later.
 
-If the record is degraded, an unconditional import is *provisional*: step 3 makes the reference
+If the record is degraded, an unconditional write is *provisional*: step 3 makes the reference
 current on this node only, and offers the manifest to the schedulers that are left.
 """
 
@@ -27,9 +27,11 @@ from msgspec.structs import replace
 
 from gossipcache.auth.trust import TrustStore
 from gossipcache.dht.records.client import ManifestWrite, RecordClient
-from gossipcache.dht.records.mutations import TaskRecord, check_condition, is_takeover
+from gossipcache.dht.records.merge import build_offered_record, filter_context
+from gossipcache.dht.records.mutations import check_condition, is_takeover
 from gossipcache.dht.records.proposer import make_quorum_lost_error
 from gossipcache.dht.records.reads import Confirmed, Degraded, ReachableRead, require_reachable
+from gossipcache.dht.records.task_record import NO_RECORD, TaskRecord
 from gossipcache.errors import (
     Conflict,
     GossipcacheError,
@@ -74,6 +76,7 @@ from gossipcache.protocol.messages.records import (
     WriteCondition,
 )
 from gossipcache.protocol.signing import Identity
+from gossipcache.protocol.versions import Dot, covers, draw_branch, join_contexts, prune_context
 from gossipcache.schedule.client import SchedulerClient, make_announce_timeout_error
 from gossipcache.system.concurrency import for_each_concurrent, result_or_error
 from gossipcache.system.env import Env
@@ -91,7 +94,7 @@ class Publication:
     """A name to write. `publish` fills in the outcome."""
 
     manifest: Manifest
-    """The template of the manifest. Its generation and creation time are ignored."""
+    """The template of the manifest. Its creation time, dot and context are ignored."""
     content: NewBlob | SignedManifest
     """New content, or the manifest under which the cluster already has the blob."""
     condition: WriteCondition
@@ -104,6 +107,8 @@ class Publication:
     """The command, for the audit log."""
     patch: NewBlob | None = None
     """The first of the manifest's patches, if that is new."""
+    needs_quorum: bool = False
+    """Whether even an unconditional write must not be provisional."""
 
     error: GossipcacheError | None = None
     is_redundant: bool = False
@@ -112,6 +117,8 @@ class Publication:
     """Whether the record may or may not have been written."""
     replaced: SignedManifest | None = None
     """The content that was found under the name."""
+    previous: SignedManifest | None = None
+    """The version that `rollback` would restore after this write."""
     read: ReachableRead = field(init=False)
     """The latest known record."""
     goal: CopyGoal = field(init=False)
@@ -133,7 +140,7 @@ class Publication:
     def may_be_provisional(self) -> bool:
         """Whether this write can be acknowledged without a quorum."""
         is_unconditional = isinstance(self.condition, IfAbsentOrSame | Unconditional)
-        return is_unconditional and isinstance(self.content, NewBlob)
+        return is_unconditional and not self.needs_quorum
 
     @property
     def is_forged(self) -> bool:
@@ -192,6 +199,51 @@ class Publisher:
 
     def __post_init__(self) -> None:
         self._locks = WeakValueDictionary[TaskId, trio.Lock]()
+        self._provisional_dots: dict[TaskId, Dot] = {}
+        """Our last provisional write of each task. On disk, an old image could reuse its branch."""
+
+    def stamp_manifest(self, item: Publication, generation: int) -> None:
+        """Place the manifest of `item` after all writes that its record and this node know of."""
+        me, record, manifest = self.members.node_id, item.read.record or NO_RECORD, item.manifest
+        now_s = self.records.clock.now()
+        item.replaced = item.previous = live = record.get_live_manifest(now_s)
+        if live is not None and live.manifest.is_content_addressed:
+            item.previous = None  # A digest names only one content, so any other was forged.
+        elif live is not None and live.manifest.is_equivalent(manifest):
+            item.previous = record.previous
+        context = filter_context(self.trust, me, manifest.cid, self._list_replaced(item, record))
+        branch = self.records.epoch
+        if item.is_degraded:
+            last = self._provisional_dots.get(item.task_id)
+            is_continued = last is not None and covers(context, last)
+            branch = last.branch if last and is_continued else draw_branch(self.env.entropy)
+        if covers(context, Dot(me, branch, generation)):  # A fast clock or a forger has used it.
+            branch = draw_branch(self.env.entropy)
+        if item.is_degraded:
+            self._provisional_dots[item.task_id] = Dot(me, branch, generation)
+        else:
+            self._provisional_dots.pop(item.task_id, None)
+        item.manifest = replace(
+            manifest,
+            generation=generation,
+            first_generation=None,
+            branch=branch,
+            context=prune_context(context, now_s),
+            previous=None if item.previous is None else item.previous.dot,
+        )
+
+    def _list_replaced(self, item: Publication, record: TaskRecord) -> tuple[Dot, ...]:
+        """Return the writes that `item` replaces, ending with the head."""
+        deletion = self.catalog.find_deletion(item.task_id)
+        deleted = () if deletion is None else deletion.context
+        # A task has one reference for each blob, so our write takes the place of that one.
+        own = self.catalog.find_reference(item.task_id, item.manifest.blob.blob_id)
+        rewritten = [own.signed.dot] if own is not None and own.is_provisional else []
+        is_plain = isinstance(item.condition, IfAbsentOrSame)
+        if item.is_degraded and is_plain and item.replaced is None:
+            # A head that looks expired may have been renewed elsewhere.
+            return join_contexts(deleted, rewritten, record.replaced)
+        return join_contexts(deleted, rewritten, record.known_writes)
 
     def check_publishable(
         self, new: Manifest, live: SignedManifest | None, condition: WriteCondition
@@ -296,20 +348,6 @@ def _track_goals(
     return track_copies(tracker, total_bytes) if goals else None
 
 
-def _find_base(read: ReachableRead) -> bytes | None:
-    """Return the `Manifest.base` of a write that follows `read`."""
-    match read:
-        case Degraded(TaskRecord(manifest=SignedManifest() as provisional, epoch=0)):
-            return provisional.manifest.base
-    head = None if read.record is None else read.record.manifest or read.record.tombstone
-    return None if head is None else head.hash
-
-
-def _build_provisional_record(item: Publication) -> Degraded:
-    signed = item.goal.signed
-    return Degraded(TaskRecord(signed, None, signed.manifest.generation, ()))
-
-
 def _is_disputed(live: Manifest, new: Manifest) -> bool:
     return live.digest == new.digest and not live.is_equivalent(new)
 
@@ -406,21 +444,28 @@ class _PublishBatch:
                         item.manifest, live, item.condition
                     )
                 if live is not None and item.is_redundant:
-                    self._take_over_if_untrusted(item, live)
+                    self._take_over_if_needed(item, live)
                 if live is not None and item.is_redundant:
                     item.goal = CopyGoal(live, item.manifest.copies)
                 else:
+                    publisher.stamp_manifest(item, item.manifest.generation)
+                    validate_manifest(item.manifest)
                     unsigned[item] = item.manifest
         manifests = sign_manifests(list(unsigned.values()), publisher.identity)
         for item, signed in zip(unsigned, manifests, strict=True):
             item.goal = CopyGoal(signed, item.manifest.copies)
 
-    def _take_over_if_untrusted(self, item: Publication, live: SignedManifest) -> None:
-        """Sign the content of a peer as our own, and keep the guarantees that it has."""
-        if is_takeover(self._publisher.trust, self._publisher.members.node_id, live):
-            old = live.manifest
-            item.manifest = raise_guarantees(item.manifest, old.expires_at, 1, old.retention)
-            item.is_redundant = False
+    def _take_over_if_needed(self, item: Publication, live: SignedManifest) -> None:
+        """Sign the content that the name has as our own, and keep its guarantees."""
+        trust, me, old = self._publisher.trust, self._publisher.members.node_id, live.manifest
+        if is_takeover(trust, me, live):
+            copies = 1  # A peer does not decide how much space our write takes.
+        elif item.is_degraded and trust.may_write(me, old.cid, live.publisher):
+            copies = old.copies  # The head may be deleted elsewhere, and our write must survive.
+        else:
+            return
+        item.manifest = raise_guarantees(item.manifest, old.expires_at, copies, old.retention)
+        item.is_redundant = False
 
     async def _reconcile_records(self) -> None:
         task_ids = [item.task_id for item in self._items]
@@ -428,17 +473,19 @@ class _PublishBatch:
         for item in self._items:
             with _record_failure([item]):
                 item.read = require_reachable(reads[item.task_id])
-                if item.is_degraded and not item.may_be_provisional:
+                if item.is_degraded and not self._may_be_provisional(item):
                     raise make_quorum_lost_error()
+
+    def _may_be_provisional(self, item: Publication) -> bool:
+        """Return whether a write may be provisional. Only a holder of its content can replay it."""
+        return item.may_be_provisional and self._has_content(item)
 
     def _complete_manifest(self, item: Publication, live: SignedManifest | None) -> Manifest:
         records, template = self._publisher.records, item.manifest
         now_s = records.clock.upper_bound()
-        deleted = self._publisher.catalog.get_deleted_generation(item.task_id)
         manifest = replace(
             template,
-            generation=records.next_version(max(deleted, item.record_version)),
-            base=_find_base(item.read),
+            generation=records.next_version(item.record_version),
             created_at=int(now_s),
             expires_at=template.expires_at if item.ttl_s is None else int(now_s + item.ttl_s),
             copies=item.copies or max(template.copies, live.manifest.copies if live else 1),
@@ -447,7 +494,6 @@ class _PublishBatch:
         if has_new_patch and (live is None or live.blob_id != manifest.patches[0].base):
             # The base may have been deleted, and a patch would reveal most of it.
             manifest = replace(manifest, patches=())
-        validate_manifest(manifest)
         return manifest
 
     # Step 2
@@ -586,15 +632,16 @@ class _PublishBatch:
                 item.is_in_doubt = False
         items = [item for item in self._active if item.is_ordinary_write]
 
-        def sign_for_version(item: Publication, version: int) -> SignedManifest:
-            manifest = replace(item.manifest, generation=version)
-            item.goal.signed = sign_manifest(manifest, publisher.identity)
+        def sign_again(item: Publication, record: TaskRecord, generation: int) -> SignedManifest:
+            item.read = Confirmed(record)
+            publisher.stamp_manifest(item, generation)
+            item.goal.signed = sign_manifest(item.manifest, publisher.identity)
             return item.goal.signed
 
         writes = [
             ManifestWrite(
                 item.goal.signed,
-                partial(sign_for_version, item),
+                partial(sign_again, item),
                 item.condition,
                 item.record_version,
             )
@@ -605,14 +652,18 @@ class _PublishBatch:
         outcomes = await publisher.records.publish(writes, PUBLISH_TIMEOUT_S)
         for item, outcome in zip(items, outcomes, strict=True):
             item.is_in_doubt = isinstance(outcome, TimedOut)
-            if isinstance(outcome, QuorumLost) and item.may_be_provisional:
-                # If an earlier attempt took effect, the replay will find it in the history.
-                item.is_in_doubt, item.read = False, _build_provisional_record(item)
+            if isinstance(outcome, QuorumLost) and self._may_be_provisional(item):
+                # If an earlier attempt took effect, the replay will recognize its dot.
+                item.is_in_doubt, item.read = False, Degraded(item.read.record)
                 item.goal.holders = [publisher.members.node_id]
             elif isinstance(outcome, GossipcacheError):
                 item.error = outcome
             elif outcome.is_written:
-                item.read = Confirmed(dataclasses.replace(outcome.record, previous=item.replaced))
+                context = item.goal.signed.manifest.context
+                record = dataclasses.replace(
+                    outcome.record, previous=item.previous, replaced=context
+                )
+                item.read = Confirmed(record)
             else:
                 self._adopt_record(item, Confirmed(outcome.record))
 
@@ -622,7 +673,7 @@ class _PublishBatch:
         if not items:
             return
         for item in items:
-            item.read = _build_provisional_record(item)
+            item.read = Degraded(build_offered_record(self._publisher.trust, item.goal.signed, 0))
         await reconciler.apply({item.task_id: item.read for item in items}, durability="required")
         unknown = {item.task_id: item for item in items}
         with trio.move_on_after(ANNOUNCE_TIMEOUT_S):
@@ -694,8 +745,9 @@ class _PublishBatch:
                         raise
                     item.goal.signed = latest
                     continue
-                previous = None if item.read.record is None else item.read.record.previous
-                item.read = Confirmed(dataclasses.replace(record, previous=previous))
+                old = item.read.record or NO_RECORD
+                record = dataclasses.replace(record, previous=old.previous, replaced=old.replaced)
+                item.read = Confirmed(record)
                 item.goal.signed = renewed
                 return
 

@@ -21,7 +21,6 @@ from itertools import islice
 import trio
 
 from gossipcache.dht.records.client import BATCH_TIMEOUT_S, RecordClient
-from gossipcache.dht.records.mutations import TaskRecord
 from gossipcache.dht.records.reads import (
     Confirmed,
     Degraded,
@@ -29,6 +28,7 @@ from gossipcache.dht.records.reads import (
     RecordRead,
     select_reachable,
 )
+from gossipcache.dht.records.task_record import TaskRecord
 from gossipcache.errors import GossipcacheError
 from gossipcache.model.ids import BlobId, NodeId, TaskId
 from gossipcache.node.content.reference_rules import Plan, plan_degraded_references, plan_references
@@ -141,31 +141,44 @@ class Reconciler:
         return task_ids
 
     async def apply_and_replay(
-        self, task_ids: Sequence[TaskId], timeout_s: float = BATCH_TIMEOUT_S
+        self,
+        task_ids: Sequence[TaskId],
+        timeout_s: float = BATCH_TIMEOUT_S,
+        *,
+        is_background: bool = False,
     ) -> dict[TaskId, RecordRead]:
         """Read some tasks' records, apply them to the references, and replay what they lack.
 
         Returns the records afterwards, even if expired. A degraded one is the newest version that
         this node or a reachable scheduler knows.
+
+        In the background, publishers get a head start on their replays. A command cannot wait for
+        that, or it would see the name move back.
         """
-        deadline = trio.current_time() + timeout_s
+        deadline, replayer = trio.current_time() + timeout_s, self._replayer
         reads = await self._read_and_apply(task_ids, timeout_s)
-        replayable = self._track_unconfirmed(select_reachable(reads))
-        replayed: dict[TaskId, ReachableRead] = {}
+        replayable: dict[TaskId, TaskRecord | None] = {}
+        for task_id, read in reads.items():
+            if not (isinstance(read, Confirmed) and replayer.has_replays(task_id, read.record)):
+                continue
+            if not (is_background and replayer.is_left_to_publisher(task_id)):
+                replayable[task_id] = read.record
         if replayable:
             with trio.move_on_at(deadline):
-                await for_each_concurrent(replayable, self._replay, limit=MAX_CONCURRENT_REPLAYS)
-                replayed = select_reachable(await self._read_and_apply(replayable, timeout_s))
-        newer = self._find_newer_references(reads)
-        if newer:
-            await self._replayer.offer(newer)
-        return {**reads, **replayed, **newer}
+                await for_each_concurrent(
+                    replayable,
+                    lambda task_id: replayer.replay(task_id, replayable[task_id]),
+                    limit=MAX_CONCURRENT_REPLAYS,
+                )
+                reads |= select_reachable(await self._read_and_apply(list(replayable), timeout_s))
+        return reads
 
     async def _read_and_apply(
         self, task_ids: Sequence[TaskId], timeout_s: float
     ) -> dict[TaskId, RecordRead]:
         known_versions = {task_id: self._catalog.get_known_version(task_id) for task_id in task_ids}
-        reads = await self._read(task_ids, timeout_s)
+        reads = await self._records.read_many(task_ids, timeout_s, include_expired=True)
+        missed = self._merge_local_writes(reads)
         applicable = select_reachable(reads)
         for task_id in reads:
             # After a timeout, a record that another command has read is better than none.
@@ -174,33 +187,26 @@ class Reconciler:
                 case Confirmed(TaskRecord(version=version)) if version > known_versions[task_id]:
                     applicable[task_id] = cached
         await self.apply(applicable, known_versions)
-        self._replayer.on_records_read()
+        self._replayer.on_records_read(select_reachable(reads))
+        if missed:
+            await self._replayer.offer(missed)
         return reads
 
-    # Reading
-
-    async def _read(self, task_ids: Sequence[TaskId], timeout_s: float) -> dict[TaskId, RecordRead]:
-        """Read records, and hide each offer whose signer may not replace our own reference."""
-        reads = await self._records.read_many(task_ids, timeout_s, include_expired=True)
-        for task_id, read in reads.items():
-            if isinstance(read, Degraded) and read.record is not None:
-                own = self._catalog.find_current(task_id)
-                if own and self._records.is_unauthorized_offer(read.record, own.signed):
-                    reads[task_id] = Degraded(None)
-        return reads
-
-    def _find_newer_references(self, reads: Mapping[TaskId, RecordRead]) -> dict[TaskId, Degraded]:
-        """Return a record for each current reference that is newer than its degraded record."""
-        newer = {}
+    def _merge_local_writes(self, reads: dict[TaskId, RecordRead]) -> list[TaskId]:
+        """Add what we know to the degraded records, and return the tasks to offer."""
+        missed = []
         for task_id, read in reads.items():
             if not isinstance(read, Degraded):
                 continue
-            own = self._catalog.find_current(task_id)
-            generation = 0 if read.record is None else read.record.generation
-            if own is not None and own.generation > generation:
-                record = TaskRecord(own.signed, None, own.generation, (), epoch=own.epoch)
-                newer[task_id] = Degraded(record)
-        return newer
+            merged = self._replayer.merge_local(task_id, read.record)
+            if merged is None:
+                continue
+            reads[task_id] = Degraded(merged)
+            is_missed = read.record is None or read.record.manifest != merged.manifest
+            # A replica asks the holders to repeat their offers, but a deletion has no holder.
+            if is_missed or (merged.tombstone is not None and not merged.epoch):
+                missed.append(task_id)
+        return missed
 
     # Applying
 
@@ -230,11 +236,6 @@ class Reconciler:
             self._start_idle_times(references, planned, now_s)
             return self._limit_superseded(planned)
 
-        def write() -> None:
-            self._store.add_deletions(_list_tombstones(reads[task_id] for task_id in outdated))
-            # Plan again under the store's lock, because the references may have changed.
-            self._store.update_references(outdated, plan, durability)
-
         outdated = []
         for task_id in reads:
             references = self._catalog.get_references(task_id)
@@ -242,6 +243,10 @@ class Reconciler:
                 outdated.append(task_id)
         if outdated:
             with trio.CancelScope(shield=True):  # Every change must be announced.
+                tombstones = _list_tombstones(reads[task_id] for task_id in outdated)
+                await self._replayer.store_deletions(tombstones, self._records.epoch)
+                # Plan again under the store's lock, because the references may have changed.
+                write = partial(self._store.update_references, outdated, plan, durability)
                 await self._workers.run(write)
                 self.announce(outdated)
         self.schedule(postponed, RETRY_INTERVAL_S)
@@ -254,12 +259,18 @@ class Reconciler:
         self, task_id: TaskId, references: Sequence[Reference], read: ReachableRead, now_s: float
     ) -> Plan:
         pending = [hold.blob_id for hold in self._holds.get(task_id, ())]
-        if isinstance(read, Degraded):
-            return plan_degraded_references(references, read.record, pending)
         can_replay, epoch = self._replayer.can_replay, self._records.epoch
-        return plan_references(
-            references, read.record, now_s, pending, self.is_idle, can_replay, epoch
-        )
+        if isinstance(read, Degraded):
+            plan = plan_degraded_references(references, read.record, pending, can_replay)
+        else:
+            plan = plan_references(
+                references, read.record, now_s, pending, self.is_idle, can_replay, epoch
+            )
+        for position, item in enumerate(plan):
+            # Our own deletion applies before any record has it.
+            if isinstance(item, Reference) and self._catalog.is_deleted(item):
+                plan[position] = item.with_state("superseded") if item.is_pending else "deleted"
+        return plan
 
     def _start_idle_times(self, references: Sequence[Reference], plan: Plan, now_s: float) -> None:
         """Count newly superseded blobs as used, because a reader may have just resolved them."""
@@ -340,7 +351,8 @@ class Reconciler:
             reached: dict[TaskId, ReachableRead] = {}
             try:
                 with suppress(GossipcacheError):  # For example, this node has been revoked.
-                    reached = select_reachable(await self.apply_and_replay(batch))
+                    reads = await self.apply_and_replay(batch, is_background=True)
+                    reached = select_reachable(reads)
             finally:
                 self.schedule([key for key in batch if key not in reached], RETRY_INTERVAL_S)
 
@@ -388,30 +400,8 @@ class Reconciler:
 
     # Replaying
 
-    def _track_unconfirmed(self, reads: Mapping[TaskId, ReachableRead]) -> list[TaskId]:
-        """Note which tasks still wait for a quorum, and return those that can be replayed now."""
-        stored = [task_id for task_id in reads if self._catalog.get_references(task_id)]
-        degraded, replayable = [], []
-        for task_id in stored:
-            if isinstance(reads[task_id], Degraded):
-                degraded.append(task_id)
-            elif self._replayer.list_replayable(task_id):
-                replayable.append(task_id)
-        self._replayer.remove_unconfirmed(stored)
-        self._replayer.add_unconfirmed([*degraded, *replayable])
-        return replayable
-
-    async def _replay(self, task_id: TaskId) -> None:
-        for item in self._replayer.list_replayable(task_id):
-            try:
-                kept = await self._replayer.replay(item)
-            except GossipcacheError:
-                return
-            if kept is not None and kept.hash != item.manifest_hash:
-                await self.update([task_id], partial(_adopt_equal_content, kept))
-
     async def supersede(self, reference: Reference) -> None:
-        """Release a provisional reference that has been copied to another name."""
+        """Release a provisional reference that has lost its name, and is not worth a copy."""
 
         def update(item: Reference) -> Reference:
             is_same = item.is_provisional and item.payload == reference.payload
@@ -433,13 +423,14 @@ class Reconciler:
             batch = replayer.rotate_unconfirmed(PROBE_BATCH_SIZE)
             while batch:
                 with suppress(GossipcacheError):
-                    await self.apply_and_replay(list(filter(replayer.is_unconfirmed, batch)))
+                    unconfirmed = list(filter(replayer.is_unconfirmed, batch))
+                    await self.apply_and_replay(unconfirmed, is_background=True)
                 if all(map(replayer.is_unconfirmed, batch)):
                     break  # The quorum has not returned yet.
                 batch = replayer.rotate_unconfirmed(BATCH_SIZE)
 
     async def confirm_references(self) -> None:
-        """Reconcile every current reference that another epoch, or none, has confirmed."""
+        """Reconcile every deletion and current reference that this epoch has not confirmed."""
         await self._records.sync_clock(BATCH_TIMEOUT_S)  # This also reveals the epoch.
         outdated = await self._replayer.find_outside_epoch(self._records.epoch)
         for start in range(0, len(outdated), BATCH_SIZE):
@@ -451,7 +442,9 @@ class Reconciler:
         """Report that the references of these tasks, or their blobs, have changed."""
         for task_id in task_ids:
             references = self._catalog.get_references(task_id)
-            if any(item.is_current and not item.version for item in references):
+            is_unconfirmed = any(item.is_current and not item.version for item in references)
+            # Reconciling is also what clears the failure of a write that has been removed.
+            if is_unconfirmed or task_id in self._replayer.failures:
                 self._replayer.add_unconfirmed([task_id])
             entry = self._build_announcement(task_id)
             if entry is None:
@@ -518,11 +511,6 @@ def _list_tombstones(reads: Iterable[ReachableRead]) -> list[SignedTombstone]:
 def _rank_for_announcement(item: Reference) -> tuple[bool, bool]:
     """Sort the current blob first, and superseded ones last, because the list may be truncated."""
     return not item.is_current, item.state == "superseded"
-
-
-def _adopt_equal_content(signed: SignedManifest, item: Reference) -> Reference:
-    is_equal = item.is_provisional and item.blob_id == signed.blob_id
-    return item.with_manifest(signed, "current") if is_equal else item
 
 
 def create_reference(

@@ -12,15 +12,14 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from gossipcache.dht.records.mutations import TaskRecord
+from gossipcache.dht.records.task_record import NO_RECORD, TaskRecord
 from gossipcache.model.ids import BlobId
 from gossipcache.protocol.manifest import SignedManifest
-from gossipcache.transfer.store.rows import Reference, RemovalReason, supersede_references
+from gossipcache.protocol.versions import covers
+from gossipcache.transfer.store.rows import Reference, RemovalReason
 
 Plan = list[Reference | RemovalReason]
 """For each reference, in order, its new row or the reason for removing it."""
-
-_NO_RECORD = TaskRecord(None, None, 0, ())
 
 
 @dataclass(slots=True)
@@ -63,7 +62,7 @@ def plan_references(
 
     A pending reference changes state like any other, but is never removed.
     """
-    record = record or _NO_RECORD
+    record = record or NO_RECORD
     live, previous = record.get_live_manifest(now_s), record.get_live_previous(now_s)
     unconfirmed = [
         item.blob_id for item in references if _needs_replay(item, record, live, can_replay)
@@ -99,10 +98,9 @@ def _needs_replay(
     """Return whether `item` is current here, but the record neither has it nor has replaced it."""
     if not item.is_current:
         return False
-    if live and live.blob_id == item.blob_id and live.manifest.generation >= item.generation:
-        return False
-    is_confirmed = item.epoch == record.epoch and item.generation <= record.generation
-    if is_confirmed or record.has_revision(item.signed.manifest):
+    # A record can go back within an epoch, if its replicas are restored from an old image.
+    is_confirmed = item.epoch == record.epoch and item.generation <= record.version
+    if is_confirmed or record.has_seen(item.signed):
         return False
     # What we cannot replay must not hide the content that the name has.
     return live is None or can_replay(item)
@@ -143,7 +141,7 @@ def _replay_write_to_other_epoch(old: Reference, facts: _Facts) -> _Outcome | No
     """Treat a write as provisional if it may have succeeded in an epoch that has ended."""
     if old.state != "unpublished" or old.epoch in (0, facts.epoch):
         return None
-    if old.blob_id in facts.pending or facts.record.has_revision(old.signed.manifest):
+    if old.blob_id in facts.pending or facts.record.has_seen(old.signed):
         return None
     return _Outcome(replace(old.with_state("current"), version=0, epoch=0), awaits_replay=True)
 
@@ -162,7 +160,7 @@ def _make_previous(old: Reference, facts: _Facts) -> _Outcome | None:
 
 
 def _remove_unpublished(old: Reference, facts: _Facts) -> _Outcome | None:
-    if old.state != "unpublished" or facts.record.has_revision(old.signed.manifest):
+    if old.state != "unpublished" or facts.record.has_seen(old.signed):
         return None
     return _Outcome(old, "unpublished")
 
@@ -193,25 +191,41 @@ _RULES = (
 
 
 def plan_degraded_references(
-    references: Sequence[Reference], record: TaskRecord | None, pending: Collection[BlobId]
+    references: Sequence[Reference],
+    record: TaskRecord | None,
+    pending: Collection[BlobId],
+    can_replay: Callable[[Reference], bool],
 ) -> Plan:
-    """Make the reference to a degraded record's blob current, and leave confirmed ones alone."""
-    # Only a quorum can tell whether the write of an unpublished reference has succeeded.
-    planned = [
-        replace(item, is_pending=item.blob_id in pending or item.state == "unpublished")
-        for item in references
-    ]
-    if record is None or record.manifest is None:
-        return list(planned)
-    signed = record.manifest
-    for position, old in enumerate(planned):
-        is_newer = signed.manifest.generation > old.generation
-        if old.blob_id == signed.blob_id and (is_newer or old.state in ("unpublished", "previous")):
-            planned[position] = new = replace(
-                old.with_manifest(signed, "current"),
-                version=old.version if old.is_current else 0,
-                epoch=record.epoch,
-                is_pending=old.blob_id in pending,
-            )
-            return list(supersede_references(planned, new))
-    return list(planned)
+    """Follow the head of a degraded record, but supersede nothing that a quorum has confirmed."""
+    record = record or NO_RECORD
+    head = record.manifest
+    has_head = head is not None and any(
+        item.blob_id == head.blob_id and can_replay(item) for item in references
+    )
+    plan: Plan = []
+    for old in references:
+        new = old
+        if head is not None and old.blob_id == head.blob_id:
+            new = _adopt_degraded_head(old, record, head)
+        elif head is not None and has_head and _is_replaced_provisional(old, record):
+            is_previous = old.signed.dot == head.manifest.previous
+            new = old.with_state("previous" if is_previous else "superseded")
+        # Only a quorum can tell whether the write of an unpublished reference has succeeded.
+        plan.append(replace(new, is_pending=old.blob_id in pending or new.state == "unpublished"))
+    return plan
+
+
+def _adopt_degraded_head(old: Reference, record: TaskRecord, head: SignedManifest) -> Reference:
+    if old.is_current and not covers(record.replaced, old.signed.dot):
+        return old  # It is the head already, or a concurrent write that has its own replay.
+    if old.state == "superseded" and old.signed.dot == head.dot:
+        return old  # A quorum may know more than this record.
+    version = old.version if old.is_current else 0
+    return replace(old.with_manifest(head, "current"), version=version, epoch=record.epoch)
+
+
+def _is_replaced_provisional(reference: Reference, record: TaskRecord) -> bool:
+    was_confirmed = bool(reference.epoch or reference.version)
+    if was_confirmed or reference.state not in ("current", "previous"):
+        return False
+    return covers(record.replaced, reference.signed.dot)

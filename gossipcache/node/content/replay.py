@@ -1,43 +1,83 @@
-"""Tell the schedulers about the current references that no quorum has confirmed.
+"""Tell the schedulers about the writes and deletions that no quorum has confirmed.
 
-While a record is degraded, its holders *offer* their manifests. Once a quorum responds, each
-current reference that its epoch has not confirmed is *replayed*: it is written to the record, or
-else handed to `conflicts`. This covers provisional writes, lost records and joining a cluster.
+While a record is degraded, its holders *offer* what they know. Once a quorum responds, each
+tombstone and current reference that its epoch has not confirmed is *replayed*: it is merged into
+the record (`dht.records.merge`), or else handed to `conflicts`. This covers provisional writes,
+lost records and joining a cluster.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+import dataclasses
+import logging
+from collections.abc import Collection, Iterable, Mapping
 from itertools import islice
 
+import trio
+from msgspec.structs import replace
+
+from gossipcache.auth.trust import TrustStore
 from gossipcache.dht.records.client import BATCH_TIMEOUT_S, RecordClient
-from gossipcache.errors import Conflict, GossipcacheError, NotPermitted, QuorumLost, TaskNotFound
-from gossipcache.model.ids import BlobId, TaskId
-from gossipcache.protocol.manifest import SignedManifest
+from gossipcache.dht.records.merge import build_offered_record, get_replaced, merge_records
+from gossipcache.dht.records.reads import Confirmed, ReachableRead
+from gossipcache.dht.records.task_record import TaskRecord
+from gossipcache.errors import (
+    ClockSkew,
+    GossipcacheError,
+    IntegrityError,
+    NotPermitted,
+    QuorumLost,
+    TaskNotFound,
+)
+from gossipcache.model.ids import BlobId, TaskId, format_task_name
+from gossipcache.protocol.manifest import (
+    SignedManifest,
+    SignedTombstone,
+    sign_manifest,
+)
+from gossipcache.protocol.signing import Identity
 from gossipcache.system.concurrency import Wakeup, for_each_concurrent
 from gossipcache.system.env import Env
 from gossipcache.transfer.store.catalog import Catalog
-from gossipcache.transfer.store.rows import Reference
+from gossipcache.transfer.store.rows import Deletion, Reference
+from gossipcache.transfer.store.store import Store
 
 MAX_CONCURRENT_REPLAYS = 16
+PUBLISHER_HEAD_START_S = 5.0
+"""How long other holders leave a provisional write to its publisher, which has its previous one."""
+
+_log = logging.getLogger(__name__)
 
 
 class Replayer:
     """The writer of replays and offers. It changes no reference, and `Reconciler` drives it."""
 
     def __init__(
-        self, env: Env, cluster_id: bytes, catalog: Catalog, records: RecordClient
+        self,
+        env: Env,
+        identity: Identity,
+        trust: TrustStore,
+        store: Store,
+        catalog: Catalog,
+        records: RecordClient,
     ) -> None:
         self._workers = env.workers
-        self._cluster_id = cluster_id
+        self._identity = identity
+        self._trust = trust
+        self._store = store
         self._catalog = catalog
         self._records = records
-        self.conflicts: dict[tuple[TaskId, BlobId], bool] = {}
-        """The provisional references whose replay was refused, and whether to try to copy each."""
+        self.conflicts: dict[tuple[TaskId, BlobId], None] = {}
+        """The provisional references that wait for their conflict copy."""
         self.conflict_found = Wakeup()
+        self.failures: dict[TaskId, str] = {}
+        """For each task with a write that could not be replayed, its name and the cause."""
+        self._refused: set[TaskId] = set()
+        """The failures that polling cannot fix. They are retried when the task is reconciled."""
         self._unconfirmed: dict[TaskId, None] = {}
         """The tasks to reconcile once their records have a quorum."""
         self._unconfirmed_wakeup = Wakeup()
+        self._head_start_ends_at: dict[TaskId, float] = {}
         self._scanned_epoch = 0
         self._unknown: dict[TaskId, None] = {}
         """The tasks whose record a replica lacks."""
@@ -47,40 +87,157 @@ class Replayer:
         """Return False if the name would refer to content that we lack, or to another cluster's."""
         blob = self._catalog.find_blob(reference.blob_id)
         is_stored = blob is not None and blob.state != "partial"
-        return is_stored and reference.cluster_id == self._cluster_id
+        return is_stored and reference.cluster_id == self._trust.cluster.cluster_id
 
-    def list_replayable(self, task_id: TaskId) -> list[Reference]:
-        """Return a task's provisional references, except those whose replay was refused."""
-        return [
-            item
-            for item in self._catalog.get_references(task_id)
-            if item.is_provisional
-            and (task_id, item.blob_id) not in self.conflicts
-            and self.can_replay(item)
-        ]
+    # Degraded records
 
-    async def replay(self, reference: Reference) -> SignedManifest | None:
-        """Write a provisional reference, and return the record's manifest unless it was refused.
+    def merge_local(self, task_id: TaskId, record: TaskRecord | None) -> TaskRecord | None:
+        """Return the newest version among `record`, our current references and our deletion."""
+        records = [] if record is None else [record]
+        current = [item for item in self._catalog.get_references(task_id) if item.is_current]
+        records += [self._build_local_record(item.signed, item.epoch) for item in current]
+        deletion = self._catalog.find_deletion(task_id)
+        if deletion is not None:
+            deleted = self._build_local_record(deletion.tombstone, deletion.epoch)
+            records.append(dataclasses.replace(deleted, replaced=deletion.context))
+        if not records:
+            return None
+        merged = merge_records(self._trust, records, self._records.clock.now())
+        if merged.manifest is None or merged.previous is not None:
+            return merged
+        return dataclasses.replace(merged, previous=self._find_previous(merged.manifest))
 
-        Raises `GossipcacheError` if the replay has to be tried again.
-        """
-        try:
-            return (await self._records.replay(reference.signed, BATCH_TIMEOUT_S)).manifest
-        except (Conflict, NotPermitted):
-            self.conflicts[reference.task_id, reference.blob_id] = True
-            self.conflict_found.notify()
-        except TaskNotFound:  # It may have been deleted, so only this node keeps it.
-            self.remove_unconfirmed([reference.task_id])
+    def _build_local_record(
+        self, write: SignedManifest | SignedTombstone, epoch: int
+    ) -> TaskRecord:
+        record = build_offered_record(self._trust, write, epoch)
+        return dataclasses.replace(record, is_offered=not epoch)
+
+    def _find_previous(self, signed: SignedManifest) -> SignedManifest | None:
+        for item in self._catalog.get_references(signed.task_id):
+            if item.is_published_version and item.signed.dot == signed.manifest.previous:
+                return item.signed
         return None
 
     async def offer(self, task_ids: Iterable[TaskId]) -> set[TaskId]:
-        """Offer the current manifests of degraded tasks, and return those that were accepted."""
-        current = filter(None, map(self._catalog.find_current, task_ids))
-        offers = {
-            item.task_id: (item.signed, item.epoch) for item in current if self.can_replay(item)
-        }
+        """Offer our newest write of degraded tasks, and return those that were accepted."""
+        offers = {}
+        for task_id in task_ids:
+            record = self.merge_local(task_id, None)
+            if record is None:
+                continue
+            head = record.manifest
+            own = None if head is None else self._catalog.find_reference(task_id, head.blob_id)
+            if own is None or self.can_replay(own):
+                offers[task_id] = record
         self.add_unconfirmed(offers)
         return await self._records.offer(offers)
+
+    # Replaying
+
+    def has_replays(self, task_id: TaskId, record: TaskRecord | None) -> bool:
+        """Return whether we have a write that the confirmed `record` may lack."""
+        return bool(self._list_provisional(task_id) or self._find_deletion(task_id, record))
+
+    def _list_provisional(self, task_id: TaskId) -> list[Reference]:
+        # A damaged import is listed too, so that its failure is reported.
+        return [
+            item
+            for item in self._catalog.get_references(task_id)
+            if item.is_provisional and (item.is_imported or self.can_replay(item))
+        ]
+
+    def _find_deletion(self, task_id: TaskId, record: TaskRecord | None) -> Deletion | None:
+        """Return our deletion of a task, if it has to be replayed to `record`."""
+        deletion = self._catalog.find_deletion(task_id)
+        if deletion is None or deletion.epoch != self._records.epoch:
+            return deletion
+        # All replicas may have been restored from an old image.
+        head = None if record is None else record.manifest
+        return deletion if head is not None and deletion.covers(head) else None
+
+    def is_left_to_publisher(self, task_id: TaskId) -> bool:
+        """Return whether another node has made a task's provisional writes, and goes first."""
+        provisional = self._list_provisional(task_id)
+        me = self._identity.node_id
+        if not provisional or any(r.version or r.signed.publisher == me for r in provisional):
+            return False
+        now = trio.current_time()
+        return now < self._head_start_ends_at.setdefault(task_id, now + PUBLISHER_HEAD_START_S)
+
+    async def replay(self, task_id: TaskId, record: TaskRecord | None) -> None:
+        """Replay our deletion of a task, then its provisional references. Report any failure."""
+        deletion = self._find_deletion(task_id, record)
+        if deletion is not None:
+            try:
+                await self._replay_deletion(deletion)
+            except GossipcacheError as error:
+                self.report_failure(deletion.tombstone.manifest, error)
+        for item in self._list_provisional(task_id):
+            if (task_id, item.blob_id) in self.conflicts:
+                continue
+            try:
+                await self._replay_reference(item)
+            except GossipcacheError as error:
+                self.report_failure(item.signed, error)
+
+    async def _replay_deletion(self, deletion: Deletion) -> None:
+        tombstone = deletion.tombstone
+        record = await self._records.replay_tombstone(tombstone, BATCH_TIMEOUT_S)
+        await self.store_deletions([tombstone], record.epoch)
+        head = record.manifest
+        if head is None or deletion.epoch or head.publisher == self._identity.node_id:
+            return
+        name = format_task_name(head.manifest.cid, head.manifest.tag)
+        _log.warning("%s was deleted here, but stays because it has changed elsewhere", name)
+
+    async def _replay_reference(self, reference: Reference) -> None:
+        if not self.can_replay(reference):
+            raise IntegrityError("its content is damaged")
+        signed = reference.signed
+        previous = self._find_previous(signed)
+        try:
+            record = await self._records.replay(signed, BATCH_TIMEOUT_S, previous=previous)
+        except ClockSkew:
+            if signed.publisher != self._identity.node_id:
+                raise
+            signed = self._correct_time(signed)
+            record = await self._records.replay(signed, BATCH_TIMEOUT_S, previous=previous)
+        if not record.has_seen(signed):
+            self.conflicts[reference.task_id, reference.blob_id] = None
+            self.conflict_found.notify()
+
+    def _correct_time(self, signed: SignedManifest) -> SignedManifest:
+        """Sign our write again with the cluster's time. Its dot stays, so it is the same write."""
+        generation = self._records.next_version()
+        manifest = replace(
+            signed.manifest,
+            generation=generation,
+            first_generation=signed.dot.counter,
+            created_at=generation // 1000,
+        )
+        return sign_manifest(manifest, self._identity)
+
+    def report_failure(self, signed: SignedManifest, error: GossipcacheError) -> None:
+        """Log that a write cannot be replayed, and keep that for `doctor` until it is settled."""
+        if isinstance(error, QuorumLost):
+            return  # It waits like all other provisional writes.
+        name = format_task_name(signed.manifest.cid, signed.manifest.tag)
+        failure = f"{name} ({error.message})"
+        if self.failures.get(signed.task_id) != failure:
+            _log.warning("cannot publish this node's change of %s: %s", name, error.message)
+        self.failures[signed.task_id] = failure
+        if isinstance(error, IntegrityError | NotPermitted | TaskNotFound):
+            self._refused.add(signed.task_id)
+
+    async def store_deletions(self, tombstones: Iterable[SignedTombstone], epoch: int) -> None:
+        """Durably remember deletions that `epoch` has confirmed, or provisional ones if it is 0."""
+        deletions = [
+            Deletion(item.signed, item.manifest.signed, get_replaced(self._trust, item), epoch)
+            for item in tombstones
+        ]
+        if deletions:
+            await self._workers.run(lambda: self._store.add_deletions(deletions))
 
     # Tasks that wait for a quorum
 
@@ -91,24 +248,39 @@ class Replayer:
         if was_empty and self._unconfirmed:
             self._unconfirmed_wakeup.notify()
 
-    def remove_unconfirmed(self, task_ids: Iterable[TaskId]) -> None:
-        for task_id in task_ids:
-            self._unconfirmed.pop(task_id, None)
-
     def is_unconfirmed(self, task_id: TaskId) -> bool:
         return task_id in self._unconfirmed
 
     def rotate_unconfirmed(self, count: int) -> list[TaskId]:
-        """Return the first tasks, after moving each to the end, or dropping it if it is gone."""
+        """Return the first tasks, after moving each to the end."""
         batch = list(islice(self._unconfirmed, count))
         for task_id in batch:
-            del self._unconfirmed[task_id]
-            if self._catalog.get_references(task_id):
-                self._unconfirmed[task_id] = None
+            self._unconfirmed[task_id] = self._unconfirmed.pop(task_id)
         return batch
 
-    def on_records_read(self) -> None:
-        """Wake `wait_for_unconfirmed` if a read has revealed another epoch."""
+    def recheck_deletions(self) -> None:
+        """Poll our deletions, because a scheduler has started and may have lost them.
+
+        A deleted task is not announced, so no replica would tell us that it lacks the record.
+        """
+        self.add_unconfirmed(self._catalog.list_deleted_tasks())
+
+    def on_records_read(self, reads: Mapping[TaskId, ReachableRead]) -> None:
+        """Note which tasks still wait for a quorum or a replay, and whether the epoch is new."""
+        catalog = self._catalog
+        for task_id, read in reads.items():
+            if isinstance(read, Confirmed):
+                is_settled = not self.has_replays(task_id, read.record)
+            else:
+                is_settled = not (catalog.get_references(task_id) or catalog.find_deletion(task_id))
+            if is_settled:
+                self._head_start_ends_at.pop(task_id, None)
+                self.failures.pop(task_id, None)
+                self._refused.discard(task_id)
+            if is_settled or task_id in self._refused:
+                self._unconfirmed.pop(task_id, None)
+            else:
+                self.add_unconfirmed([task_id])
         if self._records.epoch != self._scanned_epoch:
             self._unconfirmed_wakeup.notify()
 
@@ -125,10 +297,14 @@ class Replayer:
             await self._unconfirmed_wakeup.wait_until(None)
 
     async def find_outside_epoch(self, epoch: int) -> list[TaskId]:
-        """Return the tasks with a current reference that `epoch` has not confirmed."""
-        return await self._workers.run(
-            lambda: [item.task_id for item in self._catalog.iter_current() if item.epoch != epoch]
-        )
+        """Return the tasks with a deletion or current reference that `epoch` has not confirmed."""
+
+        def scan() -> list[TaskId]:
+            deleted = [key for key, item in self._catalog.iter_deletions() if item.epoch != epoch]
+            current = [item.task_id for item in self._catalog.iter_current() if item.epoch != epoch]
+            return [*deleted, *current]
+
+        return await self._workers.run(scan)
 
     # Records that a replica lacks
 
@@ -138,7 +314,7 @@ class Replayer:
         self._unknown_wakeup.notify()
 
     async def restore_unknown(self, count: int) -> list[TaskId]:
-        """Replay or offer up to `count` queued tasks, and return those that are not degraded."""
+        """Restore or offer up to `count` queued tasks, and return those to reconcile."""
         while not self._unknown:
             await self._unknown_wakeup.wait_until(None)
         batch = list(islice(self._unknown, count))
@@ -146,10 +322,12 @@ class Replayer:
 
         async def restore(task_id: TaskId) -> None:
             current = self._catalog.find_current(task_id)
-            if current is not None and self.can_replay(current):
+            if current is not None and current.is_provisional:
+                degraded.append(task_id)  # It is polled, and replayed in its turn.
+            elif current is not None and self.can_replay(current):
                 try:
                     # If the record has it already, this makes the coordinator repair the replica.
-                    await self._records.replay(current.signed, BATCH_TIMEOUT_S)
+                    await self._replay_reference(current)
                 except QuorumLost:
                     degraded.append(task_id)
                 except GossipcacheError:

@@ -19,7 +19,6 @@ import trio
 
 from gossipcache.dht.membership.service import MembershipService
 from gossipcache.dht.records.client import RecordClient
-from gossipcache.dht.records.mutations import TaskRecord
 from gossipcache.dht.records.proposer import make_quorum_lost_error, make_quorum_timeout_error
 from gossipcache.dht.records.reads import (
     Confirmed,
@@ -29,6 +28,7 @@ from gossipcache.dht.records.reads import (
     Unreachable,
     require_reachable,
 )
+from gossipcache.dht.records.task_record import TaskRecord
 from gossipcache.errors import (
     Conflict,
     GossipcacheError,
@@ -56,6 +56,7 @@ from gossipcache.node.content.inline_fetch import (
     is_inline_size,
 )
 from gossipcache.node.content.reconciler import Reconciler, create_reference
+from gossipcache.node.content.replay import Replayer
 from gossipcache.node.warnings import warn
 from gossipcache.protocol.manifest import SignedManifest, is_digest_cid
 from gossipcache.requests import TaskQuery
@@ -103,6 +104,7 @@ class Resolver:
     records: RecordClient
     announcer: SchedulerClient
     catalog: Catalog
+    replayer: Replayer
     reconciler: Reconciler
     batcher: Batcher
     availability: AvailabilityChecker
@@ -217,16 +219,17 @@ class Resolver:
         """Read a task's record, with a warning if it is degraded. Raises `TimedOut`."""
         task_id = derive_task_id(query.cid, query.tag)
         deadline = trio.current_time() + min(timeout_s, OFFER_WAIT_S)
+        if self.replayer.has_replays(task_id, None):
+            await self.reconciler.apply_and_replay([task_id], timeout_s)
         read = await self.records.read(task_id, timeout_s=timeout_s)
         while _is_unknown(read) and trio.current_time() < deadline:
             await trio.sleep(RPC_RETRY_INTERVAL_S)
             read = await self.records.read(task_id, timeout_s=timeout_s)
         if isinstance(read, Degraded):
+            merged = self.replayer.merge_local(task_id, read.record)
+            is_expired = merged and merged.manifest and not self.records.get_live_manifest(merged)
+            read = read if merged is None or is_expired else Degraded(merged)
             _accept_stale_read(query, is_unknown=_is_unknown(read))
-        elif any(item.is_provisional for item in self.catalog.get_references(task_id)):
-            # The quorum has just returned.
-            await self.reconciler.apply_and_replay([task_id], timeout_s)
-            read = await self.records.read(task_id, timeout_s=timeout_s)
         return read
 
     async def resolve_manifest(self, query: TaskQuery, timeout_s: float) -> SignedManifest:
@@ -283,17 +286,16 @@ class Resolver:
         known_version = self.catalog.get_known_version(resolution.task_id)
         cached = self.records.get_cached_read(resolution.task_id)
         if known_version and cached and cached.record and cached.record.version >= known_version:
-            return cached
-        return Degraded(None)
+            return Degraded(self.replayer.merge_local(resolution.task_id, cached.record))
+        return Degraded(self.replayer.merge_local(resolution.task_id, None))
 
     def _select_reference(self, resolution: Resolution, *, local: bool) -> Reference | None:
         """Choose the content for a query, after its record has been applied."""
-        query, task_id = resolution.query, resolution.task_id
+        query = resolution.query
         read = self._choose_read(resolution)
         now_s = self.records.clock.confirmed_time()
-        deleted_generation = self.catalog.get_deleted_generation(task_id)
         for item in self._iter_candidates(resolution, read, local=local):
-            if item.is_expired(now_s) or item.generation <= deleted_generation:
+            if item.is_expired(now_s) or self.catalog.is_deleted(item):
                 continue
             if local and not self.catalog.has_complete_blob(item.blob_id):
                 continue
@@ -438,9 +440,12 @@ def _is_up_to_date(reference: Reference, read: ReachableRead) -> bool:
         return False
     if read.record is None:
         return True
-    if isinstance(read, Confirmed) and reference.is_provisional:
-        return False
-    return reference.generation >= read.record.generation
+    head = read.record.manifest
+    if head is not None and head.blob_id == reference.blob_id:
+        return head.dot == reference.signed.dot
+    # A degraded record includes our references, so only a confirmed one can be older.
+    is_comparable = isinstance(read, Confirmed) and reference.epoch == read.record.epoch
+    return is_comparable and reference.version > read.record.version
 
 
 def _matches(query: TaskQuery, reference: Reference, record: TaskRecord | None) -> bool:

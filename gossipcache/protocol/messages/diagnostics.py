@@ -31,8 +31,8 @@ from typing import Annotated
 from msgspec import Meta
 
 from gossipcache.model.ids import MAX_CID_BYTES, MAX_TAG_BYTES
-from gossipcache.protocol.codec import CompactRecord, Message
-from gossipcache.protocol.manifest import BlobIdBytes, Count, NodeIdBytes, TaskIdBytes
+from gossipcache.protocol.codec import CompactRecord, Count, Message, NodeIdBytes
+from gossipcache.protocol.manifest import BlobIdBytes, TaskIdBytes
 from gossipcache.protocol.messages.records import MAX_HISTORY_ENTRIES, RecordRevision, TaskName
 from gossipcache.protocol.messages.schedule import ParentIds
 

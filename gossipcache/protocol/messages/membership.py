@@ -11,8 +11,8 @@ from typing import Annotated, Literal
 
 from msgspec import Meta, field
 
-from gossipcache.protocol.codec import CompactRecord, Message
-from gossipcache.protocol.manifest import ClusterIdBytes, Count, NodeIdBytes
+from gossipcache.protocol.codec import CompactRecord, Count, Message, NodeIdBytes
+from gossipcache.protocol.manifest import ClusterIdBytes
 from gossipcache.protocol.messages.rpc import MemberHosts
 from gossipcache.protocol.policy import EncodedAdmission
 from gossipcache.protocol.signing import Signature, Signed

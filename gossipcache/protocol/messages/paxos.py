@@ -13,8 +13,8 @@ from typing import Annotated
 from msgspec import Meta
 
 from gossipcache.model.ids import TASK_ID_BYTES
-from gossipcache.protocol.codec import CompactRecord, Message
-from gossipcache.protocol.manifest import Count, NodeIdBytes, TaskIdBytes
+from gossipcache.protocol.codec import CompactRecord, Count, Message, NodeIdBytes
+from gossipcache.protocol.manifest import TaskIdBytes
 from gossipcache.protocol.messages.records import MAX_TASKS_PER_MESSAGE, EncodedRecord, Epoch
 
 MAX_PREVIOUS_RINGS = 16

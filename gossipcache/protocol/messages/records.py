@@ -31,9 +31,17 @@ from typing import Annotated, Literal, TypeVar
 from msgspec import Meta
 
 from gossipcache.model.ids import MAX_CID_BYTES, MAX_TAG_BYTES
-from gossipcache.protocol.codec import MAX_RESPONSE_ROWS_BYTES, CompactRecord, MapRecord, Message
-from gossipcache.protocol.manifest import Count, Digest, NodeIdBytes, TaskIdBytes
+from gossipcache.protocol.codec import (
+    MAX_RESPONSE_ROWS_BYTES,
+    CompactRecord,
+    Count,
+    MapRecord,
+    Message,
+    NodeIdBytes,
+)
+from gossipcache.protocol.manifest import Digest, TaskIdBytes
 from gossipcache.protocol.signing import Signed
+from gossipcache.protocol.versions import Context
 from gossipcache.requests import Retention
 
 MAX_TASKS_PER_MESSAGE = 128
@@ -94,7 +102,7 @@ class RecordValue(CompactRecord, frozen=True, kw_only=True):
 
     version: Count
     """The previous version plus one, or the Unix time in milliseconds if that is greater."""
-    manifest: Signed | None = None
+    manifest: Signed
     renewal: Signed | None = None
     tombstone: Signed | None = None
     previous: Signed | None = None
@@ -102,6 +110,8 @@ class RecordValue(CompactRecord, frozen=True, kw_only=True):
     previous_renewal: Signed | None = None
     history: Annotated[tuple[RecordRevision, ...], Meta(max_length=MAX_HISTORY_ENTRIES)] = ()
     """The most recent revisions, ending with this one."""
+    replaced: Context = ()
+    """The union of the contexts that have reached the record. Raising it keeps `version`."""
 
 
 class IfAbsentOrSame(CompactRecord, frozen=True, tag="absent_or_same"):
@@ -139,12 +149,17 @@ class RecordChange(MapRecord, frozen=True, kw_only=True):
     write_id: WriteId
     """A random idempotency key. If it is in the record's history, an earlier attempt succeeded."""
     manifest: Signed | None = None
+    """The new manifest, or the one that `tombstone` deletes."""
     renewal: Signed | None = None
     tombstone: Signed | None = None
     condition: WriteCondition = IfAbsentOrSame()
     """What the record may hold. A tombstone heeds only `IfVersion`, and a renewal no condition."""
     is_replay: bool = False
-    """Whether a holder is submitting an unconfirmed `manifest`, and its `renewal` if any."""
+    """Whether a holder is submitting a write that the record's epoch has not confirmed."""
+    previous: Signed | None = None
+    """The previous version of a replayed `manifest`, if the holder has it."""
+    has_conflict_copy: bool = False
+    """Whether a replayed `manifest` is kept under another tag now, and so counts as replaced."""
     disproves: Digest | None = None
     """The hash of a forged manifest to replace. A scheduler sets this together with `is_replay`
     after verifying that the cid is the digest of the content of `manifest`."""
@@ -204,21 +219,23 @@ class PeekRecordsResponse(Message, frozen=True, kw_only=True, tag="records_peeke
 
 
 class RecordOffer(CompactRecord, frozen=True):
-    """A holder's manifest, and the epoch that confirmed it, or 0 if it is provisional."""
+    """A holder's write, and the epoch that confirmed it, or 0 if it is provisional."""
 
     manifest: Signed
     renewal: Signed | None
     epoch: Epoch
+    tombstone: Signed | None = None
+    """Set if the write is the deletion of `manifest`."""
 
 
 class OfferRecordsRequest(Message, frozen=True, kw_only=True, tag="offer_records"):
-    """A request to serve manifests from memory for as long as their records are degraded."""
+    """A request to serve writes from memory for as long as their records are degraded."""
 
     offers: Annotated[tuple[RecordOffer, ...], Meta(max_length=MAX_TASKS_PER_MESSAGE)]
 
 
 class OfferRecordsResponse(Message, frozen=True, kw_only=True, tag="records_offered"):
-    """The tasks for which the responder now serves the offered manifest or a newer one."""
+    """The tasks for which the responder now serves the offered write or a newer one."""
 
     accepted: TaskIdBatch
 
@@ -255,8 +272,8 @@ class WriteRecordsRequest(Message, frozen=True, kw_only=True, tag="write_records
 class WriteResult(CompactRecord, frozen=True):
     """The record after a write, or the error that prevented the write.
 
-    `value` is empty if it equals what the requester wrote. `version` is the record's latest
-    version.
+    `value` is empty if the requester can derive it from what it wrote, and after any error but
+    `StaleVersion`. `version` is the record's latest version.
     """
 
     version: Count

@@ -6,8 +6,8 @@ from typing import Annotated, Literal
 
 from msgspec import Meta
 
-from gossipcache.protocol.codec import CompactRecord, Message
-from gossipcache.protocol.manifest import Count, Digest, TaskIdBytes
+from gossipcache.protocol.codec import CompactRecord, Count, Message
+from gossipcache.protocol.manifest import Digest, TaskIdBytes
 from gossipcache.protocol.messages.records import MAX_TASKS_PER_MESSAGE, ErrorCode, TaskIdBatch
 from gossipcache.protocol.signing import Signed
 
@@ -89,7 +89,7 @@ class ConfirmCopiesResponse(Message, frozen=True, kw_only=True, tag="copies_conf
 class ConflictCopyRequest(Message, frozen=True, kw_only=True, tag="copy_conflict"):
     """A holder's request to a scheduler to publish a manifest under its conflict tag.
 
-    It is sent if the replay was refused, and the holder may not write the name itself.
+    It is sent if the replay found a conflict, and the holder may not replace that manifest.
     """
 
     manifest: Signed
@@ -97,4 +97,7 @@ class ConflictCopyRequest(Message, frozen=True, kw_only=True, tag="copy_conflict
 
 
 class ConflictCopyResponse(Message, frozen=True, kw_only=True, tag="conflict_copied"):
-    """An acknowledgement of a `ConflictCopyRequest`. The holder may release its reference."""
+    """An acknowledgement of a `ConflictCopyRequest`. The record has seen the manifest now."""
+
+    is_copied: bool
+    """False if the manifest turned out to be current, replaced or deleted."""

@@ -15,8 +15,7 @@ from typing import Annotated, Any, Literal
 from msgspec import Meta
 
 from gossipcache.model.ids import MAX_HOST_CHARS, MAX_MEMBER_ADDRESSES
-from gossipcache.protocol.codec import Message
-from gossipcache.protocol.manifest import NodeIdBytes
+from gossipcache.protocol.codec import Message, NodeIdBytes
 
 MAX_HELLO_BYTES = 1024
 RUN_ID_BYTES = 16

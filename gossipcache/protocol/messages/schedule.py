@@ -43,14 +43,12 @@ from typing import Annotated, Literal
 
 from msgspec import Meta
 
-from gossipcache.protocol.codec import CompactRecord, Message
+from gossipcache.protocol.codec import CompactRecord, Count, Message, NodeIdBytes
 from gossipcache.protocol.manifest import (
     MAX_PIECES,
     BlobIdBytes,
     ClusterIdBytes,
-    Count,
     Generation,
-    NodeIdBytes,
     TaskIdBytes,
 )
 from gossipcache.protocol.messages.transfer import PieceIndex

@@ -24,8 +24,8 @@ from msgspec import Meta
 
 from gossipcache.errors import IntegrityError, ProtocolError
 from gossipcache.protocol.blob import MAX_SEGMENTS, MIN_SEGMENT_LEAVES
-from gossipcache.protocol.codec import CompactRecord, convert, encode
-from gossipcache.protocol.manifest import MAX_LISTING_BYTES, Count, Digest, Manifest
+from gossipcache.protocol.codec import CompactRecord, Count, convert, encode
+from gossipcache.protocol.manifest import MAX_LISTING_BYTES, Digest, Manifest
 from gossipcache.system.filesystem import DiskFile
 
 MAX_ENTRIES = 2**20

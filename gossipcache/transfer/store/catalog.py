@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import threading
 from collections import Counter
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from itertools import islice
 from pathlib import PurePath
@@ -26,8 +26,6 @@ from msgspec.structs import replace
 
 from gossipcache.errors import NoSpace, TaskNotFound
 from gossipcache.model.ids import BlobId, TaskId
-from gossipcache.protocol.codec import decode
-from gossipcache.protocol.manifest import SignedTombstone, Tombstone, verify_tombstone
 from gossipcache.system.filesystem import Disk
 from gossipcache.system.journal import Journal
 from gossipcache.transfer.store.rows import Blob, Deletion, Reference, Segment
@@ -215,16 +213,22 @@ class Catalog:
         own = {item.file_number: item.disk_bytes for item in blob.segments if not is_kept(item)}
         return blob.disk_bytes + sum(own.values())
 
-    def get_deleted_generation(self, task_id: TaskId) -> int:
-        """Return the latest generation of a task that is known to be deleted, or 0."""
-        deletion = self._find_deletion(task_id)
-        return 0 if deletion is None else deletion.generation
+    def is_deleted(self, reference: Reference) -> bool:
+        """Return whether the manifest of `reference` is known to be deleted."""
+        deletion = self.find_deletion(reference.task_id)
+        return deletion is not None and deletion.covers(reference.signed)
+
+    def iter_deletions(self) -> Iterator[tuple[TaskId, Deletion]]:
+        for task_id in self.list_deleted_tasks():
+            deletion = self.find_deletion(task_id)
+            if deletion is not None:
+                yield task_id, deletion
 
     def list_deleted_tasks(self) -> list[TaskId]:
         """Return the tasks with a known deletion, in the order of their first deletion."""
         return list(map(TaskId, self._list_ids(_DELETION)))
 
-    def _find_deletion(self, task_id: TaskId) -> Deletion | None:
+    def find_deletion(self, task_id: TaskId) -> Deletion | None:
         value = self._get_value(_DELETION + task_id)
         return None if value is None else _decode_deletion(value)
 
@@ -345,42 +349,20 @@ class WritableCatalog(Catalog):
     def mark_initialized(self) -> None:
         self._write_journal({_INITIALIZED: b""}, "best_effort")
 
-    def add_deletions(self, tombstones: Iterable[SignedTombstone]) -> None:
-        """Remember deletions, so that the deleted generations can never come back."""
+    def add_deletions(self, deletions: Iterable[Deletion]) -> None:
+        """Remember deletions, to replay them and to refuse the deleted content."""
         changes: dict[bytes, bytes | None] = {}
-        for signed in tombstones:
-            tombstone = signed.tombstone
-            if tombstone.generation > self.get_deleted_generation(signed.task_id):
-                proof = signed.signed, signed.manifest.signed
-                deletion = Deletion(tombstone.generation, tombstone.deleted_at, proof)
-                changes[_DELETION + signed.task_id] = _encode(deletion)
+        for deletion in deletions:
+            task_id = deletion.tombstone.task_id
+            old = self.find_deletion(task_id)
+            if old is None or deletion.supersedes(old):
+                changes[_DELETION + task_id] = _encode(deletion)
         self._write_if_any(changes, "best_effort")
 
-    def read_tombstone(self, task_id: TaskId, cluster_id: bytes) -> SignedTombstone | None:
-        """Return the proof of a task's latest deletion, unless it has been compacted."""
-        deletion = self._find_deletion(task_id)
-        if deletion is None or deletion.proof is None:
-            return None
-        return verify_tombstone(*deletion.proof, cluster_id)
-
-    def compact_deletions(self, before_s: float) -> None:
-        """Discard the proofs of deletions older than `before_s`, keeping their generations."""
-        changes: dict[bytes, bytes | None] = {}
-        for task_id in self.list_deleted_tasks():
-            deletion = self._find_deletion(task_id)
-            if deletion and deletion.proof and deletion.deleted_at < before_s:
-                changes[_DELETION + task_id] = _encode(replace(deletion, proof=None))
-        self._write_if_any(changes, "lazy")
-
-    def forget_foreign_deletions(self, cluster_id: bytes) -> None:
-        """Forget the deletions that were made in a cluster other than `cluster_id`."""
-        changes: dict[bytes, bytes | None] = {}
-        for task_id in self.list_deleted_tasks():
-            deletion = self._find_deletion(task_id)
-            proof = None if deletion is None else deletion.proof
-            if proof and decode(proof[0].payload, Tombstone).cluster_id != cluster_id:
-                changes[_DELETION + task_id] = None
-        self._write_if_any(changes, "best_effort")
+    def remove_deletions(self, should_remove: Callable[[Deletion], bool]) -> None:
+        """Forget the deletions for which `should_remove` returns true."""
+        keys = [_DELETION + key for key, item in self.iter_deletions() if should_remove(item)]
+        self._write_if_any(dict.fromkeys(keys), "best_effort")
 
     def flush(self) -> None:
         """Save recent uses, and retry the writes that the disk refused."""

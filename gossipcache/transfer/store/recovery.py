@@ -197,11 +197,9 @@ def _remove_inconsistent_rows(store: Store, catalog: WritableCatalog) -> None:
     removed: list[Reference] = []
     for task_id in catalog.list_task_ids():
         for item in catalog.get_references(task_id):
-            is_deleted = item.generation <= catalog.get_deleted_generation(task_id)
             blob = catalog.find_blob(item.blob_id)
             has_blob = blob is not None and blob.location.file_number not in missing
-            is_unconfirmed = item.is_pending or item.is_provisional
-            if not has_blob or (is_deleted and not is_unconfirmed):
+            if not has_blob or (catalog.is_deleted(item) and not item.is_pending):
                 removed.append(item)
     catalog.write("best_effort", removed=removed)
     store.collect_garbage()

@@ -6,7 +6,7 @@ As in Git, content is immutable and addressed by its hash (`Blob`), and a name o
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from functools import lru_cache
 from typing import Literal
 
@@ -16,14 +16,15 @@ from msgspec.structs import replace
 from gossipcache.model.ids import BlobId, TaskId
 from gossipcache.protocol.bitmap import PieceSet
 from gossipcache.protocol.blob import BlobInfo
-from gossipcache.protocol.codec import decode_noncanonical
 from gossipcache.protocol.manifest import (
-    Manifest,
     SignedManifest,
-    apply_renewal,
+    SignedTombstone,
+    decode_manifest,
+    decode_tombstone,
     hash_manifest,
 )
 from gossipcache.protocol.signing import Signed
+from gossipcache.protocol.versions import Context, covers
 from gossipcache.requests import Retention
 from gossipcache.system.filesystem import FileStat
 
@@ -278,33 +279,42 @@ class Reference(Struct, frozen=True, kw_only=True, array_like=True, gc=False):
 
 
 class Deletion(Struct, frozen=True, array_like=True):
-    """The latest deleted generation of a task."""
+    """The latest deletion of a task that this node knows of."""
 
-    generation: int
-    deleted_at: float
-    proof: tuple[Signed, Signed] | None = None
-    """The tombstone and the deleted manifest, until they are compacted."""
+    signed_tombstone: Signed
+    signed_manifest: Signed
+    context: Context
+    """The part of the tombstone's context that its signer may delete."""
+    epoch: int
+    """The epoch that confirmed it, or 0 if it is provisional."""
+
+    @property
+    def tombstone(self) -> SignedTombstone:
+        return decode_tombstone(self.signed_tombstone, _decode_manifest(self.signed_manifest, None))
+
+    def covers(self, signed: SignedManifest) -> bool:
+        return covers(self.context, signed.dot)
+
+    def supersedes(self, old: Deletion) -> bool:
+        """Return whether to keep this deletion instead of `old`, which may await its replay."""
+        if not self.epoch or all(covers(self.context, dot) for dot in old.context):
+            return self != old
+        return self.epoch == old.epoch and not old.covers(self.tombstone.manifest)
 
 
 def merge_reference(existing: Sequence[Reference], new: Reference) -> list[Reference]:
     """Return a task's references after adding `new`."""
-    if new.is_current and any(_supersedes(item, new) for item in existing):
+    if any(_is_outdated(new, item) for item in existing):
         new = new.with_state("superseded")  # The record has changed since the caller read it.
     others = [item for item in existing if item.blob_id != new.blob_id]
     old = next((item for item in existing if item.blob_id == new.blob_id), None)
     if old is not None and old.state != "patch":
         new = _combine_references(old, new)
-    return [new, *supersede_references(others, new)]
-
-
-def supersede_references(references: Iterable[Reference], newer: Reference) -> list[Reference]:
-    """Return `references`, with those that `newer` has replaced marked as superseded."""
-    return [
-        item.with_state("superseded")
-        if item.is_current and newer.is_current and _supersedes(newer, item)
-        else item
-        for item in references
-    ]
+    if new.is_current:
+        others = [
+            item.with_state("superseded") if _is_outdated(item, new) else item for item in others
+        ]
+    return [new, *others]
 
 
 def _combine_references(old: Reference, new: Reference) -> Reference:
@@ -320,18 +330,14 @@ def _combine_references(old: Reference, new: Reference) -> Reference:
     )
 
 
-def _supersedes(newer: Reference, older: Reference) -> bool:
-    """Return whether `newer` proves that the current reference `older` is out of date.
+def _is_outdated(reference: Reference, other: Reference) -> bool:
+    """Return whether `reference` is current, but `other` reflects a later version of the record.
 
-    Only a quorum can supersede confirmed content, and only its publisher a provisional write.
+    Only a quorum's versions are ordered. `Reconciler` compares provisional writes.
     """
-    if older.is_provisional:
-        is_rewrite = newer.is_provisional and newer.key == older.key and not older.version
-        return is_rewrite and newer.generation > older.generation
-    return newer.epoch == older.epoch and newer.version > (older.version or older.generation)
+    if not reference.is_current or reference.is_provisional or reference.epoch != other.epoch:
+        return False
+    return other.version > (reference.version or reference.generation)
 
 
-@lru_cache(maxsize=1024)
-def _decode_manifest(signed: Signed, renewal: Signed | None) -> SignedManifest:
-    manifest = SignedManifest(signed, decode_noncanonical(signed.payload, Manifest))
-    return manifest if renewal is None else apply_renewal(manifest, renewal)
+_decode_manifest = lru_cache(maxsize=1024)(decode_manifest)

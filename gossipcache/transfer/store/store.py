@@ -27,7 +27,7 @@ from gossipcache.model.config import StoreConfig
 from gossipcache.model.ids import BlobId, TaskId
 from gossipcache.protocol.bitmap import PieceSet
 from gossipcache.protocol.blob import BlobInfo
-from gossipcache.protocol.manifest import Manifest, SignedTombstone
+from gossipcache.protocol.manifest import Manifest
 from gossipcache.system.filesystem import Disk, DiskFile, FileStat
 from gossipcache.transfer.merkle import DigestTree
 from gossipcache.transfer.store import integrity
@@ -36,6 +36,7 @@ from gossipcache.transfer.store.files import ContentFiles, Staging, may_be_linke
 from gossipcache.transfer.store.quota import SpaceQuota
 from gossipcache.transfer.store.rows import (
     Blob,
+    Deletion,
     LinkStamp,
     Location,
     Reference,
@@ -242,7 +243,7 @@ class Store:
 
         Returns:
             The error of each reference that was not added, by position: `NoSpace`, or
-            `TaskNotFound` if its generation was deleted or its blob is neither stored nor given.
+            `TaskNotFound` if its manifest was deleted or its blob is neither stored nor given.
 
         Raises:
             NoSpace, OSError: The disk failed, and nothing was added.
@@ -322,7 +323,7 @@ class Store:
         return accepted, failures
 
     def _check_not_deleted(self, reference: Reference) -> TaskNotFound | None:
-        if reference.generation > self._catalog.get_deleted_generation(reference.task_id):
+        if not self._catalog.is_deleted(reference):
             return None
         return TaskNotFound(f"{reference.signed.manifest.cid!r} was deleted")
 
@@ -483,7 +484,7 @@ class Store:
     def begin_download(self, reference: Reference, tree: DigestTree) -> Blob:
         """Add a reference, and create its blob or prepare the partial one for more pieces.
 
-        Raises `NoSpace`, or `TaskNotFound` if the reference's generation was deleted.
+        Raises `NoSpace`, or `TaskNotFound` if the reference's manifest was deleted.
         """
         info, blob_id = reference.signed.manifest.blob, reference.blob_id
         if tree.root != info.root or tree.leaf_count != info.leaf_count:
@@ -952,21 +953,13 @@ class Store:
         with self._lock:
             self._catalog.flush()
 
-    def add_deletions(self, tombstones: Iterable[SignedTombstone]) -> None:
+    def add_deletions(self, deletions: Iterable[Deletion]) -> None:
         with self._lock:
-            self._catalog.add_deletions(tombstones)
+            self._catalog.add_deletions(deletions)
 
-    def read_tombstone(self, task_id: TaskId, cluster_id: bytes) -> SignedTombstone | None:
+    def remove_deletions(self, should_remove: Callable[[Deletion], bool]) -> None:
         with self._lock:
-            return self._catalog.read_tombstone(task_id, cluster_id)
-
-    def compact_deletions(self, before_s: float) -> None:
-        with self._lock:
-            self._catalog.compact_deletions(before_s)
-
-    def forget_foreign_deletions(self, cluster_id: bytes) -> None:
-        with self._lock:
-            self._catalog.forget_foreign_deletions(cluster_id)
+            self._catalog.remove_deletions(should_remove)
 
 
 def _count_base_bytes(info: BlobInfo, tree: DigestTree, segments: Iterable[Segment]) -> int:

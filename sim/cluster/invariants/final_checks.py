@@ -195,11 +195,17 @@ def _find_unsettled(cluster: SimCluster) -> Iterator[str]:
                     yield f"{name} has a pending reference of {cid!r}"
                 elif record is not None and record.manifest is None:
                     yield f"{name} has a reference of the deleted name {cid!r}"
-                elif item.is_current and (record is None or record.generation != item.generation):
+                elif item.is_current and (
+                    record is None or record.last_manifest.manifest.generation != item.generation
+                ):
                     yield f"{name} considers a superseded version of {cid!r} current"
     for task, history in oracle.model.histories.items() if oracle.is_linearizable else ():
         record = cluster.find_newest_record(*task)
-        if record is not None and record.manifest and record.generation < history.floor:
+        if (
+            record is not None
+            and record.manifest
+            and record.last_manifest.manifest.generation < history.floor
+        ):
             yield f"a superseded version of {task[0]!r} is current again"
         if task in oracle.model.acknowledged and not (record and record.manifest):
             yield f"the acknowledged name {task[0]!r} does not exist"

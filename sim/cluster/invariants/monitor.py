@@ -229,7 +229,12 @@ def _count_wanted_copies(cluster: SimCluster, reference: Reference) -> int:
         task in model.acknowledged
         and history.digests.get(history.floor) == manifest.digest
         and history.floor_raised_at < cluster.clock.now - CHECK_INTERVAL_S
-        and (record is None or (record.manifest is not None and record.generation == history.floor))
+        and (
+            record is None
+            or (
+                record.manifest is not None and record.manifest.manifest.generation == history.floor
+            )
+        )
         and (cluster.oracle.is_linearizable or len(history.mutations) == 1)
     )
     if not is_current or manifest.expires_at is not None or manifest.retention == "cache":

@@ -93,8 +93,15 @@ async def _inject_forged_deletion(injection: Injection, fault: ForgedDeletion) -
     own = sign_manifest(genuine.manifest, attacker.identity)
     requests: list[Request] = []
     for manifest in (genuine, own):
-        tombstone = sign_tombstone(manifest, attacker.identity, deleted_at=0).signed
-        change = RecordChange(task_id=manifest.task_id, write_id=b"deleted!", tombstone=tombstone)
+        context = genuine.dot, own.dot
+        tombstone = sign_tombstone(manifest, attacker.identity, context, deleted_at=0)
+        change = RecordChange(
+            task_id=manifest.task_id,
+            write_id=b"deleted!",
+            manifest=manifest.signed,
+            tombstone=tombstone.signed,
+            is_replay=manifest is own,
+        )
         requests.append((WriteRecordsRequest(changes=(change,)), WriteRecordsResponse))
     requests.append((ReconcileRequest(task_ids=(genuine.task_id,)), ReconcileResponse))
     return await _send_requests_to_all(injection, attacker, requests)

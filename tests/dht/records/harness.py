@@ -13,12 +13,13 @@ import trio
 from gossipcache.auth.trust import LOOPBACK_CLUSTER
 from gossipcache.dht.records.client import ManifestWrite, PublishResult, RecordClient
 from gossipcache.dht.records.server import RecordDependencies, RecordServer
+from gossipcache.dht.records.task_record import NO_RECORD, TaskRecord
 from gossipcache.dht.ring import Ring
-from gossipcache.errors import Conflict, GossipcacheError, TaskNotFound
+from gossipcache.errors import GossipcacheError, TaskNotFound
 from gossipcache.model.config import RecordConfig
 from gossipcache.model.ids import NodeId, TaskId, derive_task_id
 from gossipcache.net.pool import LoopbackTransport
-from gossipcache.protocol.manifest import SignedManifest, sign_tombstone
+from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.protocol.messages.records import (
     IfAbsentOrSame,
     WriteCondition,
@@ -28,12 +29,12 @@ from sim.storage.disk import SimDisk
 from tests.fakes.env import START_S, fake_env
 from tests.fakes.identities import identity
 from tests.fakes.links import FakeRpcNetwork
-from tests.fakes.manifests import make_signed_manifest, manifest_for
+from tests.fakes.manifests import make_signed_manifest, make_signed_tombstone, manifest_for
 
 
 def make_write(signed: SignedManifest) -> ManifestWrite:
     """Create a write whose version is expected to be fresh."""
-    return ManifestWrite(signed, lambda _version: signed)
+    return ManifestWrite(signed, lambda _record, _generation: signed)
 
 
 class Node:
@@ -122,14 +123,21 @@ class Node:
     ) -> SignedManifest:
         """Publish a manifest signed by this node, and return the one that is now current."""
 
-        def sign(version: int) -> SignedManifest:
+        def sign(record: TaskRecord, generation: int) -> SignedManifest:
+            head = record.manifest
             return manifest_for(
-                content.encode(), cid=cid, generation=version, publisher=self.identity, **fields
+                content.encode(),
+                cid=cid,
+                generation=generation,
+                publisher=self.identity,
+                context=record.known_writes,
+                previous=None if head is None else head.dot,
+                **fields,
             )
 
-        write = ManifestWrite(
-            sign(self.service.next_version()), sign, condition or IfAbsentOrSame()
-        )
+        known = self.service.get_cached(derive_task_id(cid, "")) or NO_RECORD
+        first = sign(known, self.service.next_version())
+        write = ManifestWrite(first, sign, condition or IfAbsentOrSame())
         (outcome,) = await self.service.publish([write], timeout_s=10.0)
         if isinstance(outcome, GossipcacheError):
             raise outcome
@@ -160,12 +168,12 @@ class Node:
         record = (await self.service.read(derive_task_id(cid, ""), timeout_s=10.0)).record
         assert record is not None
         assert record.manifest is not None
-        tombstone = sign_tombstone(record.manifest, self.identity, deleted_at=0)
+        tombstone = make_signed_tombstone(record.manifest, signer=self.identity)
         return await self.service.delete(tombstone, timeout_s=10.0)
 
     async def replay(self, signed: SignedManifest, disproves: SignedManifest | None = None) -> bool:
         """Replay a manifest, and return whether it is current afterwards."""
-        with suppress(Conflict, TaskNotFound):
+        with suppress(TaskNotFound):
             await self.service.replay(signed, 10.0, disproves=disproves)
         return await self.service.read_manifest(signed.task_id, timeout_s=10.0) == signed
 

@@ -18,15 +18,16 @@ import argparse
 import heapq
 import random
 from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import product
 from typing import Any
 
 from gossipcache.auth.trust import LOOPBACK_CLUSTER, TrustStore
-from gossipcache.dht.records.acceptor import Acceptor, decode_value, encode_value
+from gossipcache.dht.records.acceptor import Acceptor
 from gossipcache.dht.records.mutations import RecordMutation, find_purgeable
 from gossipcache.dht.records.proposer import Proposer, ResponsesByNode
 from gossipcache.dht.records.reconfiguration import Reconfigurer, SchedulerView
+from gossipcache.dht.records.task_record import TaskRecord, decode_record, encode_record
 from gossipcache.errors import TimedOut
 from gossipcache.model.ids import NODE_ID_BYTES, NodeId, TaskId, derive_task_id
 from gossipcache.protocol.codec import Message
@@ -35,11 +36,10 @@ from gossipcache.protocol.messages.records import (
     MAX_HISTORY_ENTRIES,
     RecordChange,
     RecordRevision,
-    RecordValue,
 )
-from gossipcache.protocol.signing import Signed
 from sim.harness.linearizability import HistoryEntry, find_linearizability_violation
 from tests.fakes.env import START_S
+from tests.fakes.manifests import make_signed_manifest, make_signed_tombstone
 
 LOSS_RATE = 0.05
 MULTICAST_TIMEOUT_S = 0.8
@@ -245,11 +245,15 @@ class Scheduler:
         return _names([self.id])
 
 
+_MANIFEST = make_signed_manifest()
+_TOMBSTONE = make_signed_tombstone(_MANIFEST)
+
+
 class UnsignedWrite(RecordMutation):
     """A mutation that writes a new version without checking signatures."""
 
-    def _compute_new_value(self, value: RecordValue | None) -> RecordValue | None:
-        return RecordValue(version=max(self.last_version + 1, int(self.now_s * 1000)))
+    def _compute_new_record(self, record: TaskRecord) -> TaskRecord:
+        return replace(record, manifest=_MANIFEST, tombstone=None, version=record.version + 1)
 
 
 @dataclass
@@ -261,7 +265,7 @@ class UnsignedDelete:
     seen: int
 
     def apply(self, register: Register) -> Register | None:
-        value = decode_value(register)
+        value = decode_record(register.value)
         history = () if value is None else value.history
         if value is None or any(one.write_id == self.write_id for one in history):
             return None
@@ -269,11 +273,8 @@ class UnsignedDelete:
             raise TimedOut("not known")
         version = max(value.version + 1, int(self.now_s * 1000))
         line = RecordRevision(version, int(self.now_s), bytes(16), "", self.write_id)
-        stone = Signed(b"", bytes(32), bytes(64))
-        deleted = RecordValue(
-            version=version, tombstone=stone, history=(*history, line)[-MAX_HISTORY_ENTRIES:]
-        )
-        return Register(version=version, value=encode_value(deleted))
+        deleted = TaskRecord(None, _TOMBSTONE, version, (*history, line)[-MAX_HISTORY_ENTRIES:])
+        return Register(version=version, value=encode_record(deleted))
 
 
 def _names(nodes: Iterable[bytes]) -> str:
@@ -300,7 +301,7 @@ class Client:
             begin = world.now
             world.request_count += 1
             register = await (self._write(key) if self.writes else self._read(key))
-            value = None if register is None else decode_value(register)
+            value = None if register is None else decode_record(register.value)
             if register is None:
                 continue
             world.response_count += 1
@@ -353,7 +354,7 @@ class Client:
 
             response = await self._run_on_scheduler(write)
             if response is not None and isinstance(found := response[key], Register):
-                value = decode_value(found)
+                value = decode_record(found.value)
                 if value is not None and _find_revisions(value, self._id):
                     return found
         return None
@@ -387,7 +388,7 @@ class Client:
         return await Call(begin)
 
 
-def _find_revisions(value: RecordValue, write_id: bytes) -> tuple[RecordRevision, ...]:
+def _find_revisions(value: TaskRecord, write_id: bytes) -> tuple[RecordRevision, ...]:
     """Return the revision created by `write_id` and its predecessor, if any."""
     for at, one in enumerate(value.history):
         if one.write_id == write_id:

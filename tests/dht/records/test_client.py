@@ -23,7 +23,7 @@ from gossipcache.dht.records.reads import (
 )
 from gossipcache.errors import Conflict, NotPermitted, QuorumLost, TimedOut
 from gossipcache.model.ids import derive_task_id
-from gossipcache.protocol.manifest import renew_manifest, sign_tombstone
+from gossipcache.protocol.manifest import renew_manifest
 from gossipcache.protocol.messages.paxos import (
     Ballot,
     PaxosAcceptRequest,
@@ -43,7 +43,7 @@ from sim.storage.disk import SimDisk
 from tests.dht.records.harness import Node, make_write, open_cluster
 from tests.dht.records.test_wal import Scheduler
 from tests.fakes.env import START_S
-from tests.fakes.manifests import make_signed_manifest, manifest_for
+from tests.fakes.manifests import make_signed_manifest, make_signed_tombstone, manifest_for
 
 
 async def test_published_record_is_readable_from_every_node(
@@ -109,7 +109,7 @@ async def test_retried_write_succeeds_when_history_is_full(
         first, *_ = get_replicas(cluster.nodes[0].server.ring.members, signed.task_id)
         cluster.board.silence(first)
         if action == "delete":
-            tombstone = sign_tombstone(signed, peer.identity, deleted_at=0)
+            tombstone = make_signed_tombstone(signed, signer=peer.identity)
             await peer.service.delete(tombstone, timeout_s=10.0)
             assert await peer.read("model") is None
         else:
@@ -142,7 +142,7 @@ async def test_deleted_task_stays_deleted_until_republished(
         record = (await three.service.read(derive_task_id("model", ""), timeout_s=1.0)).record
         assert record is not None
         assert record.tombstone is not None
-        assert record.generation == old.manifest.generation
+        assert record.tombstone.manifest == old
         assert not await one.replay(old)
         new = await one.publish("model")
         assert new.manifest.generation > record.version
@@ -624,20 +624,26 @@ async def test_holder_restores_record_lost_by_all_replicas(
         assert await other.read(cid) == written.manifest.digest
 
 
-async def test_replay_displaces_only_its_base(autojump_clock: MockClock) -> None:
+async def test_replay_displaces_only_what_it_covers(autojump_clock: MockClock) -> None:
     async with open_cluster(3) as cluster:
         one = cluster.nodes[0]
         base = await one.publish("model", "base")
         version = base.manifest.generation
         winner, loser = (
-            manifest_for(data, cid="model", generation=at, publisher=one.identity, base=base.hash)
+            manifest_for(
+                data,
+                cid="model",
+                generation=at,
+                branch=at,
+                publisher=one.identity,
+                context=(base.dot,),
+            )
             for data, at in ((b"winner", version + 1), (b"loser", version + 2))
         )
         for _ in range(2):
             assert await one.replay(winner)
             assert not await one.replay(base)
-            with pytest.raises(Conflict):
-                await one.service.replay(loser, 1.0)
+            assert not (await one.service.replay(loser, 1.0)).has_seen(loser)
         assert await one.read("model") == winner.manifest.digest
 
 

@@ -21,7 +21,7 @@ from gossipcache.errors import (
     TimedOut,
 )
 from gossipcache.model.ids import derive_task_id
-from gossipcache.protocol.manifest import renew_manifest, sign_tombstone
+from gossipcache.protocol.manifest import renew_manifest
 from gossipcache.protocol.messages.records import (
     MAX_HISTORY_ENTRIES,
     MAX_TASKS_PER_MESSAGE,
@@ -36,7 +36,7 @@ from gossipcache.protocol.messages.records import (
 from gossipcache.requests import Retention
 from tests.dht.records.harness import Node, make_write, open_cluster
 from tests.fakes.env import START_S
-from tests.fakes.manifests import make_signed_manifest, manifest_for
+from tests.fakes.manifests import make_signed_manifest, make_signed_tombstone, manifest_for
 
 EXPIRES_AT = int(START_S) + 3600
 
@@ -71,7 +71,11 @@ async def test_retry_is_rejected_when_history_no_longer_covers_first_attempt(
         oldest = record.history[0].version
         for seen, code in ((oldest - 1, TimedOut.code), (oldest, "")):
             mine = manifest_for(
-                b"last", cid="model", generation=record.version + 1, publisher=node.identity
+                b"last",
+                cid="model",
+                generation=record.version + 1,
+                publisher=node.identity,
+                context=record.known_writes,
             )
             again = RecordChange(
                 task_id=task_id,
@@ -251,7 +255,7 @@ async def test_conditional_delete_fails_after_concurrent_renewal(autojump_clock:
         current = (await one.publish_many([layer]))[layer.task_id]
         again = renew_manifest(current, None, 1, two.identity, force=True)
         await two.service.renew(again, 5.0)
-        tombstone = sign_tombstone(current, one.identity, deleted_at=0)
+        tombstone = make_signed_tombstone(current, signer=one.identity)
         with pytest.raises(Conflict, match="modified"):
             await one.service.delete(tombstone, 5.0, seen)
         renewed = (await one.service.read(layer.task_id, timeout_s=5.0)).record
@@ -330,14 +334,14 @@ async def test_renew_and_delete_raise_conflict_after_replacement(
         one, two, _ = cluster.nodes
         old = await one.publish("model")
         new = await two.publish("model", "other", condition=Unconditional())
-        stone = sign_tombstone(old, one.identity, deleted_at=0)
+        stone = make_signed_tombstone(old, signer=one.identity)
         with pytest.raises(Conflict, match="replaced"):
             await one.service.delete(stone, 5.0)
         with pytest.raises(Conflict, match="replaced"):
             await one.service.renew(renew_manifest(old, None, 2, one.identity), 5.0)
         assert await one.read("model") == new.manifest.digest
         assert not cluster.invalid_signatures
-        forged = sign_tombstone(new, one.identity, deleted_at=0)
+        forged = make_signed_tombstone(new, signer=one.identity)
         signed = replace_struct(forged.signed, signature=bytes(64))
         with pytest.raises(IntegrityError):
             await one.service.delete(replace(forged, signed=signed), 5.0)

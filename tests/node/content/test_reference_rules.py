@@ -7,11 +7,12 @@ from collections.abc import Collection
 import pytest
 from msgspec.structs import replace
 
-from gossipcache.dht.records.mutations import TaskRecord
+from gossipcache.dht.records.task_record import TaskRecord
 from gossipcache.model.ids import BlobId
 from gossipcache.node.content.reference_rules import Plan, plan_degraded_references, plan_references
 from gossipcache.protocol.manifest import Patch, SignedManifest
 from gossipcache.protocol.messages.records import RecordRevision
+from gossipcache.protocol.versions import join_contexts
 from gossipcache.transfer.store.rows import Reference, ReferenceState, RemovalReason
 from tests.fakes.manifests import make_signed_manifest, make_signed_tombstone
 
@@ -21,8 +22,9 @@ NOW_S = 1000
 
 def make_version(blob: int, generation: int, expires_at: int | None = None) -> SignedManifest:
     digest = f"blake3:{blob:064x}"
+    # With a branch of its own, a version is replaced only if the record says so.
     return make_signed_manifest(
-        pieces=blob, generation=generation, digest=digest, expires_at=expires_at
+        pieces=blob, generation=generation, branch=generation, digest=digest, expires_at=expires_at
     )
 
 
@@ -36,7 +38,10 @@ def make_record(*writes: SignedManifest | None) -> TaskRecord:
         history.append(RecordRevision(version, 0, bytes(16), digest, bytes(16), generation))
     *_, previous, current = (None, *writes)
     tombstone = make_signed_tombstone(previous) if previous and not current else None
-    return TaskRecord(current, tombstone, version, tuple(history), current and previous, EPOCH)
+    replaced = join_contexts(signed.dot for signed in writes[:-1] if signed)
+    return TaskRecord(
+        current, tombstone, version, tuple(history), current and previous, replaced, EPOCH
+    )
 
 
 OLDER, OURS, NEXT, LAST = (make_version(number, 10 * number) for number in range(1, 5))
@@ -77,6 +82,12 @@ def plan_all(
     return plan_references(
         references, record, NOW_S, pending, lambda _item: is_idle, lambda _item: can_replay, EPOCH
     )
+
+
+def plan_degraded(
+    references: list[Reference], record: TaskRecord | None, pending: Collection[BlobId] = ()
+) -> Plan:
+    return plan_degraded_references(references, record, pending, lambda _item: True)
 
 
 def describe(planned: Plan) -> list[str]:
@@ -147,7 +158,7 @@ def test_plan_references_replays_when_record_has_not_confirmed_it(
     assert planned.is_pinned
 
 
-def test_plan_references_supersedes_provisional_when_history_has_it() -> None:
+def test_plan_references_supersedes_provisional_when_record_has_replaced_it() -> None:
     planned = plan("current", make_record(OURS, NEXT, LAST), epoch=0)
     assert isinstance(planned, Reference)
     assert planned.state == "superseded"
@@ -158,7 +169,7 @@ def test_plan_degraded_references_keeps_confirmed_when_record_differs(
     writes: list[SignedManifest | None],
 ) -> None:
     reference = Reference.create(OURS, "current", 20, EPOCH)
-    assert plan_degraded_references([reference], make_record(*writes), ()) == [reference]
+    assert plan_degraded([reference], make_record(*writes)) == [reference]
 
 
 def test_plan_references_unpins_replaced_content() -> None:
@@ -167,9 +178,9 @@ def test_plan_references_unpins_replaced_content() -> None:
     assert not planned.is_pinned
 
 
-def test_plan_references_confirms_provisional_when_record_has_same_blob() -> None:
+def test_plan_references_confirms_provisional_when_equal_content_has_replaced_it() -> None:
     under_other_digest = make_signed_manifest(pieces=2, generation=20, digest=f"sha256:{2:064x}")
-    planned = plan_all([make_reference(OURS, epoch=0)], make_record(under_other_digest))
+    planned = plan_all([make_reference(OURS, epoch=0)], make_record(OURS, under_other_digest))
     assert planned == [make_reference(under_other_digest)]
 
 
@@ -269,7 +280,8 @@ def test_plan_degraded_references_adopts_manifest_without_confirming_its_version
 ) -> None:
     pending = [OURS.blob_id] if is_pending else []
     reference = make_reference(OURS, state)
-    (planned,) = plan_degraded_references([reference], make_record(signed), pending)
+    writes = [OURS] if signed == OURS else [OURS, signed]
+    (planned,) = plan_degraded([reference], make_record(*writes), pending)
     assert isinstance(planned, Reference)
     assert (planned.state, planned.version) == expected
     assert (planned.signed, planned.is_pending) == (signed, is_pending)
@@ -277,4 +289,18 @@ def test_plan_degraded_references_adopts_manifest_without_confirming_its_version
 
 def test_plan_degraded_references_keeps_unpublished_write_pending() -> None:
     reference = make_reference(OURS, "unpublished")
-    assert plan_degraded_references([reference], None, ()) == [replace(reference, is_pending=True)]
+    assert plan_degraded([reference], None) == [replace(reference, is_pending=True)]
+
+
+def test_plan_degraded_references_keeps_previous_of_provisional_writes() -> None:
+    head = make_signed_manifest(pieces=4, generation=40, previous=NEXT.dot)
+    provisional = [Reference.create(signed, "current", 0) for signed in (head, NEXT, OURS)]
+    record = make_record(OLDER, OURS, NEXT, head)
+    planned = plan_degraded([*provisional, make_reference(OLDER)], record)
+    assert describe(planned) == ["current", "previous", "superseded", "current"]
+
+
+def test_plan_degraded_references_keeps_provisional_write_that_is_concurrent() -> None:
+    ours = Reference.create(OURS, "current", 0)
+    assert plan_degraded([ours], make_record(ROLLED_BACK)) == [ours]
+    assert plan_degraded([make_reference(NEXT), ours], make_record(NEXT))[1] == ours

@@ -23,8 +23,8 @@ from tests.fakes.links import FakeRpcNetwork
 from tests.fakes.manifests import (
     PIECE,
     TASK,
+    make_deletion,
     make_reference,
-    make_signed_tombstone,
     manifest_for,
     random_content,
 )
@@ -469,7 +469,7 @@ async def test_waiter_takes_over_when_running_download_is_deleted(
     bench: ManagerHarness, deleted_by: str, second: Reference, autojump_clock: MockClock
 ) -> None:
     if deleted_by == "tombstone":
-        bench.child.store.add_deletions([make_signed_tombstone(SIGNED)])
+        bench.child.store.add_deletions([make_deletion(SIGNED)])
     async with trio.open_nursery() as nursery, bench.downloads.join(REFERENCE) as deleted:
         nursery.start_soon(bench.download, second)
         while not bench.sessions:

@@ -24,8 +24,8 @@ from tests.fakes.env import InlineWorkers
 from tests.fakes.manifests import (
     PIECE,
     build_digest_tree,
+    make_deletion,
     make_reference,
-    make_signed_tombstone,
     manifest_for,
     random_content,
 )
@@ -198,7 +198,7 @@ async def test_piece_written_during_checkpoint_is_covered_by_next_one(
 
 async def test_open_raises_not_found_when_task_was_deleted() -> None:
     harness = StoreHarness(SimDisk(), PurePath("/home"))
-    harness.store.add_deletions([make_signed_tombstone(manifest_for(CONTENT))])
+    harness.store.add_deletions([make_deletion(manifest_for(CONTENT))])
     with pytest.raises(TaskNotFound):
         await write_pieces(harness)
     assert list(harness.store.catalog.iter_blobs()) == []

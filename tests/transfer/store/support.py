@@ -148,7 +148,7 @@ def check_invariants(sim: SimHarness) -> None:
         assert sum(item.is_current for item in references) <= 1
         for item in references:
             assert catalog.find_blob(item.blob_id) is not None
-            assert item.is_pending or item.generation > catalog.get_deleted_generation(task_id)
+            assert item.is_pending or not catalog.is_deleted(item)
     for blob in catalog.iter_blobs():
         assert catalog.is_referenced(blob.blob_id)
         if blob.is_complete:

@@ -1,22 +1,21 @@
 from __future__ import annotations
 
 import errno
-from typing import Any
 
 import pytest
 from msgspec.structs import replace
 
 from gossipcache.auth.trust import LOOPBACK_CLUSTER
-from gossipcache.model.ids import TaskId
-from gossipcache.protocol.manifest import SignedTombstone
-from tests.fakes.manifests import TASK, make_signed_tombstone, manifest_for
+from gossipcache.transfer.store.rows import Deletion
+from tests.fakes.manifests import (
+    TASK,
+    make_deletion,
+    make_signed_manifest,
+    manifest_for,
+)
 from tests.transfer.store.support import OLD, OTHER, SimHarness, pin
 
 CLUSTER_ID = LOOPBACK_CLUSTER.cluster_id
-
-
-def make_tombstone(cid: str, at: int = 50, **fields: Any) -> SignedTombstone:
-    return make_signed_tombstone(manifest_for(b"x", cid=cid, **fields), at)
 
 
 def is_pinned(sim: SimHarness) -> bool:
@@ -81,10 +80,11 @@ def test_removal_and_deletion_apply_when_journal_refuses_them(sim: SimHarness) -
     sim.import_batch(OLD, "a cid", "other")
     sim.disk.fail_next("write", errno.EIO, count=2)
     sim.delete(OTHER)
-    sim.store.add_deletions([tombstone := make_tombstone("deleted")])
+    deleted = make_signed_manifest("deleted")
+    sim.store.add_deletions([make_deletion(deleted)])
     for _ in range(2):
         assert sim.store.catalog.list_task_ids() == [TASK]
-        assert sim.store.read_tombstone(tombstone.task_id, CLUSTER_ID) == tombstone
+        assert sim.store.catalog.find_deletion(deleted.task_id) == make_deletion(deleted)
         sim.store.flush()
         sim.crash()
 
@@ -116,25 +116,42 @@ def test_deferred_change_is_written_before_later_one(sim: SimHarness, operation:
     ]
 
 
-def get_deleted_generations(sim: SimHarness) -> dict[TaskId, int]:
-    catalog = sim.store.catalog
-    return {key: catalog.get_deleted_generation(key) for key in catalog.list_deleted_tasks()}
+def make_deletion_of(generation: int, *, branch: int = 0, epoch: int = 1) -> Deletion:
+    return make_deletion(make_signed_manifest(generation=generation, branch=branch), epoch)
 
 
-def test_latest_deletion_outlives_its_proof(sim: SimHarness) -> None:
+def test_add_deletions_keeps_latest(sim: SimHarness) -> None:
     for generation in (2, 5, 1):
-        sim.store.add_deletions([make_tombstone("a cid", generation=generation)])
-    sim.store.add_deletions([recent := make_tombstone("other", at=100)])
+        sim.store.add_deletions([make_deletion_of(generation)])
     sim.crash()
-    sim.store.compact_deletions(before_s=100)
-    sim.reopen()
-    assert get_deleted_generations(sim) == {TASK: 5, OTHER: 1}
-    assert sim.store.read_tombstone(TASK, CLUSTER_ID) is None
-    assert sim.store.read_tombstone(OTHER, CLUSTER_ID) == recent
+    assert sim.store.catalog.find_deletion(TASK) == make_deletion_of(5)
 
 
-def test_deletions_of_other_cluster_are_forgotten(sim: SimHarness) -> None:
-    sim.store.add_deletions([make_tombstone("a cid"), make_tombstone("other", cluster_id=bytes(8))])
-    sim.store.forget_foreign_deletions(CLUSTER_ID)
+@pytest.mark.parametrize("epoch", [0, 2])
+def test_add_deletions_keeps_concurrent_deletion_until_it_is_replayed(
+    sim: SimHarness, epoch: int
+) -> None:
+    ours, theirs = make_deletion_of(1, epoch=epoch), make_deletion_of(2, branch=7)
+    for deletion in (ours, theirs):
+        sim.store.add_deletions([deletion])
+    assert sim.store.catalog.find_deletion(TASK) == ours
+    for deletion in (replace(ours, epoch=theirs.epoch), theirs):
+        sim.store.add_deletions([deletion])
+    assert sim.store.catalog.find_deletion(TASK) == theirs
+
+
+def test_add_deletions_keeps_provisional_deletion_when_earlier_one_is_confirmed(
+    sim: SimHarness,
+) -> None:
+    later = make_deletion_of(2, epoch=0)
+    for deletion in (make_deletion_of(1, epoch=0), later, make_deletion_of(1)):
+        sim.store.add_deletions([deletion])
+    assert sim.store.catalog.find_deletion(TASK) == later
+
+
+def test_remove_deletions_is_durable(sim: SimHarness) -> None:
+    other = make_deletion(make_signed_manifest("other"))
+    sim.store.add_deletions([make_deletion_of(1), other])
+    sim.store.remove_deletions(lambda deletion: deletion == other)
     sim.crash()
-    assert get_deleted_generations(sim) == {TASK: 1}
+    assert sim.store.catalog.list_deleted_tasks() == [TASK]

@@ -18,7 +18,7 @@ from gossipcache.transfer.store.recovery import FORMAT_VERSION
 from gossipcache.transfer.store.rows import Reference
 from sim.storage.disk import DiskCrashed
 from sim.storage.inodes import Defect
-from tests.fakes.manifests import TASK, make_signed_tombstone, manifest_for
+from tests.fakes.manifests import TASK, make_deletion, manifest_for
 from tests.transfer.store.support import (
     HOME,
     MODEL,
@@ -86,7 +86,7 @@ def publish_replacement(sim: SimHarness) -> None:
 
 
 def delete_everywhere(sim: SimHarness) -> None:
-    sim.store.add_deletions([make_signed_tombstone(manifest_for(OLD))])
+    sim.store.add_deletions([make_deletion(manifest_for(OLD))])
     sim.delete()
 
 
@@ -276,16 +276,16 @@ def test_written_blob_keeps_only_synced_pieces_after_power_loss(
 def test_startup_finishes_interrupted_deletion_but_keeps_pending_import(sim: SimHarness) -> None:
     import_file(sim)
     sim.commit([pending := make_pending(NEW)], [make_blob(NEW)])
-    sim.store.add_deletions([make_signed_tombstone(sim.manifest())])
+    sim.store.add_deletions([make_deletion(sim.manifest())])
     sim.crash()
     assert sim.store.catalog.get_references(TASK) == (pending,)
 
 
 def test_startup_keeps_provisional_write_when_name_was_deleted(sim: SimHarness) -> None:
-    """The write has yet to be replayed, which turns it into a conflict copy."""
+    """The write is concurrent with the deletion, although its generation is lower."""
     signed = manifest_for(NEW)
     sim.commit([Reference.create(signed, "current", version=0, epoch=0)], [make_blob(NEW)])
-    sim.store.add_deletions([make_signed_tombstone(signed)])
+    sim.store.add_deletions([make_deletion(manifest_for(OLD, generation=2, branch=7))])
     sim.crash()
     assert sim.content() == NEW
 

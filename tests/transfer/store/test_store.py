@@ -17,7 +17,7 @@ from gossipcache.transfer.store.store import MIN_DETACHED_LEAVES
 from tests.fakes.manifests import (
     PIECE,
     TASK,
-    make_signed_tombstone,
+    make_deletion,
     manifest_for,
     random_content,
 )
@@ -103,7 +103,7 @@ def test_commit_repairs_every_name_when_stored_copy_is_corrupt(sim: SimHarness) 
 
 
 def test_commit_rejects_only_references_that_are_deleted_or_lack_content(sim: SimHarness) -> None:
-    sim.store.add_deletions([make_signed_tombstone(SIGNED)])
+    sim.store.add_deletions([make_deletion(SIGNED)])
     references = [refer_to(NEW), refer_to(OLD, cid="other"), refer_to(b"x", cid="absent")]
     errors = sim.store.commit(references, [make_blob(NEW), make_blob(OLD)])
     assert {at: type(error) for at, error in errors.items()} == {0: TaskNotFound, 2: TaskNotFound}
@@ -117,7 +117,7 @@ def test_commit_rejects_only_references_that_are_deleted_or_lack_content(sim: Si
 
 @pytest.mark.parametrize("is_download", [False, True])
 def test_deletion_wins_when_it_races_with_new_content(sim: SimHarness, is_download: bool) -> None:
-    sim.run_during("create", lambda: sim.store.add_deletions([make_signed_tombstone(SIGNED)]))
+    sim.run_during("create", lambda: sim.store.add_deletions([make_deletion(SIGNED)]))
     with pytest.raises(TaskNotFound):
         sim.begin_download(NEW, SIGNED) if is_download else import_pack(sim, {"a cid": NEW})
     assert (list_files(sim), sim.store.catalog.list_task_ids()) == ([], [])
