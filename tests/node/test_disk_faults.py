@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from unittest.mock import patch
 
 import pytest
@@ -9,8 +10,11 @@ import trio
 
 from gossipcache.dht.records.wal import HUNG_WRITE_S
 from gossipcache.errors import NoSpace
+from gossipcache.model.ids import derive_task_id
+from gossipcache.protocol.signing import Signed
+from gossipcache.requests import PushRequest
 from sim.storage.inodes import Defect
-from tests.node.harness import PIECE_BYTES, SimCluster, run_in_cluster
+from tests.node.harness import PIECE_BYTES, SimCluster, query, run_in_cluster
 
 SIZE = 4 * PIECE_BYTES
 HANG_S = 100.0
@@ -93,6 +97,46 @@ def test_copies_and_quorums_avoid_faulty_disk(cause: str, nodes: int) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("cause", CAUSES)
+def test_provisional_write_is_visible_when_gossip_of_fault_is_late(cause: str) -> None:
+    async def test(world: SimCluster) -> None:
+        core = world.node("n0").services.membership._core
+        assert core is not None
+        apply_record = core.state.apply_record
+        first_heard_at = math.inf
+
+        def apply_late(record: Signed, now: float, **options: bool) -> None:
+            nonlocal first_heard_at
+            if cause.encode() in record.payload:
+                first_heard_at = min(first_heard_at, now)
+                if now < first_heard_at + 3.0:
+                    return
+            apply_record(record, now, **options)
+
+        with patch.object(core.state, "apply_record", apply_late):
+            break_disk(world, "n1", cause)
+            await world.import_content("n0", "new", SIZE)
+            # Readers stop asking n1 once they hear of its fault, so n0 must have the offer.
+            assert world.node("n0").services.record_server.get_record(derive_task_id("new", ""))
+
+    run_in_cluster(test, nodes=2)
+
+
+@pytest.mark.slow
+def test_push_gives_up_when_disk_of_target_hangs() -> None:
+    async def test(world: SimCluster) -> None:
+        break_disk(world, "n1", "hung")
+        await world.import_content("n0", "new", SIZE)
+        started_at = trio.current_time()
+        request = PushRequest(query("new"), to=("n1",))
+        result = await world.run_on_node("n0", lambda node: node.push(request))
+        assert [copy.state for copy in result.copies] == ["missing"]
+        assert trio.current_time() < started_at + 2 * HUNG_WRITE_S
+
+    run_in_cluster(test)
+
+
+@pytest.mark.slow
 def test_peer_downloads_when_only_scheduler_is_full() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "old", 64 * PIECE_BYTES)
@@ -100,6 +144,10 @@ def test_peer_downloads_when_only_scheduler_is_full() -> None:
         assert (await world.import_content("n1", "new", SIZE)).warnings
         await world.export("n1", "old")
         await world.export("n2", "new")
+        page = await world.run_on_node(
+            "n1", lambda node: node.services.records.list_tasks("", None)
+        )
+        assert (len(page.tasks), page.unresponsive) == (2, ())
 
     run_in_cluster(test, nodes=1, peers=2, prefixes=["new"])
 

@@ -169,8 +169,6 @@ class SchedulerDirectory(Protocol):
 
     def is_alive(self, node: NodeId, /) -> bool: ...
 
-    def get_disk_fault(self, node: NodeId, /) -> str: ...
-
     def schedulers(self) -> Iterable[NodeId]: ...
 
 
@@ -793,9 +791,7 @@ class RecordClient:
         Routing writes to the owner first serializes competing writers and avoids dueling proposers.
         """
         replicas = filter(self._directory.is_alive, self._directory.ring().replicas(task_id))
-        # A scheduler that cannot write its journal misses ring changes.
-        is_local = self._local_replica.is_active and not self._directory.get_disk_fault(self._me)
-        local = [self._me] if is_local else []
+        local = [self._me] if self._local_replica.is_active else []
         order = (*replicas, *local) if owner_first else (*local, *replicas)
         return list(dict.fromkeys(order)) or list(self._directory.schedulers())[:RECORD_REPLICAS]
 

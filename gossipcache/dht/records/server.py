@@ -606,6 +606,7 @@ class RecordServer:
     async def _handle_offers(
         self, peer: Peer, message: OfferRecordsRequest
     ) -> OfferRecordsResponse:
+        self._defer_to_available_schedulers()
         if self._background.nursery is None or not self._dependencies.is_alive(peer.node_id):
             raise NotReady("the scheduler does not know this node yet")
         try:
@@ -658,6 +659,14 @@ class RecordServer:
 
     # Requests from any node
 
+    def _defer_to_available_schedulers(self) -> None:
+        """Raise `NotReady` if we have a disk fault and another scheduler has none.
+
+        We then miss ring changes, and readers would not ask us for the offers that we accept.
+        """
+        if self._log.fault and any(self._dependencies.schedulers()):
+            raise NotReady(f"the scheduler's disk is {self._log.fault}")
+
     async def _handle_watch(self, _peer: Peer, message: WatchRecordRequest) -> WatchRecordResponse:
         key = TaskId(message.task_id)
         with trio.move_on_after(LONG_POLL_TIMEOUT_S):
@@ -676,7 +685,9 @@ class RecordServer:
         page = self._names.list_page(
             message, self._get_cluster_time(), self._dependencies.get_holders
         )
-        offline = tuple(self._reconfigurer.list_offline_members()) if is_degraded else ()
+        # With a disk fault we count as offline ourselves, but our records are in this page.
+        others = (node for node in self._reconfigurer.list_offline_members() if node != self._me)
+        offline = tuple(others) if is_degraded else ()
         is_incomplete = len(offline) >= min(RECORD_REPLICAS, len(self.acceptor.ring.members))
         return replace(page, is_degraded=is_degraded, offline=offline if is_incomplete else ())
 
@@ -730,6 +741,7 @@ class RecordServer:
         return tuple(task.name.tag for task in page.tasks if task.name.cid == cid)
 
     async def _handle_read(self, _peer: Peer, message: ReadRecordsRequest) -> ReadRecordsResponse:
+        self._defer_to_available_schedulers()
         keys, epoch = list(map(TaskId, message.task_ids)), self.acceptor.ring.epoch
         is_degraded = self._reconfigurer.is_degraded
         found = await self._proposer.read([key for key in keys if not is_degraded(key)])
@@ -755,6 +767,7 @@ class RecordServer:
 
     async def _handle_write(self, peer: Peer, message: WriteRecordsRequest) -> WriteRecordsResponse:
         """Validate and commit a batch of changes. Every client write passes through here."""
+        self._defer_to_available_schedulers()
         sender = peer.node_id
         if not self._dependencies.permissions.is_admitted(sender):
             raise NotReady("the scheduler does not know this node yet")

@@ -293,6 +293,9 @@ class Replicator:
         """Send a request. If it waits for the copies, retry transient errors for a while."""
         retry_until = inf
         while True:
+            if self.membership.get_disk_fault(node) == "hung":
+                # It may well respond, but its download would never finish.
+                raise NodeUnreachable("its disk is hung")
             sent_at = trio.current_time()
             try:
                 response = await self.members.request_while_alive(node, request, ReplicateResponse)

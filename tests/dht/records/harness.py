@@ -212,9 +212,6 @@ class Cluster:
     def schedulers(self) -> list[NodeId]:
         return self.live
 
-    def get_disk_fault(self, _node: NodeId) -> str:
-        return ""
-
     def is_alive(self, node: NodeId) -> bool:
         """Return whether `node` is a live scheduler or a peer."""
         return node in self.live or any(
