@@ -7,6 +7,8 @@ import os
 import secrets
 import shutil
 import socket
+import subprocess
+import sys
 import tempfile
 import time
 from collections import Counter
@@ -27,7 +29,12 @@ from gossipcache.cli.options import (
 from gossipcache.cli.output import format_record_health, insert_home_flag
 from gossipcache.client.api import ControlClient
 from gossipcache.client.autostart import read_settings
-from gossipcache.errors import GossipcacheError, IntegrityError, NotPermitted, normalize_error
+from gossipcache.errors import (
+    GossipcacheError,
+    IntegrityError,
+    NotPermitted,
+    normalize_error,
+)
 from gossipcache.home.directory import Home
 from gossipcache.home.settings import check_network_settings
 from gossipcache.model.ids import parse_address
@@ -57,6 +64,8 @@ MAX_CLOCK_SKEW_S = 60.0
 MAX_LISTED_PASSING_CHECKS = 20
 """Above this many passing checks of one kind, the report shows only their count."""
 ROUND_TRIP_TIMEOUT_S = 15.0
+DISK_TIMEOUT_S = 10.0
+_SYNC_SCRIPT = "import os, sys, tempfile; os.fsync(tempfile.TemporaryFile(dir=sys.argv[1]))"
 TEST_FILE_BYTES = 64 * 1024
 TEST_FILE_TTL_S = 60.0
 
@@ -125,17 +134,24 @@ def format_report(findings: Sequence[DoctorFinding]) -> Iterator[str]:
 def run_checks(home: Home) -> Iterator[DoctorFinding]:
     """Run every applicable check in order, continuing after failures."""
     client = ControlClient(home)
-    if not (client.is_node_listening() and client.uses_system_node):
+    is_disk_hung = _is_disk_hung(home)
+    if is_disk_hung:
+        yield DoctorFinding(
+            "disk", False, f"the disk of {home.path} is hung", "check the system log"
+        )
+    elif not (client.is_node_listening() and client.uses_system_node):
         yield from _run_offline_checks(home)
     node = _run_check("node", lambda: _check_node_running(client))
     yield node
     if node.ok:
         yield _run_check("limits", lambda: _check_resource_limits(client))
+        # A write makes the schedulers notice a faulty disk, which the next check then names.
+        if not is_disk_hung:
+            yield _run_check("round trip", lambda: _check_import_and_export(client))
         yield from _convert_errors_to_findings("cluster", _check_cluster(client))
         yield from _convert_errors_to_findings("members", _check_members(client))
         yield from _convert_errors_to_findings("reach", _check_inbound_connectivity(client))
         yield from _convert_errors_to_findings("clocks", _check_clocks(client))
-        yield _run_check("round trip", lambda: _check_import_and_export(client))
         # This comes last, because a lost message blocks its connection for the other checks.
         yield from _convert_errors_to_findings("transfer", _check_paths(client))
 
@@ -193,6 +209,15 @@ def _check_recovery_key(home: Home) -> Iterator[DoctorFinding]:
             f"{home.recovery_link_path.resolve()} is still on this machine",
             "move it to a safe place; whoever steals it can take over the cluster for good",
         )
+
+
+def _is_disk_hung(home: Home) -> bool:
+    """Write from a child process, because a process that waits for a hung disk cannot exit."""
+    command = [sys.executable, "-I", "-c", _SYNC_SCRIPT, str(home.path)]
+    child = subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
+    with suppress(subprocess.TimeoutExpired):
+        child.wait(DISK_TIMEOUT_S)
+    return child.returncode is None
 
 
 def _check_disk(home: Home) -> str:

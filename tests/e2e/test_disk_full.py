@@ -1,4 +1,4 @@
-"""End-to-end tests on full and read-only file systems."""
+"""End-to-end tests on full, hung and read-only file systems."""
 
 from __future__ import annotations
 
@@ -67,6 +67,43 @@ def test_node_can_start_export_and_delete_on_full_disk(small_disk: Path, tmp_pat
         wait_until(
             lambda: node.home.read_running_node() is not None, "node.json is written at last"
         )
+
+
+@pytest.fixture
+def freezable_disk(tmp_path: Path) -> Iterator[Path]:
+    """Mount an ext4 image, because a tmpfs cannot be frozen."""
+    directory = tmp_path / "disk"
+    directory.mkdir()
+    script = "truncate -s 64M image && mkfs.ext4 -q image && mount -o loop image disk"
+    if subprocess.run(
+        ["sh", "-c", script], cwd=tmp_path, capture_output=True, check=False
+    ).returncode:
+        pytest.skip("needs root; tests/node has the same on virtual time")
+    yield directory
+    subprocess.run(["umount", "--lazy", str(directory)], check=True)
+
+
+@pytest.mark.slow
+def test_pair_works_and_doctor_names_machine_when_its_disk_hangs(
+    freezable_disk: Path, tmp_path: Path
+) -> None:
+    source = random_file(tmp_path / "source", 1000)
+    with create_cluster(tmp_path / "nodes") as cluster:
+        healthy = cluster.add()
+        cluster.directory = freezable_disk
+        hung = cluster.add()
+        wait_until(lambda: len(healthy.ring("new")["schedulers"]) == 2, "both are on the ring")
+        healthy.import_file(source, "old")
+        subprocess.run(["fsfreeze", "--freeze", str(freezable_disk)], check=True)
+        try:
+            assert healthy.import_file(source, "new")["warnings"]
+            assert "disk hung" in healthy.run("members").stdout
+            for node in (healthy, hung):
+                assert f"{hung.name} (its disk is hung)" in node.run("doctor").stdout
+        finally:
+            subprocess.run(["fsfreeze", "--unfreeze", str(freezable_disk)], check=True)
+        wait_until(lambda: not healthy.run("members").stderr, "the machine is back")
+        assert not healthy.import_file(source, "later")["warnings"]
 
 
 def remount(directory: Path, mode: str) -> None:
