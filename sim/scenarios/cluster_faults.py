@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from gossipcache.auth.invites import WANTED_SCHEDULERS
 from gossipcache.dht.records.client import ManifestWrite
-from gossipcache.dht.records.merge import build_offered_record
+from gossipcache.dht.records.task_record import TaskRecord
 from gossipcache.errors import GossipcacheError, TaskNotFound
 from gossipcache.model.ids import derive_task_id
 from gossipcache.protocol.manifest import sign_manifest
@@ -240,5 +240,5 @@ async def _write_forbidden_names(node: SimNode) -> None:
     ):
         with suppress(GossipcacheError):
             await send()
-    offered = build_offered_record(services.members.trust, signed, 0)
+    offered = TaskRecord(signed, None, generation, ())
     assert not await services.records.offer({task_id: offered}), "a scheduler took the offer"
