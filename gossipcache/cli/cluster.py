@@ -97,6 +97,8 @@ def forget_command(options: GlobalOptions, names: tuple[str, ...], yes: bool) ->
     If records have lost their quorum, the remaining schedulers carry on from the records that they
     have. Should the machines be running elsewhere, their deletions may be undone, and their writes
     may become conflict copies. A forgotten machine that returns is a member again.
+
+    A name selects every offline member that has it, so it also works after a reinstall.
     """
     if not yes and sys.stdin.isatty():
         question = (

@@ -289,7 +289,10 @@ def _check_members(client: ControlClient) -> Iterator[DoctorFinding]:
             continue
         label = f"{member.name} {member.address}"
         alive = member.state == "alive"
-        hint = f"check that it is running, and allow UDP to and from {member.address}"
+        hint = (
+            f"check that it is running, and allow UDP to and from {member.address};"
+            f" if it is gone or was reinstalled, run 'gossipcache cluster forget {member.id}'"
+        )
         yield DoctorFinding(f"member {label}", alive, member.state, "" if alive else hint)
         # An address that we share with the member, such as that of docker0, leads back to us.
         alternates = [text for text in member.addresses[1:] if text not in own]

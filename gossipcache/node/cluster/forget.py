@@ -47,7 +47,7 @@ class ForgetService:
 
         Raises:
             NotPermitted: This node is not a scheduler.
-            NotFound: A name matches no member, or several.
+            NotFound: A name matches no member, or several that are online.
             Conflict: One of the members is online.
             QuorumLost: The records also need other offline schedulers. Nothing was changed.
             TimedOut: The remaining schedulers are still copying records.
@@ -58,7 +58,7 @@ class ForgetService:
                 "cannot forget members: this node is not a scheduler",
                 "run the command on a scheduler; 'gossipcache members' lists them",
             )
-        nodes = {self.members.resolve_node_id(name): name for name in names}
+        nodes = {node: name for name in names for node in self._resolve_name(name)}
         with trio.move_on_after(RECOVERY_TIMEOUT_S):
             while any(
                 member.state == "suspect" and member.node_id in nodes
@@ -76,6 +76,12 @@ class ForgetService:
         self.audit.log_event("members forgotten", members=",".join(names))
         await self.forget_and_wait(nodes)
         return ForgetResult(named, self.records.epoch_counter)
+
+    def _resolve_name(self, name: str) -> list[NodeId]:
+        """Prefer the offline members with this name, because a reinstalled machine keeps it."""
+        namesakes = (member for member in self.membership.members() if member.name == name)
+        offline = [member.node_id for member in namesakes if member.state != "alive"]
+        return offline or [self.members.resolve_node_id(name)]
 
     async def forget_and_wait(self, nodes: Collection[NodeId]) -> None:
         """Have every member forget `nodes`, and wait until the records are complete again."""

@@ -1,0 +1,32 @@
+"""A machine loses its home, and joins again under its old name and address."""
+
+from __future__ import annotations
+
+import re
+import shutil
+from pathlib import Path
+
+import pytest
+
+from tests.e2e.cluster import create_cluster, random_file, wait_until
+
+
+@pytest.mark.slow
+def test_hinted_command_restores_cluster_when_founder_is_reinstalled(tmp_path: Path) -> None:
+    with create_cluster(tmp_path / "nodes") as cluster:
+        founder, survivor = cluster.start(2)
+        wait_until(lambda: len(founder.ring("model")["schedulers"]) == 2, "both keep records")
+        founder.import_file(random_file(tmp_path / "model", 1000), "model", copies=2)
+        founder.kill()
+        shutil.rmtree(founder.home.path)
+        founder.spawn(survivor.address, "--listen", founder.address)
+        founder.await_ready()
+
+        def find_hinted_commands() -> list[str]:
+            return re.findall("(cluster forget .+?)'", survivor.run("members").stderr)
+
+        wait_until(lambda: bool(find_hinted_commands()), "the old member is missed")
+        assert survivor.run(*find_hinted_commands()[0].split()).returncode == 0
+        assert not find_hinted_commands()
+        assert founder.run("stat", "model", "--consistent").returncode == 0
+        wait_until(lambda: any(task["complete"] for task in founder.list()), "it has a copy again")
