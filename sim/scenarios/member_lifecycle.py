@@ -158,6 +158,25 @@ async def rolling_hard_reboot(ctx: ScenarioContext) -> None:
     await _reboot_all_machines(ctx, (ctx.cluster.stop, ctx.cluster.kill))
 
 
+@scenario("alternating-reboots", nodes=2)
+async def alternating_reboots(ctx: ScenarioContext) -> None:
+    """Import on each of two machines while the other is off; both must soon have every file."""
+    cluster = ctx.cluster
+    await cluster.start_cluster(2)
+    await trio.sleep(MIN_WRITE_INTERVAL_S + 1.0)
+    for writer, other in (("n0", "n1"), ("n1", "n0")):
+        await cluster.stop(other)
+        await cluster.import_content(writer, f"from-{writer}", FILE_BYTES, copies=2)
+        await cluster.start(other)
+        await cluster.wait_converged(2)
+
+    def has_all_copies() -> bool:
+        tasks = (task for name in ("n0", "n1") for task in cluster.node(name).list_tasks())
+        return sum(task.complete for task in tasks) == 4
+
+    await cluster.expect_eventually("each file has two copies", has_all_copies, within_s=40.0)
+
+
 async def _reboot_all_machines(
     ctx: ScenarioContext, shutdowns: Sequence[Callable[[str], Awaitable[object]]]
 ) -> None:

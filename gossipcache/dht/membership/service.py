@@ -70,6 +70,8 @@ from gossipcache.system.env import DatagramRefused, DatagramSocket, Env
 from gossipcache.system.metrics import Metrics
 from gossipcache.system.rate_limit import PerSourceRateLimiter
 
+REANNOUNCE_PERIOD_S = 10.0
+"""How long a member that has returned may take to announce its copies."""
 LEAVE_TIMEOUT_S = 1.5
 LEAVE_LINGER_S = 0.25
 """How long to keep responding after announcing a leave. To members that have not received the
@@ -223,8 +225,8 @@ class MembershipService:
         self._changed = trio.Event()
         self._changed_at = 0.0
         self._down_since: dict[NodeId, float] = {}
-        self._outages: dict[NodeId, tuple[float, bool]] = {}
-        """The Trio time at which we last saw each member go down, and whether it had crashed."""
+        self._outages: dict[NodeId, tuple[float, str]] = {}
+        """For each member that we saw go down, the Trio time of its last change, and its state."""
         self._push_pull = PushPull(
             trust, rpc, metrics, on_policy_digest, self._apply_effects, env.network
         )
@@ -453,15 +455,27 @@ class MembershipService:
         return [member.node_id for member in saved]
 
     def list_recently_down(self, stop_period_s: float, crash_period_s: float) -> list[NodeId]:
-        """Return the members that have recently stopped or crashed, even if they are back."""
+        """Return the members that have recently stopped or crashed, and may bring back copies.
+
+        One that is back is listed only while it announces them.
+        """
         now = trio.current_time()
         for node in self.list_unseen():
-            self._outages.setdefault(node, (now, False))
+            self._outages.setdefault(node, (now, "left"))
+        periods_s = {"left": stop_period_s, "alive": min(REANNOUNCE_PERIOD_S, crash_period_s)}
         return [
             node
-            for node, (at, is_crash) in self._outages.items()
-            if now < at + (crash_period_s if is_crash else stop_period_s)
+            for node, (at, state) in self._outages.items()
+            if now < at + periods_s.get(state, crash_period_s) and not self._is_replaced(node)
         ]
+
+    def _is_replaced(self, node_id: NodeId) -> bool:
+        """Return whether another member has taken this one's address, as after a reinstall."""
+        address = self.resolve(node_id)
+        if address is None or self._core is None:
+            return False
+        owner = self._core.table.get_by_address(address)
+        return owner is not None and owner.node_id != node_id
 
     def zone_of(self, node_id: NodeId) -> str:
         """Return the member's zone, or an empty string if it is unset or unknown."""
@@ -528,12 +542,13 @@ class MembershipService:
         return self._push_pull.has_duplicate_key
 
     def take_snapshot(self) -> tuple[SavedMember, ...]:
-        """Return the members to contact after a restart."""
+        """Return the members to contact after a restart. A forgotten one has to contact us."""
         if self._core is None:
             return ()
-        return select_members_to_save(
+        saved = select_members_to_save(
             self._identity.node_id, self._core.table, self._core.unseen_saved_members
         )
+        return tuple(member for member in saved if not self.is_forgotten(member.node_id))
 
     def on_connection_refused(self, node_id: NodeId) -> None:
         """Report a refused or reset connection, which suggests that the node has crashed."""
@@ -607,8 +622,8 @@ class MembershipService:
         if member.is_scheduler:
             self.last_names[member.node_id] = member.name
             self._is_ring_stale = True  # Its disk may have failed or recovered.
-        if member.state != "alive":
-            self._outages[member.node_id] = trio.current_time(), member.state != "left"
+        if member.state != "alive" or member.node_id in self._outages:
+            self._outages[member.node_id] = trio.current_time(), member.state
         if member.is_live:
             self._down_since.pop(member.node_id, None)
             self._forgotten.discard(member.node_id)

@@ -145,12 +145,7 @@ class HealthChecker:
                 return None
             return PathCheck(node.hex(), self.members.get_name(node), str(address), ok)
 
-        members = [
-            saved
-            for saved in membership.take_snapshot()
-            if not membership.is_forgotten(saved.node_id)
-        ]
-        results = await map_concurrent(members, check, limit=MAX_SAVED_MEMBERS)
+        results = await map_concurrent(membership.take_snapshot(), check, limit=MAX_SAVED_MEMBERS)
         return tuple(result for result in results if result is not None)
 
     async def _accepts_tcp(self, address: Address) -> bool:

@@ -1,15 +1,118 @@
-"""Tests for forgetting members without `cluster forget`: `forget_after` and `cluster leave`."""
+"""Tests for forgetting members: after a reinstall, by `forget_after` and by `cluster leave`."""
 
 from __future__ import annotations
+
+import shlex
+from dataclasses import replace
 
 import pytest
 import trio
 
-from gossipcache.errors import NotPermitted
+from gossipcache.errors import Conflict, NotPermitted
 from gossipcache.protocol.messages.records import ForgetRequest, ForgetResponse
+from tests.node.content.helpers import list_complete
 from tests.node.harness import SimCluster, run_in_cluster
 
 SIZE = 3000
+
+
+async def reinstall(world: SimCluster, old: str, name: str) -> str:
+    """Replace a machine's node with a new one of the same name and address, and return that."""
+    await world.stop(old)
+    previous = world.machines[old]
+    machine = world.add_machine(name=name, listen=previous.config.listen)
+    machine.ip = previous.ip
+    await world.start(machine.name)
+    await trio.sleep(15.0)
+    return machine.name
+
+
+async def forget_as_hinted(world: SimCluster, machine: str) -> None:
+    (problem,) = world.node(machine).list_problems()
+    names = shlex.split(problem.hint.partition("cluster forget ")[2].removesuffix("'"))
+    await world.run_on_node(machine, lambda node: node.forget(names))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("runs_on_new", [False, True])
+@pytest.mark.parametrize(("lost", "survivor"), [("n0", "n1"), ("n1", "n0")])
+def test_hinted_forget_restores_cluster_when_one_of_two_is_reinstalled(
+    lost: str, survivor: str, runs_on_new: bool
+) -> None:
+    async def test(world: SimCluster) -> None:
+        await world.import_content(lost, "report", SIZE, copies=2)
+        new = await reinstall(world, lost, lost)
+        await forget_as_hinted(world, new if runs_on_new else survivor)
+        await trio.sleep(20.0)
+        assert list_complete(world, new) == ["report"]
+        assert not world.node(survivor).list_problems()
+        assert not world.node(new).list_problems()
+        assert not (await world.import_content(new, "later", SIZE)).warnings
+
+    run_in_cluster(test, nodes=2)
+
+
+def test_forget_selects_all_offline_members_when_name_is_shared() -> None:
+    async def test(world: SimCluster) -> None:
+        second = await reinstall(world, "n1", "n1")
+        await reinstall(world, second, "n1")
+        result = await world.run_on_node("n0", lambda node: node.forget(["n1"]))
+        assert len(result.forgotten) == 2
+        assert [member.state for member in world.node("n0").members()] == ["alive"] * 2
+        with pytest.raises(Conflict):
+            await world.run_on_node("n0", lambda node: node.forget(["n1"]))
+
+    run_in_cluster(test, nodes=2)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("lost", ["n0", "n2"])
+def test_copies_are_restored_without_forget_when_one_of_three_is_reinstalled(lost: str) -> None:
+    async def test(world: SimCluster) -> None:
+        await world.import_content(lost, "report", SIZE, copies=3)
+        new = await reinstall(world, lost, lost)
+        await trio.sleep(10.0)
+        assert list_complete(world, new) == ["report"]
+        assert not world.node("n1").list_problems()
+
+    run_in_cluster(test)
+
+
+@pytest.mark.slow
+def test_forgotten_member_does_not_delay_repair_when_survivor_restarts() -> None:
+    async def test(world: SimCluster) -> None:
+        await trio.sleep(5.0)
+        await world.stop("n1")
+        await world.forget_stopped_machines()
+        names = [f"file-{number}" for number in range(6)]  # So that n0 owns some.
+        for name in names:
+            await world.import_content("n0", name, SIZE, copies=2)
+        await trio.sleep(5.0)
+        await world.stop("n0")
+        await world.start("n0")
+        new = world.add_machine().name
+        await world.start(new)
+        await trio.sleep(25.0)
+        assert list_complete(world, new) == names
+
+    run_in_cluster(test, nodes=2)
+
+
+@pytest.mark.slow
+def test_forgotten_member_rejoins_when_survivor_has_restarted() -> None:
+    async def test(world: SimCluster) -> None:
+        await trio.sleep(5.0)
+        await world.stop("n0")
+        await world.forget_stopped_machines()
+        await trio.sleep(5.0)
+        await world.stop("n1")
+        for machine in world.machines.values():
+            machine.config = replace(machine.config, join=())  # Only saved members remain.
+        await world.start("n1")
+        await world.start("n0")
+        await world.wait_converged(2)
+
+    run_in_cluster(test, nodes=2)
 
 
 @pytest.mark.slow

@@ -387,6 +387,35 @@ def test_repair_skips_grace_period_when_holder_is_gone(command: str) -> None:
     run_in_cluster(test, nodes=5)
 
 
+@pytest.mark.parametrize(
+    "cause",
+    ["new", *(pytest.param(name, marks=pytest.mark.slow) for name in ("replaced", "wiped"))],
+)
+def test_repair_skips_grace_period_when_all_machines_are_back(cause: str) -> None:
+    async def test(world: SimCluster) -> None:
+        # Only a name's owner defers its repair, so each machine has to own some.
+        names = [f"file-{number}" for number in range(6)]
+
+        async def import_all() -> None:
+            for name in names:
+                await world.import_content("n0", name, 100, copies=2, replace=True)
+
+        if cause != "new":
+            await import_all()
+        await world.stop("n1")
+        if cause == "wiped":
+            world.wipe_disk("n1")
+        else:
+            await import_all()
+        await world.start("n1")
+        await trio.sleep(25.0)
+        assert list_complete(world, "n1") == names
+        for name in names:
+            assert get_current(world, "n1", name).blob_id == get_current(world, "n0", name).blob_id
+
+    run_in_cluster(test, nodes=2)
+
+
 @pytest.mark.slow
 def test_repair_skips_grace_period_when_holder_was_drained() -> None:
     async def test(world: SimCluster) -> None:
