@@ -133,13 +133,16 @@ soak: $(VENV)/.installed-dev
 	$(BIN)/python -m pytest -m soak -n $(JOBS) --dist worksteal
 	$(MAKE) determinism DETERMINISM="$(SOAK_DETERMINISM)"
 	$(BIN)/python -m sim swarm --seeds $(SEEDS)
+	$(MAKE) soak-faults NODES=2 FAULTS=all
 	$(MAKE) soak-faults
 
-# Inject FAULTS into five real nodes in network namespaces for DURATION. Needs root.
+# Inject FAULTS into NODES real nodes in network namespaces for DURATION. Needs root.
 FAULTS ?= crashes
+NODES ?= 5
 DURATION ?= 10m
 soak-faults: $(VENV)/.installed-dev
-	$(BIN)/python -m tests.faults --faults $(FAULTS) --duration $(DURATION) $(if $(SEED),--seed $(SEED))
+	$(BIN)/python -m tests.faults --faults $(FAULTS) --nodes $(NODES) --duration $(DURATION) \
+		$(if $(SEED),--seed $(SEED))
 
 # Inject FAULTS into 30 nodes for HOURS, and check them for leaks. Needs root.
 HOURS ?= 2

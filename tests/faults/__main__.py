@@ -19,6 +19,7 @@ from tests.faults.history import History
 from tests.faults.injection import FAULT_GROUPS, FAULT_KINDS
 from tests.faults.runner import RunConfig, run_faults
 from tests.faults.summary import format_summary
+from tests.faults.testbed import MAX_SCHEDULERS
 
 FAULT_NAMES = ", ".join([*FAULT_GROUPS, *FAULT_KINDS])
 
@@ -51,12 +52,18 @@ def _report(history: History) -> bool:
     type=_parse_faults,
     default="crashes",
     metavar="LIST",
-    help=f"Comma-separated: {FAULT_NAMES}.",
+    help=f"Comma-separated: {FAULT_NAMES}. Those that need more nodes are skipped.",
 )
 @click.option("--duration", "duration_s", type=_parse_duration, default="10m", metavar="DURATION")
 @click.option("--seed", type=int, help="Random by default.")
-@click.option("--nodes", type=click.IntRange(3, 200), default=5)
-@click.option("--rate", type=click.FloatRange(1), default=30.0, help="Client actions per second.")
+@click.option("--nodes", type=click.IntRange(2, 200), default=5)
+@click.option(
+    "--schedulers",
+    type=click.IntRange(2, MAX_SCHEDULERS),
+    default=MAX_SCHEDULERS,
+    help="The other nodes are peers.",
+)
+@click.option("--rate", type=click.FloatRange(1), default=8.0, help="Client actions per second.")
 @click.option("--loopback", is_flag=True, help="Run without network namespaces, which need root.")
 @click.option("--check-leaks", is_flag=True, help="Spare every third node, and watch it for leaks.")
 @click.option(
@@ -69,6 +76,7 @@ def main(
     duration_s: float,
     seed: int | None,
     nodes: int,
+    schedulers: int,
     rate: float,
     loopback: bool,
     check_leaks: bool,
@@ -77,8 +85,11 @@ def main(
     """Inject faults into a cluster of real nodes, and check what its clients saw."""
     if check:
         sys.exit(0 if _report(History.load(check)) else 1)
-    if loopback and any(FAULT_KINDS[kind].needs_namespaces for kind in faults):
-        raise click.UsageError("cannot inject network faults with --loopback")
+    faults = tuple(kind for kind in faults if FAULT_KINDS[kind].min_nodes <= nodes)
+    if not faults:
+        raise click.UsageError(f"cannot inject these faults into {nodes} nodes")
+    if loopback and any(FAULT_KINDS[kind].needs in ("namespaces", "disks") for kind in faults):
+        raise click.UsageError("cannot inject network or disk faults with --loopback")
     if not loopback and (reason := get_namespaces_unavailable_reason()):
         raise click.UsageError(f"cannot create namespaces: {reason}\nhint: use --loopback")
     config = RunConfig(
@@ -86,6 +97,7 @@ def main(
         faults=faults,
         duration_s=duration_s,
         nodes=nodes,
+        schedulers=schedulers,
         actions_per_s=rate,
         use_namespaces=not loopback,
         check_leaks=check_leaks,

@@ -11,9 +11,13 @@ from itertools import product
 from typing import Literal
 
 from bench.netns import Machine
+from tests.faults.history import FaultEffect
 from tests.faults.testbed import Host, Testbed
 
 Injector = Callable[[Testbed, list[Host]], AbstractContextManager[None]]
+
+CLOCK_ERROR_S = 2 * 3600
+"""A wrong time zone. It is far more than the five minutes that the protocol tolerates."""
 
 
 @contextmanager
@@ -48,6 +52,9 @@ def _wipe(testbed: Testbed, victims: list[Host], *, keep_identity: bool) -> Iter
     for host in victims:
         host.node.kill()
         host.erase(*(("store", "records-*") if keep_identity else ("*",)))
+        # A ring never shrinks below three by itself, so two schedulers need the operator's help.
+        if not keep_identity and host in testbed.schedulers and len(testbed.schedulers) == 2:
+            testbed.forget(host)
     yield
     testbed.start(victims, invite=not keep_identity)
 
@@ -75,6 +82,27 @@ def _readdress(testbed: Testbed, victims: list[Host]) -> Iterator[None]:
     yield
 
 
+def _fill_disk(testbed: Testbed, victims: list[Host]) -> AbstractContextManager[None]:
+    (host,) = victims
+    assert host.disk is not None
+    return host.disk.fill()
+
+
+def _freeze_disk(testbed: Testbed, victims: list[Host]) -> AbstractContextManager[None]:
+    (host,) = victims
+    assert host.disk is not None
+    return host.disk.freeze()
+
+
+@contextmanager
+def _step_clock(offset_s: float, testbed: Testbed, victims: list[Host]) -> Iterator[None]:
+    for host in victims:
+        host.set_clock_offset(offset_s)
+    yield
+    for host in victims:
+        host.set_clock_offset(0)
+
+
 @contextmanager
 def _combine(
     first: Injector, second: Injector, testbed: Testbed, victims: list[Host]
@@ -100,37 +128,57 @@ class FaultKind:
     duration_range_s: tuple[float, float]
     scope: Literal["one", "minority", "majority", "all"] = "one"
     """Which nodes it affects. A minority and a majority are counted among the schedulers."""
-    erases_data: bool = False
-    needs_namespaces: bool = False
+    effect: FaultEffect | None = None
+    needs: Literal["namespaces", "disks", "clock-hook"] | None = None
+    is_outage: bool = False
+    """Whether the victim is out of service for so long that the other node must work alone."""
+    is_forgotten: bool = False
+    """Whether `cluster forget` is run halfway through. The victim returns nevertheless."""
+    min_nodes: int = 2
 
+
+_Partition = partial(FaultKind, effect="partition", needs="namespaces")
+_WrongClock = partial(FaultKind, effect="wrong-clock", needs="clock-hook")
+_set_clock_ahead = partial(_step_clock, CLOCK_ERROR_S)
+_set_clock_behind = partial(_step_clock, -CLOCK_ERROR_S)
 
 FAULT_KINDS = {
     "kill": FaultKind(_kill, (0, 12)),
     "terminate": FaultKind(_terminate, (0, 5)),
     "pause": FaultKind(_pause, (0.2, 1.5)),
-    "wipe-data": FaultKind(partial(_wipe, keep_identity=True), (0, 12), erases_data=True),
-    "wipe-home": FaultKind(partial(_wipe, keep_identity=False), (0, 12), erases_data=True),
-    "long-pause": FaultKind(_pause, (15, 25)),
-    "kill-minority": FaultKind(_kill, (10, 20), "minority"),
-    "kill-majority": FaultKind(_kill, (10, 20), "majority"),
+    "wipe-data": FaultKind(partial(_wipe, keep_identity=True), (0, 12), effect="wipe"),
+    "wipe-home": FaultKind(partial(_wipe, keep_identity=False), (0, 12), effect="wipe"),
+    "reboot": FaultKind(_terminate, (15, 25), is_outage=True),
+    "long-pause": FaultKind(_pause, (15, 25), is_outage=True),
+    "kill-minority": FaultKind(_kill, (10, 20), "minority", is_outage=True),
+    "kill-majority": FaultKind(_kill, (10, 20), "majority", min_nodes=3),
     "kill-all": FaultKind(_kill, (0, 5), "all"),
-    "isolate": FaultKind(_partition, (15, 25), needs_namespaces=True),
-    "split": FaultKind(_partition, (15, 25), "minority", needs_namespaces=True),
-    "one-way": FaultKind(partial(_partition, inbound=False), (15, 25), needs_namespaces=True),
-    "bridge": FaultKind(partial(_partition, spare=1), (15, 25), needs_namespaces=True),
-    "readdress": FaultKind(_readdress, (5, 10), needs_namespaces=True),
-    "pause+kill": FaultKind(partial(_combine, _pause, _kill), (15, 25)),
-    "isolate+kill": FaultKind(
-        partial(_combine, _partition, _kill), (20, 40), needs_namespaces=True
+    "isolate": _Partition(_partition, (15, 25), is_outage=True),
+    "split": _Partition(_partition, (15, 25), "minority", min_nodes=3),
+    "one-way": FaultKind(partial(_partition, inbound=False), (15, 25), needs="namespaces"),
+    "bridge": FaultKind(partial(_partition, spare=1), (15, 25), needs="namespaces", min_nodes=3),
+    "readdress": FaultKind(_readdress, (5, 10), needs="namespaces"),
+    "pause+kill": FaultKind(partial(_combine, _pause, _kill), (15, 25), min_nodes=3),
+    "isolate+kill": _Partition(partial(_combine, _partition, _kill), (20, 40)),
+    "split+kill": _Partition(
+        partial(_combine, _partition, _kill), (20, 40), "minority", min_nodes=3
     ),
-    "split+kill": FaultKind(
-        partial(_combine, _partition, _kill), (20, 40), "minority", needs_namespaces=True
-    ),
+    "forget": FaultKind(_kill, (25, 35), is_outage=True, is_forgotten=True),
+    "isolate+forget": _Partition(_partition, (25, 35), is_outage=True, is_forgotten=True),
+    "full-disk": FaultKind(_fill_disk, (10, 20), effect="full-disk", needs="disks", is_outage=True),
+    "hung-disk": FaultKind(_freeze_disk, (10, 20), needs="disks", is_outage=True),
+    "clock-ahead": _WrongClock(_set_clock_ahead, (10, 20)),
+    "clock-behind": _WrongClock(_set_clock_behind, (10, 20)),
+    "kill+clock-ahead": _WrongClock(partial(_combine, _kill, _set_clock_ahead), (15, 25)),
+    "kill+clock-behind": _WrongClock(partial(_combine, _kill, _set_clock_behind), (15, 25)),
 }
 FAULT_GROUPS = {
     "crashes": ("kill", "terminate", "pause", "wipe-data", "wipe-home"),
+    "outages": ("reboot", "long-pause", "kill-majority", "forget", "isolate+forget"),
     "partitions": ("isolate", "split", "one-way", "bridge"),
     "doubles": ("pause+kill", "isolate+kill", "split+kill", "kill-minority"),
+    "disks": ("full-disk", "hung-disk"),
+    "clocks": ("clock-ahead", "clock-behind", "kill+clock-ahead", "kill+clock-behind"),
     "all": tuple(FAULT_KINDS),
 }
 
@@ -155,7 +203,7 @@ def plan_faults(
     schedulers = [index for index in targets if index < scheduler_count]
     scopes = {
         "one": (targets, 1),
-        "minority": (schedulers, (scheduler_count - 1) // 2),
+        "minority": (schedulers, max(1, (scheduler_count - 1) // 2)),
         "majority": (schedulers, scheduler_count // 2 + 1),
         "all": (targets, len(targets)),
     }

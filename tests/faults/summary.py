@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Iterator
-from textwrap import indent
+from textwrap import indent, shorten
 
-from tests.faults.checker import Violation
-from tests.faults.history import History, Operation
+from tests.faults.history import History, Operation, Violation
 
 EXAMPLES_PER_KIND = 3
+WARNING_WIDTH = 50
 
 
 def format_summary(history: History, violations: list[Violation]) -> str:
@@ -18,14 +18,17 @@ def format_summary(history: History, violations: list[Violation]) -> str:
     duration_s = max((op.end_s or op.start_s for op in operations), default=0)
     longest_s = max((op.end_s - op.start_s for op in operations if op.end_s), default=0)
     commands = sum(op.exit_code is not None for op in operations)
+    provisional = [op for op in operations if op.is_write and op.is_acknowledged and op.is_degraded]
     lines = [
-        f"seed {history.seed}, {duration_s:.0f} s",
+        f"seed {history.seed}, {history.node_count} nodes, {duration_s:.0f} s",
         f"operations: {_format_counts(op.outcome for op in operations)}",
         *(
             f"  {kind}: {_format_counts(op.outcome for op in operations if op.kind == kind)}"
             for kind in sorted({op.kind for op in operations})
         ),
         f"  {commands} ran on the command line; the longest operation took {longest_s:.1f} s",
+        f"provisional writes: {_format_counts(op.kind for op in provisional)}",
+        f"conflict copies: {len(history.conflict_copies)}",
         f"patches: {_describe_patches(Counter(history.patch_metrics))}",
         f"faults: {_format_counts(fault.kind for fault in history.faults)}",
         f"violations: {_format_counts(violation.kind for violation in violations)}",
@@ -67,10 +70,11 @@ def _describe_violation(violation: Violation, history: History) -> Iterator[str]
 def _describe_operation(op: Operation) -> str:
     fields = {
         "value": op.value,
+        "source": op.source,
         "expected": op.expected,
         "copies": op.copies,
         "exit": op.exit_code,
-        "warnings": op.warnings,
+        "warnings": [shorten(text, WARNING_WIDTH) for text in op.warnings],
         "error": op.error,
     }
     details = "".join(f" {key}={value!r}" for key, value in fields.items() if value)

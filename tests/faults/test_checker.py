@@ -7,6 +7,7 @@ from typing import Any, get_args
 
 import pytest
 
+from gossipcache.model.warnings import STALE_READ_WARNING
 from tests.faults.checker import MAX_LOG_BYTES, MIN_SUCCESSES, check_coverage, check_history
 from tests.faults.content import identify_path, write_content
 from tests.faults.history import CORRUPT, Fault, History, Operation, OperationKind, ResourceSample
@@ -21,7 +22,8 @@ def op(
     outcome: str = "ok",
     **fields: Any,
 ) -> Operation:
-    return Operation(kind, "name", "n0", start_s, end_s, outcome, value, **fields)
+    name, node = fields.pop("name", "name"), fields.pop("node", "n0")
+    return Operation(kind, name, node, start_s, end_s, outcome, value, **fields)
 
 
 def find_violations(history: History) -> list[str]:
@@ -31,7 +33,7 @@ def find_violations(history: History) -> list[str]:
 WRITE_A = op("replace", 0, 1, "a", copies=2, digest="digest-a")
 WRITE_B = op("replace", 2, 3, "b", copies=2)
 FAILED_B = op("replace", 2, 3, "b", "timeout")
-PROVISIONAL_B = op("replace", 2, 3, "b", digest="digest-b", warnings=("n1 is offline",))
+PROVISIONAL_B = op("replace", 2, 3, "b", digest="digest-b", warnings=(STALE_READ_WARNING,))
 DELETE = op("delete", 2, 3)
 
 # Each of these histories follows WRITE_A.
@@ -44,20 +46,23 @@ INVALID_HISTORIES = {
         [WRITE_B, op("export-digest", 2, 4, "b", expected="a")],
     ),
     "not-reported-digest": ("wrong-bytes", [op("export", 2, 3, "a", digest="digest-b")]),
-    "after-replace": ("stale-read", [WRITE_B, op("get", 4, 5, "a"), op("get", 6, 7, "b")]),
-    "after-delete": ("stale-read", [DELETE, op("read", 4, 5, "a")]),
+    "after-replace": ("rewound", [WRITE_B, op("get", 4, 5, "a"), op("get", 6, 7, "b")]),
+    "after-delete": ("undeleted", [DELETE, op("read", 4, 5, "a")]),
     "after-partial-delete": (
-        "stale-read",
+        "undeleted",
         [op("delete", 2, 3, None, "partial"), op("get", 4, 5, "a")],
     ),
-    "after-newer-read": ("stale-read", [FAILED_B, op("get", 4, 5, "b"), op("get", 6, 7, "a")]),
-    "unrelated-warning": ("stale-read", [WRITE_B, op("export", 4, 5, "a", warnings=("full",))]),
+    "after-newer-read": ("rewound", [FAILED_B, op("get", 4, 5, "b"), op("get", 6, 7, "a")]),
+    "unrelated-warning": (
+        "rewound",
+        [WRITE_B, op("export", 4, 5, "a", warnings=("n1 is offline",))],
+    ),
     "provisional-write-vanishes": (
         "lost-write",
         [PROVISIONAL_B, op("get", 4, 5, "a", is_final=True)],
     ),
     "replay-displaces-later-write": (
-        "stale-read",
+        "rewound",
         [PROVISIONAL_B, op("replace", 4, 5, "c"), op("get", 6, 7, "b")],
     ),
     "missing": ("false-not-found", [op("export", 2, 3, None, "not_found")]),
@@ -67,6 +72,11 @@ INVALID_HISTORIES = {
         [DELETE, op("create", 4, 5, "b"), op("get", 6, 7, None, "not_found")],
     ),
     "finally-missing": ("lost-write", [op("export", 2, 3, None, "not_found", is_final=True)]),
+    "finally-degraded": (
+        "unavailable",
+        [op("export", 2, 3, "a", warnings=(STALE_READ_WARNING,), is_final=True)],
+    ),
+    "other-name": ("wrong-bytes", [op("export", 2, 3, "a", name="other")]),
     "swap-of-old-value": ("condition-ignored", [WRITE_B, op("swap", 4, 5, "c", expected="a")]),
     "concurrent-swaps": (
         "condition-not-exclusive",
@@ -80,7 +90,7 @@ INVALID_HISTORIES = {
             op("get", 6, 7, "c"),
         ],
     ),
-    "create-over-content": ("condition-ignored", [op("create", 2, 3, "b")]),
+    "create-over-content": ("displaced", [op("create", 2, 3, "b")]),
     "concurrent-creates": (
         "condition-not-exclusive",
         [DELETE, op("create", 4, 6, "b"), op("create", 5, 7, "c")],
@@ -125,7 +135,7 @@ VALID_HISTORIES = {
     ],
     "deleted": [DELETE, op("export", 4, 5, None, "not_found", is_final=True)],
     "old-version-by-digest": [WRITE_B, op("export-digest", 4, 5, "a", expected="a")],
-    "stale-read-with-warning": [WRITE_B, op("export", 4, 5, "a", warnings=("n1 is offline",))],
+    "stale-read-with-warning": [WRITE_B, op("export", 4, 5, "a", warnings=(STALE_READ_WARNING,))],
     "provisional-write-applies-late": [
         PROVISIONAL_B,
         op("get", 4, 5, "a"),
@@ -147,7 +157,7 @@ VALID_HISTORIES = {
 
 @pytest.mark.parametrize(("kind", "operations"), INVALID_HISTORIES.values(), ids=INVALID_HISTORIES)
 def test_checker_reports_violation(kind: str, operations: list[Operation]) -> None:
-    assert find_violations(History(operations=[WRITE_A, *operations])) == [kind]
+    assert set(find_violations(History(operations=[WRITE_A, *operations]))) == {kind}
 
 
 @pytest.mark.parametrize("operations", VALID_HISTORIES.values(), ids=VALID_HISTORIES)
@@ -158,10 +168,10 @@ def test_checker_accepts_valid_history(operations: list[Operation]) -> None:
 @pytest.mark.parametrize(
     ("copies", "fault", "is_excused"),
     [
-        (1, Fault("wipe-data", ("n0",), 2, 3, erases_data=True), True),
-        (2, Fault("wipe-data", ("n0",), 2, 3, erases_data=True), False),
-        (1, Fault("wipe-data", ("n1",), 2, 3, erases_data=True), False),
-        (1, Fault("wipe-data", ("n0",), -2, -1, erases_data=True), False),
+        (1, Fault("wipe-data", ("n0",), 2, 3, effect="wipe"), True),
+        (2, Fault("wipe-data", ("n0",), 2, 3, effect="wipe"), False),
+        (1, Fault("wipe-data", ("n1",), 2, 3, effect="wipe"), False),
+        (1, Fault("wipe-data", ("n0",), -2, -1, effect="wipe"), False),
         (1, Fault("kill", ("n0",), 2, 3), False),
     ],
 )
@@ -172,6 +182,34 @@ def test_checker_excuses_loss_only_when_single_copy_was_erased(
     read = op("export", 4, 5, None, "unreachable", is_final=True)
     violations = find_violations(History(operations=[write, read], faults=[fault]))
     assert violations == ([] if is_excused else ["lost-write", "unavailable"])
+
+
+REBOOT = Fault("reboot", ("n1",), 2, 40, injected_s=2, noticed_s=10, healed_s=30)
+FULL_DISK = Fault("full-disk", ("n1",), 2, 40, "full-disk")
+WRONG_CLOCK = Fault("clock-ahead", ("n1",), 2, 40, "wrong-clock")
+
+
+@pytest.mark.parametrize(
+    ("fault", "failure", "expected"),
+    [
+        (REBOOT, op("delete", 11, 12, None, "no_quorum"), ["needs-quorum"]),
+        (REBOOT, op("replace", 11, 12, "b", "timeout"), ["needs-quorum"]),
+        (REBOOT, op("rollback", 11, 12, None, "no_quorum"), ["needs-quorum"]),
+        (REBOOT, op("swap", 11, 12, "b", "no_quorum", expected="a"), []),
+        (REBOOT, op("replace", 9, 12, "b", "timeout"), []),
+        (REBOOT, op("replace", 29, 31, "b", "timeout"), []),
+        (REBOOT, op("replace", 11, 12, "b", "timeout", node="n1"), []),
+        (FULL_DISK, op("replace", 11, 12, "b", "no_space", node="n1"), []),
+        (FULL_DISK, op("replace", 11, 12, "b", "no_space"), ["unexpected-error"]),
+        (FULL_DISK, op("delete", 11, 12, None, "no_space", node="n1"), ["unexpected-error"]),
+        (WRONG_CLOCK, op("replace", 11, 12, "b", "clocks_differ"), []),
+        (WRONG_CLOCK, op("replace", 41, 42, "b", "clocks_differ"), ["unexpected-error"]),
+    ],
+)
+def test_checker_allows_error_only_when_fault_explains_it(
+    fault: Fault, failure: Operation, expected: list[str]
+) -> None:
+    assert find_violations(History(operations=[WRITE_A, failure], faults=[fault])) == expected
 
 
 def test_checker_reports_incident() -> None:
@@ -203,7 +241,7 @@ def test_summary_names_seed_and_violation_when_history_is_reloaded(tmp_path: Pat
     History(42, operations, [Fault("kill", ("n1",), 3)]).save(tmp_path / "history.json")
     history = History.load(tmp_path / "history.json")
     summary = format_summary(history, check_history(history))
-    for text in ("seed 42", "4 (3 ok, 1 pending)", "1 kill", "1 stale-read", "1 hang"):
+    for text in ("seed 42", "4 (3 ok, 1 pending)", "1 kill", "1 rewound", "1 hang"):
         assert text in summary
 
 

@@ -8,6 +8,7 @@ import shutil
 import signal
 import statistics
 import string
+import struct
 import subprocess
 import time
 from collections import Counter
@@ -19,7 +20,10 @@ from typing import Any
 from bench.netns import GOSSIPCACHE_COMMAND, Machine, Network, create_network
 from gossipcache import Cache
 from gossipcache.errors import GossipcacheError
+from gossipcache.model.config import StoreConfig
+from gossipcache.node.content.conflicts import CONFLICT_TAG_PREFIX
 from tests.e2e.cluster import Node, list_open_files
+from tests.faults.disk import Disk, mount_disk
 from tests.faults.history import ResourceSample
 from tests.forkserver import run_forked
 
@@ -27,25 +31,38 @@ MAX_SCHEDULERS = 5
 PORT = 7101
 TIMEOUT_S = 180.0
 """The time after which any wait is reported as a hang."""
-POLL_INTERVAL_S = 0.1
+POLL_INTERVAL_S = 0.25
+DEFAULT_SETTINGS = {"GOSSIPCACHE_STORE_MIN_FREE": StoreConfig().min_free}
+"""Restores the one default that `Node` overrides."""
+CLOCK_HOOK_PATH = Path(__file__).with_name("clock_hook")
+UNRELATED_DOCTOR_CHECKS = ("disk", "limits")
+"""These describe the machine that runs the checker."""
 
 
-def wait_for(condition: Callable[[], object], description: str) -> None:
-    """Poll until `condition` is true, ignoring `GossipcacheError`, or raise `TimeoutError`."""
-    deadline = time.monotonic() + TIMEOUT_S
+def poll(condition: Callable[[], object], timeout_s: float) -> bool:
+    """Return whether `condition` becomes true in time. A `GossipcacheError` counts as false."""
+    deadline = time.monotonic() + timeout_s
     while time.monotonic() < deadline:
         with suppress(GossipcacheError):
             if condition():
-                return
+                return True
         time.sleep(POLL_INTERVAL_S)
-    raise TimeoutError(f"timed out after {TIMEOUT_S:g} s waiting for {description}")
+    return False
+
+
+def wait_for(condition: Callable[[], object], description: str) -> None:
+    """Poll until `condition` is true, or raise `TimeoutError`."""
+    if not poll(condition, TIMEOUT_S):
+        raise TimeoutError(f"timed out after {TIMEOUT_S:g} s waiting for {description}")
 
 
 class Host:
     """A node process, and the library and command line that talk to it."""
 
-    def __init__(self, node: Node, role: str, machine: Machine | None) -> None:
+    def __init__(self, node: Node, role: str, machine: Machine | None, disk: Disk | None) -> None:
         self.node = node
+        self.disk = disk
+        self._clock_path: Path | None = None
         self.name = node.name
         self.role = role
         self.machine = machine
@@ -85,6 +102,31 @@ class Host:
             raise RuntimeError(f"cannot run {arguments} on {self.name}: {process.stderr}")
         return json.loads(process.stdout)
 
+    def install_clock_hook(self, path: Path) -> None:
+        """Make the node add the offset in the file `path` to its clock, from its next start."""
+        self._clock_path = path
+        path.touch()
+        self.set_clock_offset(0)
+        hook = {"PYTHONPATH": str(CLOCK_HOOK_PATH), "CLOCK_OFFSET_PATH": str(path)}
+        self.node.environment = {**self.node.environment, **hook}
+        self.node.use_fork_server = False
+
+    def set_clock_offset(self, offset_s: float) -> None:
+        assert self._clock_path is not None, "clock faults require the clock hook"
+        with self._clock_path.open("r+b") as file:  # The node has mapped it, so never truncate it.
+            file.write(struct.pack("d", offset_s))
+
+    def list_doctor_failures(self) -> list[str]:
+        """Return the failed checks of `doctor`, except its notice of conflict copies."""
+        checks = json.loads(self.run_command("doctor").stdout)["checks"]
+        return [
+            f"doctor fails on {self.name}: {check['check']}: {check['detail']}"
+            for check in checks
+            if not check["ok"]
+            and check["check"] not in UNRELATED_DOCTOR_CHECKS
+            and CONFLICT_TAG_PREFIX not in check["detail"]
+        ]
+
     def terminate(self) -> None:
         os.kill(self.node.pid, signal.SIGTERM)
         wait_for(lambda: not self.node.is_running, f"{self.name} to exit after SIGTERM")
@@ -100,7 +142,8 @@ class Host:
                 path.unlink()
 
     def list_logs(self) -> list[Path]:
-        return sorted(self.home.glob("node.log*"))
+        path = self.node.home.log_path
+        return sorted(path.parent.glob(f"{path.name}*"))
 
 
 class Testbed:
@@ -156,8 +199,19 @@ class Testbed:
             self._peer_invite = str(seed.run_checked("cluster", "invite", *grants)["code"])
         return self._peer_invite
 
+    def forget(self, victim: Host) -> None:
+        """Run `cluster forget` on another scheduler, as soon as that has noticed the outage."""
+        other = next(host for host in self.schedulers if host is not victim)
+
+        def is_offline() -> bool:
+            states = {member.id: member.state for member in other.cache.members()}
+            return states[victim.node.id] not in ("alive", "suspect")
+
+        wait_for(is_offline, f"{victim.name} to be declared dead")
+        other.run_checked("cluster", "forget", victim.node.id, "--yes")
+
     def wait_for_recovery(self) -> None:
-        """Wait until all nodes see each other, and all schedulers are on the ring."""
+        """Wait until all nodes see each other, and all schedulers store records again."""
 
         def is_recovered(host: Host) -> bool:
             if not host.node.is_running:
@@ -167,6 +221,12 @@ class Testbed:
             return len(alive) == len(self.hosts) and ring == {s.node.id for s in self.schedulers}
 
         wait_for(lambda: all(map(is_recovered, self.hosts)), "membership to converge")
+
+        def has_quorum(host: Host) -> bool:
+            result = host.cache.import_bytes(os.urandom(8), f"probe-{host.name}", replace=True)
+            return result.record_copies >= 2
+
+        wait_for(lambda: all(map(has_quorum, self.hosts)), "writes to be confirmed")
 
     def collect_patch_metrics(self) -> dict[str, int]:
         """Poll the nodes, and return the totals of all processes that have ever been polled."""
@@ -199,18 +259,33 @@ def sample_resources(hosts: Sequence[Host]) -> ResourceSample:
 
 @contextmanager
 def open_testbed(
-    directory: Path, size: int, environment: Mapping[str, str], *, use_namespaces: bool
+    directory: Path,
+    size: int,
+    environment: Mapping[str, str],
+    *,
+    use_namespaces: bool,
+    use_disks: bool = False,
+    scheduler_count: int = MAX_SCHEDULERS,
 ) -> Iterator[Testbed]:
     """Prepare `size` stopped nodes. On exit, kill them and remove everything but their logs."""
     with ExitStack() as stack:
+        # Mount the disks first, because each machine copies our mount table when it is created.
+        disks = [
+            stack.enter_context(mount_disk(directory / f"disk-{index}")) if use_disks else None
+            for index in range(size)
+        ]
         network = None
         if use_namespaces:
             network = stack.enter_context(create_network(directory / "machines", size))
         hosts = []
-        for index in range(size):
-            node = Node(directory, f"n{index}", environment)
-            role = "scheduler" if index < MAX_SCHEDULERS else "peer"
-            host = Host(node, role, network.machines[index] if network else None)
+        for index, disk in enumerate(disks):
+            name = f"n{index}"
+            node = Node(disk.path if disk else directory, name, {**DEFAULT_SETTINGS, **environment})
+            if disk:
+                # The log must outlive the disk, and must not be cut short when that is full.
+                node.home.log_path = directory / f"{name}.log"
+            role = "scheduler" if index < scheduler_count else "peer"
+            host = Host(node, role, network.machines[index] if network else None, disk)
             stack.callback(host.erase, "*")
             stack.callback(host.cache.close)
             stack.callback(node.client.close)

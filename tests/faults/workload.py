@@ -1,23 +1,33 @@
-"""The client workload, and the final reads that check convergence."""
+"""The client workload, and the final reads that check convergence.
+
+A later write hides what a replay did to a name. So each fault has a *round* of names that are
+created before it and written during it, and then left alone.
+"""
 
 from __future__ import annotations
 
 import random
 import threading
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from functools import partial
 from itertools import count
+from typing import cast
 
 from gossipcache.errors import GossipcacheError, NodeUnreachable, TaskNotFound
 from gossipcache.node.content.conflicts import CONFLICT_TAG_PREFIX
-from tests.faults.checker import TRANSIENT_ERRORS
 from tests.faults.client import COPIES, DIRECTORY_NAME, RecordingClient
 from tests.faults.content import SIMILAR_PREFIX
-from tests.faults.history import Operation, OperationKind
-from tests.faults.testbed import POLL_INTERVAL_S, TIMEOUT_S, Host, wait_for
+from tests.faults.history import (
+    COPY_SUFFIX,
+    SINGLE_WRITER_PREFIX,
+    ConflictCopy,
+    Operation,
+    OperationKind,
+)
+from tests.faults.testbed import POLL_INTERVAL_S, TIMEOUT_S, Host, poll, wait_for
 
 FOLLOWED_NAME = "followed"
 COUNTER_NAME = "counter"
@@ -44,9 +54,78 @@ ACTION_WEIGHTS = {
     "export-digest": 8,
     "export-local": 3,
     "swap": 12,
+    "read-solo": 25,
+    "use-round": 15,
 }
-CLI_FRACTION = 0.06
+ROUND_WEIGHTS: dict[OperationKind, int] = {"replace": 4, "delete": 1, "create": 1, "export": 4}
+SOLO_WEIGHTS = {
+    "replace": 45,
+    "burst": 4,
+    "create": 6,
+    "delete": 8,
+    "delete-copy": 3,
+    "rollback": 12,
+    "copy": 8,
+    "move": 5,
+    "export": 9,
+}
+BURST_LENGTH = 9
+"""More writes than the history of a record holds."""
+SOLO_NAMES_PER_ROUND = 2
+ROUND_FRACTION = 0.75
+"""How many of a single writer's actions during a fault go to the names of the round."""
+REPLAY_TIMEOUT_S = 20.0
+"""How long to watch the names of a round being replayed. Only the final reads have to be right."""
+CLI_FRACTION = 0.03
 """A command costs far more CPU time than a library call."""
+
+
+class SingleWriter:
+    """A client with names that no other client writes. It runs one operation at a time."""
+
+    def __init__(self, client: RecordingClient, serials: Iterator[int]) -> None:
+        self.client = client
+        self.permanent_name = f"{SINGLE_WRITER_PREFIX}{client.host.name}"
+        self.round_names: list[str] = []
+        self.last_writes: dict[str, Operation] = {}
+        """The last acknowledged operation that changed each name. It may be a move away."""
+        self._serials = serials
+        self._lock = threading.Lock()
+
+    def run(
+        self, kind: OperationKind, name: str, rng: random.Random, *, use_cli: bool = False
+    ) -> None:
+        label = None
+        if kind in ("create", "replace"):
+            label = f"v{next(self._serials)}:{rng.choice((100, 100, 200_000))}"
+        with self._lock:
+            op = self.client.run(kind, name, label=label, use_cli=use_cli)
+            if op.is_write and op.is_acknowledged and kind != "copy":
+                self.last_writes[name] = op
+
+    def run_action(self, rng: random.Random) -> None:
+        round_names, name = self.round_names, self.permanent_name
+        if round_names and rng.random() < ROUND_FRACTION:
+            name = rng.choice(round_names)
+        use_cli = rng.random() < CLI_FRACTION
+        (action,) = rng.choices(list(SOLO_WEIGHTS), list(SOLO_WEIGHTS.values()))
+        if action == "burst":
+            for _ in range(BURST_LENGTH):
+                self.run("replace", name, rng)
+        elif action == "delete-copy":
+            self.run("delete", name + COPY_SUFFIX, rng, use_cli=use_cli)
+        else:
+            self.run(cast(OperationKind, action), name, rng, use_cli=use_cli)
+
+    def is_replayed(self, name: str, reader: RecordingClient) -> bool:
+        """Read a name, and return whether a quorum confirms the last acknowledged write."""
+        write, read = self.last_writes.get(name), reader.run("export", name)
+        value = None if write is None or write.kind == "move" else write.value
+        return read.value == value and not read.is_degraded
+
+
+def _list_solo_names(writer: SingleWriter, round_name: str) -> list[str]:
+    return [f"{writer.permanent_name}-{round_name}-{n}" for n in range(SOLO_NAMES_PER_ROUND)]
 
 
 class Workload:
@@ -60,12 +139,24 @@ class Workload:
         self._followers = self._by_host[::2]
         self._serials = count()
         self._created = 0
+        self._writers = [SingleWriter(client, self._serials) for client in self._by_host]
         self._contested: list[str] = []
+        self._rounds: list[str] = []
+        """The shared name of each round. Those of the single writers are derived from it."""
+        self._is_round_open = False
+        self._final_reads: dict[str, list[Operation]] = {}
         self._stopping = threading.Event()
 
     def list_names(self) -> list[str]:
         entries = range(min(self._created + 1, ENTRY_COUNT))
-        return [*SHARED_NAMES, *self._contested, *(f"entry-{number}" for number in entries)]
+        names = [*SHARED_NAMES, *self._contested, *self._rounds]
+        names += [f"entry-{number}" for number in entries]
+        for writer in self._writers:
+            solo_names = [writer.permanent_name]
+            for round_name in self._rounds:
+                solo_names += _list_solo_names(writer, round_name)
+            names += [*solo_names, *(name + COPY_SUFFIX for name in solo_names)]
+        return names
 
     @contextmanager
     def run_clients(self, warm_hosts: Sequence[Host] = ()) -> Iterator[None]:
@@ -86,9 +177,11 @@ class Workload:
         for client in self._by_host:
             if client.host in warm_hosts:
                 wait_for(partial(self._create_patch, client, rng), f"a patch on {client.host.name}")
+        actors = [(client.host, partial(self._run_action, client)) for client in self._clients]
+        actors += [(writer.client.host, partial(writer.run_action)) for writer in self._writers]
         threads = [
-            threading.Thread(target=self._run_client, args=(index,), daemon=True)
-            for index in range(len(self._clients))
+            threading.Thread(target=self._run_client, args=(index, *actor), daemon=True)
+            for index, actor in enumerate(actors)
         ]
         for thread in threads:
             thread.start()
@@ -99,6 +192,34 @@ class Workload:
             deadline = time.monotonic() + TIMEOUT_S
             for thread in threads:
                 thread.join(max(0, deadline - time.monotonic()))
+
+    def start_round(self) -> None:
+        """Create the names for the next fault, and let the clients use them."""
+        round_name = f"round-{len(self._rounds)}"
+        rng = random.Random(f"{self._seed} {round_name}")
+        self._write(rng.choice(self._clients), rng, "create", round_name)
+        for writer in self._writers:
+            names = _list_solo_names(writer, round_name)
+            for name in names:
+                writer.run("create", name, rng)
+            writer.round_names = names
+        self._rounds.append(round_name)
+        self._is_round_open = True
+
+    def stop_round(self) -> None:
+        self._is_round_open = False
+        for writer in self._writers:
+            writer.round_names = []
+
+    def read_round(self) -> None:
+        """Watch the single writers' names being replayed, and then roll one of each back."""
+        rng = random.Random(f"{self._seed} {self._rounds[-1]} replay")
+        deadline = time.monotonic() + REPLAY_TIMEOUT_S
+        for writer in self._writers:
+            for index, name in enumerate(_list_solo_names(writer, self._rounds[-1])):
+                is_replayed = partial(writer.is_replayed, name, rng.choice(self._by_host))
+                if poll(is_replayed, deadline - time.monotonic()) and index == 0:
+                    writer.run("rollback", name, rng)
 
     def contest_name(self) -> list[threading.Thread]:
         """Start to create one new name on every node. Nothing ever replaces or deletes it."""
@@ -113,9 +234,13 @@ class Workload:
             thread.start()
         return threads
 
-    def list_conflict_copies(self) -> list[str]:
-        tasks = self._clients[0].host.cache.list_all().tasks
-        return [task.digest for task in tasks if task.tag.startswith(CONFLICT_TAG_PREFIX)]
+    def read_conflict_copies(self) -> list[ConflictCopy]:
+        client = self._clients[0]
+        return [
+            ConflictCopy(task.cid, client.identify_tag(task.cid, task.tag))
+            for task in client.host.cache.list_all().tasks
+            if task.tag.startswith(CONFLICT_TAG_PREFIX)
+        ]
 
     def follow(self) -> None:
         """Make every second node follow a name. Repeat this after a node has lost its home."""
@@ -124,57 +249,52 @@ class Workload:
 
     def wait_for_repair(self) -> None:
         """Wait until no name depends on a single copy, so that another disk may fail."""
-        pending = self.list_names()
+        names = set(self.list_names())
+        tasks = self._clients[0].host.cache.list_all().tasks
+        pending = [(task.cid, task.tag) for task in tasks if task.cid in names]
 
         def is_repaired() -> bool:
-            while pending and self._check_repair(pending[-1]):
+            while pending and self._check_repair(*pending[-1]):
                 pending.pop()
             return not pending
 
-        try:
-            wait_for(is_repaired, "lost copies to be replaced")
-        except TimeoutError as error:
-            error.add_note(f"{pending[-1]!r} has fewer than {COPIES} copies")
-            raise
+        if not poll(is_repaired, TIMEOUT_S):
+            raise TimeoutError(
+                f"{pending[-1]} has fewer than {COPIES} copies after {TIMEOUT_S:g} s"
+            )
 
-    def _check_repair(self, name: str) -> bool:
-        """Return whether a name has enough copies. Delete it if it is lost and unacknowledged."""
+    def _check_repair(self, name: str, tag: str) -> bool:
+        """Return whether a name has enough copies, or has none for a reason that is allowed."""
         client = self._clients[0]
         try:
-            holders = client.host.cache.stat(name).holders
+            holders = client.host.cache.stat(name, tag).holders
         except TaskNotFound:
             return True
         except NodeUnreachable:
-            # A new name is published before it is copied, so an import that was never
-            # acknowledged may have lost its only copy along with the disk.
-            digest = client.host.cache.history(name).versions[-1].digest
-            if name not in SHARED_NAMES and not client.has_acknowledged(digest):
-                client.run("delete", name)
-            return False
+            # A new name is published before it is copied, so a write may have lost its only copy
+            # along with the disk.
+            digest = client.host.cache.history(name, tag).versions[-1].digest
+            return not client.has_replicated(digest)
         return sum(holder.complete for holder in holders) >= COPIES
 
-    def read_final_state(self) -> None:
-        """Read every name on several nodes until they agree, and mark the last reads as final."""
-        deadline = time.monotonic() + TIMEOUT_S
+    def read_final_state(self, names: Sequence[str]) -> None:
+        """Read each name on several nodes. These reads replace its earlier final reads."""
 
-        def read_until_converged(name: str) -> None:
+        def read_name(name: str) -> None:
             rng = random.Random(f"{self._seed} {name}")
             clients = self._by_host if name in SHARED_NAMES else rng.sample(self._by_host, 2)
             followers = self._followers if name == FOLLOWED_NAME else []
-            while True:
-                # Followers go first, because a plain export would fetch the content for them.
-                reads = [client.run("export-local", name) for client in followers]
-                reads += [client.run("export", name) for client in clients]
-                has_failed = any(read.outcome in TRANSIENT_ERRORS for read in reads)
-                has_diverged = len({read.value for read in reads}) > 1
-                if not (has_failed or has_diverged) or time.monotonic() > deadline:
-                    break
-                time.sleep(1)
+            # Followers go first, because a plain export would fetch the content for them.
+            reads = [client.run("export-local", name) for client in followers]
+            reads += [client.run("export", name) for client in clients]
+            for read in self._final_reads.get(name, ()):
+                read.is_final = False
             for read in reads:
                 read.is_final = True
+            self._final_reads[name] = reads
 
         with ThreadPoolExecutor(4) as pool:
-            list(pool.map(read_until_converged, self.list_names()))
+            list(pool.map(read_name, names))
 
     def _create_patch(self, client: RecordingClient, rng: random.Random) -> bool:
         """Replace the followed name, and return whether the client's node has created a patch."""
@@ -182,17 +302,17 @@ class Workload:
         self._write(client, rng, "replace", FOLLOWED_NAME)
         return client.host.node.metric("patches_created") > 0
 
-    def _run_client(self, index: int) -> None:
-        client, rng = self._clients[index], random.Random(f"{self._seed} {index}")
+    def _run_client(self, index: int, host: Host, act: Callable[[random.Random], None]) -> None:
+        rng = random.Random(f"{self._seed} {index}")
         while not self._stopping.wait(rng.uniform(0, 2 * self._think_time_s)):
             try:
                 # Skip a node that is down. A failed write might still take effect, so each one
                 # makes the history less conclusive.
-                client.host.cache.followed()
+                host.cache.followed()
             except GossipcacheError:
                 time.sleep(POLL_INTERVAL_S)
             else:
-                self._run_action(client, rng)
+                act(rng)
 
     def _run_action(self, client: RecordingClient, rng: random.Random) -> None:
         use_cli = rng.random() < CLI_FRACTION
@@ -229,6 +349,17 @@ class Workload:
                 read = client.run("export", COUNTER_NAME)
                 if read.is_acknowledged:
                     self._write(client, rng, "swap", COUNTER_NAME, condition=read, use_cli=use_cli)
+            case "read-solo":
+                # The reader becomes a holder, and will replay the version that it has read.
+                writer = rng.choice([w for w in self._writers if w.client.host is not client.host])
+                name = rng.choice(writer.round_names * 2 + [writer.permanent_name])
+                client.run("export", name + rng.choice(("", "", "", COPY_SUFFIX)), use_cli=use_cli)
+            case "use-round" if self._is_round_open:
+                (kind,) = rng.choices(list(ROUND_WEIGHTS), list(ROUND_WEIGHTS.values()))
+                if kind in ("create", "replace"):
+                    self._write(client, rng, kind, self._rounds[-1], use_cli=use_cli)
+                else:
+                    client.run(kind, self._rounds[-1], use_cli=use_cli)
 
     def _write(
         self,
