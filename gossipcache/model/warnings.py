@@ -3,7 +3,7 @@
 WARNING_HEADER = "x-gossipcache-warning"
 OFFLINE_CAUSE = "another machine is offline"
 """Part of warnings and errors. `StatusReporter.name_offline_machines` puts the names in."""
-STALE_READ_WARNING = PROVISIONAL_WRITE_WARNING = (
+STALE_READ_WARNING = (
     f"{OFFLINE_CAUSE}; results may be out of date, and changes are synchronized later"
 )
-"""Reads and writes have the same text, so that a command with several steps prints it once."""
+"""Provisional writes, which follow such a read, have it too. So a command prints only one."""

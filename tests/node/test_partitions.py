@@ -11,7 +11,7 @@ import trio
 
 from gossipcache.errors import Conflict, NoSpace, QuorumLost, TaskNotFound
 from gossipcache.model.results import ImportResult
-from gossipcache.model.warnings import PROVISIONAL_WRITE_WARNING, STALE_READ_WARNING
+from gossipcache.model.warnings import STALE_READ_WARNING
 from gossipcache.node.warnings import collect_warnings
 from gossipcache.protocol.messages.records import OfferRecordsRequest
 from sim.faults import Partition
@@ -74,7 +74,7 @@ def test_provisional_write_becomes_current_when_name_is_unchanged() -> None:
         async with partition(world, "n2"):
             await put(world, "n2", b"draft", replace=True)
             result = await put(world, "n2", b"final", replace=True)
-            assert result.warnings[0] == PROVISIONAL_WRITE_WARNING
+            assert result.warnings[0] == STALE_READ_WARNING
             assert await read_content(world, "n2", "model") == b"final"
         assert await read_all_tags(world, "n0") == {"": b"final"}
 

@@ -24,7 +24,7 @@ from gossipcache.errors import (
 from gossipcache.model.ids import BlobId, NodeId, TaskId
 from gossipcache.model.results import DeletedCopy, DeleteResult
 from gossipcache.model.timeouts import RPC_RETRY_INTERVAL_S, RPC_TIMEOUT_S
-from gossipcache.model.warnings import PROVISIONAL_WRITE_WARNING
+from gossipcache.model.warnings import STALE_READ_WARNING
 from gossipcache.node.audit import AuditLog
 from gossipcache.node.content.availability import AvailabilityChecker
 from gossipcache.node.content.confirmations import CopyConfirmer
@@ -129,7 +129,7 @@ class Deleter:
         self.audit.log_task_event("delete", tombstone.manifest.manifest)
         await self.replayer.offer([task_id])
         await self.reconciler.apply({task_id: Degraded(None)})
-        warn(PROVISIONAL_WRITE_WARNING)
+        warn(STALE_READ_WARNING)
 
     def _describe_provisional_copy(self, node: NodeId) -> DeletedCopy:
         is_kept = node != self.members.node_id
