@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 import trio
 
-from gossipcache.errors import QuorumLost
+from gossipcache.errors import QuorumLost, TaskNotFound
 from gossipcache.protocol.messages.records import WriteRecordsRequest
 from sim.faults import Isolation
 from sim.faults.injection.injector import FaultInjector
@@ -15,6 +15,7 @@ from tests.node.harness import (
     SendRequest,
     SimCluster,
     intercept_requests,
+    list_references,
     read_content,
     run_in_cluster,
 )
@@ -105,5 +106,59 @@ def test_warning_and_error_name_machine_that_is_off(has_restarted: bool) -> None
         with pytest.raises(QuorumLost) as refusal:
             await put(world, "n1", b"new", "other", if_digest="none")
         assert "n0 is offline" in name_machines(refusal.value).message
+
+    run_in_cluster(test, nodes=2)
+
+
+@pytest.mark.parametrize("has_restarted", [False, True])
+def test_expired_files_are_removed_by_gc_but_not_in_background(has_restarted: bool) -> None:
+    async def test(world: SimCluster) -> None:
+        await put(world, "n1", b"confirmed", "confirmed", ttl_s=30)
+        await put(world, "n1", b"lasting", "lasting", ttl_s=3600)
+        await unplug(world, "n0")
+        await put(world, "n1", b"provisional", "provisional", ttl_s=30)
+        if has_restarted:
+            await world.kill("n1")
+            await world.start("n1")
+        await trio.sleep(200)
+        assert len(list_references(world, "n1")) == 3
+        assert len((await world.node("n1").gc()).removed) == 2
+        assert [item.signed.manifest.cid for item in list_references(world, "n1")] == ["lasting"]
+
+    run_in_cluster(test, nodes=2)
+
+
+def test_expired_files_make_room_for_import() -> None:
+    async def test(world: SimCluster) -> None:
+        world.node("n1").services.store.set_quota(3 * len(LARGE) // 2)
+        await unplug(world, "n0")
+        for number in range(3):
+            await put(world, "n1", LARGE + bytes([number]), f"build-{number}", ttl_s=10)
+            await trio.sleep(15)
+
+    run_in_cluster(test, nodes=2)
+
+
+@pytest.mark.parametrize("has_conflict", [False, True])
+def test_name_does_not_move_back_when_provisional_replace_expires(has_conflict: bool) -> None:
+    async def test(world: SimCluster) -> None:
+        await put(world, "n0", b"old", copies=2)
+        await unplug(world, "n1", for_s=60)
+        await put(world, "n1", b"new", replace=True, ttl_s=10)
+        if has_conflict:
+            await put(world, "n0", b"concurrent", replace=True)
+        await trio.sleep(20)
+        await world.node("n1").gc()
+        with pytest.raises(TaskNotFound):
+            await read_content(world, "n1", "model")
+        await trio.sleep(100)
+        for machine in ("n0", "n1"):
+            if has_conflict:
+                assert await read_content(world, machine, "model") == b"concurrent"
+            else:
+                with pytest.raises(TaskNotFound):
+                    await read_content(world, machine, "model")
+        assert not any(item.expires_at for item in list_references(world, "n1"))
+        assert not world.node("n1").list_problems()
 
     run_in_cluster(test, nodes=2)

@@ -97,7 +97,8 @@ class ConflictKeeper:
 
     async def _keep_conflict(self, reference: Reference) -> None:
         signed, old = reference.signed, reference.signed.manifest
-        if old.retention == "cache" or old.cid.startswith(INTERNAL_PREFIX):
+        is_hidden = old.cid.startswith(INTERNAL_PREFIX) or old.is_expired(self.records.clock.now())
+        if old.retention == "cache" or is_hidden:
             # Its last copy may be evicted anyway, or no user could find it.
             await self.reconciler.supersede(reference)
             return

@@ -4,7 +4,8 @@ What a node imported stays until it is deleted, and what it downloaded is a cach
 only if each of its references can. We try these classes in order, and the least recently used
 blobs first within each:
 
-    expired     The schedulers confirm that the TTL has passed.
+    expired     The schedulers confirm that the TTL has passed. Without a quorum, those within reach
+                suffice for `gc` and for content that would not fit otherwise.
     superseded  No name has the blob as its current content.
     incomplete  No download is fetching the missing pieces.
     spare       Other machines confirm the wanted number of copies (see `confirmations`).
@@ -19,7 +20,7 @@ a large class by sampling, so the cost does not grow with the number of stored t
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from enum import IntEnum, auto
@@ -29,7 +30,7 @@ from typing import NamedTuple, TypeVar
 import trio
 
 from gossipcache.dht.records.client import RecordClient
-from gossipcache.dht.records.reads import select_reachable
+from gossipcache.dht.records.reads import Degraded, RecordRead, select_reachable
 from gossipcache.errors import TimedOut
 from gossipcache.model.config import StoreConfig
 from gossipcache.model.ids import BlobId, TaskId
@@ -233,12 +234,19 @@ class _Eviction:
 
     async def _remove_expired(self) -> None:
         """Remove expired references. If the space is for some content, stop once that fits."""
-        now_s = self._evictor.records.clock.confirmed_time()
+        clock = self._evictor.records.clock
+        now_s = clock.confirmed_time()
+        # A lone scheduler's clock may be wrong, so it never removes anything in the background.
+        is_requested = self._is_exhaustive or bool(self._size_bytes and self.required_bytes)
+        if is_requested and now_s == -math.inf:  # We have had no quorum since our start.
+            now_s = clock.now()
         task_ids = self._catalog.list_expiring_tasks(now_s)
         for start in range(0, len(task_ids), BATCH_SIZE):
             batch = task_ids[start : start + BATCH_SIZE]
-            has_quorum = await self._reconcile_due(batch, lambda item: item.is_expired(now_s))
-            if not has_quorum or (self._size_bytes and not self.wanted_bytes):
+            is_reachable = await self._reconcile_due(
+                batch, lambda item: item.is_expired(now_s), now_s if is_requested else -math.inf
+            )
+            if not is_reachable or (self._size_bytes and not self.wanted_bytes):
                 return
 
     async def _remove_idle_superseded(self) -> None:
@@ -252,11 +260,15 @@ class _Eviction:
                 return
 
     async def _reconcile_due(
-        self, task_ids: Iterable[TaskId], is_due: Callable[[Reference], bool]
+        self,
+        task_ids: Iterable[TaskId],
+        is_due: Callable[[Reference], bool],
+        expired_at_s: float = -math.inf,
     ) -> bool:
         """Have the reconciler remove references, and return whether any record could be read.
 
-        It reads the records first, because we may have missed a renewal or a rollback.
+        It reads the records first, because we may have missed a renewal or a rollback. If a
+        record is degraded, we remove only what has expired at `expired_at_s`.
         """
         catalog = self._catalog
         due = [item for key in task_ids for item in catalog.get_references(key) if is_due(item)]
@@ -266,11 +278,27 @@ class _Eviction:
             reads = await self._evictor.reconciler.apply_and_replay(names, RPC_TIMEOUT_S)
             if not select_reachable(reads):
                 return False
+            await self._remove_expired_degraded(reads, expired_at_s)
         for item in due:
             if self._dry_run or not catalog.is_referenced(item.blob_id, item.task_id):
                 self.removed[item.task_id] = None
         self._count_freed(filter(None, blobs.values()), is_due)
         return True
+
+    async def _remove_expired_degraded(
+        self, reads: Mapping[TaskId, RecordRead], now_s: float
+    ) -> None:
+        degraded = {key: read.record for key, read in reads.items() if isinstance(read, Degraded)}
+
+        def plan(item: Reference) -> Reference | RemovalReason:
+            record = degraded[item.task_id]
+            live = None if record is None else record.get_live_manifest(now_s)
+            is_renewed = live is not None and live.blob_id == item.blob_id
+            must_stay = is_renewed or item.is_pending or item.is_provisional_replace
+            return "expired" if item.is_expired(now_s) and not must_stay else item
+
+        if degraded:
+            await self._evictor.reconciler.update(list(degraded), plan)
 
     def _count_freed(self, blobs: Iterable[Blob], is_due: Callable[[Reference], bool]) -> None:
         """Count those of `blobs` that went with their due references, or in a dry run would go."""

@@ -73,7 +73,7 @@ def plan_references(
     has_version = False
     for old in references:
         new, removal, awaits_replay = _apply_first_rule(old, facts)
-        if new.is_expired(now_s):
+        if new.is_expired(now_s) and not (awaits_replay and old.is_provisional_replace):
             removal = "expired"
         is_pending = old.blob_id in pending
         if removal and not is_pending:

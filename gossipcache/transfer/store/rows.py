@@ -247,6 +247,11 @@ class Reference(Struct, frozen=True, kw_only=True, array_like=True, gc=False):
         return self.is_current and not self.epoch
 
     @property
+    def is_provisional_replace(self) -> bool:
+        """Whether the versions that this has replaced would return if it were not replayed."""
+        return self.is_provisional and bool(self.signed.manifest.context)
+
+    @property
     def is_original(self) -> bool:
         """Whether this is the current version of an import, which stays until it is deleted."""
         return self.is_imported and self.is_current and self.retention != "cache"

@@ -43,6 +43,7 @@ def test_only_known_callers_remove_tasks() -> None:
         "node.content.deleter:drop",
         "node.commands.follow:_fetch_or_displace",
         "node.content.evictor:_remove_blobs",
+        "node.content.evictor:_remove_expired_degraded",
         "node.content.fetcher:verify_digest",
         "node.content.maintenance:pin",
         "node.content.migration:migrate_local_tasks",
