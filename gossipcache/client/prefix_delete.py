@@ -10,15 +10,13 @@ from gossipcache.errors import (
     Conflict,
     GossipcacheError,
     PartialFailure,
-    QuorumLost,
     TaskNotFound,
     TimedOut,
     UsageError,
     from_code,
 )
 from gossipcache.model.results import ClusterTask, ClusterTasks, PrefixDeleteResult
-from gossipcache.model.warnings import OFFLINE_CAUSE
-from gossipcache.requests import DeleteRequest, TaskQuery
+from gossipcache.requests import DeleteRequest, ResolveRequest, TaskQuery
 
 
 def require_complete(listing: ClusterTasks, prefix: str) -> tuple[ClusterTask, ...]:
@@ -39,11 +37,11 @@ def plan_deletion(client: ControlClient, prefix: str, keep_last: int) -> PrefixD
     if keep_last < 0:
         raise UsageError(f"invalid number of entries to keep: {keep_last}", "pass 0 or more")
     listing = client.list_cluster_tasks(prefix)
-    if listing.degraded:
-        raise QuorumLost(f"cannot list {prefix!r}: {OFFLINE_CAUSE}")
     tasks = sorted(require_complete(listing, prefix), key=lambda task: task.version)
     split = max(0, len(tasks) - keep_last)
-    return PrefixDeleteResult(tuple(tasks[:split]), tuple(tasks[split:]), dry_run=True)
+    return PrefixDeleteResult(
+        tuple(tasks[:split]), tuple(tasks[split:]), dry_run=True, degraded=listing.degraded
+    )
 
 
 def run_deletion(
@@ -54,11 +52,17 @@ def run_deletion(
     errors, pending = list[GossipcacheError](), set[str]()
     for task in plan.deleted:
         query = TaskQuery(task.cid, task.tag)
-        request = DeleteRequest(query, timeout_s=timeout_s, record_version=task.version)
+        # A condition needs a quorum. Without one, we can only look again just before we delete.
+        version = None if plan.degraded else task.version
+        request = DeleteRequest(query, timeout_s=timeout_s, record_version=version)
         try:
             with suppress(TaskNotFound):  # Another client, such as another rank, was faster.
-                copies = client.send(request).copies
-                pending.update(copy.node for copy in copies if not copy.dropped)
+                if plan.degraded and client.send(ResolveRequest(query)).digest != task.digest:
+                    kept.append(task)
+                    continue
+                outcome = client.send(request)
+                if outcome.record_copies:  # No other node applies a provisional deletion.
+                    pending.update(copy.node for copy in outcome.copies if not copy.dropped)
         except Conflict:  # It was written to after we listed it.
             kept.append(task)
         except GossipcacheError as error:
@@ -66,7 +70,9 @@ def run_deletion(
         else:
             deleted.append(task)
             checkouts.remove_task(query)
-    result = PrefixDeleteResult(tuple(deleted), tuple(kept), False, tuple(sorted(pending)))
+    result = PrefixDeleteResult(
+        tuple(deleted), tuple(kept), False, plan.degraded, tuple(sorted(pending))
+    )
     if not errors:
         return result, None
     first = errors[0]

@@ -408,6 +408,8 @@ class PrefixDeleteResult(Struct, frozen=True):
     kept: tuple[ClusterTask, ...]
     """The newest entries, and any that were written to after they were listed."""
     dry_run: bool
+    degraded: bool = False
+    """Whether some records had no quorum, so that the deletions are provisional."""
     pending: tuple[str, ...] = ()
     """Nodes, possibly offline, that will drop their copies once they learn of the deletion."""
 

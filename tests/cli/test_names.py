@@ -123,28 +123,28 @@ def test_delete_prefix_keeps_most_recently_written(
     assert not checkout.exists()
 
 
+@pytest.mark.parametrize("is_degraded", [False, True])
 def test_delete_prefix_keeps_entry_when_replaced_after_listing(
-    publisher: LocalNode, monkeypatch: pytest.MonkeyPatch
+    publisher: LocalNode, monkeypatch: pytest.MonkeyPatch, is_degraded: bool
 ) -> None:
     list_tasks = ControlClient.list_cluster_tasks
 
     def list_and_replace(*args: Any) -> Any:
         listing = list_tasks(*args)
         publisher.import_bytes(b"new", "late/a", replace=True)
-        return listing
+        return structs.replace(listing, degraded=is_degraded)
 
-    publisher.import_bytes(b"old", "late/a")
+    publisher.import_bytes(b"old", "late/a", replace=True)
     monkeypatch.setattr(ControlClient, "list_cluster_tasks", list_and_replace)
     assert [task.cid for task in publisher.delete_prefix("late/").kept] == ["late/a"]
     assert publisher.read("late/a") == b"new"
 
 
-@pytest.mark.parametrize("gap", [{"silent": (NamedNode("00", "c"),)}, {"degraded": True}])
 def test_delete_prefix_deletes_nothing_when_listing_is_incomplete(
-    publisher: LocalNode, monkeypatch: pytest.MonkeyPatch, gap: dict[str, object]
+    publisher: LocalNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     publisher.import_bytes(b"data", "incomplete/a")
-    listing = structs.replace(publisher.list_all("incomplete/"), **gap)
+    listing = structs.replace(publisher.list_all("incomplete/"), silent=(NamedNode("00", "c"),))
     monkeypatch.setattr(ControlClient, "iter_cluster_task_pages", lambda *_: [listing])
     with pytest.raises(TimedOut):
         publisher.delete_prefix("incomplete/")

@@ -8,10 +8,11 @@ from pathlib import Path
 import pytest
 import trio
 
-from gossipcache import AsyncCache, Cache
+from gossipcache import AsyncCache, Cache, testing
 from gossipcache.errors import QuorumLost
-from gossipcache.model.warnings import OFFLINE_CAUSE, STALE_READ_WARNING
+from gossipcache.model.warnings import OFFLINE_CAUSE, STALE_READ_WARNING, WARNING_HEADER
 from tests.e2e.cluster import create_cluster, random_file, wait_until
+from tests.gateway.conftest import GatewayClient
 
 READS = ("get", "read", "files", "exists", "stat", "history", "push", "list_all", "delete_prefix")
 
@@ -68,10 +69,46 @@ def test_survivor_warns_until_other_machine_is_forgotten(
         assert warning in caplog.messages
         check_consistent_reads_fail(survivor.home.path, tmp_path / "refused")
         trio.run(check_consistent_async_reads_fail, survivor.home.path, tmp_path / "refused")
-        for refused in ("stat model --consistent", "delete model", "mv model x"):
-            assert survivor.run(*refused.split()).returncode == QuorumLost.exit_code
+        assert survivor.run("stat", "model", "--consistent").returncode == QuorumLost.exit_code
 
         assert survivor.run("cluster", "forget", lost.name).returncode == 0
         assert survivor.run("stat", "model", "--consistent").returncode == 0
         assert next(Cache(survivor.home.path, consistent=True).watch("model")).digest
         assert survivor.run("delete", "model").returncode == 0
+
+
+@pytest.mark.slow
+def test_unconditional_commands_work_with_one_warning(tmp_path: Path) -> None:
+    old, new = (random_file(tmp_path / name, 200_000) for name in ("old", "new"))
+    with create_cluster(tmp_path / "nodes") as cluster:
+        lost, survivor = cluster.start(2)
+        wait_until(lambda: len(lost.ring("model")["schedulers"]) == 2, "both keep records")
+        for name in ("model", "step-1", "step-2"):
+            lost.import_file(old, name, copies=2)
+        lost.kill()
+        warning = STALE_READ_WARNING.replace(OFFLINE_CAUSE, f"{lost.name} is offline")
+        for command in (
+            f"import -i model --replace {new}",
+            "rollback model",
+            "cp model copy",
+            "mv copy step-3",
+            "push model --to all",
+            "delete --prefix step- --keep-last 1",
+            "delete model",
+        ):
+            result = survivor.run(*command.split())
+            assert (result.returncode, result.stderr) == (0, f"warning: {warning}\n"), command
+        assert [task.cid for task in Cache(survivor.home.path).list_all().tasks] == ["step-3"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("path", ["/cache/file", "/s3/bucket/file"])
+def test_gateway_puts_and_deletes_with_one_warning(path: str) -> None:
+    with testing.cluster(nodes=2, settings={"gateway.listen": "127.0.0.1:0"}) as (lost, survivor):
+        gateway = GatewayClient(survivor)
+        assert gateway("PUT", path, b"old").status in (200, 201)
+        lost.kill()
+        for response in (gateway("PUT", path, b"new"), gateway("DELETE", path)):
+            assert response.status < 300
+            assert response.headers[WARNING_HEADER].count(" is offline") == 1
+        assert gateway("GET", path).status == 404

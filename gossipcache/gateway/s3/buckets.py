@@ -11,7 +11,7 @@ from collections.abc import Collection
 from contextlib import suppress
 from dataclasses import dataclass
 
-from gossipcache.errors import NoSpace, NotPermitted, PreconditionFailed
+from gossipcache.errors import NoSpace, NotPermitted
 from gossipcache.gateway.auth import current_token
 from gossipcache.gateway.objects import BUCKET_MARKER_PREFIX, ObjectStore
 from gossipcache.gateway.paths import PathInfo, PathResolver
@@ -85,9 +85,8 @@ class BucketStore:
         return _is_confined_to(bucket) or await self.objects.find(marker) is not None
 
     async def _put_marker(self, bucket: str) -> None:
-        marker = ImportRequest(None, _build_marker_cid(bucket), if_digest="none")
-        with suppress(PreconditionFailed):  # A concurrent request has created it.
-            await self.objects.put(marker, b"")
+        # All markers are equal, so this needs no condition, which would need a quorum.
+        await self.objects.put(ImportRequest(None, _build_marker_cid(bucket)), b"")
 
 
 @dataclass

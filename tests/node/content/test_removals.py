@@ -49,7 +49,6 @@ def test_only_known_callers_remove_tasks() -> None:
         "node.content.migration:migrate_local_tasks",
         "node.content.reconciler:apply",
         "node.content.reconciler:update",
-        "node.content.reconciler:write",
     }
 
 
