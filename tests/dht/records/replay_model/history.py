@@ -102,16 +102,32 @@ def _draw_roles(rng: random.Random) -> str:
 
 
 def shrink_history(history: History, is_failing: Callable[[History], bool]) -> History:
-    """Remove steps, and then their late offers, for as long as the history keeps failing."""
+    """Simplify a history for as long as it keeps failing, like Zeller's delta debugging."""
+    length = len(history.steps) // 2
+    while length > 1:
+        history = _remove_runs(history, length, is_failing)
+        length //= 2
     while True:
-        before = history
-        for position in reversed(range(len(history.steps))):
-            head, step = history.steps[:position], history.steps[position]
-            tail = history.steps[position + 1 :]
-            for middle in ((), (replace(step, others=""),)):
-                candidate = replace(history, steps=(*head, *middle, *tail))
-                if candidate != history and is_failing(candidate):
-                    history = candidate
-                    break
-        if history == before:
+        simpler = _remove_late_offers(_remove_runs(history, 1, is_failing), is_failing)
+        if simpler == history:
             return history
+        history = simpler
+
+
+def _remove_runs(history: History, length: int, is_failing: Callable[[History], bool]) -> History:
+    for start in range(len(history.steps) - length, -1, -length):
+        steps = history.steps[:start] + history.steps[start + length :]
+        candidate = replace(history, steps=steps)
+        if is_failing(candidate):
+            history = candidate
+    return history
+
+
+def _remove_late_offers(history: History, is_failing: Callable[[History], bool]) -> History:
+    for position, step in enumerate(history.steps):
+        steps = list(history.steps)
+        steps[position] = replace(step, others="")
+        candidate = replace(history, steps=tuple(steps))
+        if step.others and is_failing(candidate):
+            history = candidate
+    return history
