@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from gossipcache.auth.trust import TrustStore
 from gossipcache.dht.records.client import RecordClient
 from gossipcache.dht.records.mutations import apply_permitted_renewal
-from gossipcache.errors import GossipcacheError, NotPermitted, NotReady
+from gossipcache.errors import ClockSkew, GossipcacheError, NotPermitted, NotReady
 from gossipcache.model.ids import INTERNAL_PREFIX, derive_task_id, format_task_name
 from gossipcache.model.timeouts import RPC_TIMEOUT_S
 from gossipcache.net.interface import Peer, RpcTransport
@@ -141,9 +141,12 @@ class ConflictKeeper:
     async def _copy_if_concurrent(self, signed: SignedManifest, *, pin: bool = False) -> bool:
         """Settle a write that has lost its name, and return whether it needed a copy."""
         records = self.records
-        # It may have been deleted or copied since its first replay.
-        if (await records.replay(signed, RPC_TIMEOUT_S)).has_seen(signed):
-            return False
+        try:
+            record = await records.replay(signed, RPC_TIMEOUT_S)
+        except ClockSkew:
+            return False  # It would get its name after all, once `Replayer` has signed it again.
+        if record.has_seen(signed):
+            return False  # It has been deleted or copied since its first replay.
         item = Publication(
             manifest=_build_copy_manifest(signed),
             content=signed,

@@ -14,7 +14,7 @@ from tests.dht.records.replay_model.history import (
 from tests.dht.records.replay_model.mutants import MUTANTS, apply_mutant
 from tests.dht.records.replay_model.oracle import VIOLATIONS
 
-# Faults that real clusters have had.
+# Faults that the product has had.
 SCENARIOS = {
     "a reader rolls back the only writer": (
         "SSP a:import b:stop a:replace c:export a:replace b:start c:replay"
@@ -29,6 +29,9 @@ SCENARIOS = {
         "SSP a:import b:stop a:replace a:replace b:start a:rollback"
     ),
     "a fast clock strands a write": "SSP a:import b:stop a:fast_clock a:replace",
+    "a fast clock strands a write whose conflict has ended": (
+        "SSS a:fast_clock a:split:a b:replace a:replace a:heal a:delete"
+    ),
 }
 
 # For each mutant, a violation and a short history in which it causes that.
