@@ -14,6 +14,7 @@ from gossipcache.model.results import ImportResult
 from gossipcache.model.warnings import STALE_READ_WARNING
 from gossipcache.node.warnings import collect_warnings
 from gossipcache.protocol.messages.records import OfferRecordsRequest
+from gossipcache.requests import DeleteRequest, TaskQuery
 from sim.faults import Partition
 from sim.faults.injection.injector import FaultInjector
 from tests.node.harness import (
@@ -122,13 +123,15 @@ def test_provisional_write_is_not_evicted() -> None:
 
 
 @pytest.mark.slow
-def test_deletion_stays_when_other_side_has_replaced_name() -> None:
+def test_deletion_removes_only_what_it_has_seen_when_other_side_has_replaced_name() -> None:
     async def test(world: SimCluster) -> None:
         await put(world, "n0", b"base")
         async with partition(world, "n2"):
             await put(world, "n2", b"laptop", replace=True)
             await world.run_on_node("n0", lambda node: node.delete(make_delete_request("model")))
-        assert await read_all_tags(world, "n0") == {"conflict": b"laptop"}
+        assert await read_all_tags(world, "n0") == {"": b"laptop"}
+        with pytest.raises(TaskNotFound):
+            await world.rollback("n2", "model")
 
     run_in_cluster(test)
 
@@ -141,10 +144,9 @@ def test_conditional_writes_are_refused_when_degraded() -> None:
             await put(world, "n0", b"majority", if_digest=digest)
             with pytest.raises(QuorumLost):
                 await put(world, "n2", b"minority", if_digest=digest)
+            deletion = DeleteRequest(TaskQuery("model", digest=digest))
             with pytest.raises(QuorumLost):
-                await world.delete("n2", "model")
-            with pytest.raises(QuorumLost):
-                await world.copy("n2", "model", "other", move=True)
+                await world.run_on_node("n2", lambda node: node.delete(deletion))
             with pytest.raises(Conflict):
                 await put(world, "n2", b"without replace")
         assert await read_all_tags(world, "n2") == {"": b"majority"}

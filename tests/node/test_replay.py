@@ -1,0 +1,159 @@
+"""Tests of the writes that are made while one of two schedulers is off, and of their replay."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from typing import Any
+
+import pytest
+import trio
+
+from gossipcache.dht.records.offers import OFFER_TTL_S
+from gossipcache.errors import NoSpace, TaskNotFound
+from gossipcache.protocol.messages.records import WriteRecordsRequest
+from sim.faults import ClockStepForward
+from sim.faults.injection.injector import FaultInjector
+from tests.node.harness import (
+    SendRequest,
+    SimCluster,
+    intercept_requests,
+    list_references,
+    node_id,
+    read_content,
+    run_in_cluster,
+)
+from tests.node.test_partitions import LARGE, SETTLE_S, forget, put, read_all_tags
+
+
+@asynccontextmanager
+async def switch_off(world: SimCluster, machine: str) -> AsyncIterator[None]:
+    """Keep a machine off for the block, and then give the others time to replay."""
+    world.oracle.is_linearizable = False
+    await world.kill(machine)
+    await trio.sleep(SETTLE_S)
+    yield
+    await world.start(machine)
+    await trio.sleep(SETTLE_S)
+
+
+async def restart(world: SimCluster, machine: str) -> None:
+    await world.kill(machine, power_loss=True)
+    await world.start(machine)
+
+
+def list_problem_codes(world: SimCluster, machine: str) -> list[str]:
+    return [problem.code for problem in world.node(machine).list_problems()]
+
+
+def test_rollback_restores_version_that_was_written_without_quorum() -> None:
+    async def test(world: SimCluster) -> None:
+        await put(world, "n0", b"monday")
+        async with switch_off(world, "n1"):
+            for content in (b"tuesday", b"wednesday"):
+                await put(world, "n0", content, replace=True)
+        await world.rollback("n1", "model")
+        assert await read_all_tags(world, "n0") == {"": b"tuesday"}
+
+    run_in_cluster(test, nodes=2)
+
+
+def test_rollback_is_provisional_and_can_be_undone() -> None:
+    async def test(world: SimCluster) -> None:
+        await put(world, "n0", b"good")
+        async with switch_off(world, "n1"):
+            await put(world, "n0", b"bad", replace=True)
+            for expected in (b"good", b"bad", b"good"):
+                assert (await world.rollback("n0", "model")).warnings
+                await restart(world, "n0")
+                assert await read_content(world, "n0", "model") == expected
+        assert await read_all_tags(world, "n1") == {"": b"good"}
+
+    run_in_cluster(test, nodes=2)
+
+
+def test_move_is_provisional_and_survives_restart() -> None:
+    async def test(world: SimCluster) -> None:
+        await put(world, "n0", LARGE, "draft", copies=2)
+        async with switch_off(world, "n1"):
+            assert (await world.copy("n0", "draft", "model", move=True)).warnings
+            await restart(world, "n0")
+            with pytest.raises(TaskNotFound):
+                await read_content(world, "n0", "draft")
+        assert await read_all_tags(world, "n1") == {"": LARGE}
+        assert [item.cid for item in list_references(world, "n1")] == ["model"]
+
+    run_in_cluster(test, nodes=2)
+
+
+def test_provisional_deletion_outlasts_its_offer() -> None:
+    async def test(world: SimCluster) -> None:
+        await put(world, "n0", b"secret", copies=2)
+        async with switch_off(world, "n1"):
+            assert not (await world.delete("n0", "model")).record_copies
+            await trio.sleep(OFFER_TTL_S + SETTLE_S)
+            assert await read_all_tags(world, "n0") == {}
+        assert await read_all_tags(world, "n1") == {}
+        assert not list_references(world, "n1")
+
+    run_in_cluster(test, nodes=2)
+
+
+def test_provisional_deletion_spares_concurrent_write() -> None:
+    async def test(world: SimCluster) -> None:
+        await put(world, "n0", b"base", copies=2)
+        async with switch_off(world, "n1"):
+            await world.delete("n0", "model")
+            await world.kill("n0")
+        await put(world, "n1", b"new", replace=True)
+        await world.start("n0")
+        await trio.sleep(SETTLE_S)
+        assert await read_all_tags(world, "n0") == {"": b"new"}
+        with pytest.raises(TaskNotFound):
+            await world.rollback("n1", "model")
+
+    run_in_cluster(test, nodes=2)
+
+
+def test_forgotten_machine_brings_back_nothing_that_was_deleted() -> None:
+    async def test(world: SimCluster) -> None:
+        await put(world, "n0", b"secret 0", copies=2)
+        forgotten = node_id(world, "n1")
+        async with switch_off(world, "n1"):
+            await forget(world, "n0", forgotten)
+            for number in range(1, 10):
+                await put(world, "n0", f"secret {number}".encode(), replace=True)
+            await world.delete("n0", "model")
+        assert await read_all_tags(world, "n1") == {}
+
+    run_in_cluster(test, nodes=2)
+
+
+def test_publisher_signs_again_when_its_clock_was_ahead() -> None:
+    async def test(world: SimCluster) -> None:
+        await put(world, "n0", b"base")
+        async with switch_off(world, "n1"):
+            await FaultInjector(world).inject(ClockStepForward(node="n0", by_s=7200, for_s=20))
+            await trio.sleep(10)
+            ahead = await put(world, "n0", b"new", replace=True)
+            await trio.sleep(20)
+        assert (await world.stat("n1", "model")).version < ahead.version
+        assert await read_all_tags(world, "n1") == {"": b"new"}
+
+    run_in_cluster(test, nodes=2)
+
+
+def test_failed_replay_is_reported_until_it_succeeds() -> None:
+    async def test(world: SimCluster) -> None:
+        async def refuse(_target: str, _request: Any, _send: SendRequest) -> Any:
+            raise NoSpace("a scheduler has reached its limit on the number of names")
+
+        with intercept_requests(world, "n0", WriteRecordsRequest, refuse):
+            async with switch_off(world, "n1"):
+                await put(world, "n0", b"new")
+            assert list_problem_codes(world, "n0") == ["conflict"]
+        await trio.sleep(SETTLE_S)
+        assert list_problem_codes(world, "n0") == []
+        assert await read_all_tags(world, "n1") == {"": b"new"}
+
+    run_in_cluster(test, nodes=2)
