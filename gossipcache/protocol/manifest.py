@@ -46,7 +46,7 @@ from gossipcache.protocol.codec import (
     encode,
 )
 from gossipcache.protocol.signing import Identity, Signed, verify, verify_batched
-from gossipcache.protocol.versions import MAX_CONTEXT_ENTRIES, Context, Dot
+from gossipcache.protocol.versions import MAX_CONTEXT_ENTRIES, Context, Dot, covers
 from gossipcache.requests import Retention
 
 MANIFEST_DOMAIN = b"gossipcache/manifest/1"
@@ -379,7 +379,10 @@ def decode_trusted_manifest(signed: Signed, cluster_id: bytes) -> SignedManifest
     if manifest.task_id != derive_task_id(manifest.cid, manifest.tag):
         raise IntegrityError("invalid manifest: task id does not match its cid and tag")
     validate_manifest(manifest)
-    return SignedManifest(signed, manifest)
+    decoded = SignedManifest(signed, manifest)
+    if covers(manifest.context, decoded.dot):
+        raise ProtocolError("invalid manifest: it replaces itself")
+    return decoded
 
 
 def decode_manifest(signed: Signed, renewal: Signed | None) -> SignedManifest:

@@ -11,6 +11,7 @@ import trio
 
 from gossipcache.dht.records.offers import OFFER_TTL_S
 from gossipcache.errors import NoSpace, TaskNotFound
+from gossipcache.node.content.reconciler import PROBE_BATCH_SIZE
 from gossipcache.protocol.messages.records import WriteRecordsRequest
 from sim.faults import ClockStepForward
 from sim.faults.injection.injector import FaultInjector
@@ -155,5 +156,67 @@ def test_failed_replay_is_reported_until_it_succeeds() -> None:
         await trio.sleep(SETTLE_S)
         assert list_problem_codes(world, "n0") == []
         assert await read_all_tags(world, "n1") == {"": b"new"}
+
+    run_in_cluster(test, nodes=2)
+
+
+def test_import_survives_when_response_to_earlier_deletion_is_late() -> None:
+    async def test(world: SimCluster) -> None:
+        is_committed = trio.Event()
+
+        async def delay_deletion(_target: str, request: Any, send: SendRequest) -> Any:
+            response = await send()
+            if request.changes[0].tombstone is not None:
+                is_committed.set()
+                await trio.sleep(0.3)
+            return response
+
+        await put(world, "n0", b"old")
+        with intercept_requests(world, "n0", WriteRecordsRequest, delay_deletion):
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(world.delete, "n0", "model")
+                await is_committed.wait()
+                await put(world, "n0", b"new")
+        assert await read_all_tags(world, "n1") == {"": b"new"}
+
+    run_in_cluster(test, nodes=2)
+
+
+def test_provisional_import_restores_bytes_that_have_expired() -> None:
+    async def test(world: SimCluster) -> None:
+        await put(world, "n0", b"same", ttl_s=SETTLE_S / 2)
+        async with switch_off(world, "n1"):
+            await put(world, "n0", b"same")
+            assert await read_content(world, "n0", "model") == b"same"
+        assert await read_all_tags(world, "n1") == {"": b"same"}
+
+    run_in_cluster(test, nodes=2)
+
+
+def test_provisional_import_of_same_bytes_keeps_their_metadata() -> None:
+    async def test(world: SimCluster) -> None:
+        metadata = (("content-type", "text/plain"),)
+        await put(world, "n0", b"same", metadata=metadata)
+        async with switch_off(world, "n1"):
+            await put(world, "n0", b"same")
+        assert [item.signed.manifest.metadata for item in list_references(world, "n0")] == [
+            metadata
+        ]
+
+    run_in_cluster(test, nodes=2)
+
+
+@pytest.mark.slow
+def test_all_provisional_deletions_are_offered_soon_after_restart() -> None:
+    async def test(world: SimCluster) -> None:
+        names = [f"model-{number}" for number in range(4 * PROBE_BATCH_SIZE)]
+        for name in names:
+            await put(world, "n0", b"old", name, copies=1)
+        async with switch_off(world, "n1"):
+            for name in names:
+                await world.delete("n0", name)
+            await restart(world, "n0")
+            await trio.sleep(5)
+            assert await read_all_tags(world, "n0") == {}
 
     run_in_cluster(test, nodes=2)

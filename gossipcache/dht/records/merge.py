@@ -101,10 +101,12 @@ class Replay:
 
         Raises:
             TaskNotFound: It may have been deleted, and the tombstone purged.
-            NotPermitted: The name is vacant, but neither the signer nor the sender may write it.
+            NotPermitted: Neither the signer nor the sender may write the name.
         """
         if record.has_seen(signed):
             return record
+        if not may_replay(self.permissions, signed, self.sender):
+            raise NotPermitted("its publisher may not write this name")
         context = get_replaced(self.permissions, signed)
         live = record.get_live_manifest(self.now_s)
         replaces_head = record.manifest is not None and covers(context, record.manifest.dot)
@@ -116,8 +118,6 @@ class Replay:
                 raise TaskNotFound("it is so old that it may have been deleted since")
             if live is not None:
                 return add_replaced(record, context, self.now_s)
-            if not may_replay(self.permissions, signed, self.sender):
-                raise NotPermitted("its publisher may not write this name")
         if attached is not None and not self._may_restore(record, attached, context):
             attached = None
         return add_replaced(set_head(record, signed, attached), context, self.now_s)
@@ -139,10 +139,10 @@ class Replay:
     def _merge_equal_content(
         self, record: TaskRecord, live: SignedManifest, signed: SignedManifest
     ) -> TaskRecord:
-        """Keep one of two concurrent writes of the same bytes: the one that lasts longer."""
+        """Keep the trusted one of two writes of the same bytes, or else the longer lasting."""
 
-        def rank(write: SignedManifest) -> tuple[tuple[float, int, int], bool]:
-            return write.manifest.guarantees, self.permissions.is_trusted(write.publisher)
+        def rank(write: SignedManifest) -> tuple[bool, tuple[float, int, int]]:
+            return self.permissions.is_trusted(write.publisher), write.manifest.guarantees
 
         may_replace = self.permissions.may_write(
             signed.publisher, live.manifest.cid, live.publisher

@@ -2,7 +2,7 @@
 
 A provisional write loses its name if its replay finds a concurrent write there. Every holder
 derives the same tag from the write's dot, so they all create the same copy. Only then is the write
-marked as replaced. A holder that may not replace it has a scheduler take both steps.
+marked as replaced. A holder that may not replace it has a scheduler make the copy.
 """
 
 from __future__ import annotations
@@ -108,6 +108,7 @@ class ConflictKeeper:
             is_copied = await self._request_copy(signed)
         if not is_copied:
             return
+        await self.reconciler.supersede(reference)
         name, tag = format_task_name(old.cid, old.tag), _build_copy_manifest(signed).tag
         _log.warning(
             "%s has changed elsewhere; this node's version is kept under tag %s", name, tag
@@ -161,7 +162,12 @@ class ConflictKeeper:
             await self.publisher.publish([item], ProgressTracker())
             if item.error is not None:
                 raise item.error
-        await records.replay(signed, RPC_TIMEOUT_S, has_conflict_copy=True)
+        # The other holders drop the write after this, so a peer that asks us cannot be the last.
+        me = self.members.node_id
+        if is_deleted or any(
+            node == me or self.trust.is_trusted(node) for node in item.goal.holders
+        ):
+            await records.replay(signed, RPC_TIMEOUT_S, has_conflict_copy=True)
         return not is_deleted
 
 

@@ -11,8 +11,7 @@ from msgspec.structs import replace
 
 from gossipcache.dht.membership.service import MembershipService
 from gossipcache.dht.records.client import RecordClient
-from gossipcache.dht.records.reads import Confirmed, Degraded
-from gossipcache.dht.records.task_record import TaskRecord
+from gossipcache.dht.records.reads import Degraded
 from gossipcache.errors import (
     GossipcacheError,
     IntegrityError,
@@ -97,18 +96,15 @@ class Deleter:
         except QuorumLost:
             if _is_conditional(request):
                 raise
-            await self._delete_provisionally(tombstone)
-            copies = [self._describe_provisional_copy(node) for node in holders]
-            return _build_delete_result((*copies, *offline), record_copies=0)
-        self.audit.log_task_event("delete", signed.manifest)
-        epoch, context = self.records.epoch, tombstone.tombstone.context
-        await self.replayer.store_deletions([tombstone], epoch)
-        version = self.catalog.get_known_version(signed.task_id)
-        version = max(version, signed.manifest.generation)
-        record = TaskRecord(None, tombstone, version, (), replaced=context, epoch=epoch)
-        await self.reconciler.apply({signed.task_id: Confirmed(record)})
+            record_copies = 0
+        await self._apply_tombstone(tombstone, self.records.epoch if record_copies else 0)
         others = [holder for holder in holders if holder != self.members.node_id]
-        failures = await self._notify_holders(signed.task_id, others, deadline)
+        if record_copies:
+            failures = await self._notify_holders(signed.task_id, others, deadline)
+        else:
+            await self.replayer.offer([signed.task_id])
+            warn(STALE_READ_WARNING)
+            failures = dict.fromkeys(others, "waits for the offline machines")
         online = [self._describe_deleted_copy(node, failures.get(node, "")) for node in holders]
         return _build_delete_result((*online, *offline), record_copies)
 
@@ -120,22 +116,16 @@ class Deleter:
         context = prune_context(join_contexts(replaced, [signed.dot]), now_s)
         return sign_tombstone(signed, self.identity, context, deleted_at=int(now_s))
 
-    async def _delete_provisionally(self, tombstone: SignedTombstone) -> None:
-        """Store and offer a tombstone, which is replayed once its record has a quorum."""
-        task_id = tombstone.task_id
-        with trio.CancelScope(shield=True):  # A stored tombstone must be polled for its replay.
-            await self.replayer.store_deletions([tombstone], epoch=0)
-            self.replayer.add_unconfirmed([task_id])
+    async def _apply_tombstone(self, tombstone: SignedTombstone, epoch: int) -> None:
+        """Store our deletion, which is provisional if `epoch` is 0, and drop what it covers."""
         self.audit.log_task_event("delete", tombstone.manifest.manifest)
-        await self.replayer.offer([task_id])
-        await self.reconciler.apply({task_id: Degraded(None)})
-        warn(STALE_READ_WARNING)
-
-    def _describe_provisional_copy(self, node: NodeId) -> DeletedCopy:
-        is_kept = node != self.members.node_id
-        return self._describe_deleted_copy(
-            node, "waits for the offline machines" if is_kept else ""
-        )
+        with trio.CancelScope(shield=True):
+            await self.replayer.store_deletions([tombstone], epoch)
+            if not epoch:
+                self.replayer.add_unconfirmed([tombstone.task_id])
+        # We pass no record, because an import may already have followed the deletion.
+        await self.reconciler.apply({tombstone.task_id: Degraded(None)})
+        self.reconciler.schedule([tombstone.task_id])
 
     def _describe_deleted_copy(self, node: NodeId, failure: str = "") -> DeletedCopy:
         member, down_since = self.membership.get_member(node), self.membership.down_since(node)

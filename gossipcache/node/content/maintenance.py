@@ -181,8 +181,7 @@ class StoreMaintainer:
     def _is_deletion_expired(self, deletion: Deletion) -> bool:
         """Return whether a deletion has been replayed, and its record is due to be purged."""
         expires_at = deletion.tombstone.tombstone.deleted_at + TOMBSTONE_RETENTION_S
-        is_confirmed = bool(deletion.epoch) and deletion.epoch == self.records.epoch
-        return is_confirmed and expires_at < self.records.clock.confirmed_time()
+        return bool(deletion.epoch) and expires_at < self.records.clock.confirmed_time()
 
     async def cleanup_loop(self) -> None:
         """Free released blobs, and recheck those that cannot be served, until cancelled."""

@@ -460,6 +460,13 @@ class _PublishBatch:
             copies = 1  # A peer does not decide how much space our write takes.
         elif item.is_degraded and trust.may_write(me, old.cid, live.publisher):
             copies = old.copies  # The head may be deleted elsewhere, and our write must survive.
+            item.manifest = replace(
+                item.manifest,
+                kind=old.kind,
+                indexed_size=old.indexed_size,
+                metadata=old.metadata,
+                executable=old.executable,
+            )
         else:
             return
         item.manifest = raise_guarantees(item.manifest, old.expires_at, copies, old.retention)

@@ -202,9 +202,7 @@ class Reconciler:
             if merged is None:
                 continue
             reads[task_id] = Degraded(merged)
-            is_missed = read.record is None or read.record.manifest != merged.manifest
-            # A replica asks the holders to repeat their offers, but a deletion has no holder.
-            if is_missed or (merged.tombstone is not None and not merged.epoch):
+            if read.record is None or read.record.manifest != merged.manifest:
                 missed.append(task_id)
         return missed
 
@@ -401,7 +399,7 @@ class Reconciler:
     # Replaying
 
     async def supersede(self, reference: Reference) -> None:
-        """Release a provisional reference that has lost its name, and is not worth a copy."""
+        """Release a provisional reference that has lost its name."""
 
         def update(item: Reference) -> Reference:
             is_same = item.is_provisional and item.payload == reference.payload
@@ -426,6 +424,7 @@ class Reconciler:
                     unconfirmed = list(filter(replayer.is_unconfirmed, batch))
                     await self.apply_and_replay(unconfirmed, is_background=True)
                 if all(map(replayer.is_unconfirmed, batch)):
+                    await replayer.repeat_deletion_offers()
                     break  # The quorum has not returned yet.
                 batch = replayer.rotate_unconfirmed(BATCH_SIZE)
 

@@ -216,7 +216,9 @@ def plan_degraded_references(
 
 
 def _adopt_degraded_head(old: Reference, record: TaskRecord, head: SignedManifest) -> Reference:
-    if old.is_current and not covers(record.replaced, old.signed.dot):
+    # A plain import does not cover an expired write, but must not inherit its expiry.
+    has_ended = covers(record.replaced, old.signed.dot) or old.is_expired(head.manifest.created_at)
+    if old.is_current and not has_ended:
         return old  # It is the head already, or a concurrent write that has its own replay.
     if old.state == "superseded" and old.signed.dot == head.dot:
         return old  # A quorum may know more than this record.

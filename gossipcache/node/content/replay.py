@@ -20,7 +20,7 @@ from gossipcache.auth.trust import TrustStore
 from gossipcache.dht.records.client import BATCH_TIMEOUT_S, RecordClient
 from gossipcache.dht.records.merge import build_offered_record, get_replaced, merge_records
 from gossipcache.dht.records.reads import Confirmed, ReachableRead
-from gossipcache.dht.records.task_record import TaskRecord
+from gossipcache.dht.records.task_record import NO_RECORD, TaskRecord
 from gossipcache.errors import (
     ClockSkew,
     GossipcacheError,
@@ -43,6 +43,7 @@ from gossipcache.transfer.store.rows import Deletion, Reference
 from gossipcache.transfer.store.store import Store
 
 MAX_CONCURRENT_REPLAYS = 16
+OFFER_INTERVAL_S = 60.0
 PUBLISHER_HEAD_START_S = 5.0
 """How long other holders leave a provisional write to its publisher, which has its previous one."""
 
@@ -77,6 +78,7 @@ class Replayer:
         self._unconfirmed: dict[TaskId, None] = {}
         """The tasks to reconcile once their records have a quorum."""
         self._unconfirmed_wakeup = Wakeup()
+        self._deletions_due_at = 0.0
         self._head_start_ends_at: dict[TaskId, float] = {}
         self._scanned_epoch = 0
         self._unknown: dict[TaskId, None] = {}
@@ -99,7 +101,8 @@ class Replayer:
         deletion = self._catalog.find_deletion(task_id)
         if deletion is not None:
             deleted = self._build_local_record(deletion.tombstone, deletion.epoch)
-            records.append(dataclasses.replace(deleted, replaced=deletion.context))
+            # Its version would come from the signer's clock, which nobody has checked.
+            records.append(dataclasses.replace(deleted, version=0, replaced=deletion.context))
         if not records:
             return None
         merged = merge_records(self._trust, records, self._records.clock.now())
@@ -133,6 +136,17 @@ class Replayer:
         self.add_unconfirmed(offers)
         return await self._records.offer(offers)
 
+    async def repeat_deletion_offers(self) -> None:
+        """Offer all provisional deletions, unless that was done recently.
+
+        A replica asks the holders of a task to repeat their offers, but a deletion has no holder.
+        """
+        if trio.current_time() < self._deletions_due_at:
+            return
+        self._deletions_due_at = trio.current_time() + OFFER_INTERVAL_S
+        deletions = await self._workers.run(lambda: list(self._catalog.iter_deletions()))
+        await self.offer(task_id for task_id, item in deletions if not item.epoch)
+
     # Replaying
 
     def has_replays(self, task_id: TaskId, record: TaskRecord | None) -> bool:
@@ -150,11 +164,13 @@ class Replayer:
     def _find_deletion(self, task_id: TaskId, record: TaskRecord | None) -> Deletion | None:
         """Return our deletion of a task, if it has to be replayed to `record`."""
         deletion = self._catalog.find_deletion(task_id)
-        if deletion is None or deletion.epoch != self._records.epoch:
+        if deletion is None or not deletion.epoch:
             return deletion
-        # All replicas may have been restored from an old image.
-        head = None if record is None else record.manifest
-        return deletion if head is not None and deletion.covers(head) else None
+        # A confirmed deletion is lost with its epoch, or if all replicas go back to an old image.
+        record, deleted = record or NO_RECORD, deletion.tombstone.manifest
+        is_lost = deletion.covers(deleted) and not record.has_seen(deleted)
+        versions = filter(None, (record.manifest, record.previous))
+        return deletion if is_lost or any(map(deletion.covers, versions)) else None
 
     def is_left_to_publisher(self, task_id: TaskId) -> bool:
         """Return whether another node has made a task's provisional writes, and goes first."""
@@ -264,6 +280,7 @@ class Replayer:
         A deleted task is not announced, so no replica would tell us that it lacks the record.
         """
         self.add_unconfirmed(self._catalog.list_deleted_tasks())
+        self._deletions_due_at = 0.0
 
     def on_records_read(self, reads: Mapping[TaskId, ReachableRead]) -> None:
         """Note which tasks still wait for a quorum or a replay, and whether the epoch is new."""

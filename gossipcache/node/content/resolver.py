@@ -219,8 +219,6 @@ class Resolver:
         """Read a task's record, with a warning if it is degraded. Raises `TimedOut`."""
         task_id = derive_task_id(query.cid, query.tag)
         deadline = trio.current_time() + min(timeout_s, OFFER_WAIT_S)
-        if self.replayer.has_replays(task_id, None):
-            await self.reconciler.apply_and_replay([task_id], timeout_s)
         read = await self.records.read(task_id, timeout_s=timeout_s)
         while _is_unknown(read) and trio.current_time() < deadline:
             await trio.sleep(RPC_RETRY_INTERVAL_S)
@@ -230,6 +228,9 @@ class Resolver:
             is_expired = merged and merged.manifest and not self.records.get_live_manifest(merged)
             read = read if merged is None or is_expired else Degraded(merged)
             _accept_stale_read(query, is_unknown=_is_unknown(read))
+        elif self.replayer.has_replays(task_id, read.record):  # The quorum has just returned.
+            await self.reconciler.apply_and_replay([task_id], timeout_s)
+            read = await self.records.read(task_id, timeout_s=timeout_s)
         return read
 
     async def resolve_manifest(self, query: TaskQuery, timeout_s: float) -> SignedManifest:

@@ -97,7 +97,7 @@ class ConflictCopyRequest(Message, frozen=True, kw_only=True, tag="copy_conflict
 
 
 class ConflictCopyResponse(Message, frozen=True, kw_only=True, tag="conflict_copied"):
-    """An acknowledgement of a `ConflictCopyRequest`. The record has seen the manifest now."""
+    """An acknowledgement of a `ConflictCopyRequest`. The holder may release its reference."""
 
     is_copied: bool
     """False if the manifest turned out to be current, replaced or deleted."""

@@ -145,3 +145,9 @@ def test_merge_records_serves_newest_write_that_is_not_deleted() -> None:
     assert serve(FIRST, newer, older) == newer
     assert serve(FIRST, newer, older, delete(newer)) == older
     assert serve(FIRST, delete(SECOND)) is None
+
+
+def test_replay_of_equal_content_needs_permission_and_prefers_trusted_publisher() -> None:
+    with pytest.raises(NotPermitted):
+        replay(FIRST, write(b"first", by=READER))
+    assert replay(write(b"first", by=PEER, copies=2), FIRST).manifest == FIRST
