@@ -4,6 +4,6 @@ WARNING_HEADER = "x-gossipcache-warning"
 OFFLINE_CAUSE = "another machine is offline"
 """Part of warnings and errors. `StatusReporter.name_offline_machines` puts the names in."""
 STALE_READ_WARNING = (
-    f"{OFFLINE_CAUSE}; results may be out of date, and changes are synchronized later"
+    f"{OFFLINE_CAUSE} (no quorum): results may be out of date, and changes are synchronized later"
 )
 """Provisional writes, which follow such a read, have it too. So a command prints only one."""

@@ -273,4 +273,4 @@ def make_quorum_timeout_error() -> TimedOut:
 
 
 def make_quorum_lost_error() -> QuorumLost:
-    return QuorumLost(f"cannot confirm the current version: {OFFLINE_CAUSE}")
+    return QuorumLost(f"cannot confirm the current version: {OFFLINE_CAUSE} (no quorum)")

@@ -160,7 +160,7 @@ class AvailabilityChecker:
         record = read.record
         live = self.records.get_live_manifest(record)
         if isinstance(read, Degraded) and live is None:
-            cause = f"it is not known here, and {OFFLINE_CAUSE}"
+            cause = f"it is not known here, and {OFFLINE_CAUSE} (no quorum)"
             return not_found_error(query, cause, QuorumLost.default_hint)
         if record is not None and record.tombstone is not None:
             at = format_time(record.tombstone.tombstone.deleted_at, self.env.wall_time())
