@@ -451,7 +451,6 @@ class NodeServices:
             catalog,
             replayer,
             reconciler,
-            replicator,
             confirmer,
             availability,
             resolver,

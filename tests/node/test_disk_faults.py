@@ -3,18 +3,29 @@
 from __future__ import annotations
 
 import math
+from contextlib import closing
 from unittest.mock import patch
 
 import pytest
 import trio
 
 from gossipcache.dht.records.wal import HUNG_WRITE_S
-from gossipcache.errors import NoSpace
+from gossipcache.errors import NoSpace, TaskNotFound
 from gossipcache.model.ids import derive_task_id
+from gossipcache.protocol.messages.replication import ReconcileRequest
 from gossipcache.protocol.signing import Signed
 from gossipcache.requests import PushRequest
+from sim.cluster.cluster import HOME
 from sim.storage.inodes import Defect
-from tests.node.harness import PIECE_BYTES, SimCluster, query, run_in_cluster
+from tests.node.harness import (
+    PIECE_BYTES,
+    SendRequest,
+    SimCluster,
+    intercept_requests,
+    query,
+    run_in_cluster,
+)
+from tests.node.test_disk_full import fill_disk
 
 SIZE = 4 * PIECE_BYTES
 HANG_S = 100.0
@@ -132,6 +143,100 @@ def test_push_gives_up_when_disk_of_target_hangs() -> None:
         result = await world.run_on_node("n0", lambda node: node.push(request))
         assert [copy.state for copy in result.copies] == ["missing"]
         assert trio.current_time() < started_at + 2 * HUNG_WRITE_S
+
+    run_in_cluster(test)
+
+
+def exhaust_disk(world: SimCluster, machine: str) -> None:
+    """Leave no free byte, not even in the reserves of the journals."""
+    disk = world.machines[machine].disk
+    for directory in (HOME, HOME / "store"):
+        for name in disk.list_dir(directory):
+            if name.endswith(".reserve"):
+                with closing(disk.open(directory / name, "write")) as file:
+                    file.truncate(0)
+    fill_disk(world, machine)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("crashes", [False, True])
+@pytest.mark.parametrize("nodes", [1, 2, 3])
+def test_delete_frees_space_when_no_byte_is_left(nodes: int, crashes: bool) -> None:
+    async def test(world: SimCluster) -> None:
+        for cid in ("old", "kept"):
+            await world.import_content("n0", cid, 256 * PIECE_BYTES)
+        exhaust_disk(world, "n0")
+        await world.delete("n0", "old")
+        assert world.machines["n0"].disk.free_bytes(HOME) > 128 * PIECE_BYTES
+        if crashes:
+            await world.kill("n0")
+            await world.start("n0")
+        await trio.sleep(30.0)
+        for machine in world.machines:
+            assert list_faults(world, machine) == {}
+            with pytest.raises(TaskNotFound):
+                await world.stat(machine, "old")
+        assert not (await world.import_content("n0", "new", SIZE)).warnings
+
+    run_in_cluster(test, nodes=nodes)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("command", ["gc", "delete --local"])
+@pytest.mark.parametrize("nodes", [1, 2, 3])
+def test_local_removal_frees_space_when_no_byte_is_left(nodes: int, command: str) -> None:
+    async def test(world: SimCluster) -> None:
+        await world.import_content(
+            "n0", "old", 256 * PIECE_BYTES, ttl_s=5.0 if command == "gc" else None
+        )
+        await world.import_content("n0", "small", 1)
+        exhaust_disk(world, "n0")
+        await world.delete("n0", "small")  # The scheduler notices when it writes.
+        await trio.sleep(10.0)
+        assert list_faults(world, "n0") == {"n0": "full"}
+        if command == "gc":
+            await world.run_on_node("n0", lambda node: node.gc())
+        else:
+            await world.delete("n0", "old", local=True, force=True)
+        assert world.machines["n0"].disk.free_bytes(HOME) > 128 * PIECE_BYTES
+        await wait_until_recovered(world)
+
+    run_in_cluster(test, nodes=nodes)
+
+
+@pytest.mark.slow
+def test_full_holder_can_drop_file_that_other_machine_has_deleted() -> None:
+    async def test(world: SimCluster) -> None:
+        await world.import_content("n0", "old", 256 * PIECE_BYTES)
+        exhaust_disk(world, "n0")
+        await world.delete("n1", "old")
+        await trio.sleep(10.0)
+        assert list_faults(world, "n1") == {"n0": "full"}
+        await world.delete("n0", "old", local=True, force=True)
+        await wait_until_recovered(world)
+
+    run_in_cluster(test, nodes=2)
+
+
+@pytest.mark.slow
+def test_delete_does_not_wait_for_holder_whose_disk_hangs() -> None:
+    async def test(world: SimCluster) -> None:
+        await world.import_content("n0", "old", SIZE, copies=3)
+        break_disk(world, "n1", "hung")
+        started_at = trio.current_time()
+
+        async def hang_on_n1(target: str, _request: object, send: SendRequest) -> object:
+            # The simulator applies a change first, and only then waits for the disk.
+            if target == "n1":
+                await trio.sleep_forever()
+            return await send()
+
+        with intercept_requests(world, "n0", ReconcileRequest, hang_on_n1):
+            result = await world.delete("n0", "old", timeout_s=60.0)
+        assert trio.current_time() < started_at + 2 * HUNG_WRITE_S
+        assert [(copy.name, copy.cause) for copy in result.copies if not copy.dropped] == [
+            ("n1", "has a hung disk")
+        ]
 
     run_in_cluster(test)
 

@@ -29,11 +29,11 @@ from gossipcache.node.content.availability import AvailabilityChecker
 from gossipcache.node.content.confirmations import CopyConfirmer
 from gossipcache.node.content.reconciler import Reconciler
 from gossipcache.node.content.replay import Replayer
-from gossipcache.node.content.replicator import Replicator
 from gossipcache.node.content.resolver import Resolver
 from gossipcache.node.members import Members
 from gossipcache.node.warnings import warn
 from gossipcache.protocol.manifest import SignedManifest, SignedTombstone, sign_tombstone
+from gossipcache.protocol.messages.replication import ReconcileRequest, ReconcileResponse
 from gossipcache.protocol.signing import Identity
 from gossipcache.protocol.versions import join_contexts, prune_context
 from gossipcache.requests import DeleteRequest
@@ -59,7 +59,6 @@ class Deleter:
     catalog: Catalog
     replayer: Replayer
     reconciler: Reconciler
-    replicator: Replicator
     confirmer: CopyConfirmer
     availability: AvailabilityChecker
     resolver: Resolver
@@ -170,12 +169,15 @@ class Deleter:
     ) -> dict[NodeId, str]:
         """Ask the holders to delete their copies, and return the cause of each failure."""
         failures = dict.fromkeys(holders, "is not responding")
+        request = ReconcileRequest(task_ids=(task_id,))
 
         async def request_drop(holder: NodeId) -> None:
             while self.membership.is_alive(holder):
-                timeout_s = max(0.1, deadline - trio.current_time())
+                if self.membership.get_disk_fault(holder) == "hung":
+                    failures[holder] = "has a hung disk"
+                    return
                 try:
-                    await self.replicator.request_reconcile(holder, [task_id], timeout_s=timeout_s)
+                    await self.members.request_while_alive(holder, request, ReconcileResponse)
                 except GossipcacheError as error:
                     if isinstance(error, NodeUnreachable):
                         failures[holder] = "is unreachable"

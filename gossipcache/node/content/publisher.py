@@ -791,7 +791,5 @@ class _PublishBatch:
                     by_node.setdefault(node, []).append(item.task_id)
         async with trio.open_nursery() as nursery:
             for node, task_ids in by_node.items():
-                request = partial(
-                    publisher.replicator.request_reconcile, node, task_ids, ends_publish=True
-                )
+                request = partial(publisher.replicator.end_publish, node, task_ids)
                 nursery.start_soon(result_or_error, request)

@@ -312,18 +312,11 @@ class Replicator:
                 raise ProtocolError("invalid response: wrong number of copies")
             return response
 
-    async def request_reconcile(
-        self,
-        node: NodeId,
-        task_ids: Sequence[TaskId],
-        *,
-        ends_publish: bool = False,
-        timeout_s: float = RPC_TIMEOUT_S,
-    ) -> None:
-        """Have a node apply the latest records now, rather than after its next heartbeat."""
+    async def end_publish(self, node: NodeId, task_ids: Sequence[TaskId]) -> None:
+        """Have a node apply the latest records to the copies that it kept for our publish."""
         for batch in split_into_messages(task_ids):
-            request = ReconcileRequest(task_ids=tuple(batch), ends_publish=ends_publish)
-            await self.transport.request(node, request, ReconcileResponse, timeout_s)
+            request = ReconcileRequest(task_ids=tuple(batch), ends_publish=True)
+            await self.transport.request(node, request, ReconcileResponse, RPC_TIMEOUT_S)
 
     async def repair_loop(self) -> None:
         """Replace lost copies until cancelled.

@@ -946,6 +946,9 @@ class Store:
                 except OSError as error:
                     _log.warning("cannot free the space of a removed file: %s", error)
                     self._retired.append(blob)
+            if unused:
+                # A full disk may now have room for the deletion that led here.
+                self._catalog.write("lazy")
 
     # Bookkeeping. See the methods of `WritableCatalog` with the same names.
 
