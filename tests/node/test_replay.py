@@ -73,6 +73,19 @@ def test_rollback_is_provisional_and_can_be_undone() -> None:
     run_in_cluster(test, nodes=2)
 
 
+def test_rollback_restores_version_whose_bytes_the_record_has_under_older_write() -> None:
+    async def test(world: SimCluster) -> None:
+        await put(world, "n0", b"good")
+        await put(world, "n0", b"bad", replace=True)
+        async with switch_off(world, "n1"):
+            await world.rollback("n0", "model")
+            await put(world, "n0", b"bad again", replace=True)
+        await world.rollback("n1", "model")
+        assert await read_all_tags(world, "n0") == {"": b"good"}
+
+    run_in_cluster(test, nodes=2)
+
+
 def test_move_is_provisional_and_survives_restart() -> None:
     async def test(world: SimCluster) -> None:
         await put(world, "n0", LARGE, "draft", copies=2)

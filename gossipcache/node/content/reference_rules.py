@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from gossipcache.dht.records.task_record import NO_RECORD, TaskRecord
 from gossipcache.model.ids import BlobId
 from gossipcache.protocol.manifest import SignedManifest
-from gossipcache.protocol.versions import covers
+from gossipcache.protocol.versions import Dot, covers
 from gossipcache.transfer.store.rows import Reference, RemovalReason
 
 Plan = list[Reference | RemovalReason]
@@ -34,6 +34,8 @@ class _Facts:
     pending: Collection[BlobId]
     unconfirmed: Collection[BlobId]
     """The current references that have to be replayed."""
+    attached: Collection[Dot | None]
+    """Their previous versions, which are replayed with them."""
     is_idle: Callable[[Reference], bool]
 
     @property
@@ -68,7 +70,8 @@ def plan_references(
         item.blob_id for item in references if _needs_replay(item, record, live, can_replay)
     ]
     epoch = record.epoch or current_epoch
-    facts = _Facts(record, live, previous, epoch, pending, unconfirmed, is_idle)
+    attached = [item.signed.manifest.previous for item in references if item.blob_id in unconfirmed]
+    facts = _Facts(record, live, previous, epoch, pending, unconfirmed, attached, is_idle)
     plan: Plan = []
     has_version = False
     for old in references:
@@ -118,6 +121,14 @@ def _replay_unconfirmed(old: Reference, facts: _Facts) -> _Outcome | None:
     if old.blob_id not in facts.unconfirmed:
         return None
     return _Outcome(replace(old, epoch=0), awaits_replay=True)
+
+
+def _keep_attached_previous(old: Reference, facts: _Facts) -> _Outcome | None:
+    """Keep a manifest that a replay needs, although the record may have its blob under another."""
+    is_attached = old.state == "previous" and old.signed.dot in facts.attached
+    if not is_attached or facts.record.has_seen(old.signed):
+        return None
+    return _Outcome(old, awaits_replay=True)
 
 
 def _make_current(old: Reference, facts: _Facts) -> _Outcome | None:
@@ -180,6 +191,7 @@ def _supersede_until_idle(old: Reference, facts: _Facts) -> _Outcome:
 
 _RULES = (
     _replay_unconfirmed,
+    _keep_attached_previous,
     _make_current,
     _keep_listed_patch,
     _replay_write_to_other_epoch,
