@@ -13,7 +13,7 @@ from gossipcache.dht.records.offers import OFFER_TTL_S
 from gossipcache.errors import NoSpace, TaskNotFound
 from gossipcache.node.content.reconciler import PROBE_BATCH_SIZE
 from gossipcache.protocol.messages.records import WriteRecordsRequest
-from sim.faults import ClockStepForward
+from sim.faults import ClockStepBack, ClockStepForward
 from sim.faults.injection.injector import FaultInjector
 from tests.node.harness import (
     SendRequest,
@@ -82,6 +82,17 @@ def test_rollback_restores_version_whose_bytes_the_record_has_under_older_write(
             await put(world, "n0", b"bad again", replace=True)
         await world.rollback("n1", "model")
         assert await read_all_tags(world, "n0") == {"": b"good"}
+
+    run_in_cluster(test, nodes=2)
+
+
+def test_replace_is_provisional_when_clock_of_only_scheduler_has_stepped_back() -> None:
+    async def test(world: SimCluster) -> None:
+        await put(world, "n0", b"monday")
+        async with switch_off(world, "n1"):
+            await FaultInjector(world).inject(ClockStepBack(node="n0", by_s=7200.0, for_s=600.0))
+            await put(world, "n0", b"tuesday", replace=True)
+        assert await read_all_tags(world, "n1") == {"": b"tuesday"}
 
     run_in_cluster(test, nodes=2)
 

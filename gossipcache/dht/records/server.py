@@ -636,7 +636,11 @@ class RecordServer:
         key, permissions = write.task_id, self._dependencies.permissions
         offered = build_offered_record(permissions, write, epoch)
         max_version = self._get_cluster_time() * 1000 + MAX_CLOCK_SKEW_MS
-        if not self._accepts_offers(key) or offered.version > max_version:
+        # Our clock may be the wrong one. No quorum can tell, so we believe a trusted signer.
+        is_too_new = offered.version > max_version and not permissions.is_trusted(
+            write.signed.signer
+        )
+        if not self._accepts_offers(key) or is_too_new:
             return False
         if isinstance(write, SignedTombstone):
             if not offered.has_seen(write.manifest):
