@@ -77,7 +77,7 @@ VERSION_MUTANTS = (
         name="sweep-ignores-renewal",
         breaks="an image that is pushed during a sweep loses its layers",
         module="gossipcache.dht.records.mutations",
-        old="if isinstance(condition, IfVersion) and condition.version != value.version:",
+        old="if isinstance(condition, IfVersion) and condition.version != record.version:",
         new="if False:",
         scenarios=("sweep-storm",),
     ),
