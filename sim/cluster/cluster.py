@@ -151,6 +151,7 @@ class SimCluster(Fleet):
             return await self._run_write(name, "cp", cid, write, lambda node: node.copy(request))
         with self.oracle.track_mutation(self.oracle.begin_delete((source, ""))) as delete:
             result = await self._run_write(name, "mv", cid, write, lambda node: node.copy(request))
+            delete.is_provisional = not result.record_copies
             self.oracle.acknowledge_delete((source, ""), delete, set())
         return result
 
@@ -167,6 +168,7 @@ class SimCluster(Fleet):
         write: Mutation,
         work: Callable[[SimNode], Awaitable[ImportResult]],
     ) -> ImportResult:
+        write.machine = name
         with self.oracle.track_mutation(write):
             result = await self._run_operation(name, operation, cid, work)
             self.oracle.acknowledge_write(write, result)
@@ -360,6 +362,7 @@ class SimCluster(Fleet):
             return await self._run_operation(name, "drop", cid, lambda node: node.delete(request))
         with self.oracle.track_mutation(self.oracle.begin_delete((cid, ""))) as delete:
             result = await self._run_operation(name, "delete", cid, lambda n: n.delete(request))
+        delete.is_provisional = not result.record_copies
         keys = Counter(machine.identity.node_id.hex() for machine in self.machines.values())
         # If two machines share a key, we cannot tell which of them confirmed.
         dropped = [copy.node for copy in result.copies if copy.dropped]

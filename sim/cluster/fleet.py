@@ -254,6 +254,7 @@ class Fleet:
 
     def wipe_disk(self, name: str) -> None:
         """Replace a stopped node's disk with an empty one. The node keeps its key."""
+        self.oracle.model.replaced_disks.add(name)
         defects = self.machines[name].disk.medium.defects
         self.machines[name].disk = self._create_disk(name)
         self.machines[name].disk.medium.defects = defects

@@ -6,6 +6,7 @@ from sim.mutation.membership import MEMBERSHIP_MUTANTS
 from sim.mutation.mutant import Mutant
 from sim.mutation.records import RECORD_MUTANTS
 from sim.mutation.regressions import REGRESSION_MUTANTS
+from sim.mutation.replays import REPLAY_MUTANTS
 from sim.mutation.ring import RING_MUTANTS
 from sim.mutation.schedule import SCHEDULER_MUTANTS
 from sim.mutation.store import STORE_MUTANTS
@@ -19,6 +20,7 @@ MUTANTS: dict[str, Mutant] = {
         REGRESSION_MUTANTS,
         RING_MUTANTS,
         RECORD_MUTANTS,
+        REPLAY_MUTANTS,
         SCHEDULER_MUTANTS,
         TRANSFER_MUTANTS,
         STORE_MUTANTS,

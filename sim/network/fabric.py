@@ -101,6 +101,13 @@ class Fabric:
         self._impairments.remove(impairment)
         self.retry_stalled_pipes()
 
+    def is_cut(self, source: str, target: str) -> bool:
+        """Return whether a partition drops all traffic from `source` to `target`."""
+        partitions = [item for item in self._impairments if item.loss >= 1.0 and item.is_active]
+        return any(
+            item.carrier is None and item.matches_link(source, target) for item in partitions
+        )
+
     def extend_impairments_to_address(self, old: str, new: str) -> None:
         """Extend the impairments that match address `old` to address `new`."""
         for impairment in self._impairments:

@@ -31,10 +31,12 @@ async def check_final_state(cluster: SimCluster) -> None:
     """Check integrity, durability and deletion at the end of a run.
 
     Complete tasks must match what was imported, acknowledged tasks must be retrievable as long as
-    all their pieces survive, and deleted tasks must not be found on any node.
+    all their pieces survive, and deleted tasks must not be found on any node. Conflict copies need
+    a cause.
     """
     for name in cluster.running_names():
         await check_store(cluster, name)
+    _check_conflict_copies(cluster)
     for task in list(cluster.oracle.model.acknowledged):
         await _check_retrievable(cluster, task)
     for cid, tag in list(cluster.oracle.model.deleted):
@@ -128,6 +130,24 @@ def _check_pieces(cluster: SimCluster, name: str) -> None:
                     cluster.report_violation(f"{name} marks corrupt piece {index} as present")
 
 
+def _check_conflict_copies(cluster: SimCluster) -> None:
+    """Check that a name has no conflict copy if one epoch has confirmed all of its writes."""
+    nodes = [cluster.node(name) for name in cluster.serving_names()]
+    has_new_epoch = any(node.services.records.epoch_counter > 1 for node in nodes)
+    if has_new_epoch or not all(_has_kept_data(cluster, name) for name in cluster.machines):
+        return
+    tasks = [task for node in nodes for task in node.list_tasks()]
+    for cid in sorted({task.cid for task in tasks if task.tag.startswith(CONFLICT_TAG_PREFIX)}):
+        mutations = cluster.oracle.model.histories[cid, ""].mutations
+        if all(item.is_acknowledged and not item.is_provisional for item in mutations):
+            cluster.report_violation(f"{cid!r} has a conflict copy, but every write had a quorum")
+
+
+def _has_kept_data(cluster: SimCluster, name: str) -> bool:
+    is_replaced = name in cluster.oracle.model.replaced_disks
+    return cluster.machines[name].disk.is_intact and not is_replaced
+
+
 async def _check_retrievable(cluster: SimCluster, task: TaskKey) -> None:
     cid, tag = task
     catalogs = {name: cluster.node(name).services.store.catalog for name in cluster.running_names()}
@@ -199,6 +219,9 @@ def _find_unsettled(cluster: SimCluster) -> Iterator[str]:
                     record is None or record.last_manifest.manifest.generation != item.generation
                 ):
                     yield f"{name} considers a superseded version of {cid!r} current"
+    for task in list(oracle.model.histories):
+        if _has_lost_provisional_import(cluster, task):
+            yield f"a provisional import of {task[0]!r} is lost"
     for task, history in oracle.model.histories.items() if oracle.is_linearizable else ():
         record = cluster.find_newest_record(*task)
         if (
@@ -209,6 +232,32 @@ def _find_unsettled(cluster: SimCluster) -> Iterator[str]:
             yield f"a superseded version of {task[0]!r} is current again"
         if task in oracle.model.acknowledged and not (record and record.manifest):
             yield f"the acknowledged name {task[0]!r} does not exist"
+
+
+def _has_lost_provisional_import(cluster: SimCluster, task: TaskKey) -> bool:
+    """Return whether an import is neither current, a conflict copy, replaced nor deleted."""
+    model = cluster.oracle.model
+    history = model.histories[task]
+    imports = [item for item in history.mutations if item.is_provisional and item.content]
+    if not imports:
+        return False
+    contents, record = history.collect_contents(), cluster.find_newest_record(*task)
+    current = contents.get(record.manifest.manifest.digest) if record and record.manifest else None
+    kept = [current]
+    for name in cluster.running_names():
+        for reference in cluster.node(name).services.store.catalog.iter_current():
+            manifest = reference.signed.manifest
+            if manifest.cid == task[0] and manifest.tag.startswith(CONFLICT_TAG_PREFIX):
+                kept.append(contents.get(manifest.digest))
+    for write in imports:
+        if write.machine not in cluster.running_names():
+            continue
+        is_dropped = (write.machine, task) in model.local_deletions
+        if is_dropped or not _has_kept_data(cluster, write.machine):
+            continue
+        if write.content not in kept and not history.may_be_replaced(write, current):
+            return True
+    return False
 
 
 def check_no_duplicate_fetch(cluster: SimCluster, result: ExportResult, size: int) -> None:

@@ -25,6 +25,11 @@ class Mutation:
     """The imported bytes, if this is an import of a file."""
     ends_at: float = math.inf
     """The time after which the attempt can no longer take effect."""
+    is_acknowledged: bool = False
+    machine: str = ""
+    """Where it was run, if it is a write."""
+    is_provisional: bool = False
+    """Whether it may be replayed at any time, so that the clock does not order it."""
 
 
 @dataclass(eq=False)
@@ -59,9 +64,23 @@ class NameHistory:
         if version > self.floor:
             self.floor, self.floor_raised_at = version, now
 
+    def may_be_replaced(self, write: Mutation, current: bytes | None) -> bool:
+        """Return whether another mutation can have replaced `write`, given the final content.
+
+        A failed write counts only if the name has ended up with its content.
+        """
+        for other in self.mutations:
+            if other is write or other.ends_at <= write.started_at:
+                continue
+            is_current = current is not None and other.content in (None, current)
+            if other.is_acknowledged or other.is_delete or is_current:
+                return True
+        return False
+
     def may_be_undone(self, mutation: Mutation) -> bool:
         """Return whether a delete may have followed this write, or a write this delete."""
         return any(
-            other.is_delete != mutation.is_delete and other.ends_at > mutation.started_at
+            other.is_provisional or other.ends_at > mutation.started_at
             for other in self.mutations
+            if other.is_delete != mutation.is_delete
         )

@@ -72,6 +72,8 @@ class ExpectedState:
     """Names that are certainly deleted, each with the machines that confirmed the deletion."""
     local_deletions: set[tuple[str, TaskKey]] = field(default_factory=set)
     """The machines on which a user has run `delete --local`, each with the name."""
+    replaced_disks: set[str] = field(default_factory=set)
+    """The machines whose disks have been wiped or rolled back."""
 
 
 class Oracle:
@@ -80,11 +82,14 @@ class Oracle:
     Attributes:
         is_linearizable: Whether a majority of the schedulers stays connected. Otherwise a minority
             continues on its own, so reads may be stale and the writes of one side may be lost.
+        has_rival_epochs: Whether a machine that will return has been forgotten. Any write may then
+            have to be replayed.
     """
 
     def __init__(self, report: Callable[[str], None], get_time: Callable[[], float]) -> None:
         self.model = ExpectedState()
         self.is_linearizable = True
+        self.has_rival_epochs = False
         self._get_time = get_time
         self._imported: defaultdict[int, dict[bytes, None]] = defaultdict(dict)
         """The bytes of every imported blob, by size."""
@@ -142,12 +147,13 @@ class Oracle:
     def acknowledge_write(self, write: Mutation, result: ImportResult) -> None:
         """Record that an import, a copy or a rollback succeeded."""
         task, write.ends_at = (result.cid, result.tag), self._get_time()
+        write.is_acknowledged, write.is_provisional = True, not result.record_copies
         if write.content is not None:
             contents = self.model.histories[task].contents
             if contents.setdefault(result.digest, write.content) != write.content:
                 self._report(f"an import of {result.cid!r} reported the digest of other content")
         self.check_version(task, "a write", result.version, result.digest, write.floor)
-        if not self.model.histories[task].may_be_undone(write):
+        if not self._may_be_undone(task, write):
             self.model.acknowledged[task] = None
 
     def record_tree_import(
@@ -165,13 +171,19 @@ class Oracle:
     def acknowledge_delete(self, task: TaskKey, delete: Mutation, confirmed: set[str]) -> None:
         """Record that a deletion succeeded and which machines confirmed it."""
         history, delete.ends_at = self.model.histories[task], self._get_time()
+        delete.is_acknowledged = True
         history.raise_floor(delete.floor + 1, delete.ends_at)
         rolled_back = self._rolled_back.pop(task, set())
-        if not history.may_be_undone(delete):
+        # A provisional deletion spares the versions that were out of its reach.
+        if not delete.is_provisional and not self._may_be_undone(task, delete):
             self.model.deleted[task] = confirmed - rolled_back
+
+    def _may_be_undone(self, task: TaskKey, mutation: Mutation) -> bool:
+        return self.has_rival_epochs or self.model.histories[task].may_be_undone(mutation)
 
     def record_disk_rollback(self, name: str) -> None:
         """Record a disk rollback, which may temporarily resurrect deleted tasks on the machine."""
+        self.model.replaced_disks.add(name)
         for confirmed in self.model.deleted.values():
             confirmed.discard(name)
         for names in self._rolled_back.values():

@@ -12,6 +12,7 @@ from gossipcache.errors import GossipcacheError
 from gossipcache.model.ids import derive_task_id
 from sim.cluster.client import SimNode
 from sim.cluster.cluster import HOME
+from sim.cluster.invariants.final_checks import check_settled
 from sim.cluster.machine import DATA_DIR
 from sim.faults import DiskFull, Kill, Restart
 from sim.harness.chaos.nemesis import check_liveness
@@ -118,6 +119,35 @@ def test_resurrected_task_is_reported() -> None:
     violations = run_test_scenario(body).violations
     assert any("'a' reappeared on n0" in violation for violation in violations)
     assert any("still finds deleted task 'a'" in violation for violation in violations)
+
+
+def test_conflict_copy_is_reported_when_every_write_had_quorum() -> None:
+    async def body(ctx: ScenarioContext) -> None:
+        await ctx.cluster.start_cluster(ctx.nodes)
+        await ctx.cluster.import_content("n0", "a", 0, content=b"one")
+        await ctx.cluster.import_content("n1", "a", 0, content=b"one", tag="conflict-0")
+        ctx.cluster.oracle.model.acknowledged.clear()
+
+    (violation,) = run_test_scenario(body).violations
+    assert "'a' has a conflict copy" in violation
+
+
+def test_lost_provisional_import_is_reported_when_later_write_failed() -> None:
+    async def body(ctx: ScenarioContext) -> None:
+        cluster, oracle = ctx.cluster, ctx.cluster.oracle
+        oracle.is_linearizable = False
+        await cluster.start_cluster(1)
+        await cluster.import_content("n0", "a", 1000)
+        await trio.sleep(1)
+        # Only the model sees these two writes.
+        with oracle.track_mutation(oracle.begin_import(("a", ""), b"lost")) as write:
+            write.machine, write.is_acknowledged, write.is_provisional = "n0", True, True
+        with oracle.track_mutation(oracle.begin_import(("a", ""), b"failed")):
+            pass
+        await check_settled(cluster)
+
+    (violation,) = run_test_scenario(body).violations
+    assert "a provisional import of 'a' is lost" in violation
 
 
 def test_wrong_directory_content_is_reported() -> None:

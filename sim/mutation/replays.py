@@ -1,0 +1,48 @@
+"""Mutants of replay: one for each invariant that `sim.cluster.invariants.causality` checks."""
+
+from __future__ import annotations
+
+from sim.mutation.mutant import Mutant
+
+REPLAY_MUTANTS = (
+    Mutant(
+        name="replay-rewinds-name",
+        breaks="a name moves back, because a replayed write never replaces the head",
+        module="gossipcache.dht.records.merge",
+        old="if not replaces_head:",
+        new="if True:",
+        scenarios=("replay-storm",),
+    ),
+    Mutant(
+        name="replay-loses-write",
+        breaks="a write that has lost its name is marked as copied, but has no conflict copy",
+        module="gossipcache.node.content.conflicts",
+        old="if not is_deleted:",
+        new="if False:",
+        scenarios=("replay-storm",),
+    ),
+    Mutant(
+        name="replay-undeletes-content",
+        breaks="deleted content returns, because the record forgets what a tombstone covers",
+        module="gossipcache.dht.records.merge",
+        old="manifest=None, tombstone=tombstone, previous=None)",
+        new="manifest=None, tombstone=tombstone, previous=None, replaced=())",
+        scenarios=("replay-storm",),
+    ),
+    Mutant(
+        name="replay-copies-old-version",
+        breaks="a replaced version becomes a conflict copy, because contexts keep only one entry",
+        module="gossipcache.protocol.versions",
+        old="if len(context) <= MAX_CONTEXT_ENTRIES:\n        return context",
+        new="if True:\n        return context[-1:]",
+        scenarios=("replay-storm",),
+    ),
+    Mutant(
+        name="replay-displaces-rival",
+        breaks="a replay takes the name from a concurrent write instead of making a conflict copy",
+        module="gossipcache.dht.records.merge",
+        old="if live is not None:\n",
+        new="if False:\n",
+        scenarios=("replay-storm",),
+    ),
+)
