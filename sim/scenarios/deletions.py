@@ -39,6 +39,8 @@ class _DeleteStormState:
     faulty: list[str]
     deleted_generation: int = 0
     """The highest generation whose deletion was acknowledged."""
+    confirmed_generation: int = 0
+    """The same, but only for deletions with a quorum. The others take effect when replayed."""
     is_deleted: bool = False
     """Whether the task was deleted and no import has been attempted since."""
     is_reimported: bool = False
@@ -140,13 +142,15 @@ async def _delete_and_reimport(storm: _DeleteStormState) -> None:
         name = rng.choice(storm.healthy)
         storm.is_reimported = False
         try:
-            await cluster.delete(name, storm.cid, timeout_s=DELETE_TIMEOUT_S)
+            result = await cluster.delete(name, storm.cid, timeout_s=DELETE_TIMEOUT_S)
         except GossipcacheError:
             continue  # The deletion was not acknowledged, so it guarantees nothing.
         catalog = cluster.node(name).services.store.catalog
         deletion = catalog.find_deletion(storm.task_id)
         assert deletion is not None
         storm.deleted_generation = deletion.tombstone.manifest.manifest.generation
+        if result.record_copies:
+            storm.confirmed_generation = storm.deleted_generation
         storm.is_deleted = True
         await trio.sleep(rng.uniform(0.0, 4.0))
         if rng.random() < 0.4 and not storm.has_rolled_back_node():
@@ -225,7 +229,7 @@ async def _check_stays_deleted(storm: _DeleteStormState, scope: trio.CancelScope
 
 
 async def _check_not_found(storm: _DeleteStormState, name: str) -> None:
-    dead = storm.deleted_generation
+    dead = storm.confirmed_generation
     if not dead or storm.has_rolled_back_node():
         return
     with suppress(GossipcacheError, NodeKilled):
