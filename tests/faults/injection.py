@@ -52,8 +52,7 @@ def _wipe(testbed: Testbed, victims: list[Host], *, keep_identity: bool) -> Iter
     for host in victims:
         host.node.kill()
         host.erase(*(("store", "records-*") if keep_identity else ("*",)))
-        # A ring never shrinks below three by itself, so two schedulers need the operator's help.
-        if not keep_identity and host in testbed.schedulers and len(testbed.schedulers) == 2:
+        if not keep_identity:  # Until the operator does this, `doctor` reports the old member.
             testbed.forget(host)
     yield
     testbed.start(victims, invite=not keep_identity)
