@@ -130,7 +130,7 @@ def _check_convergence(operations: list[Operation], history: History) -> Iterato
         yield Violation("diverged", tuple(by_value.values()))
     elif degraded:
         yield Violation("unavailable", (degraded,), "the name still has no quorum")
-    elif failed and not any(map(history.may_be_erased, writes)):
+    elif failed and not any(history.may_be_erased(write, operations) for write in writes):
         yield Violation("unavailable", (failed,))
 
 

@@ -199,15 +199,17 @@ class History(Struct):
             for fault in self.faults
         )
 
-    def may_be_erased(self, write: Operation, by_s: float = math.inf) -> bool:
-        """Return whether every node that is known to have held `write` was wiped afterwards."""
+    def may_be_erased(
+        self, write: Operation, operations: list[Operation], by_s: float = math.inf
+    ) -> bool:
+        """Return whether the writer, and each node that exported it in `operations`, was wiped."""
         if write.copies >= 2 or write.is_refused:
             return False
         if not self.has_fault("wipe", write.node, write.start_s, by_s):
             return False
         return all(
             self.has_fault("wipe", read.node, read.start_s, by_s)
-            for read in self.operations
+            for read in operations
             if read.kind == "export"
             and read.is_acknowledged
             and (read.name, read.value) == (write.name, write.value)

@@ -21,7 +21,7 @@ from tests.faults.testbed import (
     sample_resources,
     wait_for,
 )
-from tests.faults.workload import Workload
+from tests.faults.workload import MAX_SINGLE_WRITERS, Workload
 
 CLIENTS_PER_NODE = 2
 SUCCESSES_BETWEEN_FAULTS = 40
@@ -101,8 +101,8 @@ class _Run:
             RecordingClient(host, history, self._stopwatch, scratch)
             for host in testbed.hosts * CLIENTS_PER_NODE
         ]
-        # Each node also has a single writer.
-        think_time_s = (len(clients) + config.nodes) / config.actions_per_s
+        thread_count = len(clients) + min(config.nodes, MAX_SINGLE_WRITERS)
+        think_time_s = thread_count / config.actions_per_s
         self._workload = Workload(clients, config.seed, think_time_s)
 
     def run(self) -> None:

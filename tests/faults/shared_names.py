@@ -83,7 +83,11 @@ class SharedName:
 
     def _check_absent(self, op: Operation, kind: str, end_s: float) -> Iterator[Violation]:
         """Check that the name could have been absent between the start of `op` and `end_s`."""
-        erased = [w for w in self._imports.values() if self._history.may_be_erased(w, end_s)]
+        erased = [
+            w
+            for w in self._imports.values()
+            if self._history.may_be_erased(w, self._operations, end_s)
+        ]
         causes = [cause for cause in (*self._deletes, *erased) if cause.start_s < end_s]
         if any(self._find_superseding(cause, op) is None for cause in reversed(causes)):
             return
@@ -141,7 +145,7 @@ class SharedName:
             return
         if any(self._may_replace(later, write) for later in reversed(self._writes)):
             return
-        if not self._history.may_be_erased(write):
+        if not self._history.may_be_erased(write, self._operations):
             kind = "displaced" if write.is_confirmed and self._finals[0].value else "lost-write"
             detail = "neither current, nor a conflict copy, nor knowingly replaced"
             yield Violation(kind, (write, self._finals[0]), detail)

@@ -124,7 +124,7 @@ class SingleWriterName:
             if version.value is None:  # Only the writer has the tombstone.
                 is_erased = self._history.has_fault("wipe", write.node, write.start_s, replayed_s)
             else:
-                is_erased = self._history.may_be_erased(write, replayed_s)
+                is_erased = self._history.may_be_erased(write, self._operations, replayed_s)
             if is_erased and not write.is_confirmed:
                 version.is_certain = False
 

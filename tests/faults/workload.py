@@ -69,6 +69,8 @@ SOLO_WEIGHTS = {
     "move": 5,
     "export": 9,
 }
+MAX_SINGLE_WRITERS = 5
+"""Each adds names in every round, which would look like a leak in a long run on many nodes."""
 BURST_LENGTH = 9
 """More writes than the history of a record holds."""
 SOLO_NAMES_PER_ROUND = 2
@@ -139,7 +141,9 @@ class Workload:
         self._followers = self._by_host[::2]
         self._serials = count()
         self._created = 0
-        self._writers = [SingleWriter(client, self._serials) for client in self._by_host]
+        self._writers = [
+            SingleWriter(client, self._serials) for client in self._by_host[:MAX_SINGLE_WRITERS]
+        ]
         self._contested: list[str] = []
         self._rounds: list[str] = []
         """The shared name of each round. Those of the single writers are derived from it."""
