@@ -3,7 +3,7 @@
 WARNING_HEADER = "x-gossipcache-warning"
 OFFLINE_CAUSE = "another machine is offline"
 """Part of warnings and errors. `StatusReporter.name_offline_machines` puts the names in."""
-STALE_READ_WARNING = (
+NO_QUORUM_WARNING = (
     f"{OFFLINE_CAUSE} (no quorum): results may be out of date, and changes are synchronized later"
 )
-"""Provisional writes, which follow such a read, have it too. So a command prints only one."""
+"""Degraded reads and provisional writes share this text, so that a command prints it once."""

@@ -10,7 +10,7 @@ import trio
 
 from gossipcache import AsyncCache, Cache, testing
 from gossipcache.errors import QuorumLost
-from gossipcache.model.warnings import OFFLINE_CAUSE, STALE_READ_WARNING, WARNING_HEADER
+from gossipcache.model.warnings import NO_QUORUM_WARNING, OFFLINE_CAUSE, WARNING_HEADER
 from tests.e2e.cluster import create_cluster, random_file, wait_until
 from tests.gateway.conftest import GatewayClient
 
@@ -51,7 +51,7 @@ def test_survivor_warns_until_other_machine_is_forgotten(
         wait_until(lambda: len(lost.ring("model")["schedulers"]) == 2, "both keep records")
         lost.import_file(old, "model", copies=2)
         lost.kill()
-        warning = STALE_READ_WARNING.replace(OFFLINE_CAUSE, f"{lost.name} is offline")
+        warning = NO_QUORUM_WARNING.replace(OFFLINE_CAUSE, f"{lost.name} is offline")
 
         imported = survivor.run("import", "-i", "model", "--replace", str(new))
         assert (imported.returncode, imported.stderr) == (0, f"warning: {warning}\n")
@@ -86,7 +86,7 @@ def test_unconditional_commands_work_with_one_warning(tmp_path: Path) -> None:
         for name in ("model", "step-1", "step-2"):
             lost.import_file(old, name, copies=2)
         lost.kill()
-        warning = STALE_READ_WARNING.replace(OFFLINE_CAUSE, f"{lost.name} is offline")
+        warning = NO_QUORUM_WARNING.replace(OFFLINE_CAUSE, f"{lost.name} is offline")
         for command in (
             f"import -i model --replace {new}",
             "rollback model",

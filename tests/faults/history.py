@@ -11,7 +11,7 @@ from typing import Literal
 import msgspec
 from msgspec import Struct
 
-from gossipcache.model.warnings import STALE_READ_WARNING
+from gossipcache.model.warnings import NO_QUORUM_WARNING
 
 OperationKind = Literal[
     "create", "replace", "swap", "delete", "rollback", "copy", "move",
@@ -126,7 +126,7 @@ class Operation(Struct, omit_defaults=True):
 
 def _is_quorum_warning(text: str) -> bool:
     # Compare the end, because the start names the offline machines.
-    return text.endswith(STALE_READ_WARNING.rpartition(", ")[2])
+    return text.endswith(NO_QUORUM_WARNING.rpartition(", ")[2])
 
 
 class Fault(Struct):

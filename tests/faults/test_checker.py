@@ -7,7 +7,7 @@ from typing import Any, get_args
 
 import pytest
 
-from gossipcache.model.warnings import STALE_READ_WARNING
+from gossipcache.model.warnings import NO_QUORUM_WARNING
 from tests.faults.checker import MAX_LOG_BYTES, MIN_SUCCESSES, check_coverage, check_history
 from tests.faults.content import identify_path, write_content
 from tests.faults.history import CORRUPT, Fault, History, Operation, OperationKind, ResourceSample
@@ -33,7 +33,7 @@ def find_violations(history: History) -> list[str]:
 WRITE_A = op("replace", 0, 1, "a", copies=2, digest="digest-a")
 WRITE_B = op("replace", 2, 3, "b", copies=2)
 FAILED_B = op("replace", 2, 3, "b", "timeout")
-PROVISIONAL_B = op("replace", 2, 3, "b", digest="digest-b", warnings=(STALE_READ_WARNING,))
+PROVISIONAL_B = op("replace", 2, 3, "b", digest="digest-b", warnings=(NO_QUORUM_WARNING,))
 DELETE = op("delete", 2, 3)
 
 # Each of these histories follows WRITE_A.
@@ -74,7 +74,7 @@ INVALID_HISTORIES = {
     "finally-missing": ("lost-write", [op("export", 2, 3, None, "not_found", is_final=True)]),
     "finally-degraded": (
         "unavailable",
-        [op("export", 2, 3, "a", warnings=(STALE_READ_WARNING,), is_final=True)],
+        [op("export", 2, 3, "a", warnings=(NO_QUORUM_WARNING,), is_final=True)],
     ),
     "other-name": ("wrong-bytes", [op("export", 2, 3, "a", name="other")]),
     "swap-of-old-value": ("condition-ignored", [WRITE_B, op("swap", 4, 5, "c", expected="a")]),
@@ -135,7 +135,7 @@ VALID_HISTORIES = {
     ],
     "deleted": [DELETE, op("export", 4, 5, None, "not_found", is_final=True)],
     "old-version-by-digest": [WRITE_B, op("export-digest", 4, 5, "a", expected="a")],
-    "stale-read-with-warning": [WRITE_B, op("export", 4, 5, "a", warnings=(STALE_READ_WARNING,))],
+    "stale-read-with-warning": [WRITE_B, op("export", 4, 5, "a", warnings=(NO_QUORUM_WARNING,))],
     "provisional-write-applies-late": [
         PROVISIONAL_B,
         op("get", 4, 5, "a"),

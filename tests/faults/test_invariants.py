@@ -18,7 +18,7 @@ from typing import cast
 
 import pytest
 
-from gossipcache.model.warnings import STALE_READ_WARNING
+from gossipcache.model.warnings import NO_QUORUM_WARNING
 from tests.faults.checker import check_history
 from tests.faults.history import (
     COPY_SUFFIX,
@@ -46,7 +46,7 @@ def parse_operation(name: str, time_s: float, words: list[str]) -> Operation:
     if op.source or "destination" in rest:
         op.name = name + COPY_SUFFIX
     if "provisional" in rest:
-        op.warnings = (STALE_READ_WARNING,)
+        op.warnings = (NO_QUORUM_WARNING,)
     elif op.is_write and op.is_acknowledged:
         op.copies = op.record_copies = 2
     return op

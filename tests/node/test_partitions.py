@@ -11,7 +11,7 @@ import trio
 
 from gossipcache.errors import Conflict, NoSpace, QuorumLost, TaskNotFound
 from gossipcache.model.results import ImportResult
-from gossipcache.model.warnings import STALE_READ_WARNING
+from gossipcache.model.warnings import NO_QUORUM_WARNING
 from gossipcache.node.warnings import collect_warnings
 from gossipcache.protocol.messages.records import OfferRecordsRequest
 from gossipcache.requests import DeleteRequest, TaskQuery
@@ -75,7 +75,7 @@ def test_provisional_write_becomes_current_when_name_is_unchanged() -> None:
         async with partition(world, "n2"):
             await put(world, "n2", b"draft", replace=True)
             result = await put(world, "n2", b"final", replace=True)
-            assert result.warnings[0] == STALE_READ_WARNING
+            assert result.warnings[0] == NO_QUORUM_WARNING
             assert await read_content(world, "n2", "model") == b"final"
         assert await read_all_tags(world, "n0") == {"": b"final"}
 
@@ -163,9 +163,9 @@ def test_read_warns_or_fails_when_degraded() -> None:
             with collect_warnings() as warnings:
                 async with world.node("n2").open_reader(query("model")) as reader:
                     assert await reader.read(0, reader.size) == b"old"
-            assert list(warnings) == [STALE_READ_WARNING]
-            assert STALE_READ_WARNING in (await world.export("n2", "model")).warnings
-            assert STALE_READ_WARNING in (await world.stat("n2", "model")).warnings
+            assert list(warnings) == [NO_QUORUM_WARNING]
+            assert NO_QUORUM_WARNING in (await world.export("n2", "model")).warnings
+            assert NO_QUORUM_WARNING in (await world.stat("n2", "model")).warnings
             with pytest.raises(QuorumLost):
                 await read_content(world, "n2", "model", consistent=True)
             with pytest.raises(TaskNotFound):

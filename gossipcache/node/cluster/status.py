@@ -21,7 +21,7 @@ from gossipcache.model.ids import NodeId, TaskId, derive_task_id, format_task_na
 from gossipcache.model.results import JoinFailure, MemberInfo, NodeStatus, RingResult, RingShare
 from gossipcache.model.units import MAX_NAMES_IN_MESSAGE, format_count, format_truncated_list
 from gossipcache.model.version import __version__
-from gossipcache.model.warnings import OFFLINE_CAUSE, STALE_READ_WARNING
+from gossipcache.model.warnings import NO_QUORUM_WARNING, OFFLINE_CAUSE
 from gossipcache.net.interface import Peer
 from gossipcache.node.members import Members
 from gossipcache.protocol.messages.diagnostics import (
@@ -118,7 +118,7 @@ class StatusReporter:
 
     def describe_degraded_records(self, offline: Sequence[NodeId]) -> JoinFailure:
         """Return the warning that records have no quorum without the `offline` schedulers."""
-        message, hint = self._insert_names(STALE_READ_WARNING, offline)
+        message, hint = self._insert_names(NO_QUORUM_WARNING, offline)
         return JoinFailure(QuorumLost.code, message, hint)
 
     def name_offline_machines(self, outcome: T) -> T:

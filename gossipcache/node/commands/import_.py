@@ -19,7 +19,7 @@ from gossipcache.errors import GossipcacheError, IntegrityError, NoSpace, TimedO
 from gossipcache.model.config import TransferConfig
 from gossipcache.model.ids import TaskId, derive_task_id, format_task_name
 from gossipcache.model.results import ImportResult
-from gossipcache.model.warnings import STALE_READ_WARNING
+from gossipcache.model.warnings import NO_QUORUM_WARNING
 from gossipcache.node.audit import current_caller
 from gossipcache.node.content.batcher import Batcher
 from gossipcache.node.content.evictor import Evictor
@@ -356,8 +356,8 @@ def _choose_kind(
 
 def _report_warnings(result: ImportResult) -> ImportResult:
     """Pass on a lack of quorum, because a gateway's response has no place for the result."""
-    if STALE_READ_WARNING in result.warnings:
-        warn(STALE_READ_WARNING)
+    if NO_QUORUM_WARNING in result.warnings:
+        warn(NO_QUORUM_WARNING)
     return result
 
 

@@ -38,7 +38,7 @@ from gossipcache.model.timeouts import (
     RPC_RETRY_INTERVAL_S,
     RPC_TIMEOUT_S,
 )
-from gossipcache.model.warnings import STALE_READ_WARNING
+from gossipcache.model.warnings import NO_QUORUM_WARNING
 from gossipcache.net.interface import RpcTransport
 from gossipcache.node.content.availability import (
     ANNOUNCE_DELAY_S,
@@ -347,7 +347,7 @@ class Inspector:
         """Return one page of the tasks whose cid starts with `prefix`, after a cid and tag."""
         page = await self.records.list_tasks(prefix, None if after is None else TaskName(*after))
         if page.is_degraded:
-            warn(STALE_READ_WARNING)
+            warn(NO_QUORUM_WARNING)
         return ClusterTasks(
             tasks=tuple(self._describe_task(task) for task in page.tasks),
             silent=tuple(self._describe_node(node) for node in page.unresponsive),

@@ -23,7 +23,7 @@ from gossipcache.errors import (
 from gossipcache.model.ids import BlobId, NodeId, TaskId
 from gossipcache.model.results import DeletedCopy, DeleteResult
 from gossipcache.model.timeouts import RPC_RETRY_INTERVAL_S, RPC_TIMEOUT_S
-from gossipcache.model.warnings import STALE_READ_WARNING
+from gossipcache.model.warnings import NO_QUORUM_WARNING
 from gossipcache.node.audit import AuditLog
 from gossipcache.node.content.availability import AvailabilityChecker
 from gossipcache.node.content.confirmations import CopyConfirmer
@@ -102,7 +102,7 @@ class Deleter:
             failures = await self._notify_holders(signed.task_id, others, deadline)
         else:
             await self.replayer.offer([signed.task_id])
-            warn(STALE_READ_WARNING)
+            warn(NO_QUORUM_WARNING)
             failures = dict.fromkeys(others, "waits for the offline machines")
         online = [self._describe_deleted_copy(node, failures.get(node, "")) for node in holders]
         return _build_delete_result((*online, *offline), record_copies)

@@ -45,7 +45,7 @@ from gossipcache.errors import (
 from gossipcache.model.ids import BlobId, NodeId, TaskId, format_task_name
 from gossipcache.model.results import ImportResult
 from gossipcache.model.timeouts import RPC_RETRY_INTERVAL_S, RPC_TIMEOUT_S
-from gossipcache.model.warnings import STALE_READ_WARNING
+from gossipcache.model.warnings import NO_QUORUM_WARNING
 from gossipcache.node.audit import AuditLog
 from gossipcache.node.content.evictor import Evictor
 from gossipcache.node.content.reconciler import PENDING_TTL_S, Reconciler
@@ -308,7 +308,7 @@ class Publisher:
         goal = publication.goal
         manifest, warnings = goal.signed.manifest, []
         if publication.is_degraded:
-            warnings.append(STALE_READ_WARNING)
+            warnings.append(NO_QUORUM_WARNING)
         # The warning that a machine is offline also explains the copy that it lacks.
         is_explained = publication.is_degraded and not (goal.failures or goal.uncounted)
         if goal.missing_count and not (goal.is_obsolete or is_explained):

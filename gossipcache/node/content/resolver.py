@@ -40,7 +40,7 @@ from gossipcache.errors import (
 from gossipcache.model.config import RecordConfig
 from gossipcache.model.ids import TaskId, derive_task_id
 from gossipcache.model.timeouts import LOOKUP_TIMEOUT_S, RPC_RETRY_INTERVAL_S
-from gossipcache.model.warnings import STALE_READ_WARNING
+from gossipcache.model.warnings import NO_QUORUM_WARNING
 from gossipcache.node.content.availability import (
     AvailabilityChecker,
     matches_query,
@@ -424,7 +424,7 @@ def _accept_stale_read(query: TaskQuery, *, is_unknown: bool) -> None:
     """Warn, or raise `QuorumLost` if that is not enough or if nothing is known of the task."""
     if query.consistent or is_unknown:
         raise make_quorum_lost_error()
-    warn(STALE_READ_WARNING)
+    warn(NO_QUORUM_WARNING)
 
 
 def _is_unknown(read: RecordRead | None) -> bool:

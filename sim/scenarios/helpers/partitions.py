@@ -9,7 +9,7 @@ import trio
 
 from gossipcache.errors import Conflict, QuorumLost
 from gossipcache.model.results import ImportResult
-from gossipcache.model.warnings import STALE_READ_WARNING
+from gossipcache.model.warnings import NO_QUORUM_WARNING
 from sim.cluster.cluster import SimCluster
 
 NAMES = ("model", "dataset", "counter")
@@ -32,7 +32,7 @@ async def write_on_side(
                     machine, cid, 0, tag="", content=content, **options
                 )
                 # A confirmed write has knowingly replaced those before it.
-                is_provisional = STALE_READ_WARNING in result.warnings
+                is_provisional = NO_QUORUM_WARNING in result.warnings
                 written[cid] = [*(written.get(cid, ()) if is_provisional else ()), result.digest]
     return written
 

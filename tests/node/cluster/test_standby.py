@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 import trio
 
-from gossipcache.model.warnings import STALE_READ_WARNING
+from gossipcache.model.warnings import NO_QUORUM_WARNING
 from tests.node.harness import PIECE_BYTES, SimCluster, run_in_cluster
 
 SIZE = 80 * PIECE_BYTES
@@ -121,8 +121,8 @@ def test_volunteers_serve_degraded_when_all_schedulers_die_at_once() -> None:
         for name in schedulers:
             await world.kill(name)
         await trio.sleep(60)
-        assert (await world.export(one, "old", timeout_s=2)).warnings == (STALE_READ_WARNING,)
-        assert STALE_READ_WARNING in (await world.import_content(peer, "new", SIZE)).warnings
+        assert (await world.export(one, "old", timeout_s=2)).warnings == (NO_QUORUM_WARNING,)
+        assert NO_QUORUM_WARNING in (await world.import_content(peer, "new", SIZE)).warnings
         await world.export(two, "new", timeout_s=2)
         await world.run_on_node(list_schedulers(world)[0], lambda node: node.forget(schedulers))
         await trio.sleep(10)

@@ -12,7 +12,7 @@ import trio
 
 from gossipcache.errors import TimedOut
 from gossipcache.model.results import ImportResult, Progress
-from gossipcache.model.warnings import STALE_READ_WARNING
+from gossipcache.model.warnings import NO_QUORUM_WARNING
 from gossipcache.requests import DeleteRequest, ImportRequest, TaskQuery
 from sim.cluster.client import SimNode
 from sim.cluster.machine import NodeKilled
@@ -98,7 +98,7 @@ def test_create_once_publishes_provisionally_when_quorum_is_lost() -> None:
         await world.kill("n2")
         await callers.call("n0")
         await callers.call("n0")
-        assert [result.warnings for result in callers.results] == [(STALE_READ_WARNING,)]
+        assert [result.warnings for result in callers.results] == [(NO_QUORUM_WARNING,)]
 
     run_in_cluster(test)
 

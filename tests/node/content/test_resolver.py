@@ -7,7 +7,7 @@ import trio
 
 from gossipcache.errors import QuorumLost, TaskNotFound, TimedOut
 from gossipcache.model.config import StoreConfig
-from gossipcache.model.warnings import STALE_READ_WARNING
+from gossipcache.model.warnings import NO_QUORUM_WARNING
 from gossipcache.protocol.index import compute_sha256_cid
 from tests.node.content.helpers import export_content, import_latest, make_content
 from tests.node.harness import (
@@ -64,7 +64,7 @@ def test_read_of_cached_digest_name_warns_when_quorum_is_lost() -> None:
         await world.import_content("n0", DIGEST, 0, content=CONTENT)
         await world.kill("n1")
         await trio.sleep(30.0)
-        assert STALE_READ_WARNING in (await world.export("n0", DIGEST)).warnings
+        assert NO_QUORUM_WARNING in (await world.export("n0", DIGEST)).warnings
 
     run_in_cluster(test, nodes=2)
 
