@@ -22,14 +22,9 @@ from gossipcache.cli.options import (
 from gossipcache.cli.output import format_address, format_fields, format_table
 from gossipcache.client.api import ControlClient
 from gossipcache.client.autostart import wait_until_listening
-from gossipcache.errors import (
-    Interrupted,
-)
+from gossipcache.errors import Interrupted
 from gossipcache.model.results import ClusterInfo, MemberInfo, RingResult
-from gossipcache.model.units import (
-    format_age,
-    parse_duration_with_unit,
-)
+from gossipcache.model.units import format_age, parse_duration_with_unit
 from gossipcache.requests import (
     ForgetRequest,
     MembersRequest,

@@ -20,21 +20,11 @@ from pathlib import Path
 
 import click
 
-from gossipcache.cli.options import (
-    GlobalOptions,
-    format_examples,
-    global_options,
-    request_options,
-)
+from gossipcache.cli.options import GlobalOptions, format_examples, global_options, request_options
 from gossipcache.cli.output import format_record_health, insert_home_flag
 from gossipcache.client.api import ControlClient
 from gossipcache.client.autostart import read_settings
-from gossipcache.errors import (
-    GossipcacheError,
-    IntegrityError,
-    NotPermitted,
-    normalize_error,
-)
+from gossipcache.errors import GossipcacheError, IntegrityError, NotPermitted, normalize_error
 from gossipcache.home.directory import Home
 from gossipcache.home.settings import check_network_settings
 from gossipcache.model.ids import parse_address

@@ -41,12 +41,7 @@ from gossipcache.cli.output import (
     print_stderr,
 )
 from gossipcache.client.api import ControlClient
-from gossipcache.client.exports import (
-    build_export_request,
-    export,
-    is_directory_task,
-    is_stdout,
-)
+from gossipcache.client.exports import build_export_request, export, is_directory_task, is_stdout
 from gossipcache.client.http import PipeChunk
 from gossipcache.client.sources import ImportSource, check_stdin_not_at_eof
 from gossipcache.errors import (

@@ -9,11 +9,7 @@ from pathlib import Path
 
 import click
 
-from gossipcache.cli.objects import (
-    print_beside_content,
-    print_export_result,
-    print_import_warnings,
-)
+from gossipcache.cli.objects import print_beside_content, print_export_result, print_import_warnings
 from gossipcache.cli.options import (
     GlobalOptions,
     format_examples,

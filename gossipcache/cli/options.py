@@ -15,12 +15,7 @@ import msgspec
 from msgspec.inspect import BoolType, FloatType, IntType, UnionType, VarTupleType, type_info
 from msgspec.structs import FieldInfo
 
-from gossipcache.cli.output import (
-    ProgressBar,
-    format_json,
-    insert_home_flag,
-    print_stderr,
-)
+from gossipcache.cli.output import ProgressBar, format_json, insert_home_flag, print_stderr
 from gossipcache.client.api import ControlClient
 from gossipcache.errors import UsageError
 from gossipcache.home.directory import Home, resolve_home

@@ -25,20 +25,10 @@ from msgspec.structs import replace
 
 from gossipcache import requests
 from gossipcache.auth.invites import InviteRole
-from gossipcache.errors import (
-    Conflict,
-    GossipcacheError,
-    TimedOut,
-    UsageError,
-)
+from gossipcache.errors import Conflict, GossipcacheError, TimedOut, UsageError
 from gossipcache.httpd.connection import close_in_thread
 from gossipcache.httpd.exchange import JSON_HEADER, Exchange, parse_uint
-from gossipcache.httpd.ndjson import (
-    NDJSON_HEADER,
-    BatchResultWriter,
-    ProgressWriter,
-    encode_line,
-)
+from gossipcache.httpd.ndjson import NDJSON_HEADER, BatchResultWriter, ProgressWriter, encode_line
 from gossipcache.httpd.ranges import requested_range, send_content
 from gossipcache.model import results
 from gossipcache.model.ids import INTERNAL_PREFIX, parse_address

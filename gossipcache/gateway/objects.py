@@ -195,8 +195,8 @@ class ObjectStore:
         reads = select_reachable(await self._records.read_many(task_ids))
         if len(reads) < len(task_ids):
             raise Busy("cannot look up the path: too few schedulers responded", "try again")
-        records = (reads[task_id].record for task_id in task_ids)
-        return [record.manifest for record in records if record and record.manifest]
+        heads = (reads[task_id].head for task_id in task_ids)
+        return [head for head in heads if head is not None]
 
     async def find_previous(self, current: SignedManifest) -> SignedManifest | None:
         """Return the manifest that `current` has replaced, if its record still has one."""

@@ -328,6 +328,7 @@ class DeleteResult(Struct, frozen=True):
     """The result of `delete`: the nodes that have and have not confirmed the deletion."""
 
     record_copies: int
+    """How many schedulers store the tombstone, at least. 0 if it is provisional or local."""
     copies: tuple[DeletedCopy, ...]
     """A node that has not confirmed, perhaps because it is offline, drops its copy later."""
 

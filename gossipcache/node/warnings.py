@@ -10,9 +10,9 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 
-_collectors: ContextVar[tuple[tuple[dict[str, None], Callable[[str], str]], ...]] = ContextVar(
-    "warnings", default=()
-)
+_Collector = tuple[dict[str, None], Callable[[str], str]]
+"""The warnings that were found, and the function that renders each."""
+_collectors: ContextVar[tuple[_Collector, ...]] = ContextVar("warnings", default=())
 
 
 @contextmanager

@@ -48,9 +48,7 @@ from gossipcache.node.commands.stat import Inspector
 from gossipcache.node.content.availability import AvailabilityChecker
 from gossipcache.node.content.batcher import Batcher
 from gossipcache.node.content.confirmations import CopyConfirmer
-from gossipcache.node.content.conflicts import (
-    ConflictKeeper,
-)
+from gossipcache.node.content.conflicts import ConflictKeeper
 from gossipcache.node.content.deleter import Deleter
 from gossipcache.node.content.evictor import Evictor
 from gossipcache.node.content.export_failures import ExportFailures

@@ -9,7 +9,7 @@ A manifest is small, because it contains only the root of the blob's Merkle tree
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from math import inf
@@ -213,6 +213,10 @@ class SignedManifest:
         return Dot(
             self.publisher, manifest.branch, manifest.first_generation or manifest.generation
         )
+
+    def find_previous(self, known: Iterable[SignedManifest | None]) -> SignedManifest | None:
+        """Return the first of `known` that is the previous version of this write."""
+        return next((item for item in known if item and item.dot == self.manifest.previous), None)
 
     @cached_property
     def blob_id(self) -> BlobId:

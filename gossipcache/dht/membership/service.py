@@ -56,16 +56,13 @@ from gossipcache.protocol.messages.membership import (
     LeaseRenewalRequest,
     LeaseRenewalResponse,
     MemberPhase,
+    MemberState,
     TcpPingRequest,
     TcpPingResponse,
 )
 from gossipcache.protocol.messages.rpc import REFUSAL_MESSAGE_PREFIX
 from gossipcache.protocol.signing import Identity, PublicKey, Signed
-from gossipcache.system.concurrency import (
-    BackgroundTasks,
-    log_errors,
-    supervise,
-)
+from gossipcache.system.concurrency import BackgroundTasks, log_errors, supervise
 from gossipcache.system.env import DatagramRefused, DatagramSocket, Env
 from gossipcache.system.metrics import Metrics
 from gossipcache.system.rate_limit import PerSourceRateLimiter
@@ -225,7 +222,7 @@ class MembershipService:
         self._changed = trio.Event()
         self._changed_at = 0.0
         self._down_since: dict[NodeId, float] = {}
-        self._outages: dict[NodeId, tuple[float, str]] = {}
+        self._outages: dict[NodeId, tuple[float, MemberState]] = {}
         """For each member that we saw go down, the Trio time of its last change, and its state."""
         self._push_pull = PushPull(
             trust, rpc, metrics, on_policy_digest, self._apply_effects, env.network

@@ -39,7 +39,7 @@ from gossipcache.dht.records.reads import (
     select_reachable,
 )
 from gossipcache.dht.records.round_trips import RoundTripEstimator
-from gossipcache.dht.records.task_record import NO_RECORD, TaskRecord, decode_record
+from gossipcache.dht.records.task_record import NO_RECORD, TaskRecord, decode_record_in_epoch
 from gossipcache.dht.ring import RECORD_REPLICAS, Ring
 from gossipcache.errors import (
     Busy,
@@ -261,7 +261,7 @@ class RecordClient:
     async def read_manifest(self, task_id: TaskId, *, timeout_s: float) -> SignedManifest | None:
         """Return a task's manifest, or None if the task is missing, deleted or expired."""
         read = await self.read(task_id, timeout_s=timeout_s)
-        return None if read.record is None else read.record.manifest
+        return read.head
 
     async def read_many(
         self,
@@ -298,7 +298,7 @@ class RecordClient:
             is_confirmed=response.is_time_confirmed,
         )
         reads: dict[TaskId, ReachableRead] = {
-            task_id: Confirmed(_decode_record(value, response.epoch))
+            task_id: Confirmed(decode_record_in_epoch(value, response.epoch))
             for task_id, value in zip(batch, response.values, strict=False)
             if value is not None
         }
@@ -328,7 +328,9 @@ class RecordClient:
         return {task_id: self._merge_peeked(task_id, peeked) for task_id, peeked in found.items()}
 
     def _merge_peeked(self, task_id: TaskId, peeked: Sequence[PeekedRecord]) -> Degraded:
-        decoded = (_decode_record(item.value, item.epoch, item.is_offered) for item in peeked)
+        decoded = (
+            decode_record_in_epoch(item.value, item.epoch, item.is_offered) for item in peeked
+        )
         records = [record for record in (*decoded, self.get_cached(task_id)) if record]
         if not records:
             return Degraded(None, is_vacant=any(item.epoch for item in peeked))
@@ -461,7 +463,7 @@ class RecordClient:
             if len(rows) < 2 or rows[1].version != rows[0].version
         }
         for task_id, read in select_reachable(await self.read_many(tuple(unconfirmed))).items():
-            if read.record is None or read.record.manifest is None:
+            if read.head is None:
                 del listings[unconfirmed[task_id]]
 
     async def _fetch_pages_once_loaded(
@@ -607,11 +609,9 @@ class RecordClient:
         Raises:
             Conflict: The task was deleted or replaced, or this would undo part of another renewal.
         """
-        change = self._build_change(
-            renewed.task_id, renewal=renewed.renewal, seen=renewed.manifest.generation
+        return await self._write_change(
+            renewed, timeout_s, renewal=renewed.renewal, seen=renewed.manifest.generation
         )
-        deadline = trio.current_time() + timeout_s
-        return (await self._write_with_retries(renewed, change, deadline)).record
 
     async def delete(
         self, tombstone: SignedTombstone, timeout_s: float, version: int | None = None
@@ -625,14 +625,14 @@ class RecordClient:
             TimedOut: The outcome is unknown, and the write may still take effect.
         """
         condition = Unconditional() if version is None else IfVersion(version)
-        change = self._build_change(
-            tombstone.task_id,
+        await self._write_change(
+            tombstone.manifest,
+            timeout_s,
             manifest=tombstone.manifest.signed,
             tombstone=tombstone.signed,
             condition=condition,
             seen=tombstone.manifest.manifest.generation,
         )
-        await self._write_with_retries(tombstone.manifest, change, trio.current_time() + timeout_s)
         return self.write_quorum
 
     async def replay(
@@ -653,8 +653,9 @@ class RecordClient:
             ClockSkew: The manifest's version is too far in the future.
             NotPermitted, QuorumLost, TimedOut
         """
-        change = self._build_change(
-            manifest.task_id,
+        return await self._write_change(
+            manifest,
+            timeout_s,
             manifest=manifest.signed,
             renewal=manifest.renewal,
             is_replay=True,
@@ -662,8 +663,6 @@ class RecordClient:
             has_conflict_copy=has_conflict_copy,
             disproves=None if disproves is None else disproves.hash,
         )
-        deadline = trio.current_time() + timeout_s
-        return (await self._write_with_retries(manifest, change, deadline)).record
 
     async def replay_tombstone(self, tombstone: SignedTombstone, timeout_s: float) -> TaskRecord:
         """Merge a deletion that this epoch has not confirmed, and return the record.
@@ -671,11 +670,17 @@ class RecordClient:
         Raises `NotPermitted`, `QuorumLost` or `TimedOut`.
         """
         deleted = tombstone.manifest
-        change = self._build_change(
-            deleted.task_id, manifest=deleted.signed, tombstone=tombstone.signed, is_replay=True
+        return await self._write_change(
+            deleted, timeout_s, manifest=deleted.signed, tombstone=tombstone.signed, is_replay=True
         )
-        deadline = trio.current_time() + timeout_s
-        return (await self._write_with_retries(deleted, change, deadline)).record
+
+    async def _write_change(
+        self, subject: SignedManifest, timeout_s: float, **fields: Any
+    ) -> TaskRecord:
+        """Commit a `RecordChange` with `fields` that concerns `subject`, and return the record."""
+        change = self._build_change(subject.task_id, **fields)
+        result = await self._write_with_retries(subject, change, trio.current_time() + timeout_s)
+        return result.record
 
     async def _write_with_retries(
         self,
@@ -701,7 +706,7 @@ class RecordClient:
                     return _build_publish_result(manifest, result, response.epoch)
                 error = from_code(result.code, result.message)
                 if isinstance(error, StaleVersion):
-                    record = _decode_record(result.value, response.epoch) or NO_RECORD
+                    record = decode_record_in_epoch(result.value, response.epoch) or NO_RECORD
                     raise _StaleRecord(dataclasses.replace(record, version=result.version))
                 if not _is_transient(error):
                     raise error
@@ -832,14 +837,9 @@ def _estimate_offer_size(offer: RecordOffer) -> int:
     return sum(item.encoded_size_bound for item in statements if item)
 
 
-def _decode_record(value: bytes, epoch: int, is_offered: bool = False) -> TaskRecord | None:
-    record = decode_record(value)
-    return record and dataclasses.replace(record, epoch=epoch, is_offered=is_offered)
-
-
 def _hide_expired(read: ReachableRead, now_s: float) -> ReachableRead:
     record = read.record
-    if record is None or record.manifest is None or record.get_live_manifest(now_s):
+    if record is None or not record.is_expired(now_s):
         return read
     if isinstance(read, Degraded):
         # A provisional write says nothing about what the replicas hold.
@@ -850,7 +850,7 @@ def _hide_expired(read: ReachableRead, now_s: float) -> ReachableRead:
 def _build_publish_result(
     submitted: SignedManifest, result: WriteResult, epoch: int
 ) -> PublishResult:
-    record = _decode_record(result.value, epoch) or TaskRecord(
+    record = decode_record_in_epoch(result.value, epoch) or TaskRecord(
         submitted, None, result.version, (), epoch=epoch
     )
     is_written = record.manifest is not None and record.manifest.hash == submitted.hash

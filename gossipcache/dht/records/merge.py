@@ -73,10 +73,7 @@ def set_head(
     record: TaskRecord, signed: SignedManifest, attached: SignedManifest | None = None
 ) -> TaskRecord:
     """Make `signed` current, and look for its previous version in `record` and `attached`."""
-    previous = None
-    for known in (attached, record.previous, record.manifest):
-        if known is not None and known.dot == signed.manifest.previous:
-            previous = known
+    previous = signed.find_previous((record.manifest, record.previous, attached))
     return replace(record, manifest=signed, tombstone=None, previous=previous)
 
 
@@ -206,9 +203,8 @@ def merge_records(
 
     winner = max(heads or deletions or records, key=rank)
     if winner.is_offered and winner.manifest is not None:
-        for known in (item for record in records for item in (record.previous, record.manifest)):
-            if known is not None and known.dot == winner.manifest.manifest.previous:
-                winner = replace(winner, previous=known)
+        known = (item for other in reversed(records) for item in (other.manifest, other.previous))
+        winner = replace(winner, previous=winner.manifest.find_previous(known) or winner.previous)
     version = max(record.version for record in records)
     return replace(winner, version=version, replaced=prune_context(replaced, now_s))
 

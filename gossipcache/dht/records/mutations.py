@@ -18,13 +18,7 @@ from gossipcache.dht.records.merge import (
     set_head,
 )
 from gossipcache.dht.records.task_record import NO_RECORD, TaskRecord, decode_record, encode_record
-from gossipcache.errors import (
-    ClockSkew,
-    Conflict,
-    NotPermitted,
-    StaleVersion,
-    TimedOut,
-)
+from gossipcache.errors import ClockSkew, Conflict, NotPermitted, StaleVersion, TimedOut
 from gossipcache.model.ids import NodeId, TaskId
 from gossipcache.protocol.codec import decode
 from gossipcache.protocol.manifest import (
@@ -223,11 +217,8 @@ class RecordMutation:
         context = get_replaced(self.permissions, signed)
         # If the record is lost, only the context can tell that this write came after the head.
         misses_head = live is not None and not covers(context, live.dot)
-        if (
-            misses_head
-            or record.has_seen(signed)
-            or signed.manifest.generation <= self.last_version
-        ):
+        is_outdated = signed.manifest.generation <= self.last_version
+        if misses_head or is_outdated or record.has_seen(signed):
             raise StaleVersion(f"record is already at version {self.last_version}")
         return add_replaced(set_head(record, signed), context, self.now_s)
 

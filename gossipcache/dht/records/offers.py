@@ -8,9 +8,9 @@ store. The holder offers it again for as long as the record is degraded, and rep
 from __future__ import annotations
 
 from collections import Counter
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
-from gossipcache.dht.records.task_record import TaskRecord, decode_record, encode_record
+from gossipcache.dht.records.task_record import TaskRecord, decode_record_in_epoch, encode_record
 from gossipcache.model.ids import NodeId, TaskId
 
 OFFER_TTL_S = 300.0
@@ -45,8 +45,7 @@ class OfferTable:
         offer = self._offers.get(task_id)
         if offer is None:
             return None
-        record = decode_record(offer.value)
-        return record and replace(record, epoch=offer.epoch, is_offered=True)
+        return decode_record_in_epoch(offer.value, offer.epoch, is_offered=True)
 
     def put(self, task_id: TaskId, record: TaskRecord, sender: NodeId, now: float) -> bool:
         """Add or refresh an offer. Return False if the sender has used up its quota."""

@@ -8,20 +8,37 @@ from dataclasses import dataclass
 from gossipcache.dht.records.proposer import make_quorum_timeout_error
 from gossipcache.dht.records.task_record import TaskRecord
 from gossipcache.model.ids import TaskId
+from gossipcache.protocol.manifest import SignedManifest
 
 
 @dataclass(frozen=True, slots=True)
-class Confirmed:
+class _Response:
+    record: TaskRecord | None
+
+    @property
+    def head(self) -> SignedManifest | None:
+        """The record's manifest, unless the task is missing or deleted."""
+        return None if self.record is None else self.record.manifest
+
+    @property
+    def version(self) -> int:
+        """The record's version, or 0 if it is missing."""
+        return 0 if self.record is None else self.record.version
+
+    def get_live_manifest(self, now_s: float) -> SignedManifest | None:
+        """Return `head`, unless it has expired."""
+        return None if self.record is None else self.record.get_live_manifest(now_s)
+
+
+@dataclass(frozen=True, slots=True)
+class Confirmed(_Response):
     """A quorum has responded. If `record` is None, the task does not exist."""
 
-    record: TaskRecord | None
-
 
 @dataclass(frozen=True, slots=True)
-class Degraded:
+class Degraded(_Response):
     """The quorum needs a scheduler that is dead, so `record` is only the newest within reach."""
 
-    record: TaskRecord | None
     is_vacant: bool = False
     """Whether a replica says that the task does not exist. Otherwise None means "unknown"."""
 

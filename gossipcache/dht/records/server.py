@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 import logging
 from collections.abc import (
     AsyncIterator,
@@ -58,7 +57,12 @@ from gossipcache.dht.records.proposer import (
 )
 from gossipcache.dht.records.reconfiguration import Reconfigurer, SchedulerView
 from gossipcache.dht.records.round_trips import MAX_ROUND_TRIP_S, RoundTripEstimator
-from gossipcache.dht.records.task_record import TaskRecord, decode_record, encode_record
+from gossipcache.dht.records.task_record import (
+    TaskRecord,
+    decode_record,
+    decode_record_in_epoch,
+    encode_record,
+)
 from gossipcache.dht.records.wal import WriteAheadLog
 from gossipcache.dht.ring import RECORD_REPLICAS
 from gossipcache.errors import (
@@ -566,10 +570,11 @@ class RecordServer:
         offer = self._offers.get(key)
         if offer is None or not self._accepts_offers(key):
             return None
-        stored = decode_record(self.acceptor.get_register(key).value)
+        stored = decode_record_in_epoch(
+            self.acceptor.get_register(key).value, self.acceptor.ring.epoch
+        )
         if stored is None:
             return offer
-        stored = dataclasses.replace(stored, epoch=self.acceptor.ring.epoch)
         merged = self._merge_records(stored, offer)
         return None if merged == stored else merged
 

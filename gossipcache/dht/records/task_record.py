@@ -6,7 +6,7 @@ signatures again.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import lru_cache
 
 from gossipcache.protocol.codec import decode_noncanonical, encode_unchecked
@@ -63,6 +63,10 @@ class TaskRecord:
         """Return whether `signed` is the head, or has been replaced."""
         return covers(self.known_writes, signed.dot)
 
+    def is_expired(self, now_s: float) -> bool:
+        """Return whether there is a head, and it has expired."""
+        return self.manifest is not None and self.manifest.manifest.is_expired(now_s)
+
     def get_live_manifest(self, now_s: float) -> SignedManifest | None:
         """Return the current manifest, unless the task is deleted or expired."""
         return _unless_expired(self.manifest, now_s)
@@ -101,6 +105,14 @@ def decode_record(encoded: bytes) -> TaskRecord | None:
     if value.previous is not None:
         previous = decode_manifest(value.previous, value.previous_renewal)
     return TaskRecord(head, None, value.version, value.history, previous, value.replaced)
+
+
+def decode_record_in_epoch(
+    encoded: bytes, epoch: int, is_offered: bool = False
+) -> TaskRecord | None:
+    """Decode a record like `decode_record`, and note where it comes from."""
+    record = decode_record(encoded)
+    return record and replace(record, epoch=epoch, is_offered=is_offered)
 
 
 def encode_record(record: TaskRecord) -> bytes:

@@ -173,8 +173,7 @@ class EnrollmentServer:
         tags = {derive_task_id(cid, str(use)): str(use) for use in range(token.max_uses)}
         reads = await self.records.read_many(list(tags))
         for task_id, read in select_reachable(reads).items():
-            record = read.record
-            used = None if record is None else record.get_live_manifest(self.records.clock.now())
+            used = self.records.get_live_manifest(read.record)
             if used is None:
                 continue
             if used.manifest.metadata == metadata:

@@ -90,9 +90,7 @@ class Copier:
                     self.evictor.index_members[item.task_id] = members  # The pin has moved too.
                 # A concurrent move to the source changes its version, even if the content is equal.
                 # Without a quorum, it is a new write instead, which our tombstone does not cover.
-                version = (
-                    read.record.version if isinstance(read, Confirmed) and read.record else None
-                )
+                version = read.version if isinstance(read, Confirmed) else None
                 deletion = DeleteRequest(query, record_version=version)
                 try:
                     await self.deleter.delete_manifest(source, deletion)

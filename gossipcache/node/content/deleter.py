@@ -96,9 +96,10 @@ class Deleter:
             if _is_conditional(request):
                 raise
             record_copies = 0
-        await self._apply_tombstone(tombstone, self.records.epoch if record_copies else 0)
+        is_confirmed = record_copies > 0
+        await self._apply_tombstone(tombstone, self.records.epoch if is_confirmed else 0)
         others = [holder for holder in holders if holder != self.members.node_id]
-        if record_copies:
+        if is_confirmed:
             failures = await self._notify_holders(signed.task_id, others, deadline)
         else:
             await self.replayer.offer([signed.task_id])

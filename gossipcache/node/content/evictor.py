@@ -288,11 +288,10 @@ class _Eviction:
     async def _remove_expired_degraded(
         self, reads: Mapping[TaskId, RecordRead], now_s: float
     ) -> None:
-        degraded = {key: read.record for key, read in reads.items() if isinstance(read, Degraded)}
+        degraded = {key: read for key, read in reads.items() if isinstance(read, Degraded)}
 
         def plan(item: Reference) -> Reference | RemovalReason:
-            record = degraded[item.task_id]
-            live = None if record is None else record.get_live_manifest(now_s)
+            live = degraded[item.task_id].get_live_manifest(now_s)
             is_renewed = live is not None and live.blob_id == item.blob_id
             must_stay = is_renewed or item.is_pending or item.is_provisional_replace
             return "expired" if item.is_expired(now_s) and not must_stay else item

@@ -129,10 +129,6 @@ class Publication:
         return TaskId(self.manifest.task_id)
 
     @property
-    def record_version(self) -> int:
-        return 0 if self.read.record is None else self.read.record.version
-
-    @property
     def is_degraded(self) -> bool:
         return isinstance(self.read, Degraded)
 
@@ -212,17 +208,7 @@ class Publisher:
         elif live is not None and live.manifest.is_equivalent(manifest):
             item.previous = record.previous
         context = filter_context(self.trust, me, manifest.cid, self._list_replaced(item, record))
-        branch = self.records.epoch
-        if item.is_degraded:
-            last = self._provisional_dots.get(item.task_id)
-            is_continued = last is not None and covers(context, last)
-            branch = last.branch if last and is_continued else draw_branch(self.env.entropy)
-        if covers(context, Dot(me, branch, generation)):  # A fast clock or a forger has used it.
-            branch = draw_branch(self.env.entropy)
-        if item.is_degraded:
-            self._provisional_dots[item.task_id] = Dot(me, branch, generation)
-        else:
-            self._provisional_dots.pop(item.task_id, None)
+        branch = self._claim_branch(item, context, generation)
         item.manifest = replace(
             manifest,
             generation=generation,
@@ -231,6 +217,21 @@ class Publisher:
             context=prune_context(context, now_s),
             previous=None if item.previous is None else item.previous.dot,
         )
+
+    def _claim_branch(self, item: Publication, context: Sequence[Dot], generation: int) -> int:
+        """Choose the branch of a write, and remember it if the write is provisional."""
+        me, branch = self.members.node_id, self.records.epoch
+        last = self._provisional_dots.pop(item.task_id, None)
+        if item.is_degraded:
+            if last is not None and covers(context, last):
+                branch = last.branch
+            else:
+                branch = draw_branch(self.env.entropy)
+        if covers(context, Dot(me, branch, generation)):  # A fast clock or a forger has used it.
+            branch = draw_branch(self.env.entropy)
+        if item.is_degraded:
+            self._provisional_dots[item.task_id] = Dot(me, branch, generation)
+        return branch
 
     def _list_replaced(self, item: Publication, record: TaskRecord) -> tuple[Dot, ...]:
         """Return the writes that `item` replaces, ending with the head."""
@@ -490,7 +491,7 @@ class _PublishBatch:
         now_s = records.clock.upper_bound()
         manifest = replace(
             template,
-            generation=records.next_version(item.record_version),
+            generation=records.next_version(item.read.version),
             created_at=int(now_s),
             expires_at=template.expires_at if item.ttl_s is None else int(now_s + item.ttl_s),
             copies=item.copies or max(template.copies, live.manifest.copies if live else 1),
@@ -648,7 +649,7 @@ class _PublishBatch:
                 item.goal.signed,
                 partial(sign_again, item),
                 item.condition,
-                item.record_version,
+                item.read.version,
             )
             for item in items
         ]
@@ -698,7 +699,7 @@ class _PublishBatch:
     def _adopt_record(self, item: Publication, read: ReachableRead) -> None:
         """Take over the record's manifest if another node published the same content first."""
         item.read = read
-        current = None if read.record is None else read.record.manifest
+        current = read.head
         if current is not None and current.manifest.is_equivalent(item.manifest):
             item.is_redundant = current.hash != item.goal.signed.hash
             item.goal.signed = current
@@ -714,7 +715,7 @@ class _PublishBatch:
             if not failures and node not in item.goal.holders:
                 publisher.replicator.add_holder(item.goal, node)
             read = await publisher.records.read(item.task_id, timeout_s=PUBLISH_TIMEOUT_S)
-            current = None if read.record is None else read.record.manifest
+            current = read.head
             if current is not None and current.manifest.is_equivalent(item.manifest):
                 self._adopt_record(item, read)
                 return

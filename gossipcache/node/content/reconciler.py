@@ -40,11 +40,7 @@ from gossipcache.system.concurrency import Wakeup, for_each_concurrent, supervis
 from gossipcache.system.env import Env
 from gossipcache.system.metrics import Metrics
 from gossipcache.transfer.store.catalog import Catalog, Durability
-from gossipcache.transfer.store.rows import (
-    Reference,
-    ReferenceState,
-    RemovalReason,
-)
+from gossipcache.transfer.store.rows import Reference, ReferenceState, RemovalReason
 from gossipcache.transfer.store.store import Store
 
 PENDING_TTL_S = 60.0
@@ -226,7 +222,7 @@ class Reconciler:
 
         def plan(task_id: TaskId, references: Sequence[Reference]) -> Plan:
             read, version = reads[task_id], self._catalog.get_known_version(task_id)
-            is_older = version > (0 if read.record is None else read.record.version)
+            is_older = version > read.version
             if isinstance(read, Confirmed) and is_older and version != known_versions.get(task_id):
                 postponed.append(task_id)
                 return list(references)
@@ -249,7 +245,7 @@ class Reconciler:
                 self.announce(outdated)
         self.schedule(postponed, RETRY_INTERVAL_S)
         for task_id, read in reads.items():
-            live = None if read.record is None else read.record.get_live_manifest(now_s)
+            live = read.get_live_manifest(now_s)
             if live is not None and live.manifest.expires_at:
                 self._schedule_expiry(task_id, live.manifest.expires_at)
 
@@ -517,5 +513,5 @@ def create_reference(
 ) -> Reference:
     """Return a reference to a manifest that was found in the record of `read`."""
     assert read.record is not None
-    version = read.record.version if isinstance(read, Confirmed) else 0
+    version = read.version if isinstance(read, Confirmed) else 0
     return Reference.create(signed, state, version, read.record.epoch)

@@ -30,11 +30,7 @@ from gossipcache.errors import (
     TaskNotFound,
 )
 from gossipcache.model.ids import BlobId, TaskId, format_task_name
-from gossipcache.protocol.manifest import (
-    SignedManifest,
-    SignedTombstone,
-    sign_manifest,
-)
+from gossipcache.protocol.manifest import SignedManifest, SignedTombstone, sign_manifest
 from gossipcache.protocol.signing import Identity
 from gossipcache.system.concurrency import Wakeup, for_each_concurrent
 from gossipcache.system.env import Env
@@ -117,10 +113,8 @@ class Replayer:
         return dataclasses.replace(record, is_offered=not epoch)
 
     def _find_previous(self, signed: SignedManifest) -> SignedManifest | None:
-        for item in self._catalog.get_references(signed.task_id):
-            if item.is_published_version and item.signed.dot == signed.manifest.previous:
-                return item.signed
-        return None
+        references = self._catalog.get_references(signed.task_id)
+        return signed.find_previous(item.signed for item in references if item.is_published_version)
 
     async def offer(self, task_ids: Iterable[TaskId]) -> set[TaskId]:
         """Offer our newest write of degraded tasks, and return those that were accepted."""
@@ -176,7 +170,9 @@ class Replayer:
         """Return whether another node has made a task's provisional writes, and goes first."""
         provisional = self._list_provisional(task_id)
         me = self._identity.node_id
-        if not provisional or any(r.version or r.signed.publisher == me for r in provisional):
+        is_own = any(item.signed.publisher == me for item in provisional)
+        was_confirmed = any(item.version for item in provisional)
+        if not provisional or is_own or was_confirmed:
             return False
         now = trio.current_time()
         return now < self._head_start_ends_at.setdefault(task_id, now + PUBLISHER_HEAD_START_S)

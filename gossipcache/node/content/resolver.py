@@ -225,8 +225,8 @@ class Resolver:
             read = await self.records.read(task_id, timeout_s=timeout_s)
         if isinstance(read, Degraded):
             merged = self.replayer.merge_local(task_id, read.record)
-            is_expired = merged and merged.manifest and not self.records.get_live_manifest(merged)
-            read = read if merged is None or is_expired else Degraded(merged)
+            if merged is not None and not merged.is_expired(self.records.clock.now()):
+                read = Degraded(merged)
             _accept_stale_read(query, is_unknown=_is_unknown(read))
         elif self.replayer.has_replays(task_id, read.record):  # The quorum has just returned.
             await self.reconciler.apply_and_replay([task_id], timeout_s)
@@ -286,9 +286,8 @@ class Resolver:
         # Our references may reflect a version whose content we do not have.
         known_version = self.catalog.get_known_version(resolution.task_id)
         cached = self.records.get_cached_read(resolution.task_id)
-        if known_version and cached and cached.record and cached.record.version >= known_version:
-            return Degraded(self.replayer.merge_local(resolution.task_id, cached.record))
-        return Degraded(self.replayer.merge_local(resolution.task_id, None))
+        record = cached.record if cached and 0 < known_version <= cached.version else None
+        return Degraded(self.replayer.merge_local(resolution.task_id, record))
 
     def _select_reference(self, resolution: Resolution, *, local: bool) -> Reference | None:
         """Choose the content for a query, after its record has been applied."""
@@ -325,7 +324,7 @@ class Resolver:
     def _iter_recorded(self, query: TaskQuery, read: ReachableRead) -> Iterator[Reference]:
         """Yield the record's current content, and its previous one if `query` can select that."""
         record, now_s = read.record, self.records.clock.now()
-        current = None if record is None else record.get_live_manifest(now_s)
+        current = read.get_live_manifest(now_s)
         if record is None or current is None:
             return
         yield create_reference(current, read)
@@ -441,12 +440,12 @@ def _is_up_to_date(reference: Reference, read: ReachableRead) -> bool:
         return False
     if read.record is None:
         return True
-    head = read.record.manifest
+    head = read.head
     if head is not None and head.blob_id == reference.blob_id:
         return head.dot == reference.signed.dot
     # A degraded record includes our references, so only a confirmed one can be older.
     is_comparable = isinstance(read, Confirmed) and reference.epoch == read.record.epoch
-    return is_comparable and reference.version > read.record.version
+    return is_comparable and reference.version > read.version
 
 
 def _matches(query: TaskQuery, reference: Reference, record: TaskRecord | None) -> bool:

@@ -167,5 +167,5 @@ class StallHandler:
 
 
 def _is_replaced(signed: SignedManifest, read: RecordRead) -> bool:
-    record = None if isinstance(read, Unreachable) else read.record
-    return bool(record and record.manifest and record.manifest.blob_id != signed.blob_id)
+    head = None if isinstance(read, Unreachable) else read.head
+    return head is not None and head.blob_id != signed.blob_id
