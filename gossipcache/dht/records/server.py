@@ -642,9 +642,8 @@ class RecordServer:
         offered = build_offered_record(permissions, write, epoch)
         max_version = self._get_cluster_time() * 1000 + MAX_CLOCK_SKEW_MS
         # Our clock may be the wrong one. No quorum can tell, so we believe a trusted signer.
-        is_too_new = offered.version > max_version and not permissions.is_trusted(
-            write.signed.signer
-        )
+        is_trusted = permissions.is_trusted(write.signed.signer)
+        is_too_new = offered.version > max_version and not is_trusted
         if not self._accepts_offers(key) or is_too_new:
             return False
         if isinstance(write, SignedTombstone):

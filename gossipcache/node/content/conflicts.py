@@ -164,9 +164,9 @@ class ConflictKeeper:
                 raise item.error
         # The other holders drop the write after this, so a peer that asks us cannot be the last.
         me = self.members.node_id
-        if is_deleted or any(
-            node == me or self.trust.is_trusted(node) for node in item.goal.holders
-        ):
+        holders = () if is_deleted else item.goal.holders
+        has_safe_holder = any(node == me or self.trust.is_trusted(node) for node in holders)
+        if is_deleted or has_safe_holder:
             await records.replay(signed, RPC_TIMEOUT_S, has_conflict_copy=True)
         return not is_deleted
 

@@ -47,7 +47,8 @@ COUNTEREXAMPLES = {
     ),
     "no-retiring": (
         "undeleted",
-        "SS a:import a:split:a a:replace b:replace a:heal a:replay b:replay b:delete_copies",
+        "SSP a:import a:split:a a:replace b:replace c:export a:heal a:replay b:replay"
+        " b:delete_copies",
     ),
     "floor-only-if-absent": (
         "undeleted",

@@ -251,6 +251,7 @@ class _CopyPublisher:
     async def publish(self, publications: Sequence[Publication], _tracker: object) -> None:
         cluster, (item,) = self.machine.cluster, publications
         assert isinstance(item.content, SignedManifest)
+        item.goal = CopyGoal(item.content, 1, [self.machine.node_id])
         write = cluster.ledger.get_write(item.content)
         cluster.log.append(f"  {write} gets a conflict copy")
         cluster.oracle.check_conflict_copy(self.machine.epoch.stored.knowledge, write)
