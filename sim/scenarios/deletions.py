@@ -12,6 +12,7 @@ import trio
 from gossipcache.errors import GossipcacheError, NodeUnreachable, TaskNotFound
 from gossipcache.model.ids import TaskId, derive_task_id
 from sim.cluster.cluster import SimCluster
+from sim.cluster.invariants.final_checks import SETTLE_TIMEOUT_S
 from sim.cluster.machine import NodeKilled
 from sim.faults import AnyFault, Kill, OldSnapshot, Partition, Pause, Restart
 from sim.harness.scenario import ScenarioContext, scenario
@@ -53,6 +54,13 @@ class _DeleteStormState:
     @property
     def task_id(self) -> TaskId:
         return derive_task_id(self.cid, "")
+
+    def has_pending_reference(self) -> bool:
+        nodes = map(self.cluster.node, self.cluster.serving_names())
+        catalogs = [node.services.store.catalog for node in nodes]
+        return any(
+            item.is_pending for catalog in catalogs for item in catalog.get_references(self.task_id)
+        )
 
     def has_rolled_back_node(self) -> bool:
         """Return whether any node has been rolled back to an old disk snapshot.
@@ -99,6 +107,10 @@ async def delete_storm(ctx: ScenarioContext) -> None:
         probing.cancel()
     await cluster.wait_converged(ctx.nodes)
     await trio.sleep(PROPAGATION_TIMEOUT_S)
+    # An old snapshot may have a pending reference, whose deadline starts again with the node.
+    await cluster.expect_eventually(
+        "no reference is pending", lambda: not storm.has_pending_reference(), SETTLE_TIMEOUT_S, 1.0
+    )
     for name in names:
         await _check_final_state(storm, name)
     cluster.metrics["dead generation"] = storm.deleted_generation
