@@ -23,10 +23,10 @@ REPLAY_MUTANTS = (
     ),
     Mutant(
         name="replay-undeletes-content",
-        breaks="deleted content returns, because the record forgets what a tombstone covers",
-        module="gossipcache.dht.records.merge",
-        old="manifest=None, tombstone=tombstone, previous=None)",
-        new="manifest=None, tombstone=tombstone, previous=None, replaced=())",
+        breaks="deleted content returns, because a provisional deletion is never replayed",
+        module="gossipcache.node.content.replay",
+        old="await self._replay_deletion(deletion)",
+        new="pass",
         scenarios=("replay-storm",),
     ),
     Mutant(

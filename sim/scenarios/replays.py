@@ -221,11 +221,25 @@ class _Storm:
             for name in stopped:
                 await run.inject(Restart(node=name))
             await self._run_commands(rng.randint(3, 8))
+        await self._run_last_writes()
         await run.restart_stopped()
         if rng.random() < 0.7:
             await trio.sleep_until(self._faults_end_at)
         await trio.sleep(rng.choice((0.0, 1.0, 4.0)))
-        await self._run_commands(rng.randint(0, 4))
+        await self._run_commands(rng.choice((0, 0, 2, 4)))
+
+    async def _run_last_writes(self) -> None:
+        """End an outage with the writes that are hardest to replay: rivals and deletions."""
+        run, rng = self._run, self._rng
+        steps = []
+        if rng.random() < 0.6:
+            commands = "replace", "replace", "replace", "delete"
+            steps += [(machine, rng.choice(commands), SHARED) for machine in run.writers]
+        if rng.random() < 0.4:
+            steps.append((self._writer, "delete", rng.choice((MODEL, MODEL, BACKUP))))
+        for machine, command, cid in steps:
+            if self._cluster.machines[machine].has_started:
+                await run.run_command(machine, command, cid)
 
     async def _inject_fault(self) -> None:
         run, rng = self._run, self._rng
