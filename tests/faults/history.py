@@ -11,8 +11,6 @@ from typing import Literal
 import msgspec
 from msgspec import Struct
 
-from gossipcache.model.warnings import NO_QUORUM_WARNING
-
 OperationKind = Literal[
     "create", "replace", "swap", "delete", "rollback", "copy", "move",
     "export", "get", "read", "export-digest", "export-local",
@@ -110,7 +108,7 @@ class Operation(Struct, omit_defaults=True):
     @property
     def is_degraded(self) -> bool:
         """Whether the client was told that no quorum has confirmed the outcome."""
-        if self.record_copies == 0 or any(map(_is_quorum_warning, self.warnings)):
+        if self.record_copies == 0 or any("no quorum" in text for text in self.warnings):
             return True
         return self.outcome == "not_found" and _OUTAGE.search(self.error) is not None
 
@@ -122,11 +120,6 @@ class Operation(Struct, omit_defaults=True):
     def returned_s(self) -> float:
         """The end time, or infinity if the operation never returned."""
         return math.inf if self.end_s is None else self.end_s
-
-
-def _is_quorum_warning(text: str) -> bool:
-    # Compare the end, because the start names the offline machines.
-    return text.endswith(NO_QUORUM_WARNING.rpartition(", ")[2])
 
 
 class Fault(Struct):
