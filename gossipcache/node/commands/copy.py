@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 
@@ -12,7 +12,7 @@ import trio
 from msgspec.structs import replace
 
 from gossipcache.dht.records.client import RecordClient
-from gossipcache.dht.records.reads import Confirmed, Degraded
+from gossipcache.dht.records.reads import Confirmed
 from gossipcache.errors import Conflict, QuorumLost, TimedOut, UsageError
 from gossipcache.model.ids import derive_task_id, format_task_name
 from gossipcache.model.results import ImportResult
@@ -32,7 +32,7 @@ from gossipcache.node.content.resolver import Resolver
 from gossipcache.node.members import Members
 from gossipcache.node.progress import ProgressTracker
 from gossipcache.protocol.manifest import Manifest, SignedManifest, is_digest_cid
-from gossipcache.protocol.messages.records import IfVersion, Unconditional, WriteCondition
+from gossipcache.protocol.messages.records import IfVersion, Unconditional
 from gossipcache.requests import CopyRequest, DeleteRequest, TaskQuery
 from gossipcache.schedule.client import SchedulerClient
 from gossipcache.transfer.store.catalog import Catalog
@@ -94,6 +94,8 @@ class Copier:
                 deletion = DeleteRequest(query, record_version=version)
                 try:
                     await self.deleter.delete_manifest(source, deletion)
+                except QuorumLost:  # It was lost after the read.
+                    await self.deleter.delete_manifest(source, DeleteRequest(query))
                 except Conflict as error:
                     raise Conflict(
                         f"copied to {format_task_name(target.cid, target.tag)}, but did not delete"
@@ -138,17 +140,20 @@ class Copier:
                 raise not_found_error(
                     query, "it has no previous version", format_history_hint(query)
                 )
-            condition: WriteCondition = IfVersion(record.manifest.manifest.generation)
+            expected = record.manifest.manifest.generation
             if query.version is not None:
-                condition = IfVersion(record.get_generation(query.version))
-            elif isinstance(read, Degraded):
-                condition = Unconditional()
+                expected = record.get_generation(query.version)
             item = Publication(
                 manifest=previous.manifest,
                 content=previous,
-                condition=condition,
+                condition=IfVersion(expected),
                 action="rollback",
             )
+            if query.version is None and not query.consistent:
+                # Only a quorum can check the version, and it may be lost after the read.
+                with suppress(QuorumLost):
+                    return await self._publish_existing(item)
+                item.condition, item.error = Unconditional(), None
             return await self._publish_existing(item)
 
     async def _publish_existing(self, item: Publication) -> ImportResult:
