@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import ExitStack, asynccontextmanager
 from typing import Any
 
 import pytest
@@ -13,7 +13,7 @@ from gossipcache.dht.records.offers import OFFER_TTL_S
 from gossipcache.errors import NoSpace, TaskNotFound
 from gossipcache.node.content.reconciler import PROBE_BATCH_SIZE
 from gossipcache.protocol.messages.records import WriteRecordsRequest
-from sim.faults import ClockStepBack, ClockStepForward
+from sim.faults import ClockStepBack, ClockStepForward, SlowSync
 from sim.faults.injection.injector import FaultInjector
 from tests.node.harness import (
     SendRequest,
@@ -93,6 +93,42 @@ def test_replace_is_provisional_when_clock_of_only_scheduler_has_stepped_back() 
             await FaultInjector(world).inject(ClockStepBack(node="n0", by_s=7200.0, for_s=600.0))
             await put(world, "n0", b"tuesday", replace=True)
         assert await read_all_tags(world, "n1") == {"": b"tuesday"}
+
+    run_in_cluster(test, nodes=2)
+
+
+@pytest.mark.parametrize("command", ["rollback", "mv"])
+def test_command_is_provisional_when_quorum_is_lost_after_its_read(command: str) -> None:
+    async def test(world: SimCluster) -> None:
+        await put(world, "n0", b"good")
+        await put(world, "n0", b"bad", replace=True)
+        await put(world, "n0", b"good", "draft")
+        world.oracle.is_linearizable = False
+        # A scheduler with a hung disk still answers reads, until it has tried to write.
+        await FaultInjector(world).inject(SlowSync(node="n1", seconds=20.0, for_s=5.0))
+        if command == "rollback":
+            result = await world.rollback("n0", "model")
+        else:
+            result = await world.copy("n0", "draft", "model", move=True)
+        assert result.warnings
+        assert await read_content(world, "n0", "model") == b"good"
+        await trio.sleep(60)
+
+    run_in_cluster(test, nodes=2)
+
+
+def test_writer_reads_its_own_write_when_replay_times_out() -> None:
+    async def test(world: SimCluster) -> None:
+        async def hang(_target: str, _request: Any, _send: SendRequest) -> Any:
+            await trio.sleep_forever()
+
+        await put(world, "n0", b"old")
+        with ExitStack() as stack:
+            async with switch_off(world, "n1"):
+                await put(world, "n0", b"new", replace=True)
+                stack.enter_context(intercept_requests(world, "n0", WriteRecordsRequest, hang))
+            assert await read_content(world, "n0", "model") == b"new"
+        await trio.sleep(60)
 
     run_in_cluster(test, nodes=2)
 

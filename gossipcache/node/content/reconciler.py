@@ -159,6 +159,8 @@ class Reconciler:
                 continue
             if not (is_background and replayer.is_left_to_publisher(task_id)):
                 replayable[task_id] = read.record
+                # If the replay times out, the name must not move back on this node.
+                reads[task_id] = Degraded(replayer.merge_local(task_id, read.record))
         if replayable:
             with trio.move_on_at(deadline):
                 await for_each_concurrent(
