@@ -9,7 +9,6 @@ import trio
 
 from gossipcache.errors import Conflict, QuorumLost
 from gossipcache.model.results import ImportResult
-from gossipcache.model.warnings import NO_QUORUM_WARNING
 from sim.cluster.cluster import SimCluster
 
 NAMES = ("model", "dataset", "counter")
@@ -31,9 +30,8 @@ async def write_on_side(
                 result = await cluster.import_content(
                     machine, cid, 0, tag="", content=content, **options
                 )
-                # A confirmed write has knowingly replaced those before it.
-                is_provisional = NO_QUORUM_WARNING in result.warnings
-                written[cid] = [*(written.get(cid, ()) if is_provisional else ()), result.digest]
+                # It has knowingly replaced the write before it, which was made on the same side.
+                written[cid] = [result.digest]
     return written
 
 
