@@ -17,8 +17,8 @@ REPLAY_MUTANTS = (
         name="replay-loses-write",
         breaks="a write that has lost its name is marked as copied, but has no conflict copy",
         module="gossipcache.node.content.conflicts",
-        old="if not is_deleted:",
-        new="if False:",
+        old="is_deleted = copy is not None and copy.tombstone is not None",
+        new="is_deleted = True",
         scenarios=("replay-storm",),
     ),
     Mutant(

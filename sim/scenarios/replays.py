@@ -179,7 +179,6 @@ class _Storm:
         self._writer = rng.choice(self._run.writers)
         self._faults_end_at = 0.0
         """When the last partition or disk fault ends."""
-        self._is_injecting = False
         ctx.cluster.metrics["machines"] = len(self._names)
 
     async def run(self) -> None:
@@ -198,13 +197,11 @@ class _Storm:
     async def _run_outage(self) -> None:
         """Inject a fault, and run commands before, during and after it."""
         run, rng = self._run, self._rng
-        self._is_injecting = True
         async with trio.open_nursery() as nursery:
             if rng.random() < 0.3:  # Let the fault interrupt a command.
                 nursery.start_soon(self._run_commands, 1)
                 await trio.sleep(rng.uniform(0.0, 0.01))
             await self._inject_fault()
-        self._is_injecting = False
         if rng.random() < 0.15:
             await self._inject_wrong_clock()
         await trio.sleep(rng.choice((0.0, 3.0, 8.0)))
@@ -303,9 +300,11 @@ class _Storm:
         run = self._run
         is_write = SHARED not in command and not command.startswith("export")
         is_one_of_two = len(run.trusted) == 2 and machine in run.trusted
-        # A move that began with a quorum deletes its source on a condition, which needs one.
-        is_torn_move = command.startswith("mv") and self._is_injecting
-        is_excused = is_torn_move or isinstance(error, NodeKilled) or machine in run.sick_machines
+        # A node that is alone does not claim that a name does not exist.
+        history = run.client.histories[command.split()[1]]
+        is_absent = not history.writes or history.writes[-1].is_delete
+        is_refusal = is_absent and isinstance(error, NodeUnreachable)
+        is_excused = is_refusal or isinstance(error, NodeKilled) or machine in run.sick_machines
         if is_write and is_one_of_two and not is_excused:
             run.report_failure(machine, command, error)
         metrics = self._cluster.metrics
