@@ -69,7 +69,6 @@ class _ReplayRun:
         self.client = RecordedClient(cluster, (MODEL, BACKUP, SHARED))
         self.sick_machines: set[str] = set()
         """The machines whose disks have been full or hung."""
-        self.has_had_full_disk = False
         cluster.oracle.is_linearizable = False
 
     async def start(self) -> None:
@@ -81,7 +80,7 @@ class _ReplayRun:
         self.client.record_connections()
         if isinstance(fault, DiskFull | SlowSync):
             self.sick_machines.add(fault.node)
-            self.has_had_full_disk |= isinstance(fault, DiskFull)
+            self.client.has_had_full_disk |= isinstance(fault, DiskFull)
         await self._faults.inject(fault)
 
     async def run_command(self, machine: str, command: str, cid: str) -> None:
@@ -135,7 +134,7 @@ class _ReplayRun:
 
     def _check_rollback_failure(self, machine: str, command: str, error: Exception) -> None:
         # A node that runs out of space evicts previous versions.
-        if not (self.has_had_full_disk and isinstance(error, NodeUnreachable)):
+        if not (self.client.has_had_full_disk and isinstance(error, NodeUnreachable)):
             self.report_failure(machine, command, error)
 
     def report_failure(self, machine: str, command: str, error: Exception) -> None:

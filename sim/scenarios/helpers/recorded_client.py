@@ -44,6 +44,7 @@ class RecordedClient:
 
     Attributes:
         on_failure: Called with the machine, the command and the error, unless that is a refusal.
+        has_had_full_disk: Whether a node may have evicted previous versions to free space.
     """
 
     def __init__(self, cluster: SimCluster, cids: Iterable[str]) -> None:
@@ -51,6 +52,7 @@ class RecordedClient:
         self._rng = cluster.streams.get("recorded-client")
         self.histories = {cid: CausalHistory(cid, cluster.report_violation) for cid in cids}
         self.on_failure: Callable[[str, str, Exception], None] = lambda *_: None
+        self.has_had_full_disk = False
         self._last_contents: dict[tuple[str, str], bytes] = {}
         """What each machine has last imported or exported under each name."""
         self._write_count = 0
@@ -106,7 +108,7 @@ class RecordedClient:
         if outcome.result is not None:
             epoch = outcome.epoch if outcome.result.record_copies else 0
             self.histories[cid].check_rollback(machine, outcome.result.digest, epoch)
-        elif isinstance(outcome.error, TaskNotFound):
+        elif isinstance(outcome.error, TaskNotFound) and not self.has_had_full_disk:
             self.histories[cid].check_rollback(machine, None, 0)
         self._add_write(machine, cid, "rollback", outcome)
 
