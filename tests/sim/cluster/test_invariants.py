@@ -96,13 +96,15 @@ def test_unretrievable_acknowledged_task_is_reported() -> None:
         await cluster.start_cluster(ctx.nodes)
         # Large enough that record replicas don't store it inline.
         await cluster.import_content("n0", "a", 70_000)
-        # Stop announcing the only copy.
-        cluster.node("n0").services.announcer.withdraw(derive_task_id("a", ""))
         for name in ("n1", "n2"):
             await ctx.faults.inject(Kill(node=name))
             cluster.wipe_disk(name)
             await ctx.faults.inject(Restart(node=name))
         await cluster.wait_converged(ctx.nodes)
+        # Stop announcing the only copy, after the new epoch has had it announced again.
+        await trio.sleep(10)
+        cluster.node("n0").services.announcer.withdraw(derive_task_id("a", ""))
+        await trio.sleep(1)
 
     assert any("acknowledged task" in violation for violation in run_test_scenario(body).violations)
 
@@ -283,7 +285,9 @@ def test_liveness_check_reports_missing_record_replica(
     async def body(ctx: ScenarioContext) -> None:
         await ctx.cluster.start_cluster(ctx.nodes)
         await ctx.cluster.import_content("n0", "a", 1000)
-        monkeypatch.setattr(ctx.cluster.node("n1").services.records, "get_local", lambda _: None)
+        monkeypatch.setattr(
+            ctx.cluster.node("n1").services.record_server, "get_record", lambda _: None
+        )
         await check_liveness(ctx.cluster)
 
     assert any(
