@@ -139,7 +139,8 @@ def test_manifest_of_non_member_fills_only_vacant_name_by_replay() -> None:
         genuine, peer = await start_cluster(cluster), await start_peer(cluster, WRITER)
         taken, vacant = (forge(genuine, cid, THROWAWAY_KEY) for cid in ("models/a", "models/b"))
         assert await write(cluster, peer, vacant, is_replay=False) == "not_permitted"
-        assert await write(cluster, peer, taken, is_replay=True) == "conflict"
+        await write(cluster, peer, taken, is_replay=True)  # A conflict is not an error.
+        assert (await cluster.world.stat("n1", "models/a")).digest == genuine.manifest.digest
         assert await write(cluster, peer, vacant, is_replay=True) == ""
         await cluster.world.delete("n1", "models/b")
 

@@ -136,7 +136,7 @@ class Node:
             )
 
         known = self.service.get_cached(derive_task_id(cid, "")) or NO_RECORD
-        first = sign(known, self.service.next_version())
+        first = sign(known, self.service.next_version(known.version))
         write = ManifestWrite(first, sign, condition or IfAbsentOrSame())
         (outcome,) = await self.service.publish([write], timeout_s=10.0)
         if isinstance(outcome, GossipcacheError):
