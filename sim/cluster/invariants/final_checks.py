@@ -84,7 +84,9 @@ def check_references(cluster: SimCluster, name: str) -> None:
         if not all(store.catalog.find_blob(item.blob_id) for item in references):
             cluster.report_violation(f"{name} has a reference of {cid!r} without its blob")
         # Writes of different epochs cannot be ordered until they have been replayed.
-        epochs = [item.epoch for item in references if item.is_current and not item.is_provisional]
+        # A reference without a version comes from a degraded read, which must supersede nothing.
+        confirmed = [item for item in references if item.version and not item.is_provisional]
+        epochs = [item.epoch for item in confirmed if item.is_current]
         if len(set(epochs)) < len(epochs):
             cluster.report_violation(f"{name} has several current references of {cid!r}")
     blobs = list(store.catalog.iter_blobs())
