@@ -17,8 +17,8 @@ REPLAY_MUTANTS = (
         name="replay-loses-write",
         breaks="a write that has lost its name is marked as copied, but has no conflict copy",
         module="gossipcache.node.content.conflicts",
-        old="is_deleted = copy is not None and copy.tombstone is not None",
-        new="is_deleted = True",
+        old="if copy is not None and copy.tombstone is not None:",
+        new="if True:",
         scenarios=("replay-storm",),
     ),
     Mutant(

@@ -13,7 +13,7 @@ from gossipcache.dht.records.offers import OFFER_TTL_S
 from gossipcache.errors import NoSpace, TaskNotFound
 from gossipcache.node.content.reconciler import PROBE_BATCH_SIZE
 from gossipcache.protocol.messages.records import WriteRecordsRequest
-from sim.faults import ClockStepBack, ClockStepForward, SlowSync
+from sim.faults import ClockStepBack, ClockStepForward, Partition, SlowSync
 from sim.faults.injection.injector import FaultInjector
 from tests.node.harness import (
     SendRequest,
@@ -278,5 +278,21 @@ def test_all_provisional_deletions_are_offered_soon_after_restart() -> None:
             await restart(world, "n0")
             await trio.sleep(5)
             assert await read_all_tags(world, "n0") == {}
+
+    run_in_cluster(test, nodes=2)
+
+
+def test_conflict_copy_gets_its_second_copy_without_waiting_for_repair() -> None:
+    async def test(world: SimCluster) -> None:
+        def has_conflict_copy(machine: str) -> bool:
+            return any(item.signed.manifest.tag for item in list_references(world, machine))
+
+        world.oracle.is_linearizable = False
+        await FaultInjector(world).inject(Partition(island=("n1",), for_s=SETTLE_S))
+        for machine in ("n0", "n1"):
+            await put(world, machine, machine.encode(), copies=2)
+        await world.wait_for("a copy", lambda: any(map(has_conflict_copy, ("n0", "n1"))), 60)
+        await trio.sleep(1)
+        assert all(map(has_conflict_copy, ("n0", "n1")))
 
     run_in_cluster(test, nodes=2)

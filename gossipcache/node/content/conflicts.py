@@ -11,6 +11,7 @@ import hashlib
 import logging
 from collections import deque
 from dataclasses import dataclass
+from functools import partial
 
 import trio
 from msgspec.structs import replace
@@ -153,22 +154,24 @@ class ConflictKeeper:
             content=signed,
             condition=IfAbsentOrSame(),
             pin=pin,
+            no_wait=True,
             needs_quorum=True,
             action="conflict copy",
         )
         copy = (await records.read(item.task_id, timeout_s=RPC_TIMEOUT_S)).record
-        is_deleted = copy is not None and copy.tombstone is not None
-        if not is_deleted:
-            await self.publisher.publish([item], ProgressTracker())
-            if item.error is not None:
-                raise item.error
+        mark_replaced = partial(records.replay, signed, RPC_TIMEOUT_S, has_conflict_copy=True)
+        if copy is not None and copy.tombstone is not None:
+            await mark_replaced()  # A user has deleted the copy, so it must not return.
+            return False
+        await self.publisher.publish([item], ProgressTracker())
+        if item.error is not None:
+            raise item.error
         # The other holders drop the write after this, so a peer that asks us cannot be the last.
         me = self.members.node_id
-        holders = () if is_deleted else item.goal.holders
-        has_safe_holder = any(node == me or self.trust.is_trusted(node) for node in holders)
-        if is_deleted or has_safe_holder:
-            await records.replay(signed, RPC_TIMEOUT_S, has_conflict_copy=True)
-        return not is_deleted
+        if any(node == me or self.trust.is_trusted(node) for node in item.goal.holders):
+            await mark_replaced()
+        await self.publisher.complete_copies([item], ProgressTracker())
+        return True
 
 
 def _build_copy_manifest(signed: SignedManifest) -> Manifest:

@@ -258,6 +258,9 @@ class _CopyPublisher:
         if cluster.step.command == "replay_until_copied":
             item.error = TimedOut("the replay was interrupted")
 
+    async def complete_copies(self, _publications: object, _tracker: object) -> None:
+        pass
+
 
 class _RecordClient(RecordClient):
     """A client whose requests go straight to the modeled schedulers."""
