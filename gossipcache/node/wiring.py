@@ -279,6 +279,7 @@ class NodeServices:
         )
         self.reconciler = reconciler = Reconciler(
             env,
+            identity.node_id,
             store,
             catalog,
             records,

@@ -11,8 +11,9 @@ import trio
 
 from gossipcache.dht.records.offers import OFFER_TTL_S
 from gossipcache.errors import NoSpace, TaskNotFound
-from gossipcache.node.content.reconciler import PROBE_BATCH_SIZE
+from gossipcache.node.content.reconciler import PENDING_TTL_S, PROBE_BATCH_SIZE
 from gossipcache.protocol.messages.records import WriteRecordsRequest
+from sim.cluster.machine import NodeKilled
 from sim.faults import ClockStepBack, ClockStepForward, Partition, SlowSync
 from sim.faults.injection.injector import FaultInjector
 from tests.node.harness import (
@@ -129,6 +130,59 @@ def test_writer_reads_its_own_write_when_replay_times_out() -> None:
                 stack.enter_context(intercept_requests(world, "n0", WriteRecordsRequest, hang))
             assert await read_content(world, "n0", "model") == b"new"
         await trio.sleep(60)
+
+    run_in_cluster(test, nodes=2)
+
+
+async def lose_outcome_and_epoch(world: SimCluster) -> None:
+    """Kill n0 while it replaces "model" with b"in doubt", and have n1 start an epoch alone."""
+    is_sent = trio.Event()
+
+    async def hang(_target: str, _request: Any, _send: SendRequest) -> Any:
+        is_sent.set()
+        await trio.sleep_forever()
+
+    async def replace() -> None:
+        with pytest.raises(NodeKilled):
+            await put(world, "n0", b"in doubt", replace=True, copies=1)
+
+    await put(world, "n0", b"old", copies=1)
+    world.oracle.is_linearizable = False
+    with intercept_requests(world, "n0", WriteRecordsRequest, hang):
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(replace)
+            await is_sent.wait()
+            await world.kill("n0")
+    await trio.sleep(SETTLE_S)
+    await forget(world, "n1", "n0")
+
+
+def test_write_in_doubt_is_replayed_before_next_write_in_new_epoch() -> None:
+    async def test(world: SimCluster) -> None:
+        await lose_outcome_and_epoch(world)
+        await world.start("n0")
+        await trio.sleep(SETTLE_S)
+        await put(world, "n0", b"new", replace=True)
+        await trio.sleep(PENDING_TTL_S)
+        assert await read_all_tags(world, "n1") == {"": b"new"}
+        await world.rollback("n0", "model")
+        assert await read_content(world, "n0", "model") == b"in doubt"
+
+    run_in_cluster(test, nodes=2)
+
+
+@pytest.mark.parametrize("command", ["replace", "delete"])
+def test_provisional_command_replaces_own_write_in_doubt(command: str) -> None:
+    async def test(world: SimCluster) -> None:
+        await lose_outcome_and_epoch(world)
+        async with switch_off(world, "n1"):
+            await world.start("n0")
+            if command == "replace":
+                await put(world, "n0", b"new", replace=True)
+            else:
+                await world.delete("n0", "model")
+        await trio.sleep(PENDING_TTL_S)
+        assert await read_all_tags(world, "n1") == ({"": b"new"} if command == "replace" else {})
 
     run_in_cluster(test, nodes=2)
 

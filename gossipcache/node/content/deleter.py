@@ -113,7 +113,8 @@ class Deleter:
         now_s = self.records.clock.now()
         record = self.replayer.merge_local(signed.task_id, self.records.get_cached(signed.task_id))
         replaced = () if record is None else record.replaced
-        context = prune_context(join_contexts(replaced, [signed.dot]), now_s)
+        in_doubt = [old.signed.dot for old in self.reconciler.list_in_doubt(signed.task_id)]
+        context = prune_context(join_contexts(replaced, in_doubt, [signed.dot]), now_s)
         return sign_tombstone(signed, self.identity, context, deleted_at=int(now_s))
 
     async def _apply_tombstone(self, tombstone: SignedTombstone, epoch: int) -> None:

@@ -241,10 +241,12 @@ class Publisher:
         own = self.catalog.find_reference(item.task_id, item.manifest.blob.blob_id)
         rewritten = [own.signed.dot] if own is not None and own.is_provisional else []
         is_plain = isinstance(item.condition, IfAbsentOrSame)
-        if item.is_degraded and is_plain and item.replaced is None:
-            # A head that looks expired may have been renewed elsewhere.
-            return join_contexts(deleted, rewritten, record.replaced)
-        return join_contexts(deleted, rewritten, record.known_writes)
+        if item.is_degraded and is_plain:
+            # A head that looks expired may have been renewed, and a write in doubt may be live.
+            known = record.replaced if item.replaced is None else record.known_writes
+            return join_contexts(deleted, rewritten, known)
+        in_doubt = [old.signed.dot for old in self.reconciler.list_in_doubt(item.task_id)]
+        return join_contexts(deleted, rewritten, in_doubt, record.known_writes)
 
     def check_publishable(
         self, new: Manifest, live: SignedManifest | None, condition: WriteCondition

@@ -87,6 +87,7 @@ class Reconciler:
     def __init__(
         self,
         env: Env,
+        node_id: NodeId,
         store: Store,
         catalog: Catalog,
         records: RecordClient,
@@ -96,6 +97,7 @@ class Reconciler:
         on_changed: Callable[[Sequence[TaskId]], None],
     ) -> None:
         self._workers = env.workers
+        self._node_id = node_id
         self._store = store
         self._catalog = catalog
         self._records = records
@@ -220,6 +222,8 @@ class Reconciler:
         now_s = self._records.clock.confirmed_time()
         for task_id, read in reads.items():
             self._expire_holds(task_id, read.record)
+            if task_id in self._holds and isinstance(read, Confirmed):
+                self._release_ended_epochs(task_id)
         postponed: list[TaskId] = []
 
         def plan(task_id: TaskId, references: Sequence[Reference]) -> Plan:
@@ -375,6 +379,27 @@ class Reconciler:
 
     def count_holds(self, publisher: NodeId) -> int:
         return self._hold_counts[publisher]
+
+    def list_in_doubt(self, task_id: TaskId) -> list[Reference]:
+        """Return our writes whose command has ended without leaving their outcome here.
+
+        They may have succeeded, so our next write or deletion has to replace them.
+        """
+        holds = self._holds.get(task_id, ())
+        running = [hold.blob_id for hold in holds if hold.deadline == math.inf]
+        return [
+            item
+            for item in self._catalog.get_references(task_id)
+            if item.state == "unpublished"
+            and item.blob_id not in running
+            and item.signed.publisher == self._node_id
+        ]
+
+    def _release_ended_epochs(self, task_id: TaskId) -> None:
+        """Stop waiting for our writes to an epoch that has ended, so that they are replayed."""
+        for item in self.list_in_doubt(task_id):
+            if item.epoch not in (0, self._records.epoch):
+                self.release(task_id, self._node_id, item.blob_id)
 
     def _expire_holds(self, task_id: TaskId, record: TaskRecord | None) -> None:
         holds = self._holds.get(task_id)

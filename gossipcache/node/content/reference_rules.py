@@ -240,6 +240,7 @@ def _adopt_degraded_head(old: Reference, record: TaskRecord, head: SignedManifes
 
 def _is_replaced_provisional(reference: Reference, record: TaskRecord) -> bool:
     was_confirmed = bool(reference.epoch or reference.version)
-    if was_confirmed or reference.state not in ("current", "previous"):
+    is_provisional = not was_confirmed and reference.state in ("current", "previous")
+    if not is_provisional and reference.state != "unpublished":
         return False
     return covers(record.replaced, reference.signed.dot)
