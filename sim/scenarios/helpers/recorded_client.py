@@ -13,7 +13,9 @@ import trio
 from blake3 import blake3
 
 from gossipcache.errors import Conflict, GossipcacheError, NotPermitted, TaskNotFound, TimedOut
+from gossipcache.model.ids import derive_task_id
 from gossipcache.model.results import DeleteResult, ImportResult
+from sim.cluster.client import SimNode
 from sim.cluster.cluster import SimCluster
 from sim.cluster.invariants.causality import CausalHistory, Write
 from sim.cluster.machine import NodeKilled
@@ -163,6 +165,8 @@ class RecordedClient:
                 outcome.result = await work()
         except trio.TooSlowError:
             outcome.error = TimedOut("the user has interrupted the command")
+            with suppress(NodeKilled):
+                await self._cluster.run_on_node(machine, self._wait_for_publishes)
         except (GossipcacheError, NodeKilled, OSError) as error:
             outcome.error = error
         _log.info("%s: %s: %r", machine, command, outcome.result or outcome.error)
@@ -171,6 +175,12 @@ class RecordedClient:
         if outcome.error is not None and not isinstance(outcome.error, _REFUSALS):
             self.on_failure(machine, command, outcome.error)
         return outcome
+
+    async def _wait_for_publishes(self, node: SimNode) -> None:
+        """Wait for a write that a hung disk keeps running, because commands must not overlap."""
+        for cid in self.histories:
+            async with node.services.copier.publisher.get_lock(derive_task_id(cid, "")):
+                pass
 
     def _create_write(self, machine: str, command: str, digest: str | None) -> Write:
         self._write_count += 1
