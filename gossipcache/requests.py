@@ -35,6 +35,8 @@ MAX_INVITE_USES = 1000
 MAX_INT64 = 2**63 - 1
 MAX_TIMEOUT_S = 366 * 86400.0
 DEFAULT_TIMEOUT_S = 10.0
+DELETE_TIMEOUT_S = 20.0
+"""Outlasts the 10 s after which a scheduler reports a hung disk, and counts as offline."""
 
 R = TypeVar("R")
 C = TypeVar("C")
@@ -642,7 +644,9 @@ class DeleteRequest(Request[results.DeleteResult], frozen=True):
     task: TaskQuery
     local: Annotated[bool, Flag("Delete only this node's copy.", "-l --local")] = False
     force: Annotated[bool, Flag("With --local, delete even the last copy.")] = False
-    timeout_s: Timeout = DEFAULT_TIMEOUT_S
+    timeout_s: Annotated[
+        Seconds, Flag(f"Maximum time to wait (default: {DELETE_TIMEOUT_S:g}s; 0 disables it).")
+    ] = DELETE_TIMEOUT_S
     record_version: Positive | None = None
     """Raise `Conflict` unless the record is still at this version, which any renewal changes."""
 

@@ -825,7 +825,7 @@ class Cache:
         publisher: str | None = None,
         local: bool = False,
         force: bool = False,
-        timeout_s: float = 10.0,
+        timeout_s: float = 20.0,
     ) -> DeleteResult:
         """Delete an entry from all nodes, along with the checkouts returned by `get`.
 
@@ -856,7 +856,7 @@ class Cache:
         *,
         keep_last: int = 0,
         dry_run: bool = False,
-        timeout_s: float = 10.0,
+        timeout_s: float = 20.0,
     ) -> PrefixDeleteResult:
         """Delete all entries whose names start with `prefix`.
 

@@ -26,7 +26,7 @@ FILE_BYTES = 100
 PATIENCE_S = 40.0
 """How long a user waits before interrupting a command."""
 TIMEOUT_S = 10.0
-"""The `--timeout` of exports and deletions, which also wait for holders."""
+"""The `--timeout` of exports, which also wait for holders."""
 _REFUSALS = (Conflict, NotPermitted, TaskNotFound)
 """The errors after which a write has certainly not taken effect."""
 
@@ -115,7 +115,7 @@ class RecordedClient:
         self._add_write(machine, cid, "rollback", outcome)
 
     async def delete(self, machine: str, cid: str) -> None:
-        work = partial(self._cluster.delete, machine, cid, timeout_s=TIMEOUT_S)
+        work = partial(self._cluster.delete, machine, cid)
         outcome = await self._run(machine, f"delete {cid}", work)
         if isinstance(outcome.error, TaskNotFound):
             self.histories[cid].add_read(machine, None, 0, 0, is_stored=False)
