@@ -5,18 +5,21 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 from contextlib import ExitStack, asynccontextmanager
 from typing import Any
+from unittest.mock import call, patch
 
 import pytest
 import trio
 
 from gossipcache.dht.records.offers import OFFER_TTL_S
 from gossipcache.errors import NoSpace, TaskNotFound
+from gossipcache.node.content.deleter import UNSAVED_DELETION_WARNING
 from gossipcache.node.content.reconciler import PENDING_TTL_S, PROBE_BATCH_SIZE
 from gossipcache.protocol.messages.records import WriteRecordsRequest
 from sim.cluster.machine import NodeKilled
-from sim.faults import ClockStepBack, ClockStepForward, Partition, SlowSync
+from sim.faults import ClockStepBack, ClockStepForward, Partition, SlowSync, WriteError
 from sim.faults.injection.injector import FaultInjector
 from tests.node.harness import (
+    DATA_DIR,
     SendRequest,
     SimCluster,
     intercept_requests,
@@ -25,6 +28,7 @@ from tests.node.harness import (
     read_content,
     run_in_cluster,
 )
+from tests.node.test_disk_full import SIZE, fill_disk
 from tests.node.test_partitions import LARGE, SETTLE_S, forget, put, read_all_tags
 
 
@@ -114,6 +118,48 @@ def test_command_is_provisional_when_quorum_is_lost_after_its_read(command: str)
         assert result.warnings
         assert await read_content(world, "n0", "model") == b"good"
         await trio.sleep(60)
+
+    run_in_cluster(test, nodes=2)
+
+
+def test_deletion_outlasts_hung_disk_of_other_scheduler() -> None:
+    async def test(world: SimCluster) -> None:
+        await put(world, "n0", b"old")
+        world.oracle.is_linearizable = False
+        await FaultInjector(world).inject(SlowSync(node="n1", seconds=30.0, for_s=5.0))
+        assert (await world.delete("n0", "model")).record_copies == 0
+        await trio.sleep(60)
+        assert await read_all_tags(world, "n1") == {}
+
+    run_in_cluster(test, nodes=2)
+
+
+def test_provisional_deletion_on_full_disk_is_durable_and_frees_space() -> None:
+    async def test(world: SimCluster) -> None:
+        await world.import_content("n0", "model", SIZE)
+        async with switch_off(world, "n1"):
+            fill_disk(world, "n0")
+            with patch("gossipcache.node.content.deleter.warn") as warn:
+                await world.delete("n0", "model")
+            assert call(UNSAVED_DELETION_WARNING) not in warn.mock_calls
+            assert world.machines["n0"].disk.free_bytes(DATA_DIR.parent) > SIZE // 2
+            await restart(world, "n0")
+        assert await read_all_tags(world, "n1") == {}
+
+    run_in_cluster(test, nodes=2)
+
+
+def test_provisional_deletion_warns_when_disk_refuses_it() -> None:
+    async def test(world: SimCluster) -> None:
+        await put(world, "n0", b"old")
+        async with switch_off(world, "n1"):
+            await FaultInjector(world).inject(WriteError(node="n0", count=1000, for_s=5.0))
+            with patch("gossipcache.node.content.deleter.warn") as warn:
+                await world.delete("n0", "model")
+            assert call(UNSAVED_DELETION_WARNING) in warn.mock_calls
+            assert world.node("n0").list_tasks() == ()
+            await trio.sleep(SETTLE_S)
+        assert await read_all_tags(world, "n1") == {}
 
     run_in_cluster(test, nodes=2)
 

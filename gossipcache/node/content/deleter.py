@@ -43,6 +43,10 @@ from gossipcache.transfer.store.catalog import Catalog
 from gossipcache.transfer.store.rows import Reference, RemovalReason
 from gossipcache.transfer.store.store import Store
 
+UNSAVED_DELETION_WARNING = (
+    "cannot save the deletion: the disk is full or failing, so a restart may bring the name back"
+)
+
 
 @dataclass
 class Deleter:
@@ -104,6 +108,8 @@ class Deleter:
         else:
             await self.replayer.offer([signed.task_id])
             warn(NO_QUORUM_WARNING)
+            if self.catalog.has_unsaved_changes:
+                warn(UNSAVED_DELETION_WARNING)
             failures = dict.fromkeys(others, "waits for the offline machines")
         online = [self._describe_deleted_copy(node, failures.get(node, "")) for node in holders]
         return _build_delete_result((*online, *offline), record_copies)

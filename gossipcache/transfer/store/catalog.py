@@ -232,6 +232,11 @@ class Catalog:
         value = self._get_value(_DELETION + task_id)
         return None if value is None else _decode_deletion(value)
 
+    @property
+    def has_unsaved_changes(self) -> bool:
+        """Whether the disk has refused changes, which a restart would undo."""
+        return bool(self._deferred)
+
     def _get_value(self, key: bytes) -> bytes | None:
         deferred = self._deferred  # A write replaces it only after it has updated the journal.
         return deferred[key] if key in deferred else self._journal.get(key)
