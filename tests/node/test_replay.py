@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
-from contextlib import ExitStack, asynccontextmanager
+from contextlib import ExitStack, asynccontextmanager, nullcontext
+from functools import partial
 from typing import Any
 from unittest.mock import call, patch
 
@@ -286,6 +287,37 @@ def test_forgotten_machine_brings_back_nothing_that_was_deleted() -> None:
                 await put(world, "n0", f"secret {number}".encode(), replace=True)
             await world.delete("n0", "model")
         assert await read_all_tags(world, "n1") == {}
+
+    run_in_cluster(test, nodes=2)
+
+
+@pytest.mark.parametrize("has_quorum", [True, False])
+@pytest.mark.parametrize("command", ["delete", "replace"])
+def test_interrupted_write_is_not_replayed_after_later_one(command: str, has_quorum: bool) -> None:
+    async def test(world: SimCluster) -> None:
+        sent = trio.Event()
+
+        async def hang(_target: str, _request: Any, _send: SendRequest) -> Any:
+            sent.set()
+            await trio.sleep_forever()
+
+        await put(world, "n0", b"old")
+        await read_content(world, "n1", "model")
+        world.oracle.is_linearizable = False
+        with intercept_requests(world, "n0", WriteRecordsRequest, hang):
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(partial(put, world, "n0", b"interrupted", replace=True))
+                await sent.wait()
+                nursery.cancel_scope.cancel()
+        async with switch_off(world, "n0"):
+            await forget(world, "n1", "n0")
+        async with nullcontext() if has_quorum else switch_off(world, "n1"):
+            if command == "delete":
+                await world.delete("n0", "model")
+            else:
+                await put(world, "n0", b"new", replace=True)
+        await trio.sleep(PENDING_TTL_S + SETTLE_S)
+        assert await read_all_tags(world, "n1") == ({} if command == "delete" else {"": b"new"})
 
     run_in_cluster(test, nodes=2)
 
