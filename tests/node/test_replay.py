@@ -322,6 +322,31 @@ def test_interrupted_write_is_not_replayed_after_later_one(command: str, has_quo
     run_in_cluster(test, nodes=2)
 
 
+def test_rollback_sees_own_writes_that_only_rival_epoch_has_confirmed() -> None:
+    async def test(world: SimCluster) -> None:
+        names = {"n0": "first", "n1": "second"}
+        for machine, cid in names.items():
+            await put(world, machine, b"monday", cid)
+        world.oracle.is_linearizable = False
+        world.oracle.has_rival_epochs = True
+        await FaultInjector(world).inject(Partition(island=("n0",), for_s=2 * SETTLE_S))
+        await trio.sleep(SETTLE_S)
+        await forget(world, "n0", "n1")
+        await forget(world, "n1", "n0")
+        for machine, cid in names.items():
+            for content in (b"tuesday", b"wednesday"):
+                await put(world, machine, content, cid, replace=True)
+        servers = [world.node(machine).services.record_server for machine in names]
+        await world.wait_for(
+            "one epoch", lambda: servers[0].ring.epoch == servers[1].ring.epoch, 120.0, 0.01
+        )
+        for machine, cid in names.items():
+            await world.rollback(machine, cid)
+            assert await read_content(world, machine, cid) == b"tuesday"
+
+    run_in_cluster(test, nodes=2)
+
+
 def test_publisher_signs_again_when_its_clock_was_ahead() -> None:
     async def test(world: SimCluster) -> None:
         await put(world, "n0", b"base")

@@ -228,10 +228,15 @@ class Resolver:
             if merged is not None and not merged.is_expired(self.records.clock.now()):
                 read = Degraded(merged)
             _accept_stale_read(query, is_unknown=_is_unknown(read))
-        elif self.replayer.has_replays(task_id, read.record):  # The quorum has just returned.
+        elif self._is_outside_epoch(task_id) or self.replayer.has_replays(task_id, read.record):
+            # The quorum has just returned, and its record may lack our writes.
             await self.reconciler.apply_and_replay([task_id], timeout_s)
             read = await self.records.read(task_id, timeout_s=timeout_s)
         return read
+
+    def _is_outside_epoch(self, task_id: TaskId) -> bool:
+        current = self.catalog.find_current(task_id)
+        return current is not None and current.epoch != self.records.epoch
 
     async def resolve_manifest(self, query: TaskQuery, timeout_s: float) -> SignedManifest:
         """Return the manifest that the record has for `query`, never falling back to a local one.
