@@ -29,10 +29,10 @@ MAX_BATCHED_FILE_BYTES = 2**20
 MAX_SMALL_IMPORT_BYTES = 64 * 1024
 """A single file of at most this size is sent in the request body, and appended to a pack."""
 MAX_BATCH_ENTRIES = 250
-MAX_PACKED_MTIMES_BYTES = 2048
 MAX_COPIES = 1000
 MAX_INVITE_USES = 1000
 MAX_INT64 = 2**63 - 1
+Mtime = Annotated[int, Meta(ge=-MAX_INT64, le=MAX_INT64)]
 MAX_TIMEOUT_S = 366 * 86400.0
 DEFAULT_TIMEOUT_S = 10.0
 DELETE_TIMEOUT_S = 20.0
@@ -591,6 +591,7 @@ class ImportRequest(Request[results.ImportResult], frozen=True):
     pin: Annotated[bool, Flag("Protect this node's copy from eviction.")] = False
     link: Annotated[bool, Flag("Hard-link the file instead of copying it.")] = False
     follow_links: Annotated[bool, Flag("Follow symbolic links inside a directory.")] = False
+    times: Annotated[bool, Flag("Record modification times, which exports restore.")] = False
     replace: Annotated[bool, Flag("Replace the content if the name already exists.")] = False
     if_digest: Annotated[
         str | None,
@@ -603,8 +604,8 @@ class ImportRequest(Request[results.ImportResult], frozen=True):
     is_tree: bool = False
     """Whether the stream encodes a directory; see `transfer.files.ingest_tree`."""
     executable: bool = False
-    times: Annotated[bytes, Meta(max_length=MAX_PACKED_MTIMES_BYTES)] = b""
-    """The files' modification times, packed by `transfer.files.mtimes`."""
+    mtime_ns: Mtime | None = None
+    """The modification time of a single file, which exports restore."""
     if_version: Natural | None = None
     """Raise `Conflict` unless the current content has this version (its manifest's generation)."""
     metadata: Metadata = ()
@@ -844,7 +845,6 @@ class ExportRequest(Request[results.ExportResult], frozen=True):
     overwrite: Annotated[bool, Flag("Overwrite existing files.")] = False
     delete: Annotated[bool, Flag("Overwrite, and delete other files in the directory.")] = False
     link: Annotated[bool, Flag("Hard-link read-only cached files if possible.")] = False
-    times: Annotated[bool, Flag("Preserve modification times.")] = False
     sync: Annotated[bool, Flag("Flush the output to disk before exiting.", hidden=True)] = False
     timeout_s: OptionalTimeout = None
     umask: int = 0o077
@@ -864,13 +864,6 @@ class ExportRequest(Request[results.ExportResult], frozen=True):
             self.sync,
             self.path_filter,
         )
-
-    def validate(self) -> None:
-        if self.link and self.times:
-            raise UsageError(
-                "--link and --times are mutually exclusive",
-                "omit one; a hard link shares its modification time with the cached file",
-            )
 
 
 class PushRequest(Request[results.PushResult], frozen=True):

@@ -55,6 +55,7 @@ ttl_option = click.option(
     "--to", "code", metavar="CODE", help="Connect to a receiver running 'gossipcache get --listen'."
 )
 @click.option("--follow-links", is_flag=True, help="Follow symbolic links inside a directory.")
+@click.option("--times", is_flag=True, help="Preserve modification times.")
 @path_filter_options
 @ttl_option
 @global_options
@@ -88,6 +89,7 @@ def _run_sender(
     listen: str | None,
     code: str | None,
     follow_links: bool,
+    times: bool,
     path_filter: PathFilter,
     ttl_s: float,
 ) -> None:
@@ -104,7 +106,9 @@ def _run_sender(
             source = StreamSource(0)
             session = partial(run_stream_sender, source=source, progress=bar)
         else:
-            source = SendSource(paths, follow_links=follow_links, path_filter=path_filter)
+            source = SendSource(
+                paths, follow_links=follow_links, path_filter=path_filter, times=times
+            )
             if source.skipped:
                 skipped = format_truncated_list(source.skipped, MAX_PATHS_IN_MESSAGE)
                 options.warn(f"skipped {skipped}: only files, directories and symlinks can be sent")
@@ -147,7 +151,6 @@ def _run_sender(
 )
 @click.option("--overwrite", is_flag=True, help="Overwrite existing files.")
 @click.option("--merge", is_flag=True, help="Merge a directory into the existing directory PATH.")
-@click.option("--times", is_flag=True, help="Preserve modification times.")
 @click.option(
     "--listen",
     metavar="HOST:PORT",
@@ -163,7 +166,6 @@ def get_command(
     output: str | None,
     overwrite: bool,
     merge: bool,
-    times: bool,
     listen: str | None,
     ttl_s: float,
 ) -> None:
@@ -193,7 +195,7 @@ def get_command(
         raise click.UsageError("CODE and --listen are mutually exclusive")
     if merge and output is None:
         raise click.UsageError("--merge requires -O PATH")
-    output_options = OutputOptions(umask=get_umask(), overwrite=overwrite, times=times)
+    output_options = OutputOptions(umask=get_umask(), overwrite=overwrite)
     stream = None if output is None else open_output_stream(output, overwrite=overwrite)
     with options.create_progress_bar("get") as bar:
         session = partial(
@@ -213,8 +215,6 @@ def get_command(
             result = listen_and_run(
                 listen, session, options.notify, print_command, ttl_s, max_sessions=1
             )
-    for warning in result["warnings"]:
-        options.warn(warning)
     if output is None or not is_stdout(output):
         options.print_result(result, lambda: [_format_download(result)])
     elif options.is_json:

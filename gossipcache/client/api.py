@@ -262,8 +262,10 @@ class ControlClient:
                 status = os.fstat(file.fileno())
                 request = add_file_attributes(request, status.st_mode, status.st_mtime_ns)
                 return self.send(request, on_progress, file=file.fileno())
-        stream = source.open_stream(follow_links=request.follow_links, path_filter=path_filter)
-        request = replace(request, is_tree=source.is_directory, times=stream.times)
+        stream = source.open_stream(
+            follow_links=request.follow_links, path_filter=path_filter, times=request.times
+        )
+        request = replace(request, is_tree=source.is_directory)
         result = self.upload(request, stream.parts, on_progress)
         return replace(result, skipped=tuple(stream.skipped))
 

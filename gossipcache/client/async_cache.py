@@ -179,12 +179,9 @@ class AsyncCache:
         overwrite: bool = False,
         delete: bool = False,
         sync: bool = False,
-        times: bool = False,
     ) -> AsyncIterator[BatchResult[ExportResult]]:
         """Export many entries, yielding the outcome of each; see `Cache.export_files`."""
-        requests = to_export_requests(
-            tasks, overwrite=overwrite, delete=delete, sync=sync, times=times
-        )
+        requests = to_export_requests(tasks, overwrite=overwrite, delete=delete, sync=sync)
         for batch in split_into_batches(requests):
             for result in await self._run_in_thread(partial(_run_batch, export_files, batch)):
                 yield result

@@ -111,7 +111,7 @@ def write_small_outputs(
     for index, (data, result) in fetched.items():
         request = requests[index]
         options = OutputOptions.from_request(request)
-        targets[index] = SmallFile(data, request.path, options, result.executable, result.times)
+        targets[index] = SmallFile(data, request.path, options, result.executable, result.mtime_ns)
     return write_small_files(disk, targets, token)
 
 

@@ -151,6 +151,7 @@ class Cache:
         pin: bool = False,
         link: bool = False,
         follow_links: bool = False,
+        times: bool = False,
         include: Patterns = (),
         exclude: Patterns = (),
         replace: bool = False,
@@ -172,6 +173,8 @@ class Cache:
             link: Allow the node to link to the file instead of copying it. The file must not be
                 modified afterwards.
             follow_links: Import the targets of symlinks in a directory instead of the links.
+            times: Record modification times, which exports restore. They become part of a
+                directory's digest.
             replace: Replace the content if the name already exists.
             if_digest: Replace only if the current content has this digest. "none" requires an
                 unused name.
@@ -197,6 +200,7 @@ class Cache:
             link=link,
             timeout_s=timeout_s,
             follow_links=follow_links,
+            times=times,
             no_wait=no_wait,
             replace=replace,
             if_digest=if_digest,
@@ -573,7 +577,6 @@ class Cache:
         delete: bool = False,
         link: bool = False,
         sync: bool = False,
-        times: bool = False,
         timeout_s: float | None = None,
         progress: ProgressCallback | None = None,
     ) -> ExportResult:
@@ -588,9 +591,9 @@ class Cache:
             delete: Overwrite, and delete the other files of an existing directory, like `rsync
                 --delete`. Mount points, node home directories and paths that `include` or `exclude`
                 leave out are kept.
-            link: Link to the cached file if possible, which makes the output read-only.
+            link: Link to the cached file if possible, which makes the output read-only. A linked
+                file keeps the modification time of the cached one.
             sync: Flush the output to disk before returning.
-            times: Restore the files' original modification times.
 
         Returns:
             The size and sources of the download, and the `method` used to create the output.
@@ -604,7 +607,6 @@ class Cache:
             NotPermitted: If the destination is not writable.
             PartialFailure: If the content was exported, but `delete` could not remove a file.
             TimedOut: If the export takes longer than `timeout_s`.
-            UsageError: If both `link` and `times` are set.
         """
         task = TaskQuery(cid, tag, digest, publisher, version)
         request = build_export_request(
@@ -616,7 +618,6 @@ class Cache:
             link=link,
             timeout_s=timeout_s,
             sync=sync,
-            times=times,
             path_filter=PathFilter.from_patterns(include, exclude),
         )
         return export(self._ensure_node(), request, progress)
@@ -628,7 +629,6 @@ class Cache:
         overwrite: bool = False,
         delete: bool = False,
         sync: bool = False,
-        times: bool = False,
     ) -> Iterator[BatchResult[ExportResult]]:
         """Export many entries in batches, which is much faster than `export` for small files.
 
@@ -641,9 +641,7 @@ class Cache:
         Yields:
             A `BatchResult` for each entry, in order; see `import_files`.
         """
-        exports = to_export_requests(
-            tasks, overwrite=overwrite, delete=delete, sync=sync, times=times
-        )
+        exports = to_export_requests(tasks, overwrite=overwrite, delete=delete, sync=sync)
         for batch in split_into_batches(exports):
             yield from export_files(self._clone()._ensure_node(), batch)
 

@@ -49,10 +49,6 @@ from gossipcache.requests import (
 if TYPE_CHECKING:
     from gossipcache.system.filesystem import Disk, DiskFile
 
-MISSING_MTIMES_WARNING = (
-    "cannot restore modification times: they are not recorded for streams or for directories with"
-    " very many files"
-)
 _MAX_SYMLINK_DEPTH = 40
 
 
@@ -149,8 +145,7 @@ def _export_to_path(
 
 def build_fetch_request(request: ExportRequest, output_device: int | None) -> FetchRequest:
     """Return the node's part of an export to a path on `output_device`."""
-    if request.times or request.link:
-        # Setting the mtime of a moved file would look like an edit to the node.
+    if request.link:
         return request.fetch_request
     return replace(request.fetch_request, output_device=output_device)
 
@@ -253,7 +248,7 @@ def write_output(
         is_tree=result.listing_size > 0,
         is_temporary=is_scratch,
         executable=result.executable,
-        times=result.times,
+        mtime_ns=result.mtime_ns,
         verified_mtime_ns=result.verified_mtime_ns,
         leaf_size=result.leaf_size,
         linkable_offsets=result.linkable_offsets,
@@ -271,8 +266,6 @@ def write_output(
         link=result.may_link,
         warn=warnings.append,
     )
-    if request.times and not result.times:
-        warnings.append(MISSING_MTIMES_WARNING)
     return replace(result, warnings=tuple(warnings)), method
 
 

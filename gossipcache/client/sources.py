@@ -17,8 +17,8 @@ from msgspec.structs import replace
 
 from gossipcache.errors import NotPermitted, UsageError, from_os_error
 from gossipcache.model.path_filter import ALL_PATHS, PathFilter
+from gossipcache.model.units import clamp_mtime
 from gossipcache.requests import ImportRequest
-from gossipcache.transfer.files.mtimes import pack_mtimes
 
 if TYPE_CHECKING:
     from gossipcache.system.filesystem import Buffer, Disk
@@ -69,7 +69,7 @@ class ImportSource(NamedTuple):
             raise from_os_error(error) from error
 
     def open_stream(
-        self, *, follow_links: bool, path_filter: PathFilter = ALL_PATHS
+        self, *, follow_links: bool, path_filter: PathFilter = ALL_PATHS, times: bool = False
     ) -> SourceStream:
         """Return the content as a stream.
 
@@ -80,7 +80,11 @@ class ImportSource(NamedTuple):
         from gossipcache.system.disk import OsDisk
 
         stream = open_tree_stream(
-            OsDisk(), PurePath(self.path), follow_links=follow_links, path_filter=path_filter
+            OsDisk(),
+            PurePath(self.path),
+            follow_links=follow_links,
+            path_filter=path_filter,
+            times=times,
         )
         return stream._replace(parts=_read_ahead(stream.parts))
 
@@ -91,18 +95,25 @@ class ImportSource(NamedTuple):
 
 
 def open_tree_stream(
-    disk: Disk, path: PurePath, *, follow_links: bool, path_filter: PathFilter = ALL_PATHS
+    disk: Disk,
+    path: PurePath,
+    *,
+    follow_links: bool,
+    path_filter: PathFilter = ALL_PATHS,
+    times: bool = False,
 ) -> SourceStream:
     """Scan a directory, and return a stream that reads its files on demand."""
     # Imported here because only directories need the slow hashing and encoding modules.
     from gossipcache.transfer.files.ingest_tree import scan_tree, serialize_tree
 
     try:
-        tree = scan_tree(disk, path, follow_links=follow_links, path_filter=path_filter)
+        tree = scan_tree(
+            disk, path, follow_links=follow_links, path_filter=path_filter, times=times
+        )
     except OSError as error:
         raise from_os_error(error) from error
     parts = serialize_tree(disk, path, tree, follow_links=follow_links)
-    return SourceStream(_map_os_errors(parts), tree.packed_mtimes, tree.skipped)
+    return SourceStream(_map_os_errors(parts), tree.skipped)
 
 
 def _read_ahead(parts: Iterator[Buffer]) -> Iterator[Buffer]:
@@ -129,8 +140,6 @@ class SourceStream(NamedTuple):
 
     parts: Iterator[Buffer]
     """Each part is valid only until the next one is requested."""
-    times: bytes = b""
-    """The packed modification times of a directory's files."""
     skipped: Sequence[str] = ()
     """The paths in a directory that could not be included."""
 
@@ -147,9 +156,10 @@ def check_stdin_not_at_eof() -> None:
 
 
 def add_file_attributes(request: ImportRequest, mode: int, mtime_ns: int) -> ImportRequest:
-    """Return `request` with a file's executable bit and modification time."""
+    """Return `request` with a file's executable bit, and with `times` its modification time."""
     is_executable = bool(mode & stat.S_IXUSR)
-    return replace(request, executable=is_executable, times=pack_mtimes([mtime_ns]))
+    recorded_ns = clamp_mtime(mtime_ns) if request.times else None
+    return replace(request, executable=is_executable, mtime_ns=recorded_ns)
 
 
 def read_small_file(request: ImportRequest, limit_bytes: int) -> tuple[ImportRequest, bytes] | None:

@@ -21,7 +21,7 @@ from typing import Any
 import trio
 from blake3 import blake3
 
-from gossipcache.client.exports import MISSING_MTIMES_WARNING, check_destination
+from gossipcache.client.exports import check_destination
 from gossipcache.direct.rendezvous import PeerConnection
 from gossipcache.errors import Conflict, NoSpace, ProtocolError, SourceChanged, UsageError
 from gossipcache.home.directory import absolute_path
@@ -262,7 +262,7 @@ async def run_receiver(
                 is_tree=transfer.listing_size > 0,
                 is_temporary=True,
                 executable=transfer.executable,
-                times=transfer.times,
+                mtime_ns=transfer.mtime_ns,
             )
             await trio.to_thread.run_sync(_write_output, content, target, options)
         except NoSpace:
@@ -276,7 +276,7 @@ async def run_receiver(
         "seconds": time.monotonic() - started,
         "resumed_bytes": resumed_bytes,
         "sender": peer.name,
-        "warnings": [MISSING_MTIMES_WARNING] if options.times and not transfer.times else [],
+        "warnings": [],
     }
 
 

@@ -22,7 +22,7 @@ from gossipcache.errors import GossipcacheError, NotPermitted, SourceChanged, Us
 from gossipcache.home.directory import absolute_path
 from gossipcache.model.path_filter import ALL_PATHS, PathFilter
 from gossipcache.model.results import Progress, ProgressCallback
-from gossipcache.model.units import format_size
+from gossipcache.model.units import clamp_mtime, format_size
 from gossipcache.protocol.messages.direct import (
     MAX_BATCH_BYTES,
     PART_SIZE_BYTES,
@@ -38,10 +38,14 @@ from gossipcache.system.disk import OsDisk
 from gossipcache.system.filesystem import DiskFile, FileStat, decode_path, encode_path
 from gossipcache.system.real_env import ThreadSerialWorker
 from gossipcache.transfer.files.ingest import make_source_changed_error, open_source_file
-from gossipcache.transfer.files.ingest_tree import ScannedEntry, ScannedTree, scan_tree
-from gossipcache.transfer.files.listing import DirectoryEntry, FileEntry, encode_listing
-from gossipcache.transfer.files.mtimes import pack_mtimes
-from gossipcache.transfer.merkle import DIGEST_BYTES, hash_leaf
+from gossipcache.transfer.files.ingest_tree import (
+    ScannedEntry,
+    ScannedTree,
+    build_draft_entry,
+    scan_tree,
+)
+from gossipcache.transfer.files.listing import DirectoryEntry, encode_listing
+from gossipcache.transfer.merkle import hash_leaf
 
 _ZEROS = bytes(PART_SIZE_BYTES)
 
@@ -55,26 +59,31 @@ class SendSource:
         *,
         follow_links: bool,
         path_filter: PathFilter = ALL_PATHS,
+        times: bool = False,
     ) -> None:
         """Scan `paths`.
 
         Raises `UsageError` or `NotPermitted` if a path cannot be sent.
         """
         self._disk = disk = OsDisk()
-        self.listing = times = b""
+        self.listing = b""
         """The encoded listing that precedes a directory's files. Empty for a single file."""
         self.skipped: list[str] = []
         """Paths omitted from a directory, such as sockets, pipes and devices."""
         if len(paths) > 1 or os.path.isdir(paths[0]):
-            scan = partial(scan_tree, disk, follow_links=follow_links, path_filter=path_filter)
-            tree = _scan_side_by_side(paths, scan) if len(paths) > 1 else scan(PurePath(paths[0]))
+            scan = partial(
+                scan_tree, disk, follow_links=follow_links, path_filter=path_filter, times=times
+            )
+            tree = (
+                _scan_side_by_side(paths, scan, times)
+                if len(paths) > 1
+                else scan(PurePath(paths[0]))
+            )
             self.listing, self.skipped = encode_listing(tree.draft_listing), tree.skipped
-            times = tree.packed_mtimes
             entries = [tree.entries[entry.path] for entry in tree.draft_listing.files()]
             files = [(entry.path, entry.file_stat) for entry in entries]
         else:
             files = [_stat_source(paths[0])]
-            times = pack_mtimes([files[0][1].mtime_ns])
         path_filter.check_applicable(paths[0], is_directory=any(map(os.path.isdir, paths)))
         for file, _ in files:
             if not os.access(file, os.R_OK):
@@ -93,7 +102,7 @@ class SendSource:
             ),
             listing_size=len(self.listing),
             executable=not self.listing and bool(files[0][1].mode & 0o100),
-            times=times,
+            mtime_ns=clamp_mtime(files[0][1].mtime_ns) if times and not self.listing else None,
         )
         self.completion_lock = trio.Semaphore(1)
         """Serializes the final exchange, so that only one of several sessions can succeed."""
@@ -124,7 +133,7 @@ def _stat_source(path: str) -> tuple[PurePath, FileStat]:
 
 
 def _scan_side_by_side(
-    paths: Sequence[str], scan: Callable[[PurePath], ScannedTree]
+    paths: Sequence[str], scan: Callable[[PurePath], ScannedTree], times: bool
 ) -> ScannedTree:
     """Build a tree whose top level holds each of `paths` under its base name."""
     by_name: dict[bytes, str] = {}
@@ -141,8 +150,7 @@ def _scan_side_by_side(
     for name, path in by_name.items():
         real_path, file_stat = _stat_source(path)
         if file_stat.kind == "file":
-            is_executable = bool(file_stat.mode & 0o100)
-            file = FileEntry(name, file_stat.size, is_executable, bytes(DIGEST_BYTES))
+            file = build_draft_entry(name, file_stat, times=times)
             tree.entries[name] = ScannedEntry(file, real_path, file_stat)
             continue
         subtree = scan(PurePath(path))
@@ -272,7 +280,7 @@ class StreamSource(ReplayBuffer):
     def __init__(self, descriptor: int) -> None:
         super().__init__(descriptor)
         self.info = TransferInfo(
-            name=b"stdin", size=None, disk_bytes=0, listing_size=0, executable=False, times=b""
+            name=b"stdin", size=None, disk_bytes=0, listing_size=0, executable=False
         )
         self.completion_lock = trio.Semaphore(1)
 

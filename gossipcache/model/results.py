@@ -212,8 +212,8 @@ class FetchResult(Struct, frozen=True):
     is_verified: bool = True
     """False if the caller must wait for the outcome of the verification before using its copy."""
     executable: bool = False
-    times: bytes = b""
-    """File modification times, as packed by `transfer.files.mtimes`."""
+    mtime_ns: int | None = None
+    """The modification time of a single file, if it was recorded."""
     may_link: bool = False
     """Whether the caller may hard-link the file.
 

@@ -162,6 +162,11 @@ def format_utc(timestamp: float) -> str:
     return f"{datetime.fromtimestamp(clamp_timestamp(timestamp), UTC):%Y-%m-%d %H:%M:%SZ}"
 
 
+def clamp_mtime(mtime_ns: int) -> int:
+    """Limit a file's time to 64 bits, which cover the years 1678 to 2262."""
+    return max(1 - 2**63, min(mtime_ns, 2**63 - 1))
+
+
 def clamp_timestamp(timestamp: float) -> float:
     """Clamp a timestamp to the range of `datetime`, because remote nodes can send any value."""
     return min(max(timestamp, 0.0), _MAX_TIMESTAMP_S)

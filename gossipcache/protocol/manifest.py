@@ -47,7 +47,7 @@ from gossipcache.protocol.codec import (
 )
 from gossipcache.protocol.signing import Identity, Signed, verify, verify_batched
 from gossipcache.protocol.versions import MAX_CONTEXT_ENTRIES, Context, Dot, covers
-from gossipcache.requests import Retention
+from gossipcache.requests import Mtime, Retention
 
 MANIFEST_DOMAIN = b"gossipcache/manifest/1"
 TOMBSTONE_DOMAIN = b"gossipcache/tombstone/1"
@@ -57,7 +57,7 @@ MAX_PATCHES = 8
 MAX_PATCH_FRACTION = 0.5
 """The limit on the total size of a manifest's patches, relative to its content."""
 MAX_MANIFEST_BYTES = (
-    5 * 1024 + MAX_METADATA_BYTES + 19 * MAX_SEGMENTS + 78 * MAX_PATCHES + 40 * MAX_CONTEXT_ENTRIES
+    5 * 1024 + MAX_METADATA_BYTES + 20 * MAX_SEGMENTS + 78 * MAX_PATCHES + 40 * MAX_CONTEXT_ENTRIES
 )
 MAX_TOMBSTONE_BYTES = 8 * 1024
 MAX_RENEWAL_BYTES = 2 * 1024
@@ -65,8 +65,8 @@ MAX_PIECES = 2**22
 """Bounds the size of a piece bitmap."""
 MAX_SMALL_PIECE_COUNT, SMALL_PIECE_THRESHOLD_BYTES = 4096, 64 * 1024
 """Every piece has a fixed overhead, so a task with small pieces may have only a few thousand."""
-MAX_LISTING_BYTES = 64 * 2**20
-"""The size limit of a directory listing, which allows about 700,000 files."""
+MAX_LISTING_BYTES = 256 * 2**20
+"""The size limit of a directory listing, which allows two million paths of 80 bytes."""
 
 TaskIdBytes = Annotated[bytes, Meta(min_length=TASK_ID_BYTES, max_length=TASK_ID_BYTES)]
 ClusterIdBytes = Annotated[bytes, Meta(min_length=8, max_length=8)]
@@ -114,15 +114,18 @@ class Manifest(CompactRecord, frozen=True, kw_only=True):
     """The desired number of complete copies."""
     executable: bool = False
     """Whether the file is executable. A tree records this per file in its listing."""
-    times: bytes = b""
-    """Packed file modification times (`transfer.files.mtimes`), or empty if unknown."""
+    mtime_ns: Mtime | None = None
+    """The file's modification time, if it was recorded. A tree has these in its listing."""
+    has_times: bool = False
+    """Whether the content was imported with `--times`, so that an export has to set them."""
     metadata: Annotated[tuple[tuple[_MetadataText, _MetadataText], ...], Meta(max_length=128)] = ()
     """See `requests.Metadata`."""
     retention: Retention = "keep"
     indexed_size: Count = 0
     """The total size of the tasks that an index lists."""
-    segments: Annotated[tuple[tuple[Count, Count], ...], Meta(max_length=MAX_SEGMENTS)] = ()
-    """The offset and size of a tree's largest files, which holders store as separate files."""
+    segments: Annotated[tuple[tuple[Count, Count, bool], ...], Meta(max_length=MAX_SEGMENTS)] = ()
+    """The parts of a tree that holders store as separate files: the offset, the size, and whether
+    it is one large file rather than runs of small ones."""
     branch: Count = 0
     """See `Dot.branch`. This is the epoch if the publisher had a quorum, and otherwise random."""
     first_generation: Generation | None = None
@@ -440,10 +443,11 @@ def limit_patches(patches: Sequence[Patch], target: BlobInfo) -> tuple[Patch, ..
 
 def _validate_segments(manifest: Manifest) -> None:
     leaf_size, end = manifest.leaf_size, manifest.listing_size
-    for offset, size in manifest.segments:
+    for offset, size, is_file in manifest.segments:
+        min_size = MIN_SEGMENT_LEAVES * leaf_size if is_file else 1
         is_misplaced = offset < end or offset % leaf_size or manifest.kind != "tree"
         end = offset + size + -size % leaf_size
-        if is_misplaced or size < MIN_SEGMENT_LEAVES * leaf_size or end > manifest.size:
+        if is_misplaced or size < min_size or end > manifest.size:
             raise ProtocolError(f"invalid manifest: bad segment at offset {offset}")
 
 

@@ -57,14 +57,18 @@ class SimNode(Node):
             with closing(file):
                 request = add_file_attributes(request, stat.mode, stat.mtime_ns)
                 return await super().import_file(request, file, progress=progress)
-        tree = await run(partial(open_tree_stream, disk, path, follow_links=request.follow_links))
+        tree = await run(
+            partial(
+                open_tree_stream, disk, path, follow_links=request.follow_links, times=request.times
+            )
+        )
 
         async def stream() -> AsyncGenerator[Buffer, None]:
             while part := await run(lambda: next(tree.parts, b"")):
                 yield part
 
         async with aclosing(stream()) as content:
-            request = replace(request, is_tree=True, times=tree.times)
+            request = replace(request, is_tree=True)
             result = await super().import_file(request, content, progress=progress)
         return replace(result, skipped=tuple(tree.skipped))
 

@@ -215,9 +215,9 @@ def test_export_downloads_only_selected_files(
     (source / "link.json").symlink_to("a.json")
     (source / "sub" / "c.json").chmod(0o755)
     os.utime(source / "sub" / "c.json", (1000, 1000))
-    publisher.import_file(source, "model")
+    publisher.import_file(source, "model", times=True)
     out, filters = tmp_path / "out", ("--include", "*.json", "--exclude", "logs")
-    result = run("--json", "export", "model", str(out), "--times", *filters).json
+    result = run("--json", "export", "model", str(out), *filters).json
     assert 0 < result["network_bytes"] <= 2 * 2**20
     assert list_files(out) == ["a.json", "link.json", "sub", "sub/c.json"]
     assert (out / "link.json").read_text() == "a.json"

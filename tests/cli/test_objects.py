@@ -25,7 +25,6 @@ from gossipcache.requests import (
     ImportRequest,
     TaskQuery,
 )
-from gossipcache.transfer.files.mtimes import pack_mtimes
 from tests.cli.conftest import FakeTerminal, RunCli
 from tests.embedded import DOWNLOADED_BYTES, EmbeddedDaemon
 
@@ -115,13 +114,13 @@ def test_import_forwards_all_options(
     file.chmod(0o755)
     result = run(
         "import", "--cid=x", "--tag=t", "--ttl", "7d", "--copies", "2", "--pin", "--link",
-        "--timeout", "30s", "--no-wait", file.name,
+        "--timeout", "30s", "--no-wait", "--times", file.name,
     )  # fmt: skip
     assert result.code == 0
     assert imports.requests == [
         ImportRequest(
             path=file, cid="x", tag="t", ttl_s=604800, copies=2, pin=True, link=True, timeout_s=30,
-            no_wait=True, executable=True, times=pack_mtimes([file.stat().st_mtime_ns]),
+            no_wait=True, executable=True, times=True, mtime_ns=file.stat().st_mtime_ns,
         )
     ]  # fmt: skip
 

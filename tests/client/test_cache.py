@@ -557,13 +557,14 @@ def test_import_forwards_no_wait(daemon: EmbeddedDaemon, cache: Cache, tmp_path:
     assert [request.no_wait for request in imports.requests] == [True, True, False]
 
 
-def test_export_restores_mtime_only_when_times_is_set(cache: Cache, tmp_path: Path) -> None:
+def test_export_restores_mtime_only_when_imported_with_times(cache: Cache, tmp_path: Path) -> None:
     (tmp_path / "file").write_text("content")
     os.utime(tmp_path / "file", (1000, 1000))
-    cache.import_file(tmp_path / "file", "x")
-    cache.export("x", tmp_path / "plain")
-    cache.export("x", tmp_path / "single", times=True)
-    (result,) = cache.export_files([("x", tmp_path / "batch")], times=True)
+    cache.import_file(tmp_path / "file", "plain")
+    cache.import_file(tmp_path / "file", "x", times=True)
+    cache.export("plain", tmp_path / "plain")
+    cache.export("x", tmp_path / "single")
+    (result,) = cache.export_files([("x", tmp_path / "batch")])
     result.get()
     assert (tmp_path / "plain").stat().st_mtime != 1000
     assert [(tmp_path / name).stat().st_mtime for name in ("single", "batch")] == [1000, 1000]
@@ -612,8 +613,3 @@ def test_read_times_out_when_holder_is_frozen(daemon: EmbeddedDaemon, cache: Cac
     daemon.put_stalled("x")
     with pytest.raises(TimedOut):
         cache.read("x", timeout_s=0.2)
-
-
-def test_export_rejects_link_with_times(cache: Cache, tmp_path: Path) -> None:
-    with pytest.raises(UsageError):
-        cache.export("x", tmp_path / "out", link=True, times=True)

@@ -103,9 +103,9 @@ def test_directory_import_skips_special_files(daemon: EmbeddedDaemon, tmp_path: 
     directory.mkdir()
     (directory / "file").write_bytes(b"mine")
     os.mkfifo(directory / "pipe")
-    imported = Cache(daemon.home.path).import_file(directory, "tree")
+    imported = Cache(daemon.home.path).import_file(directory, "tree", times=True)
     assert imported.skipped == (str(directory / "pipe"),)
-    daemon.cache.export("tree", tmp_path / "out", times=True)
+    daemon.cache.export("tree", tmp_path / "out")
     (exported,) = (tmp_path / "out").iterdir()
     assert exported.read_bytes() == b"mine"
     assert exported.stat().st_mtime == pytest.approx((directory / "file").stat().st_mtime, abs=1)

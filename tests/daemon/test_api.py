@@ -47,7 +47,6 @@ from gossipcache.requests import (
 )
 from gossipcache.system.concurrency import unwrap_single_error
 from gossipcache.system.metrics import Metrics
-from gossipcache.transfer.files.mtimes import pack_mtimes
 from tests.e2e.cluster import list_open_files
 from tests.embedded import DOWNLOADED_BYTES, ROOT_SEED, EmbeddedDaemon, found_cluster
 
@@ -261,7 +260,7 @@ def test_invalid_request_body_is_rejected(client: ControlClient) -> None:
 
 def test_request_fields_round_trip(daemon: EmbeddedDaemon, client: ControlClient) -> None:
     logs = [daemon.log_calls(name) for name in ("open_export", "import_file", "delete")]
-    imported = ImportRequest(None, "x", pin=True, times=pack_mtimes([0]))
+    imported = ImportRequest(None, "x", pin=True, times=True, mtime_ns=-1)
     client.upload(imported, [b"data"])
     digest = daemon.cache.stat("x").digest
     fetched = FetchRequest(TaskQuery("x", digest=digest), link=True, umask=0o022)

@@ -879,9 +879,7 @@ def test_get_rejects_symlink_when_it_leaves_one_of_several_paths(
 ) -> None:
     listing = encode_listing(build_listing([SymlinkEntry(path, target)]))
     size = len(listing)
-    transfer = TransferInfo(
-        name=b"", size=size, disk_bytes=0, listing_size=size, executable=False, times=b""
-    )
+    transfer = TransferInfo(name=b"", size=size, disk_bytes=0, listing_size=size, executable=False)
 
     async def send_symlink(peer: PeerConnection) -> None:
         await peer.send(transfer, listing)

@@ -108,17 +108,22 @@ def test_pipe_transfer_resumes_after_connection_loss(tmp_path: Path) -> None:
         assert list_files(two) == ["copy"]
 
 
-def test_get_preserves_mtimes_only_with_times_flag(tmp_path: Path) -> None:
+def test_get_restores_mtimes_only_when_sent_with_times(tmp_path: Path) -> None:
     with create_network(tmp_path, 2) as network:
         one, two = network.machines
         (one.directory / "src").mkdir()
         (one.directory / "src" / "a").write_bytes(b"a")
         os.utime(one.directory / "src" / "a", ns=(10**18, 10**18))
-        for options, is_kept in ((["--times"], True), (["-O", "again"], False)):
-            sender = one.start_process(*GOSSIPCACHE_COMMAND, "send", "src")
-            two.gossipcache(*read_printed_command(sender), *options)
-            copy = two.directory / ("src" if is_kept else "again") / "a"
-            assert (copy.stat().st_mtime_ns == 10**18) is is_kept
+        for arguments, output, copy in (
+            (["--times", "src"], "tree", "tree/a"),
+            (["--times", "src/a"], "file", "file"),
+            (["--times", "src/a", "src"], "several", "several/a"),
+            (["src"], "plain", "plain/a"),
+        ):
+            sender = one.start_process(*GOSSIPCACHE_COMMAND, "send", *arguments)
+            two.gossipcache(*read_printed_command(sender), "-O", output)
+            is_restored = (two.directory / copy).stat().st_mtime_ns == 10**18
+            assert is_restored == ("--times" in arguments)
             assert sender.wait(COMMAND_TIMEOUT_S) == 0
 
 

@@ -8,8 +8,6 @@ from pathlib import Path
 
 import pytest
 
-from gossipcache.client.exports import MISSING_MTIMES_WARNING
-from gossipcache.requests import ImportRequest
 from tests.e2e.cluster import Cluster, Node, create_cluster
 
 MIB = 2**20
@@ -52,7 +50,7 @@ def test_export_preserves_executable_bit(importer: Node, exporter: Node, tmp_pat
     assert (tmp_path / "own").stat().st_mode & 0o777 == 0o700
 
 
-def test_mtimes_are_exported_on_request_and_do_not_affect_cid(
+def test_mtimes_are_content_only_when_imported_with_times(
     importer: Node, exporter: Node, tmp_path: Path
 ) -> None:
     directory = tmp_path / "folder"
@@ -60,14 +58,34 @@ def test_mtimes_are_exported_on_request_and_do_not_affect_cid(
     for number, name in enumerate(("b", "a")):
         (directory / name).write_text(name)
         os.utime(directory / name, ns=(0, 10**18 + number))
-    cid = importer.import_file(directory)["cid"]
-    exporter.export(cid, tmp_path / "copy", times=True)
+    plain = importer.import_file(directory)["digest"]
+    timed = importer.import_file(directory, "timed", times=True)["digest"]
+    exporter.export("timed", tmp_path / "copy")
     for name in ("a", "b"):
         copied = (tmp_path / "copy" / name).stat()
         assert copied.st_mtime_ns == (directory / name).stat().st_mtime_ns
     (directory / "a").touch()
     again = exporter.import_file(directory)
-    assert (again["cid"], again["already_present"]) == (cid, True)
+    assert (again["digest"], again["already_present"]) == (plain, True)
+    assert exporter.import_file(directory, "touched", times=True)["digest"] not in (plain, timed)
+
+
+@pytest.mark.slow
+def test_linked_file_keeps_cached_mtime_and_stays_cached(
+    importer: Node, exporter: Node, tmp_path: Path
+) -> None:
+    source = tmp_path / "model"
+    source.mkdir()
+    for name, size in (("large", 16 * MIB), ("small", 1)):
+        (source / name).write_bytes(os.urandom(size))
+        os.utime(source / name, ns=(0, 10**18))
+    importer.import_file(source, "timed-model", times=True)
+    exporter.export("timed-model", tmp_path / "linked", link=True)
+    exporter.export("timed-model", tmp_path / "copied", local=True)
+    # The small file has a run to itself, and yet it is not linked.
+    assert [(tmp_path / "linked" / name).stat().st_nlink for name in ("large", "small")] == [2, 1]
+    for name in ("linked/small", "copied/small", "copied/large"):
+        assert (tmp_path / name).stat().st_mtime_ns == 10**18
 
 
 def test_times_updates_mtime_of_identical_file_in_place(
@@ -80,16 +98,9 @@ def test_times_updates_mtime_of_identical_file_in_place(
     cid = importer.import_file(source.parent)["cid"]
     exporter.export(cid, copy.parent)
     inode = copy.stat().st_ino
-    exporter.export(cid, copy.parent, times=True, overwrite=True)
+    importer.import_file(source.parent, "with-times", times=True)
+    exporter.export("with-times", copy.parent, overwrite=True)
     assert (copy.stat().st_ino, copy.stat().st_mtime_ns) == (inode, 10**18)
-
-
-def test_export_warns_that_stream_has_no_mtime(
-    importer: Node, exporter: Node, tmp_path: Path
-) -> None:
-    importer.client.upload(ImportRequest(cid="stream"), [b"x"])
-    result = exporter.export("stream", tmp_path / "copy", times=True)
-    assert result["warnings"] == [MISSING_MTIMES_WARNING]
 
 
 @pytest.mark.slow

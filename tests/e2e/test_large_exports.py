@@ -78,9 +78,10 @@ def test_download_is_not_moved_when_times_are_restored(
 ) -> None:
     """A new mtime would look like an edit to the node, which is still copying the moved file."""
     publisher, node = nodes
-    publish(publisher, "times", tmp_path)
+    (tmp_path / "source").write_bytes(os.urandom(SIZE))
+    publisher.import_file(tmp_path / "source", "times", times=True)
     with patch.object(StagedOutput, "move_in", autospec=True, return_value=False) as move_in:
-        node.export("times", tmp_path / "output", times=True)
+        node.export("times", tmp_path / "output")
     assert not move_in.called
 
 

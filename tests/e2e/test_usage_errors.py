@@ -44,7 +44,6 @@ MISTAKES = [
     ),
     ("import -i plain more.bin", 8, "use --replace"),
     ("export plain -o out", 2, "did you mean '-O'?"),
-    ("export plain out --link --times", 2, "mutually exclusive"),
     ("ls nothing", 0, "no files starting with 'nothing'"),
     # Commands
     ("exprot plain", 2, "did you mean 'export'?"),

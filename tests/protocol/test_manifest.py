@@ -49,12 +49,19 @@ def test_verify_manifest_enforces_size_limits(
 
 @pytest.mark.parametrize(
     "segments",
-    [((0, 160),), ((11, 160),), ((10, 159),), ((10, 161), (170, 160)), ((240, 161),)],
-    ids=["in listing", "unaligned", "small", "overlapping", "past end"],
+    [
+        ((0, 160, True),),
+        ((11, 160, False),),
+        ((10, 159, True),),
+        ((10, 0, False),),
+        ((10, 161, True), (170, 160, False)),
+        ((240, 161, False),),
+    ],
+    ids=["in listing", "unaligned", "small file", "empty run", "overlapping", "past end"],
 )
-def test_verify_manifest_rejects_bad_segments(segments: tuple[tuple[int, int], ...]) -> None:
+def test_verify_manifest_rejects_bad_segments(segments: tuple[tuple[int, int, bool], ...]) -> None:
     fields: dict[str, Any] = TREE | {"size": 405, "listing_size": 5, "leaf_size": 10}
-    valid = make_signed_manifest(**fields, segments=((10, 161), (180, 160)))
+    valid = make_signed_manifest(**fields, segments=((10, 161, True), (180, 1, False)))
     verify_manifest(valid.signed, LOOPBACK_CLUSTER.cluster_id)
     invalid = make_signed_manifest(**fields, segments=segments)
     with pytest.raises(ProtocolError):

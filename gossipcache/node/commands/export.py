@@ -170,7 +170,7 @@ class Exporter:
             listing_size=manifest.listing_size,
             leaf_size=manifest.leaf_size,
             executable=manifest.executable,
-            times=manifest.times,
+            mtime_ns=manifest.mtime_ns,
             version=manifest.generation,
             blob_id=signed.blob_id.hex(),
             network_bytes=sum(download.bytes_by_source.values()),
@@ -182,7 +182,9 @@ class Exporter:
         """Store a blob and open it, repairing any pieces that turn out to be corrupt."""
         catalog, blob_id = self.catalog, reference.blob_id
         received: Counter[NodeId] = Counter()
-        device = None if request.link or request.sync else request.output_device
+        # Setting the time of a moved file would look like an edit to us.
+        may_move = not (request.link or request.sync or reference.signed.manifest.has_times)
+        device = request.output_device if may_move else None
 
         async def fetch_and_open() -> ExportHandle:
             if not catalog.has_complete_blob(blob_id):

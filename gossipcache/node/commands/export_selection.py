@@ -21,8 +21,7 @@ from gossipcache.node.progress import ProgressTracker
 from gossipcache.requests import FetchRequest
 from gossipcache.system.env import Env
 from gossipcache.system.filesystem import DiskFile, decode_path
-from gossipcache.transfer.files.listing import FileEntry, Listing, TreeEntry, encode_listing
-from gossipcache.transfer.files.mtimes import pack_mtimes, unpack_mtimes
+from gossipcache.transfer.files.listing import Listing, TreeEntry, encode_listing
 
 WRITE_BUFFER_BYTES = 4 * 2**20
 
@@ -47,9 +46,7 @@ async def export_selection(
     ) as reader:
         manifest = reader.signed.manifest
         request.path_filter.check_applicable(repr(query.cid), is_directory=reader.kind == "tree")
-        listing, times = await run(
-            partial(_select_entries, reader.entries, manifest.times, request.path_filter)
-        )
+        listing = await run(partial(_select_entries, reader.entries, request.path_filter))
         if not listing.entries:
             raise NotFound(
                 f"cannot select files in {query.cid!r}: no file matches",
@@ -66,7 +63,6 @@ async def export_selection(
         digest=manifest.digest,
         sources=members.describe_download_sources(sources),
         listing_size=len(header),
-        times=times,
         version=manifest.generation,
         blob_id=reader.signed.blob_id.hex(),
         network_bytes=sources.total(),
@@ -74,17 +70,9 @@ async def export_selection(
     return ExportHandle(file, result)
 
 
-def _select_entries(
-    entries: Sequence[TreeEntry], times: bytes, path_filter: PathFilter
-) -> tuple[Listing, bytes]:
-    """Return the listing of the selected entries, and their packed modification times."""
+def _select_entries(entries: Sequence[TreeEntry], path_filter: PathFilter) -> Listing:
     selected = tuple(entry for entry in entries if path_filter.is_selected(decode_path(entry.path)))
-    listing = Listing(1, selected)
-    paths = [entry.path for entry in entries if isinstance(entry, FileEntry)]
-    if not (mtimes_ns := unpack_mtimes(times, len(paths))):
-        return listing, b""
-    by_path = dict(zip(paths, mtimes_ns, strict=True))
-    return listing, pack_mtimes([by_path[entry.path] for entry in listing.files()])
+    return Listing(2, selected)
 
 
 async def _copy_files(

@@ -469,6 +469,8 @@ class _PublishBatch:
                 indexed_size=old.indexed_size,
                 metadata=old.metadata,
                 executable=old.executable,
+                mtime_ns=old.mtime_ns,
+                has_times=old.has_times,
             )
         else:
             return

@@ -26,6 +26,7 @@ from typing import Annotated
 from msgspec import Meta
 
 from gossipcache.protocol.codec import Message
+from gossipcache.requests import Mtime
 
 DIRECT_PROTOCOL_VERSION = b"\x01"
 ACCEPTED, REFUSED = b"\x01", b"\x00"
@@ -51,8 +52,8 @@ class TransferInfo(Message, frozen=True, kw_only=True, tag="transfer"):
     listing_size: ByteCount
     """The length of the directory listing, or 0 for a file."""
     executable: bool
-    times: Annotated[bytes, Meta(max_length=2048)]
-    """Packed file modification times (`transfer.files.mtimes`), or empty if unknown."""
+    mtime_ns: Mtime | None = None
+    """The modification time of a single file, with `--times`."""
 
 
 class ResumeOffset(Message, frozen=True, kw_only=True, tag="held"):

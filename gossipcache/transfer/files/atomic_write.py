@@ -60,8 +60,6 @@ class OutputOptions:
     """Replace existing files and symlinks."""
     sync: bool = False
     """Make the output durable before returning."""
-    times: bool = False
-    """Preserve modification times."""
     delete: bool = False
     """Delete the entries of an existing directory that are not part of the content."""
     path_filter: PathFilter = ALL_PATHS
@@ -73,7 +71,6 @@ class OutputOptions:
             request.umask,
             request.overwrite or request.delete,
             request.sync,
-            request.times,
             request.delete,
             request.path_filter,
         )
@@ -373,6 +370,8 @@ class StagedOutput:
         A symlink to the destination takes its place. We refuse if a new file would inherit a group
         or an ACL, because a renamed file does not.
         """
+        if attributes.mtime_ns is not None:
+            return False  # The node is still copying the file, and would take this for an edit.
         directory, name = self._ensure_parent_dir(parts)
         parent = directory.stat()
         if parent is None or parent.mode & S_ISGID or directory.creation_mode(0o777, 0o777):

@@ -17,7 +17,6 @@ from gossipcache.transfer.files.atomic_write import (
     check_not_directory,
 )
 from gossipcache.transfer.files.chunks import write_sparse
-from gossipcache.transfer.files.mtimes import unpack_mtimes
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,8 +27,7 @@ class SmallFile:
     path: PurePath
     options: OutputOptions
     executable: bool = False
-    times: bytes = b""
-    """The modification time, encoded by `pack_mtimes`."""
+    mtime_ns: int | None = None
 
 
 MAX_OPEN_DIRS = 32
@@ -78,8 +76,7 @@ def _write_batch(
             )
         parts = (target.path.name,)
         output.reserve_paths([(parts, "file")])
-        mtime_ns = unpack_mtimes(target.times, 1) if target.options.times else []
-        attributes = FileAttributes(target.executable, *mtime_ns)
+        attributes = FileAttributes(target.executable, target.mtime_ns)
         with closing(output.create_file(parts, attributes)) as file:
             file.truncate(len(target.data))
             if target.data:

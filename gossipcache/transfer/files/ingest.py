@@ -58,7 +58,7 @@ class IngestResult:
     """How the data was placed in the store."""
     link: LinkStamp | None = None
     """Set if the staged file is a hard link to the source."""
-    segments: tuple[tuple[int, int], ...] = ()
+    segments: tuple[tuple[int, int, bool], ...] = ()
 
     @property
     def info(self) -> BlobInfo:

@@ -24,6 +24,7 @@ from blake3 import blake3
 
 from gossipcache.errors import NoSpace, ProtocolError, UsageError
 from gossipcache.model.path_filter import ALL_PATHS, PathFilter
+from gossipcache.model.units import clamp_mtime
 from gossipcache.protocol.manifest import MAX_LISTING_BYTES
 from gossipcache.system.filesystem import Buffer, Disk, FileStat, encode_path
 from gossipcache.transfer.files.atomic_write import is_staging_dir_name
@@ -57,7 +58,6 @@ from gossipcache.transfer.files.listing import (
     hash_listing,
     validate_symlink,
 )
-from gossipcache.transfer.files.mtimes import pack_mtimes
 from gossipcache.transfer.merkle import DIGEST_BYTES, DigestTree
 from gossipcache.transfer.store.files import Staging
 from gossipcache.transfer.store.rows import Segment
@@ -92,13 +92,6 @@ class ScannedTree:
             return build_listing(found.entry for found in self.entries.values())
         except ProtocolError as error:
             raise UsageError(f"cannot read the directory: {error.message}") from error
-
-    @property
-    def packed_mtimes(self) -> bytes:
-        """The modification times of the files, encoded by `pack_mtimes`."""
-        return pack_mtimes(
-            [self.entries[entry.path].file_stat.mtime_ns for entry in self.draft_listing.files()]
-        )
 
 
 def serialize_tree(
@@ -205,7 +198,7 @@ class _FileHasher:
             if isinstance(entry, FileEntry):
                 digest = next(digests) if entry.size else empty
                 entries[position] = msgspec.structs.replace(entry, digest=digest)
-        return Listing(1, tuple(entries))
+        return Listing(2, tuple(entries))
 
 
 class _TreeWriter:
@@ -381,14 +374,19 @@ class TreeStreamIngester:
 
 
 def scan_tree(
-    disk: Disk, path: PurePath, *, follow_links: bool, path_filter: PathFilter = ALL_PATHS
+    disk: Disk,
+    path: PurePath,
+    *,
+    follow_links: bool,
+    path_filter: PathFilter = ALL_PATHS,
+    times: bool = False,
 ) -> ScannedTree:
     """List the directory at `path` recursively. Raises `UsageError` or `SourceChanged`."""
     tree = ScannedTree(path_filter=path_filter)
     found = _walk(disk, path, follow_links, path_filter, tree.skipped)
     for relative, directory, name, file_stat in found:
         source = directory / name
-        entry = _build_listing_entry(disk, source, relative, file_stat)
+        entry = _build_listing_entry(disk, source, relative, file_stat, times)
         tree.entries[relative] = ScannedEntry(entry, source, file_stat)
     if path_filter.has_patterns and not tree.entries:
         raise UsageError(
@@ -482,13 +480,18 @@ def _get_file_id(file_stat: FileStat | None) -> tuple[int, int]:
     return (0, 0) if file_stat is None else file_stat.file_id
 
 
+def build_draft_entry(path: bytes, file_stat: FileStat, *, times: bool) -> FileEntry:
+    """Return the listing entry of a regular file, with a placeholder for its digest."""
+    is_executable = bool(file_stat.mode & 0o100)
+    mtime_ns = clamp_mtime(file_stat.mtime_ns) if times else None
+    return FileEntry(path, file_stat.size, is_executable, _PLACEHOLDER_DIGEST, mtime_ns)
+
+
 def _build_listing_entry(
-    disk: Disk, path: PurePath, relative: bytes, file_stat: FileStat
+    disk: Disk, path: PurePath, relative: bytes, file_stat: FileStat, times: bool
 ) -> TreeEntry:
     if file_stat.kind == "file":
-        return FileEntry(
-            relative, file_stat.size, bool(file_stat.mode & 0o100), _PLACEHOLDER_DIGEST
-        )
+        return build_draft_entry(relative, file_stat, times=times)
     if file_stat.kind == "directory":
         return DirectoryEntry(relative)
     link = SymlinkEntry(relative, encode_path(disk.read_symlink(path)))

@@ -1,8 +1,7 @@
 """Encode and validate the listing that precedes the files in a directory's content.
 
-The content of a directory is its listing (canonical CBOR) followed by the bytes of its files in
-listing order. Zeros pad each large file to leaf boundaries, so that its leaves are the same in
-every directory that contains it.
+The content of a directory is its listing (canonical MessagePack) followed by the bytes of its
+files; see `layout`.
 
 Paths are relative, raw file system bytes, separated by `/`. Entries are sorted by path component,
 so each directory has exactly one listing. The listing contains the digest of every file, and its
@@ -14,48 +13,48 @@ the destination, or in which two entries collide.
 
 from __future__ import annotations
 
-import heapq
-from collections.abc import Iterable, Iterator
-from functools import cached_property
+from collections.abc import Callable, Iterable, Iterator
+from functools import cache, cached_property, partial
 from typing import Annotated, Literal
 
+import msgspec
 from blake3 import blake3
 from msgspec import Meta
 
 from gossipcache.errors import IntegrityError, ProtocolError
-from gossipcache.protocol.blob import MAX_SEGMENTS, MIN_SEGMENT_LEAVES
-from gossipcache.protocol.codec import CompactRecord, Count, convert, encode
+from gossipcache.protocol.codec import CompactRecord, Count
 from gossipcache.protocol.manifest import MAX_LISTING_BYTES, Digest, Manifest
+from gossipcache.requests import Mtime
 from gossipcache.system.filesystem import DiskFile
+from gossipcache.transfer.files.layout import Layout
 
-MAX_ENTRIES = 2**20
+MAX_ENTRIES = 2**21
 MAX_DIRECTORIES = 2**20
 """Limit on implied parent directories, since a short listing could otherwise fill a disk."""
 MAX_PATH_BYTES = 4095
 MAX_NAME_BYTES = 255
-_DECODE_BATCH_ENTRIES = 1000
-_CBOR_UINT, _CBOR_BYTES, _CBOR_FALSE, _CBOR_TRUE = 0, 2, 0xF4, 0xF5
-_CBOR_ARGUMENT_BYTES = {24: 1, 25: 2, 26: 4, 27: 8}
 
 RelativePath = Annotated[bytes, Meta(min_length=1, max_length=MAX_PATH_BYTES)]
 
 
-class FileEntry(CompactRecord, frozen=True, tag=0):
+class FileEntry(CompactRecord, frozen=True, gc=False, tag=0):
     """A regular file, with the BLAKE3-256 digest of its contents."""
 
     path: RelativePath
     size: Count
     executable: bool
     digest: Digest
+    mtime_ns: Mtime | None = None
+    """Listed only with `--times`, because it changes the digest of the tree."""
 
 
-class DirectoryEntry(CompactRecord, frozen=True, tag=1):
+class DirectoryEntry(CompactRecord, frozen=True, gc=False, tag=1):
     """An empty directory."""
 
     path: RelativePath
 
 
-class SymlinkEntry(CompactRecord, frozen=True, tag=2):
+class SymlinkEntry(CompactRecord, frozen=True, gc=False, tag=2):
     """A symlink, whose `target` is relative and stays inside the tree."""
 
     path: RelativePath
@@ -68,8 +67,8 @@ TreeEntry = FileEntry | DirectoryEntry | SymlinkEntry
 class Listing(CompactRecord, frozen=True, dict=True):
     """The sorted entries of a directory tree."""
 
-    version: Literal[1]
-    entries: tuple[TreeEntry, ...]
+    version: Literal[2]
+    entries: Annotated[tuple[TreeEntry, ...], Meta(max_length=MAX_ENTRIES)]
 
     def files(self) -> Iterator[FileEntry]:
         """Iterate over the regular files, in the order in which their data is stored."""
@@ -80,24 +79,22 @@ class Listing(CompactRecord, frozen=True, dict=True):
 
         Both sizes come from the manifest. A `leaf_size` of 0 stands for a stream without gaps.
         """
-        offset = listing_size
-        for entry in self.files():
-            offset = _pad(offset, entry, leaf_size)
-            yield entry, offset
-            offset = _pad(offset + entry.size, entry, leaf_size)
+        return zip(self.files(), self._lay_out(listing_size, leaf_size).offsets, strict=True)
 
     def measure_blob(self, listing_size: int, leaf_size: int) -> int:
         """Return the total size of the listing, the files and their padding."""
-        size = listing_size
-        for entry, offset in self.locate_files(listing_size, leaf_size):
-            size = _pad(offset + entry.size, entry, leaf_size)
-        return size
+        return self._lay_out(listing_size, leaf_size).size
 
-    def choose_segments(self, listing_size: int, leaf_size: int) -> tuple[tuple[int, int], ...]:
+    def choose_segments(
+        self, listing_size: int, leaf_size: int
+    ) -> tuple[tuple[int, int, bool], ...]:
         """Return the value of `Manifest.segments`."""
-        files = self.locate_files(listing_size, leaf_size)
-        extents = ((offset, entry.size) for entry, offset in files if _is_aligned(entry, leaf_size))
-        return tuple(sorted(heapq.nlargest(MAX_SEGMENTS, extents, key=lambda extent: extent[1])))
+        return self._lay_out(listing_size, leaf_size).choose_segments()
+
+    @cached_property
+    def _lay_out(self) -> Callable[[int, int], Layout]:
+        """Computes a layout only once, because that takes a second for a million files."""
+        return cache(partial(Layout, tuple(self.files())))
 
     @cached_property
     def content_size(self) -> int:
@@ -105,114 +102,37 @@ class Listing(CompactRecord, frozen=True, dict=True):
         return sum(entry.size for entry in self.files())
 
 
-def _is_aligned(entry: FileEntry, leaf_size: int) -> bool:
-    return 0 < MIN_SEGMENT_LEAVES * leaf_size <= entry.size
-
-
-def _pad(offset: int, entry: FileEntry, leaf_size: int) -> int:
-    return offset + -offset % leaf_size if _is_aligned(entry, leaf_size) else offset
-
-
 def build_listing(entries: Iterable[TreeEntry]) -> Listing:
     """Sort `entries` into a canonical listing. Raises `ProtocolError` if they are invalid."""
-    listing = Listing(1, tuple(sorted(entries, key=_sort_key)))
+    listing = Listing(2, tuple(sorted(entries, key=_sort_key)))
     _validate_listing(listing)
     return listing
 
 
 def encode_listing(listing: Listing) -> bytes:
     """Serialize a listing. Raises `ProtocolError` if the result is too long."""
-    encoded = encode(listing)
-    if len(encoded) > MAX_LISTING_BYTES:
-        raise ProtocolError(
-            f"listing is too long: {len(encoded)} bytes (limit {MAX_LISTING_BYTES})"
-        )
+    encoded = msgspec.msgpack.encode(listing)
+    _check_size(encoded)
     return encoded
 
 
 def decode_listing(data: bytes) -> Listing:
-    """Parse a listing, raising `ProtocolError` unless it is canonical and safe to unpack.
-
-    We parse the CBOR ourselves, because malicious input can expand a hundredfold in a general
-    decoder.
-    """
-    if len(data) > MAX_LISTING_BYTES:
-        raise ProtocolError(f"listing is too long: {len(data)} bytes (limit {MAX_LISTING_BYTES})")
-    entries: list[TreeEntry] = []
-    offset = 0
+    """Parse a listing, raising `ProtocolError` unless it is canonical and safe to unpack."""
+    _check_size(data)
     try:
-        count, offset = _parse_header(data)
-        while len(entries) < count:
-            batch = []
-            for _ in range(min(_DECODE_BATCH_ENTRIES, count - len(entries))):
-                fields, offset = _parse_entry(data, offset)
-                batch.append(fields)
-            entries += convert(batch, list[TreeEntry])
-    except IndexError:
-        offset = -1
-    if offset != len(data):
-        raise ProtocolError("listing is truncated or has trailing data")
-    listing = Listing(1, tuple(entries))
+        # A typed decoder stops at the first unexpected value, so input cannot expand in memory.
+        listing = msgspec.msgpack.decode(data, type=Listing)
+    except (msgspec.DecodeError, RecursionError) as error:  # It recurses to skip unknown fields.
+        raise ProtocolError(f"malformed listing: {error}") from error
+    if msgspec.msgpack.encode(listing) != data:
+        raise ProtocolError("listing is not in canonical form")
     _validate_listing(listing)
     return listing
 
 
-def _parse_header(data: bytes) -> tuple[int, int]:
-    """Parse the header, and return the entry count and the offset of the first entry.
-
-    Raises `IndexError` if the header is truncated.
-    """
-    count, offset = _read_cbor_argument(data, 2)
-    if data[:2] != b"\x82\x01" or data[2] >> 5 != 4 or count > MAX_ENTRIES:
-        raise ProtocolError("listing has an invalid header or too many entries")
-    return count, offset
-
-
-def _parse_entry(data: bytes, offset: int) -> tuple[list[int | bytes], int]:
-    """Return the fields of the entry at `offset`, and the offset after it.
-
-    Raises `ProtocolError` if the entry is malformed, and `IndexError` if it is truncated.
-    """
-    count, offset = data[offset] - 0x80, offset + 1
-    if not 2 <= count <= 5:
-        raise ProtocolError("malformed listing entry")
-    fields: list[int | bytes] = []
-    for _ in range(count):
-        head = data[offset]
-        if head >> 5 == _CBOR_BYTES:
-            size, start = _read_cbor_argument(data, offset)
-            offset = start + size
-            fields.append(data[start:offset])
-        elif head >> 5 == _CBOR_UINT:
-            number, offset = _read_cbor_argument(data, offset)
-            fields.append(number)
-        elif head in (_CBOR_FALSE, _CBOR_TRUE):
-            fields.append(head == _CBOR_TRUE)
-            offset += 1
-        else:
-            raise ProtocolError("unexpected field type in listing entry")
-    return fields, offset
-
-
-def _read_cbor_argument(data: bytes, offset: int) -> tuple[int, int]:
-    """Return the argument of the CBOR head at `offset`, and the offset after it.
-
-    See RFC 8949, section 3. Raises `ProtocolError` or `IndexError`.
-    """
-    info = data[offset] & 0x1F
-    if info < 24:
-        return info, offset + 1
-    if info == 24 and data[offset + 1] >= 24:  # A shortcut for digests and most paths.
-        return data[offset + 1], offset + 2
-    if info not in _CBOR_ARGUMENT_BYTES or offset + 1 + _CBOR_ARGUMENT_BYTES[info] > len(data):
-        raise IndexError
-    end = offset + 1 + _CBOR_ARGUMENT_BYTES[info]
-    number = int.from_bytes(data[offset + 1 : end], "big")
-    # A smaller number would have fit into the head, or into half as many bytes.
-    minimum = 24 if info == 24 else 1 << 4 * _CBOR_ARGUMENT_BYTES[info]
-    if number < minimum:
-        raise ProtocolError("non-canonical integer in listing")
-    return number, end
+def _check_size(data: bytes) -> None:
+    if len(data) > MAX_LISTING_BYTES:
+        raise ProtocolError(f"listing is too long: {len(data)} bytes (limit {MAX_LISTING_BYTES})")
 
 
 def hash_listing(data: bytes) -> str:
@@ -250,6 +170,8 @@ def _validate_listing(listing: Listing) -> None:
     directories = 0
     for entry in listing.entries:
         path, key = entry.path, _sort_key(entry)
+        if len(path) > MAX_PATH_BYTES:
+            raise ProtocolError(f"path is too long: {path!r}")
         name_start = path.rfind(b"/") + 1
         _validate_name(path[name_start:], path)
         parent = path[:name_start]

@@ -10,7 +10,6 @@ import errno
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass, field
-from itertools import repeat
 from pathlib import PurePath
 from typing import TYPE_CHECKING, Literal
 
@@ -29,7 +28,6 @@ from gossipcache.transfer.files.atomic_write import (
 )
 from gossipcache.transfer.files.chunks import ByteProgressCallback, has_same_bytes, ignore_progress
 from gossipcache.transfer.files.leftovers import Leftovers
-from gossipcache.transfer.files.mtimes import unpack_mtimes
 
 if TYPE_CHECKING:
     from gossipcache.transfer.files.listing import Listing
@@ -59,8 +57,8 @@ class ContentFile:
     is_temporary: bool = False
     """Whether the file exists only for this output, so that it may be linked or consumed."""
     executable: bool = False
-    times: bytes = b""
-    """The modification times of the files, encoded by `pack_mtimes`."""
+    mtime_ns: int | None = None
+    """The modification time to give a single file."""
     verified_mtime_ns: int | None = None
     """The file's mtime when the node verified it, used to detect later writes."""
     leaf_size: int = 0
@@ -71,11 +69,6 @@ class ContentFile:
     """The paths from which the file or its segments may be moved to the output, by offset."""
     wait_until_verified: Callable[[], None] = lambda: None
     """Raises `IntegrityError` if the node finds the file to be corrupt while we copy it."""
-
-    def iter_mtimes_ns(self, options: OutputOptions, count: int) -> Iterator[int | None]:
-        """Return the modification time for each of `count` files. None means the current time."""
-        known = unpack_mtimes(self.times, count) if options.times else []
-        return iter(known) if known else repeat(None, count)
 
 
 def check_unmodified(file: DiskFile, verified_mtime_ns: int | None) -> None:
@@ -129,7 +122,7 @@ def _materialize_file(
     with closing(StagedOutput(disk, target.parent, options, token=token)) as output:
         parts = (target.name,)
         output.reserve_paths([(parts, "file")])
-        attributes = FileAttributes(content.executable, next(content.iter_mtimes_ns(options, 1)))
+        attributes = FileAttributes(content.executable, content.mtime_ns)
         method = _stage_file(output, parts, content, attributes, link=link, progress=progress)
         content.wait_until_verified()
         check_unmodified(content.file, content.verified_mtime_ns)
@@ -216,7 +209,6 @@ def _materialize_tree(
     from gossipcache.transfer.files.listing import DirectoryEntry, SymlinkEntry, decode_listing
 
     listing = decode_listing(content.file.read_at(0, content.listing_size))
-    mtimes_ns = content.iter_mtimes_ns(options, sum(1 for _ in listing.files()))
     members = _MemberStager(content, map_segments(content.file), link, progress)
     methods: list[CopyMethod] = ["copy"]
     with _write_directory(disk, listing, target, options, token, warn) as (output, root):
@@ -225,7 +217,7 @@ def _materialize_tree(
                 output.mkdir(_split_path(root, entry.path))
         for entry, start in listing.locate_files(content.listing_size, content.leaf_size):
             parts = _split_path(root, entry.path)
-            attributes = FileAttributes(entry.executable, next(mtimes_ns))
+            attributes = FileAttributes(entry.executable, entry.mtime_ns)
             methods.append(members.stage(output, parts, attributes, start, entry.size))
             progress(start + entry.size)
         # Create symlinks last, so that we never write through one.

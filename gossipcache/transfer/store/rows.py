@@ -88,14 +88,16 @@ class Location(Struct, frozen=True, array_like=True, gc=False):
 
 
 class Segment(Struct, frozen=True, array_like=True, gc=False):
-    """A large file of a directory, stored in a file of its own that several blobs may share."""
+    """A part of a directory, stored in a file of its own that several blobs may share."""
 
     offset: int
     size: int
+    is_file: bool
+    """Whether it is one large file, rather than runs. Only then may it be linked or moved."""
     file_number: int = 0
     """0 until the file has been created."""
     key: bytes = b""
-    """The hash of the size and the leaf digests."""
+    """The hash of the size, the kind and the leaf digests."""
     disk_bytes: int = 0
     """The space charged to the store's quota, once for each file."""
     stamp: LinkStamp | None = None

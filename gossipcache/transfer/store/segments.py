@@ -1,4 +1,4 @@
-"""Share the large files of directories between blobs.
+"""Share the large files of directories, and their runs of small files, between blobs.
 
 Only complete blobs lend their segments, and a segment that is shared or linked is never written
 to. To repair one, a blob replaces it with a file of its own.
@@ -46,7 +46,8 @@ class Segments:
         """
         leaves = _get_leaves(segment, info)
         digests = tree.digests[leaves.start * DIGEST_BYTES : leaves.stop * DIGEST_BYTES]
-        key = blake3(b"%d,%d," % (segment.size, info.leaf_size) + digests).digest()
+        header = b"%d,%d,%d," % (segment.size, segment.is_file, info.leaf_size)
+        key = blake3(header + digests).digest()
         disk_bytes = max(0, segment.size - tree.count_zero_leaves(info, leaves) * info.leaf_size)
         segment = replace(segment, key=key, disk_bytes=disk_bytes)
         for blob_id in self._catalog.list_segment_holders(key):

@@ -219,7 +219,8 @@ class Store:
         with self._lock:
             stat = file.stat()
             for segment in self._catalog.get_blob(blob_id).segments:
-                if segment.offset == offset and segment.stamp == LinkStamp.from_stat(stat):
+                is_wanted = segment.is_file and segment.offset == offset
+                if is_wanted and segment.stamp == LinkStamp.from_stat(stat):
                     break
             else:
                 raise OSError(errno.EXDEV, "the segment has been modified or replaced")
@@ -678,8 +679,9 @@ class Store:
         Nothing happens unless the store is on `device` and cannot make reflinks. There must be
         space for two more copies, because a client that cannot move the files copies them.
         """
-        whole = Segment(0, blob.size, blob.location.file_number)
-        files = list(filter(self.segments.is_private, blob.segments or [whole]))
+        whole = Segment(0, blob.size, True, blob.location.file_number)
+        large_files = (item for item in blob.segments or [whole] if item.is_file)
+        files = list(filter(self.segments.is_private, large_files))
         stat, stats = self.files.stat(blob), filter(None, map(self.files.stat_segment, files))
         # Our copy includes the small files of a directory, so they must not be most of it.
         small_bytes = blob.base_size if blob.segments else 0

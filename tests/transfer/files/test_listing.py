@@ -7,7 +7,6 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from gossipcache.errors import ProtocolError
-from gossipcache.protocol.codec import decode, encode_unchecked
 from gossipcache.transfer.files import listing as tree
 from gossipcache.transfer.files.listing import (
     MAX_ENTRIES,
@@ -31,7 +30,7 @@ def file_entry(path: bytes, size: int = 1) -> FileEntry:
 def test_listing_round_trip() -> None:
     entries: list[TreeEntry] = [
         file_entry(b"b/\xff not unicode"),
-        FileEntry(b"a", 0, True, ZERO),
+        FileEntry(b"a", 0, True, ZERO, mtime_ns=-1),
         DirectoryEntry(b"b/empty"),
         SymlinkEntry(b"b/link", b"../a"),
     ]
@@ -68,14 +67,26 @@ def test_paths_form_valid_listing_unless_they_conflict(chosen: set[bytes]) -> No
 
 @pytest.mark.parametrize(
     "path",
-    [b"..", b"../x", b"a/../b", b"/etc/passwd", b"a//b", b"a/", b".", b"./a", b"a\0b", b"x" * 256],
+    [
+        b"..",
+        b"../x",
+        b"a/../b",
+        b"/etc/passwd",
+        b"a//b",
+        b"a/",
+        b".",
+        b"./a",
+        b"a\0b",
+        b"x" * 256,
+        b"x/" * 2048 + b"x",
+    ],
 )
 @pytest.mark.parametrize(
     "kind", [file_entry, DirectoryEntry, lambda path: SymlinkEntry(path, b"x")]
 )
 def test_non_normalized_path_is_rejected(path: bytes, kind: type[DirectoryEntry]) -> None:
     with pytest.raises(ProtocolError):
-        decode_listing(encode_unchecked(Listing(1, (kind(path),))))
+        decode_listing(encode_listing(Listing(2, (kind(path),))))
 
 
 @pytest.mark.parametrize(
@@ -83,7 +94,7 @@ def test_non_normalized_path_is_rejected(path: bytes, kind: type[DirectoryEntry]
 )
 def test_potentially_escaping_symlink_is_rejected(target: bytes) -> None:
     with pytest.raises(ProtocolError):
-        decode_listing(encode_unchecked(Listing(1, (SymlinkEntry(b"link", target),))))
+        decode_listing(encode_listing(Listing(2, (SymlinkEntry(b"link", target),))))
 
 
 @pytest.mark.parametrize("depth", [1, 2, 3])
@@ -91,7 +102,7 @@ def test_symlink_may_ascend_to_root_but_not_beyond(depth: int) -> None:
     path = b"folder/" * depth + b"link"
     build_listing([SymlinkEntry(path, b"../" * depth)])
     with pytest.raises(ProtocolError):
-        decode_listing(encode_unchecked(Listing(1, (SymlinkEntry(path, b"../" * (depth + 1)),))))
+        decode_listing(encode_listing(Listing(2, (SymlinkEntry(path, b"../" * (depth + 1)),))))
 
 
 @pytest.mark.parametrize("target", [b"x", b"../x", b"..", b"../.", b"./x/y", b"../other/x"])
@@ -115,20 +126,20 @@ def test_conflicting_or_unsorted_entries_are_rejected(
     entries: tuple[TreeEntry, ...],
 ) -> None:
     with pytest.raises(ProtocolError):
-        decode_listing(encode_unchecked(Listing(1, entries)))
+        decode_listing(encode_listing(Listing(2, entries)))
 
 
 def test_malformed_listing_is_rejected() -> None:
-    for garbage in (b"", b"\x00", b"\x82\x02\x80", b"\x82\x01\x81\x81\x05"):
+    for garbage in (b"", b"\x00", b"\x92\x01\x90", b"\x92\x02\x91\x91\x05"):
         with pytest.raises(ProtocolError):
             decode_listing(garbage)
 
 
-@pytest.mark.parametrize("count", [0, 1, 23, 24, 255, 256, 1000, 1001, 2500])
+@pytest.mark.parametrize("count", [0, 1, 15, 16, 256, 2500])
 def test_listing_round_trip_for_any_entry_count(count: int) -> None:
     listing = build_listing(file_entry(b"%05d" % number, number) for number in range(count))
     encoded = encode_listing(listing)
-    assert decode_listing(encoded) == listing == decode(encoded, Listing, len(encoded))
+    assert decode_listing(encoded) == listing
     for wrong in (encoded[:-1], encoded + b"\0"):
         with pytest.raises(ProtocolError):
             decode_listing(wrong)
@@ -142,12 +153,12 @@ def test_truncated_listing_is_rejected(size: int) -> None:
 
 
 def test_malicious_listing_cannot_amplify_memory_use() -> None:
-    empty_arrays = b"\x80" * 2**20
+    empty_arrays = b"\x90" * 2**20
     for hostile in (
-        b"\x82\x01\x9a\x00\x10\x00\x00" + empty_arrays,
-        b"\x82\x01\x81\x82\x01\x9a\x00\x10\x00\x00" + empty_arrays,
-        b"\x82\x01\x9a" + (MAX_ENTRIES + 1).to_bytes(4, "big") + b"\x82\x01\x41a" * 10,
-        b"\x82\x01\x81\x82\x01\x5b" + b"\xff" * 8,
+        b"\x92\x02\x91\x92\x01\xdd\x00\x10\x00\x00" + empty_arrays,
+        b"\x92\x02\x91\x93\x01\xc4\x01a\xdd\x00\x10\x00\x00" + empty_arrays,
+        b"\x92\x02\xdd" + (MAX_ENTRIES + 1).to_bytes(4, "big") + empty_arrays * 3,
+        b"\x92\x02\x91\x92\x01\xc6" + b"\xff" * 4,
     ):
         tracemalloc.start()
         with pytest.raises(ProtocolError):
@@ -169,17 +180,16 @@ def test_implied_directory_count_is_limited(limit: int, monkeypatch: pytest.Monk
 
 
 def test_non_canonical_encoding_is_rejected() -> None:
-    entry = b"\x82\x01\x41a"
-    assert decode_listing(b"\x82\x01\x81" + entry)
+    entry = b"\x92\x01\xc4\x01a"
+    assert decode_listing(b"\x92\x02\x91" + entry)
     for wrong in (
-        b"\x82\x01\x81\x86\x01\x41a" + bytes(4),
-        b"\x82\x01\x98\x01" + entry,
-        b"\x82\x18\x01\x81" + entry,
-        b"\x82\x01\x9f" + entry + b"\xff",
-        b"\x82\x02\x81" + entry,
-        b"\x82\x01\x81\x82\x01\x58\x01a",
-        b"\x82\x01\x81\x82\x18\x01\x41a",
-        b"\x82\x01\x81\x82\x01\xc2\x41a",
+        b"\x92\x02\x91\x93\x01\xc4\x01a\x00",  # An extra field.
+        b"\x92\x02\x91\x93\x01\xc4\x01a" + b"\x91" * 2**20,  # One that is deeply nested.
+        b"\x92\x02\x91\x95\x00\xc4\x01a\x00\xc2\xc4\x20" + ZERO,  # An omitted time.
+        b"\x92\x02\xdc\x00\x01" + entry,
+        b"\x92\xcc\x02\x91" + entry,
+        b"\x92\x02\x91\x92\x01\xc5\x00\x01a",
+        b"\x92\x02\x91\x92\x01\xa1a",
     ):
         with pytest.raises(ProtocolError):
             decode_listing(wrong)

@@ -5,7 +5,7 @@ from contextlib import closing
 import pytest
 
 from gossipcache.errors import IntegrityError, NoSpace
-from gossipcache.transfer.files import listing
+from gossipcache.transfer.files import layout
 from gossipcache.transfer.files.materialize import map_segments
 from tests.fakes.manifests import PIECE, TASK, random_content
 from tests.transfer.samples import export_task
@@ -48,12 +48,12 @@ def test_equal_segments_are_stored_and_charged_once(sim: SimHarness, is_download
     used_bytes = sim.store.catalog.used_bytes
     if is_download:
         sim.store.set_quota(used_bytes + len(TUNED_CONTENT) - len(MODEL["a.bin"]))
-        assert list(sim.begin_download(TUNED_CONTENT, TUNED).have) == list(range(1, 18))
+        assert list(sim.begin_download(TUNED_CONTENT, TUNED).have) == [*range(2, 19), 35]
         complete_download(sim, TUNED_CONTENT, TUNED)
     else:
         sim.import_directory("other", TUNED_MODEL)
     assert sim.read(get_segment_path(sim, 0)) == MODEL["a.bin"]
-    assert get_segment_path(sim, 0) == get_segment_path(sim, 0, OTHER)
+    assert get_segment_path(sim, 0) == get_segment_path(sim, 1, OTHER)
     own_bytes = sim.store.catalog.count_own_bytes(sim.blob(OTHER))
     assert sim.store.catalog.used_bytes - used_bytes == own_bytes < 20 * PIECE
     sim.delete()
@@ -109,7 +109,7 @@ def test_repair_replaces_only_damaged_segment(sim: SimHarness, damage: str) -> N
     path, intact = get_segment_path(sim, 0), get_segment_path(sim, 1)
     if damage == "bit flip":
         sim.disk.flip_bit(path, PIECE)
-        assert sim.store.verify(SIGNED.blob_id) == sim.store.verify(TUNED.blob_id) == (2,)
+        assert (sim.store.verify(SIGNED.blob_id), sim.store.verify(TUNED.blob_id)) == ((2,), (3,))
     else:
         if damage == "remove":
             sim.disk.remove(path)
@@ -177,11 +177,11 @@ def test_rebuild_restores_shared_segments(sim: SimHarness) -> None:
 def test_only_largest_files_become_segments(
     sim: SimHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(listing, "MAX_SEGMENTS", 1)
+    monkeypatch.setattr(layout, "MAX_SEGMENTS", 1)
     signed = sim.import_directory("a cid", MODEL)
     assert (signed.blob_id, signed.manifest.segments) == (
         SIGNED.blob_id,
-        ((18 * PIECE, 17 * PIECE),),
+        ((18 * PIECE, 17 * PIECE, True),),
     )
     export_task(sim, HOME / "out")
     assert {name: sim.read(HOME / "out" / name) for name in MODEL} == MODEL

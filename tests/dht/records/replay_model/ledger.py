@@ -26,7 +26,8 @@ class Ledger:
     def get_write(self, signed: SignedManifest | SignedTombstone) -> Write:
         if isinstance(signed, SignedTombstone):
             return self._tombstones[signed.signed]
-        return self.writes[int.from_bytes(signed.manifest.times)]
+        assert signed.manifest.mtime_ns is not None
+        return self.writes[signed.manifest.mtime_ns]
 
     def find_write(self, signed: SignedManifest | None) -> Write | None:
         return None if signed is None else self.get_write(signed)

@@ -225,7 +225,7 @@ class _Publisher(Publisher):
         write = cluster.ledger.add_manifest(self.machine, item)
         context = cluster.ledger.forge_context(self.machine, item.manifest.context)
         # No rule reads `times`, and it survives signing again.
-        item.manifest = replace(item.manifest, context=context, times=write.number.to_bytes(4))
+        item.manifest = replace(item.manifest, context=context, mtime_ns=write.number)
 
 
 @dataclass

@@ -1,0 +1,115 @@
+"""Place the files of a directory in its blob, so that an edit changes few leaves.
+
+Files follow the listing, in listing order. In a directory of at least `MIN_SEGMENT_LEAVES` leaves,
+zeros pad the listing, each large file and each *run* of small files to a leaf boundary. A file that
+grows then shifts only the rest of its run, and all other leaves keep their digests.
+
+Where a run ends depends on paths and sizes alone, as in content-defined chunking. Equal directories
+therefore get equal blobs, whatever their history. All sizes scale with the leaf size.
+"""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Sequence
+from dataclasses import dataclass
+from itertools import pairwise
+from typing import TYPE_CHECKING
+
+from blake3 import blake3
+
+from gossipcache.protocol.blob import MAX_SEGMENTS, MIN_SEGMENT_LEAVES
+
+if TYPE_CHECKING:
+    from gossipcache.transfer.files.listing import FileEntry
+
+MIN_RUN_LEAVES = 8
+"""On average a run is twice as long, so that half a leaf of padding costs about 3 %."""
+
+
+@dataclass(slots=True)
+class _Span:
+    """A large file or a run. It starts on a leaf boundary, and padding follows `end`."""
+
+    start: int
+    end: int
+    is_file: bool
+    rank: int | None = None
+    """The rank of a run's last file, unless a large file or the end of the blob cut it short."""
+
+
+class Layout:
+    """The positions of a directory's files. A `leaf_size` of 0 stands for a stream without gaps."""
+
+    def __init__(self, files: Sequence[FileEntry], listing_size: int, leaf_size: int) -> None:
+        self.offsets: list[int] = []
+        """The offset of each of `files`."""
+        self.size = listing_size
+        """The total size of the listing, the files and their padding."""
+        self._leaf_size = leaf_size
+        self._spans: list[_Span] = []
+        if 0 < MIN_SEGMENT_LEAVES * leaf_size <= sum(file.size for file in files):
+            self._place_in_spans(files)
+            return
+        for file in files:
+            self._place(file)
+
+    def _place(self, file: FileEntry) -> None:
+        self.offsets.append(self.size)
+        self.size += file.size
+
+    def _pad(self) -> None:
+        self.size += -self.size % self._leaf_size
+
+    def _place_in_spans(self, files: Sequence[FileEntry]) -> None:
+        min_run_bytes = MIN_RUN_LEAVES * self._leaf_size
+        span = None
+        for file in files:
+            if not file.size:
+                self._place(file)
+                continue
+            is_large = file.size >= MIN_SEGMENT_LEAVES * self._leaf_size
+            if span is None or is_large or span.is_file or span.rank is not None:
+                self._pad()
+                span = _Span(self.size, self.size, is_large)
+                self._spans.append(span)
+            self._place(file)
+            span.end = self.size
+            if not is_large and span.end - span.start >= min_run_bytes:
+                rank = _compute_rank(file)
+                if rank < 2**64 // min_run_bytes:
+                    span.rank = rank
+        self._pad()
+
+    def choose_segments(self) -> tuple[tuple[int, int, bool], ...]:
+        """Return the value of `Manifest.segments`: large files first, and then groups of runs."""
+        files = [span for span in self._spans if span.is_file]
+        groups = self._group_runs(MAX_SEGMENTS - len(files))
+        chosen = heapq.nlargest(
+            MAX_SEGMENTS, files + groups, key=lambda span: (span.is_file, span.end - span.start)
+        )
+        return tuple(sorted((span.start, span.end - span.start, span.is_file) for span in chosen))
+
+    def _group_runs(self, count: int) -> list[_Span]:
+        """Merge adjacent runs until `count` groups remain, or only large files separate them.
+
+        We keep the boundaries with the lowest ranks, because an edit elsewhere rarely changes which
+        those are. Most groups then stay the same, and a store shares them between versions.
+        """
+        runs = [span for span in self._spans if not span.is_file]
+        boundaries = [
+            (span.rank, following.start)
+            for span, following in pairwise(self._spans)
+            if span.rank is not None and not following.is_file
+        ]
+        merged_starts = {start for _, start in heapq.nlargest(len(runs) - count, boundaries)}
+        groups: list[_Span] = []
+        for run in runs:
+            start = groups.pop().start if run.start in merged_starts else run.start
+            groups.append(_Span(start, run.end, is_file=False))
+        return groups
+
+
+def _compute_rank(file: FileEntry) -> int:
+    """Return a pseudorandom number. A file's chance of a low one is proportional to its size."""
+    return int.from_bytes(blake3(file.path).digest(8), "big") // file.size
