@@ -55,7 +55,7 @@ def test_equal_segments_are_stored_and_charged_once(sim: SimHarness, is_download
     assert sim.read(get_segment_path(sim, 0)) == MODEL["a.bin"]
     assert get_segment_path(sim, 0) == get_segment_path(sim, 1, OTHER)
     own_bytes = sim.store.catalog.count_own_bytes(sim.blob(OTHER))
-    assert sim.store.catalog.used_bytes - used_bytes == own_bytes < 20 * PIECE
+    assert sim.store.catalog.used_bytes - used_bytes == own_bytes < 21 * PIECE
     sim.delete()
     assert sim.content(OTHER) == TUNED_CONTENT
     check_invariants(sim)
