@@ -45,7 +45,7 @@ VERSION_MUTANTS = (
         name="linked-import-shared",
         breaks="editing a file that was imported with --link damages its other names",
         module="gossipcache.transfer.store.store",
-        old="if blob.is_borrowed and self._has_many_names(blob, added):",
+        old="if blob.is_borrowed and not self._may_borrow(replaced or blob, added):",
         new="if False:",
         scenarios=("shared-blob",),
     ),

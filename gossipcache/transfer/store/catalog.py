@@ -119,7 +119,7 @@ class Catalog:
         return blob
 
     def is_borrowed(self, blob_id: BlobId) -> bool:
-        """Return whether the blob is stored as a user's file, from `import --link`."""
+        """Return whether the blob depends on a user's file, from `import --link`."""
         blob = self.find_blob(blob_id)
         return blob is not None and blob.is_borrowed
 
@@ -210,7 +210,7 @@ class Catalog:
     def count_own_bytes(self, blob: Blob) -> int:
         """Return the space that removing `blob` would free, or has freed."""
         is_kept = self.is_shared if self.find_blob(blob.blob_id) else self.is_stored
-        own = {item.file_number: item.disk_bytes for item in blob.segments if not is_kept(item)}
+        own = {item.file_number: item.charged_bytes for item in blob.segments if not is_kept(item)}
         return blob.disk_bytes + sum(own.values())
 
     def is_deleted(self, reference: Reference) -> bool:
@@ -434,7 +434,7 @@ class WritableCatalog(Catalog):
                 counts[number] += sign
                 if not counts[number]:
                     del counts[number]
-                self._used_bytes += ((number in counts) - was_stored) * item.disk_bytes
+                self._used_bytes += ((number in counts) - was_stored) * item.charged_bytes
         keys = {item.key for item in new}
         for key in dict.fromkeys(item.key for item in (*old, *new)):
             holders = self._segment_holders.setdefault(key, {})

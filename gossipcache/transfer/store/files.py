@@ -40,7 +40,7 @@ from gossipcache.system.filesystem import (
 )
 from gossipcache.system.segmented_file import Extent, SegmentedFile
 from gossipcache.transfer.store.quota import SpaceQuota
-from gossipcache.transfer.store.rows import Blob, Location, Segment
+from gossipcache.transfer.store.rows import Blob, LinkStamp, Location, Segment
 
 BLOCK_BYTES = 4096
 FULL_PACK_BYTES = 2**20
@@ -278,6 +278,12 @@ class ContentFiles:
             raise
         return file
 
+    def link(self, file: DiskFile) -> int:
+        """Add a hard link to `file`, and return its number."""
+        number = self.allocate_number()
+        self._disk.link(file, self.get_path(number))
+        return number
+
     def open(self, blob: Blob, mode: OpenMode) -> DiskFile:
         """Open a blob's content. A packed blob is always read-only."""
         file = self.open_number(blob.location.file_number, mode)
@@ -393,6 +399,17 @@ class Staging:
         self.path = files.get_path(self.number)
         self.segments: tuple[Segment, ...] = ()
         self._uncommitted = [] if pack else [self.number]
+
+    def link_segment(self, segment: Segment, file: DiskFile) -> Segment:
+        """Return `segment` as a hard link to a user's `file`, to be passed to `create`.
+
+        It needs no space. Hash the file afterwards, so that the stamp reveals any later edit.
+        Raises `OSError` if the file is on another file system, or belongs to another user.
+        """
+        stamp = LinkStamp.from_stat(file.stat())
+        number = self._files.link(file)
+        self._uncommitted.append(number)
+        return replace(segment, file_number=number, stamp=stamp, is_borrowed=True)
 
     def create(self, size: int, segments: Sequence[Segment]) -> DiskFile:
         """Create the file and those of `segments` that have none, and open them as one."""

@@ -175,6 +175,7 @@ def _rebuild_blob(
         disk_bytes=round_up_to_block(info.size),
         last_use=now_s,
         verified_at=0,
+        is_borrowed=any(item.is_borrowed for item in segments),
         segments=segments,
     )
     if blob.is_packed:
@@ -184,11 +185,11 @@ def _rebuild_blob(
                 return None
         return blob
     stat = store.files.stat(blob)
-    if stat is not None:
-        is_borrowed = stat.links > 1 and bool(stat.mode & 0o200)  # Our own links are read-only.
-        disk_bytes = 0 if is_borrowed else stat.allocated_bytes
-        return replace(blob, disk_bytes=disk_bytes, is_borrowed=is_borrowed)
-    return blob
+    if stat is None:
+        return blob
+    if stat.links > 1 and stat.mode & 0o200:  # Our own links are read-only.
+        return replace(blob, disk_bytes=0, is_borrowed=True)
+    return replace(blob, disk_bytes=stat.allocated_bytes)
 
 
 def _remove_inconsistent_rows(store: Store, catalog: WritableCatalog) -> None:

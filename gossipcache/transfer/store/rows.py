@@ -99,9 +99,16 @@ class Segment(Struct, frozen=True, array_like=True, gc=False):
     key: bytes = b""
     """The hash of the size, the kind and the leaf digests."""
     disk_bytes: int = 0
-    """The space charged to the store's quota, once for each file."""
+    """The space that the file takes."""
     stamp: LinkStamp | None = None
     """The state of the file, unless a download may be writing to it."""
+    is_borrowed: bool = False
+    """Whether the file is a user's own, linked by `import --link`. We never change such a file."""
+
+    @property
+    def charged_bytes(self) -> int:
+        """The space charged to the store's quota, once for each file."""
+        return 0 if self.is_borrowed else self.disk_bytes
 
 
 class Blob(Struct, frozen=True, kw_only=True, array_like=True, gc=False):
@@ -112,7 +119,7 @@ class Blob(Struct, frozen=True, kw_only=True, array_like=True, gc=False):
     location: Location
     state: BlobState
     disk_bytes: int
-    """The space charged to the store's quota apart from `segments`, or 0 if `is_borrowed`."""
+    """The space charged to the store's quota apart from `segments`. A user's file counts as 0."""
     last_use: float
     """The last saved use. `Catalog.get_last_use` includes more recent ones."""
     verified_at: float
@@ -123,7 +130,7 @@ class Blob(Struct, frozen=True, kw_only=True, array_like=True, gc=False):
     link: LinkStamp | None = None
     """Set if the file has hard links outside the store, or is detached."""
     is_borrowed: bool = False
-    """Whether the file is a user's own, linked by `import --link`."""
+    """Whether the file or a segment is a user's own, linked by `import --link`."""
     has_lost_pieces: bool = False
     """Whether the blob is partial because pieces were found to be corrupt."""
     segments: tuple[Segment, ...] = ()

@@ -2,6 +2,8 @@
 
 Only complete blobs lend their segments, and a segment that is shared or linked is never written
 to. To repair one, a blob replaces it with a file of its own.
+
+A borrowed segment is never lent, because only an import with `--link` may depend on a user's file.
 """
 
 from __future__ import annotations
@@ -50,11 +52,13 @@ class Segments:
         key = blake3(header + digests).digest()
         disk_bytes = max(0, segment.size - tree.count_zero_leaves(info, leaves) * info.leaf_size)
         segment = replace(segment, key=key, disk_bytes=disk_bytes)
+        if segment.is_borrowed:
+            return segment
         for blob_id in self._catalog.list_segment_holders(key):
             protections.enter_context(self._catalog.protect(blob_id))
             blob = self._catalog.find_blob(blob_id)
             for stored in blob.segments if blob and blob.state == "complete" else ():
-                if stored.key == key and self.is_unmodified(stored):
+                if stored.key == key and not stored.is_borrowed and self.is_unmodified(stored):
                     shared = replace(stored, offset=segment.offset)
                     if self._has_leaves(shared, info, tree, leaves if verify else leaves[-1:]):
                         return shared
@@ -64,6 +68,10 @@ class Segments:
         """Return `segment` with the current state of its file, which freezes it."""
         stat = self._files.stat_segment(segment)
         return replace(segment, stamp=stat and LinkStamp.from_stat(stat))
+
+    def freeze(self, segment: Segment) -> Segment:
+        """Stamp `segment` unless it has a stamp, whose renewal would hide an edit."""
+        return segment if segment.stamp else self.stamp(segment)
 
     def has_right_size(self, segment: Segment) -> bool:
         stat = self._files.stat_segment(segment)
@@ -76,7 +84,9 @@ class Segments:
     def is_private(self, segment: Segment) -> bool:
         """Return whether a segment may be written to."""
         stat = self._files.stat_segment(segment)
-        return not (stat is None or may_be_linked(stat) or self._catalog.is_shared(segment))
+        if stat is None or segment.is_borrowed:
+            return False
+        return not (may_be_linked(stat) or self._catalog.is_shared(segment))
 
     def can_keep(self, segment: Segment, blob: Blob, tree: DigestTree) -> bool:
         """Return whether a download can complete `blob` without replacing `segment`."""

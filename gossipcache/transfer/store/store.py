@@ -71,6 +71,12 @@ class NewBlob:
     link: LinkStamp | None = None
     """Set if the staged file is a hard link to a user's file."""
 
+    @property
+    def is_borrowed(self) -> bool:
+        """Whether the staged file or one of its segments is a user's."""
+        segments = self.content.segments if isinstance(self.content, Staging) else ()
+        return self.link is not None or any(item.is_borrowed for item in segments)
+
 
 class Store:
     """A node's blobs and references. Use `recovery.open_store` to create one.
@@ -224,7 +230,7 @@ class Store:
                     break
             else:
                 raise OSError(errno.EXDEV, "the segment has been modified or replaced")
-            if not may_be_linked(stat):
+            if not (segment.is_borrowed or may_be_linked(stat)):
                 self._disk.set_mode(self.files.get_path(segment.file_number), mode)
             elif stat.mode & 0o555 != mode & 0o555:
                 raise OSError(errno.EPERM, "its existing links have other permissions")
@@ -275,6 +281,7 @@ class Store:
                     locked.close()
                     self.files.sync(rows.values())
                     locked.enter_context(self._lock)
+                overtaken = {key: self._catalog.find_blob(key) for key in rows}
                 accepted, failures = self._partition_references(references, errors)
                 self._insert_rows(rows, accepted, supplied, "lazy" if is_new else "required")
                 for blob_id, staging in stagings.items():
@@ -284,7 +291,7 @@ class Store:
             for blob_id in by_blob:
                 # A new link may have replaced a damaged copy, or raced with another name.
                 if blob_id not in errors:
-                    self._prepare_sharing(blob_id, ())
+                    self._prepare_sharing(blob_id, (), overtaken.get(blob_id))
         return failures
 
     def _sync_new(self, blobs: Collection[Blob], references: Sequence[Reference]) -> None:
@@ -336,9 +343,9 @@ class Store:
         blob = self._catalog.find_blob(new.info.blob_id)
         if blob is None or blob.state != "complete":
             return False
-        if new.link is None and blob.is_borrowed:
+        if blob.is_borrowed and not new.is_borrowed:
             return False  # A copy replaces a link, whose file the user can modify.
-        if new.link is not None and not self._has_many_names(blob, references):
+        if new.is_borrowed and self._may_borrow(blob, references):
             return False  # A new link takes over, because no other name depends on the blob.
         try:
             self.load_tree(blob.blob_id)
@@ -348,21 +355,30 @@ class Store:
             return False
         return True
 
-    def _has_many_names(self, blob: Blob, added: Sequence[Reference]) -> bool:
+    def _may_borrow(self, blob: Blob, added: Sequence[Reference]) -> bool:
+        """Return whether a blob may depend on a user's files once it has the references `added`.
+
+        A file may while it has one name. A directory that is linked already may also have further
+        names that were imported here, because a second tag of a model must not need a second copy.
+        """
         references = (*self._catalog.list_referrers(blob.blob_id), *added)
-        return len({item.task_id for item in references}) > 1
+        names = {item.task_id for item in references}
+        imported = {item.task_id for item in references if item.is_imported}
+        is_linked_directory = blob.is_borrowed and bool(blob.segments)
+        return len(names) <= 1 or (is_linked_directory and names == imported)
 
     def _prepare_sharing(
-        self, blob_id: BlobId, added: Sequence[Reference]
+        self, blob_id: BlobId, added: Sequence[Reference], replaced: Blob | None = None
     ) -> GossipcacheError | None:
         """Return the reason why a stored blob cannot take the references `added`, if any.
 
-        A user's file is copied before it gets a second name, which that user's edits must not harm.
+        A user's files are copied before they get a name that the user's edits must not harm.
+        That includes the names of a copy that they have just `replaced`.
         """
         try:
             blob = self._catalog.get_blob(blob_id)
-            if blob.is_borrowed and self._has_many_names(blob, added):
-                self._rewrite(blob, self.load_tree(blob_id))
+            if blob.is_borrowed and not self._may_borrow(replaced or blob, added):
+                self._rewrite(blob, self.load_tree(blob_id), may_borrow=False)
                 self.open_complete(blob_id).close()
         except (NoSpace, TaskNotFound) as error:
             return error
@@ -397,7 +413,7 @@ class Store:
                 state="complete",
                 digests=new.digests,
                 link=new.link,
-                is_borrowed=new.link is not None,
+                is_borrowed=new.is_borrowed,
                 segments=self._share_segments(new, staging, cleanup),
             )
         self.sidecars.create((blob, blobs[key].tree, references[key]) for key, blob in rows.items())
@@ -409,7 +425,7 @@ class Store:
         """Return the staged segments, replacing each one that is stored intact or repeated."""
         by_key: dict[bytes, Segment] = {}
         segments = []
-        for staged in map(self.segments.stamp, staging.segments):
+        for staged in map(self.segments.freeze, staging.segments):
             item = self.segments.share(staged, new.info, new.tree, protections, verify=True)
             segments.append(replace(by_key.setdefault(item.key, item), offset=item.offset))
         return tuple(segments)
@@ -543,8 +559,9 @@ class Store:
             _is_private(blob, stat)
             and all(self.segments.can_keep(item, blob, tree) for item in blob.segments)
         )
-        if not can_stay or (blob.is_borrowed and self._has_many_names(blob, [reference])):
-            self._rewrite(blob, tree)
+        may_borrow = self._may_borrow(blob, [reference])
+        if not can_stay or (blob.is_borrowed and not may_borrow):
+            self._rewrite(blob, tree, may_borrow=may_borrow)
         blob = self._catalog.get_blob(blob.blob_id)
         if blob.state != "partial":
             return
@@ -563,17 +580,17 @@ class Store:
             disk_bytes = blob.disk_bytes + extra_bytes
             self._update_blob(blob, "lazy", disk_bytes=disk_bytes, segments=segments)
 
-    def _rewrite(self, old: Blob, tree: DigestTree) -> None:
+    def _rewrite(self, old: Blob, tree: DigestTree, *, may_borrow: bool = True) -> None:
         """Move a blob to a new, private, durable file, keeping the pieces that are intact.
 
-        Its segments are moved only if necessary.
+        Its segments are moved only if necessary, or if they are borrowed without `may_borrow`.
         """
         info, staging = old.info, self.stage()
         with self._rewrite_lock, ExitStack() as stack:
             stack.callback(staging.discard)
             if self._catalog.get_blob(old.blob_id).location != old.location:
                 return
-            segments, extra_bytes = self._plan_rewrite(old, tree)
+            segments, extra_bytes = self._plan_rewrite(old, tree, may_borrow)
             if extra_bytes > 0:
                 staging.reserve(extra_bytes)
             pieces = _get_claimed_pieces(old)
@@ -593,9 +610,8 @@ class Store:
                 state="complete" if have.complete else "partial",
                 checkpoint=b"" if have.complete else have.to_bytes(),
                 has_lost_pieces=not have.complete and has_lost_pieces,
-                segments=tuple(
-                    item if item.stamp else self.segments.stamp(item) for item in staging.segments
-                ),
+                is_borrowed=any(item.is_borrowed for item in segments),
+                segments=tuple(map(self.segments.freeze, staging.segments)),
             )
             self.sidecars.create([(blob, tree, ())])
             self.files.sync([blob])
@@ -609,7 +625,9 @@ class Store:
                 self._retired.append(current)
                 self.unsynced.pop(blob.blob_id, None)
 
-    def _plan_rewrite(self, old: Blob, tree: DigestTree) -> tuple[list[Segment], int]:
+    def _plan_rewrite(
+        self, old: Blob, tree: DigestTree, may_borrow: bool
+    ) -> tuple[list[Segment], int]:
         """Return the segments of a rewritten blob, and the extra space that it needs.
 
         A segment that has to move has no file number yet.
@@ -619,11 +637,12 @@ class Store:
             is_shared = self._catalog.is_shared(item)
             is_synced = is_shared or old.blob_id not in self.unsynced
             is_durable = is_synced and not self.files.is_detached(item.file_number)
-            if is_durable and self.segments.can_keep(item, old, tree):
+            is_allowed = may_borrow or not item.is_borrowed
+            if is_durable and is_allowed and self.segments.can_keep(item, old, tree):
                 segments.append(self.segments.stamp(item))
             else:
-                segments.append(replace(item, file_number=0, stamp=None))
-                extra_bytes += item.disk_bytes if is_shared else 0
+                segments.append(replace(item, file_number=0, stamp=None, is_borrowed=False))
+                extra_bytes += item.disk_bytes if is_shared or item.is_borrowed else 0
         return segments, extra_bytes
 
     def _update_blob(self, seen: Blob, durability: Durability, **changes: object) -> None:
@@ -659,7 +678,7 @@ class Store:
                         self._detach(blob, output_device)
                 is_detached = self.files.is_detached(blob.location.file_number)
                 known = tuple(dict.fromkeys((*blob.digests, *digests)))
-                segments = tuple(s if s.stamp else self.segments.stamp(s) for s in blob.segments)
+                segments = tuple(map(self.segments.freeze, blob.segments))
                 self._update_blob(
                     blob,
                     "lazy",

@@ -156,13 +156,14 @@ def check_invariants(sim: SimHarness) -> None:
         if blob.have.count:
             assert store.verify(blob.blob_id) == ()
     blobs = list(catalog.iter_blobs())
-    charged = {blob.location.file_number for blob in blobs if not blob.is_borrowed}
-    segments = {item.file_number: item.disk_bytes for blob in blobs for item in blob.segments}
+    charged = {blob.location.file_number for blob in blobs if blob.disk_bytes}
+    charged |= {s.file_number for blob in blobs for s in blob.segments if not s.is_borrowed}
+    segments = {item.file_number: item.charged_bytes for blob in blobs for item in blob.segments}
     numbers = {blob.location.file_number for blob in blobs}
     names = set(list_files(sim))
     assert {str(number) for number in numbers} <= names
     assert names <= {*map(str, (*numbers, *segments)), *(f"{number}.meta" for number in numbers)}
-    paths = filter(sim.disk.stat, map(store.files.get_path, (*charged, *segments)))
+    paths = filter(sim.disk.stat, map(store.files.get_path, charged))
     allocated_bytes = sum(map(sim.disk.room, paths))
     assert catalog.used_bytes == sum(blob.disk_bytes for blob in blobs) + sum(segments.values())
     assert allocated_bytes <= catalog.used_bytes
