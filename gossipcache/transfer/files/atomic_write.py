@@ -169,7 +169,7 @@ class StagedOutput:
         self._staged_names: dict[PathParts, str] = {}
         """Maps each path that will be renamed into place to its name in the staging directory."""
         self._name_count = 0
-        self._replacing: dict[PathParts, None] = {}
+        self._replacing: dict[PathParts, FileStat] = {}
         """Reserved paths that will replace existing files. Cleared by the first `commit`."""
         self._displacing: set[PathParts] = set()
         """Reserved paths that will replace an entry of another type."""
@@ -196,7 +196,7 @@ class StagedOutput:
         """
         classified: set[PathParts] = set()
         new: list[PathParts] = []
-        existing: list[PathParts] = []
+        existing: dict[PathParts, FileStat] = {}
         conflicts: dict[PathParts, str] = {}
         for parts, kind in entries:
             top = self._find_top_entry(parts, kind, classified)
@@ -208,7 +208,7 @@ class StagedOutput:
             if found is None:
                 new.append(path)
             elif not needs_directory and found.kind in ("file", "link"):
-                existing.append(path)
+                existing[path] = found
             elif self._is_deletable(path):
                 new.append(path)
                 self._displacing.add(path)
@@ -217,14 +217,14 @@ class StagedOutput:
         if conflicts:
             raise self._make_type_conflict_error(conflicts)
         if existing and not self._options.overwrite:
-            raise self._make_exists_error(existing)
+            raise self._make_exists_error(list(existing))
         # Existing files may turn out to be kept, so they get a staging directory only on demand.
         for parts in new:
             self._ensure_staging_dir(parts[:-1])
         for parts in (*new, *existing):
             self._staged_names[parts] = f"{_STAGED_ENTRY_PREFIX}{self._name_count}"
             self._name_count += 1
-        self._replacing |= dict.fromkeys(existing)
+        self._replacing |= existing
 
     def _find_top_entry(
         self, parts: PathParts, kind: EntryKind, classified: Container[PathParts]
@@ -275,12 +275,25 @@ class StagedOutput:
         return None if file_stat is None else file_stat.owner
 
     def _get_mode(self, parts: PathParts, directory: DirHandle, *, executable: bool) -> int:
-        """Return the mode for the new entry `parts`, whose parent is open as `directory`."""
+        """Return the mode for the file `parts`, whose parent is open as `directory`.
+
+        An existing file keeps its permissions. Only the executable bits follow the content.
+        """
         mask = self._mode_masks.get(parts[:-1])
         if mask is None:
             mask = directory.creation_mode(0o777, self._options.umask)
             self._mode_masks[parts[:-1]] = mask
-        return mask if executable else mask & 0o666
+        mode = mask if executable else mask & 0o666
+        old = self._replacing.get(parts)
+        if old is None or old.kind != "file":
+            return mode
+        old_mode = old.mode & 0o777
+        if not executable:
+            old_mode &= 0o666
+        elif not old_mode & 0o100:
+            old_mode |= (old_mode & 0o444) >> 2 & mask  # Whoever may read it may run it.
+        # Another user could have planted a file that everybody may write to.
+        return old_mode if old.owner == self._owner else old_mode & mode
 
     def keep_file(
         self,
@@ -354,8 +367,13 @@ class StagedOutput:
     ) -> None:
         """Stage a hard link to `existing`, applying `attributes` if they are given.
 
-        Raises `OSError` if the two are on different file systems.
+        Raises `OSError` if the two are on different file systems, or if the link would be open to
+        more users than the file that it replaces.
         """
+        old = self._replacing.get(parts)
+        # Without attributes, the link keeps the mode of the cached file.
+        if attributes is None and old and existing.stat().mode & ~old.mode & 0o066:
+            raise OSError(errno.EPERM, "the link would widen the file's mode")
         directory, name = self._ensure_parent_dir(parts)
         directory.link(existing, name)
         self._created[parts] = "file"
@@ -394,7 +412,9 @@ class StagedOutput:
     ) -> None:
         self._created[parts] = "file"
         if not has_mode:
-            self._pending_modes[parts] = 0o777 if attributes.executable else 0o666
+            directory, _ = self._ensure_parent_dir(parts)
+            mode = self._get_mode(parts, directory, executable=attributes.executable)
+            self._pending_modes[parts] = mode
         if attributes.mtime_ns is not None:
             self._pending_mtimes[parts] = attributes.mtime_ns
 
@@ -420,11 +440,12 @@ class StagedOutput:
     def mkdir(self, parts: PathParts) -> None:
         """Stage a directory, unless it already exists."""
         if parts not in self._existing_dirs and parts not in self._created:
-            self._ensure_parent_dir(parts)
+            parent, _ = self._ensure_parent_dir(parts)
+            mode = self._get_mode(parts, parent, executable=True)
             self._staged_dirs[parts] = staged = self._to_staged_parts(parts)
             self._dirs.mkdir(staged)
             self._created[parts] = "directory"
-            self._pending_modes[parts] = 0o777
+            self._pending_modes[parts] = mode
 
     def _ensure_parent_dir(self, parts: PathParts) -> tuple[DirHandle, str]:
         """Create any missing parent directories of `parts` in the staging directory.
@@ -467,8 +488,7 @@ class StagedOutput:
         while self._pending_modes:
             parts, mode = self._pending_modes.popitem()
             staged = self._to_staged_parts(parts)
-            directory = self._dirs.open(staged[:-1])
-            directory.set_mode(staged[-1], directory.creation_mode(mode, self._options.umask))
+            self._dirs.open(staged[:-1]).set_mode(staged[-1], mode)
 
     def _bulk_sync(self, entries: Collection[PathParts]) -> None:
         """Flush many staged files to disk at once, which speeds up the individual syncs."""

@@ -258,7 +258,7 @@ def test_overwrite_replaces_symlink_to_identical_file_or_other_target(
 
 
 @pytest.mark.parametrize("has_other_name", [False, True])
-def test_overwrite_restores_mode_of_identical_file(
+def test_overwrite_restores_executable_bits_of_identical_file(
     os_harness: StoreHarness, exported: Path, has_other_name: bool
 ) -> None:
     path, other = exported / "sub" / "run.sh", exported.with_name("other")
@@ -267,9 +267,41 @@ def test_overwrite_restores_mode_of_identical_file(
     if has_other_name:
         os.link(path, other)
     export_task(os_harness, exported, overwrite=True)
-    assert path.stat().st_mode & 0o777 == 0o755
+    assert path.stat().st_mode & 0o777 == 0o555
     assert (path.stat().st_ino != inode) == has_other_name
     assert not has_other_name or other.stat().st_mode & 0o777 == 0o444
+
+
+@pytest.mark.parametrize("is_edited", [False, True])
+@pytest.mark.parametrize(
+    ("name", "before", "after"),
+    [
+        ("ünï", 0o600, 0o600),
+        ("ünï", 0o664, 0o664),
+        ("ünï", 0o750, 0o640),
+        ("run.sh", 0o600, 0o700),
+        ("run.sh", 0o744, 0o744),
+    ],
+)
+def test_overwrite_changes_only_executable_bits(
+    os_harness: StoreHarness, exported: Path, name: str, before: int, after: int, is_edited: bool
+) -> None:
+    path = exported / "sub" / name
+    if is_edited:
+        path.write_bytes(b"edited")
+    path.chmod(before)
+    export_task(os_harness, exported, overwrite=True)
+    assert path.stat().st_mode & 0o777 == after
+
+
+@pytest.mark.parametrize("link", [False, True])
+def test_overwrite_keeps_single_file_private(os_harness: StoreHarness, link: bool) -> None:
+    os_harness.import_bytes(random_content(5 * PIECE))
+    path = Path(os_harness.write_source(".env", b"old"))
+    path.chmod(0o600)
+    export_task(os_harness, path, overwrite=True, link=link)
+    assert path.read_bytes() == random_content(5 * PIECE)
+    assert path.stat().st_mode & 0o777 == 0o600
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a file to another user")
