@@ -17,6 +17,7 @@ import math
 import os
 import re
 import shutil
+import stat
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -329,7 +330,7 @@ def _make_read_only(checkout: Path) -> None:
     """Make a checkout's files read-only. Directories stay writable so that users can delete it."""
     for path in checkout.rglob("*") if checkout.is_dir() else (checkout,):
         mode = path.lstat().st_mode
-        if path.is_file() and not path.is_symlink() and mode & _WRITE_BITS:
+        if stat.S_ISREG(mode) and mode & _WRITE_BITS:
             path.chmod(mode & ~_WRITE_BITS)
 
 

@@ -46,7 +46,6 @@ from gossipcache.transfer.files.listing import (
     Listing,
     SymlinkEntry,
     decode_listing,
-    validate_symlink,
 )
 from gossipcache.transfer.files.materialize import (
     ContentFile,
@@ -473,14 +472,19 @@ def _check_top_level(listing: Listing, directory: PurePath) -> list[str]:
     if not os.path.isdir(directory):
         return [str(directory)]
     paths: dict[bytes, str] = {}
+    flags = f"--merge -O {shlex.quote(str(directory))}"
     for entry in listing.entries:
         name, _, relative = entry.path.partition(b"/")
         if isinstance(entry, SymlinkEntry):  # It must not reach the other files in `directory`.
             if not relative:
                 raise ProtocolError(f"invalid symlink at the top level: {name!r}")
-            validate_symlink(SymlinkEntry(relative, entry.target))
+            if not SymlinkEntry(relative, entry.target).is_contained:
+                raise UsageError(
+                    f"cannot create symlink {decode_path(entry.path)}: it points outside"
+                    f" {decode_path(name)}",
+                    f"to accept it, add {flags}",
+                )
         if name not in paths:
-            flags = f"--merge -O {shlex.quote(str(directory))}"
             _check_sender_name(decode_path(name), accept_flags=flags)
             paths[name] = str(directory / decode_path(name))
             _check_not_directory(paths[name], merge_into=str(directory))

@@ -886,9 +886,20 @@ def test_get_rejects_symlink_when_it_leaves_one_of_several_paths(
         with suppress(ConnectionLost):
             await peer.receive(ResumeOffset)
 
-    with pytest.raises(ProtocolError):
+    with pytest.raises(UsageError if b"/" in path else ProtocolError):
         get(ListeningSide(send_symlink).code, tmp_path)
     assert os.listdir(tmp_path) == []
+
+
+def test_get_keeps_absolute_symlink_in_directory_and_with_merge(tmp_path: Path) -> None:
+    for name in ("env", "work"):
+        (tmp_path / name).mkdir()
+    (tmp_path / "env" / "python").symlink_to("/usr/bin/python3")
+    (tmp_path / "file").touch()
+    get(send_several(tmp_path / "env").code, tmp_path / "alone")
+    get(send_several(tmp_path / "env", tmp_path / "file").code, tmp_path / "work", merge=True)
+    for copy in ("alone", "work/env"):
+        assert os.readlink(tmp_path / copy / "python") == "/usr/bin/python3"
 
 
 @pytest.fixture

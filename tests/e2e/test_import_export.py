@@ -158,13 +158,19 @@ def test_directory_round_trip_preserves_modes_and_symlinks(
     assert (out / "mine").exists(), "other files stay"
 
 
-def test_import_skips_fifo_and_rejects_escaping_symlink(a: Node, tmp_path: Path) -> None:
+def test_import_skips_fifo_and_keeps_escaping_symlink(a: Node, b: Node, tmp_path: Path) -> None:
     (tmp_path / "tree").mkdir()
     os.mkfifo(tmp_path / "tree" / "pipe")
     assert a.import_file(tmp_path / "tree")["skipped"] == [str(tmp_path / "tree" / "pipe")]
     (tmp_path / "tree" / "out").symlink_to("../elsewhere")
-    with expect_exit_code(2):
-        a.import_file(tmp_path / "tree")
+    (tmp_path / "tree" / "private").symlink_to("/root/private")
+    (tmp_path / "elsewhere").write_text("secret")
+    a.import_file(tmp_path / "tree", "links")
+    b.export("links", tmp_path / "copy")
+    for copy in (tmp_path / "copy", Cache(b.home.path).get("links")):
+        targets = {path.name: os.readlink(path) for path in copy.iterdir()}
+        assert targets == {"out": "../elsewhere", "private": "/root/private"}
+    assert (tmp_path / "elsewhere").stat().st_mode & 0o200
 
 
 def read_content(node: Node, cid: str) -> bytes:

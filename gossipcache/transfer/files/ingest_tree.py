@@ -56,7 +56,6 @@ from gossipcache.transfer.files.listing import (
     decode_listing,
     encode_listing,
     hash_listing,
-    validate_symlink,
 )
 from gossipcache.transfer.merkle import DIGEST_BYTES, DigestTree
 from gossipcache.transfer.store.files import Staging
@@ -64,7 +63,6 @@ from gossipcache.transfer.store.rows import Segment
 
 _PLACEHOLDER_DIGEST = bytes(DIGEST_BYTES)
 _HEADER = struct.Struct(">QQ")
-_FOLLOW_LINKS_HINT = "add --follow-links to include the targets of symlinks instead"
 
 
 class ScannedEntry(NamedTuple):
@@ -99,8 +97,8 @@ def serialize_tree(
 ) -> Iterator[Buffer]:
     """Yield the directory at `path` as a stream for `TreeStreamIngester`.
 
-    The stream preserves names, contents, executable bits, empty directories, and relative symlinks
-    that stay inside the tree. With `follow_links`, symlinks are replaced by their targets.
+    The stream preserves names, contents, executable bits, empty directories, and symlinks.
+    With `follow_links`, symlinks are replaced by their targets.
 
     Two buffers are used in turn, so a part stays valid while the next one is being produced.
 
@@ -494,12 +492,4 @@ def _build_listing_entry(
         return build_draft_entry(relative, file_stat, times=times)
     if file_stat.kind == "directory":
         return DirectoryEntry(relative)
-    link = SymlinkEntry(relative, encode_path(disk.read_symlink(path)))
-    try:
-        validate_symlink(link)
-    except ProtocolError as error:
-        cause = "it points outside the directory"
-        if link.target.startswith(b"/"):  # Absolute targets are not portable, even within the tree.
-            cause = "its target is an absolute path"
-        raise UsageError(f"cannot include symlink {path}: {cause}", _FOLLOW_LINKS_HINT) from error
-    return link
+    return SymlinkEntry(relative, encode_path(disk.read_symlink(path)))

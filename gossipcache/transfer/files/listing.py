@@ -8,7 +8,8 @@ so each directory has exactly one listing. The listing contains the digest of ev
 own digest identifies the tree. Directories are listed only if they are empty.
 
 Listings are untrusted input. Both encoding and decoding reject any listing that could write outside
-the destination, or in which two entries collide.
+the destination, or in which two entries collide. No entry lies below a symlink, so links may
+point anywhere; readers that resolve them must check `SymlinkEntry.is_contained`.
 """
 
 from __future__ import annotations
@@ -55,10 +56,23 @@ class DirectoryEntry(CompactRecord, frozen=True, gc=False, tag=1):
 
 
 class SymlinkEntry(CompactRecord, frozen=True, gc=False, tag=2):
-    """A symlink, whose `target` is relative and stays inside the tree."""
+    """A symlink. Its `target` is kept verbatim, and may be anywhere."""
 
     path: RelativePath
     target: RelativePath
+
+    @property
+    def is_contained(self) -> bool:
+        """Whether the target certainly lies inside the tree, provided that other links do too.
+
+        We allow `..` only at the start of a target. After a name, which might itself be a symlink,
+        it could lead anywhere.
+        """
+        names = [name for name in self.target.split(b"/") if name not in (b"", b".")]
+        levels_up = names.count(b"..")
+        if self.target.startswith(b"/") or b".." in names[levels_up:]:
+            return False
+        return levels_up <= self.path.count(b"/")
 
 
 TreeEntry = FileEntry | DirectoryEntry | SymlinkEntry
@@ -186,8 +200,8 @@ def _validate_listing(listing: Listing) -> None:
         # Because of the sort order, an entry's descendants would immediately follow it.
         if key.startswith(previous_key + b"\0"):
             raise ProtocolError(f"entry is nested under another entry: {path!r}")
-        if isinstance(entry, SymlinkEntry):
-            validate_symlink(entry)
+        if isinstance(entry, SymlinkEntry) and 0 in entry.target:
+            raise ProtocolError(f"invalid symlink target: {entry.target!r}")
         previous_key, previous_parent = key, parent
     if directories > MAX_DIRECTORIES:
         raise ProtocolError(f"too many directories (limit {MAX_DIRECTORIES})")
@@ -206,23 +220,3 @@ def _count_common_parents(path: list[bytes], other: list[bytes]) -> int:
 def _validate_name(name: bytes, path: bytes) -> None:
     if name in (b"", b".", b"..") or 0 in name or len(name) > MAX_NAME_BYTES:
         raise ProtocolError(f"invalid relative path: {path!r}")
-
-
-def validate_symlink(entry: SymlinkEntry) -> None:
-    """Raise `ProtocolError` unless the symlink's target stays inside the tree.
-
-    We allow `..` only at the start of a target. After a name, which might itself be a symlink, it
-    could lead anywhere. This rule keeps every chain of symlinks inside the tree.
-    """
-    if entry.target.startswith(b"/") or b"\0" in entry.target:
-        raise ProtocolError(f"symlink {entry.path!r} points outside the directory")
-    levels_up, has_descended, depth = 0, False, entry.path.count(b"/")
-    for part in entry.target.split(b"/"):
-        if part in (b"", b"."):
-            continue
-        if part != b"..":
-            has_descended = True
-        elif has_descended or levels_up == depth:
-            raise ProtocolError(f"symlink {entry.path!r} points outside the directory")
-        else:
-            levels_up += 1

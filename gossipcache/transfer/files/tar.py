@@ -18,8 +18,8 @@ from gossipcache.transfer.files.listing import (
     TreeEntry,
 )
 
-MAX_USTAR_SIZE_BYTES = 8**11
-"""Files of this size or more need a pax extended header."""
+USTAR_NUMBERS = range(8**11)
+"""Other sizes and times need a pax extended header."""
 MAX_SYMLINK_HOPS = 40
 """The maximum length of a symlink chain, matching the limit in Linux."""
 
@@ -50,19 +50,26 @@ class TaskByteRange:
 class VirtualTar:
     """A POSIX (pax) tar archive of a directory that supports random access.
 
-    Headers omit times and owners and ignore the umask, so every node produces identical bytes.
+    Headers omit owners and unlisted times, and ignore the umask, so every node produces identical
+    bytes. Symlinks come last, so that no extractor writes through one, even if it ignores case.
     """
 
     def __init__(self, listing: Listing, listing_size: int, leaf_size: int) -> None:
         self.entries = listing.entries
-        self._header_offsets = array("Q")
-        """The offset of each entry's header in the archive."""
-        self._content_offsets = array("Q")
+        offsets = (offset for _, offset in listing.locate_files(listing_size, leaf_size))
+        self._content_offsets = array(
+            "Q", (next(offsets) if isinstance(entry, FileEntry) else 0 for entry in self.entries)
+        )
         """The offset of each entry's data in the task's content."""
-        at, files = 0, listing.locate_files(listing_size, leaf_size)
-        for entry in self.entries:
+        is_link = [isinstance(entry, SymlinkEntry) for entry in self.entries]
+        self._order = array("L", sorted(range(len(is_link)), key=is_link.__getitem__))
+        """The index in `entries` of each member of the archive."""
+        self._header_offsets = array("Q")
+        """The offset of each member's header in the archive."""
+        at = 0
+        for index in self._order:
+            entry = self.entries[index]
             self._header_offsets.append(at)
-            self._content_offsets.append(next(files)[1] if isinstance(entry, FileEntry) else 0)
             size = entry.size if isinstance(entry, FileEntry) else 0
             at += _compute_header_size(entry) + size + -size % tarfile.BLOCKSIZE
         self.verified_file_offsets: set[int] = set()
@@ -72,7 +79,10 @@ class VirtualTar:
         self.size += -self.size % tarfile.RECORDSIZE
 
     def find_file(self, path: str) -> TaskByteRange | None:
-        """Return the range of the file at `path`, following symlinks, or None if not found."""
+        """Return the range of the file at `path`, or None if not found.
+
+        Symlinks are followed, unless they may leave the tree.
+        """
         parts = normpath(encode_path(path)).split(b"/")
         for _ in range(MAX_SYMLINK_HOPS):
             # Entries are sorted and never nested, so only the nearest preceding entry can be a
@@ -85,7 +95,7 @@ class VirtualTar:
             rest = parts[len(entry_parts) :]
             if parts[: len(entry_parts)] != entry_parts:
                 return None
-            if isinstance(entry, SymlinkEntry):
+            if isinstance(entry, SymlinkEntry) and entry.is_contained:
                 parts = normpath(b"/".join([*entry_parts[:-1], entry.target, *rest])).split(b"/")
             elif isinstance(entry, FileEntry) and not rest:
                 return TaskByteRange(self._content_offsets[index], entry.size, entry.digest)
@@ -109,10 +119,10 @@ class VirtualTar:
 
     def _iter_segments(self, start: int) -> Iterator[tuple[int, bytes | TaskByteRange]]:
         """Yield (archive offset, segment) pairs, starting at the entry that contains `start`."""
-        for index in range(
-            max(0, bisect_right(self._header_offsets, start) - 1), len(self.entries)
-        ):
-            entry, at = self.entries[index], self._header_offsets[index]
+        first = max(0, bisect_right(self._header_offsets, start) - 1)
+        for position in range(first, len(self.entries)):
+            index, at = self._order[position], self._header_offsets[position]
+            entry = self.entries[index]
             header = _build_header(entry)
             yield at, header
             if isinstance(entry, FileEntry):
@@ -129,18 +139,23 @@ def _split_path(entry: TreeEntry) -> list[bytes]:
 def _compute_header_size(entry: TreeEntry) -> int:
     """Return the size of an entry's header, avoiding the cost of building it if possible."""
     target = entry.target if isinstance(entry, SymlinkEntry) else b""
-    size = entry.size if isinstance(entry, FileEntry) else 0
-    fits_ustar = (entry.path + target).isascii() and size < MAX_USTAR_SIZE_BYTES
+    fits_ustar = (entry.path + target).isascii()
+    if fits_ustar and isinstance(entry, FileEntry):
+        fits_ustar = entry.size in USTAR_NUMBERS and _get_mtime_s(entry) in USTAR_NUMBERS
     if fits_ustar and max(len(entry.path) + 1, len(target)) <= tarfile.LENGTH_NAME:
         return tarfile.BLOCKSIZE
     return len(_build_header(entry))
+
+
+def _get_mtime_s(entry: FileEntry) -> int:
+    return (entry.mtime_ns or 0) // 10**9
 
 
 def _build_header(entry: TreeEntry) -> bytes:
     info = tarfile.TarInfo(decode_path(entry.path))
     info.mode = 0o644
     if isinstance(entry, FileEntry):
-        info.size = entry.size
+        info.size, info.mtime = entry.size, _get_mtime_s(entry)
         info.mode = 0o755 if entry.executable else 0o644
     elif isinstance(entry, DirectoryEntry):
         info.type, info.mode = tarfile.DIRTYPE, 0o755

@@ -17,7 +17,7 @@ from gossipcache.transfer.files import ingest_tree as ingest_tree_module
 from gossipcache.transfer.files.atomic_write import OutputOptions, StagedOutput, staging_dir_name
 from gossipcache.transfer.files.ingest import IngestResult
 from gossipcache.transfer.files.ingest_tree import TreeStreamIngester, scan_tree, serialize_tree
-from gossipcache.transfer.files.listing import decode_listing
+from gossipcache.transfer.files.listing import SymlinkEntry, decode_listing
 from tests.transfer.samples import StoreHarness, ingest_tree
 
 PIECE = 1000
@@ -136,13 +136,15 @@ def test_leftover_staging_directory_is_skipped(os_harness: StoreHarness, directo
 
 
 @pytest.mark.parametrize("target", ["/etc/passwd", "../outside", "sub/../../outside"])
-def test_escaping_symlink_is_rejected_with_follow_links_hint(
+def test_escaping_symlink_is_kept_verbatim(
     os_harness: StoreHarness, directory: Path, target: str
 ) -> None:
     (directory / "out").symlink_to(target)
-    with pytest.raises(UsageError, match=str(directory / "out")) as refused:
-        ingest_directory(os_harness, directory)
-    assert "--follow-links" in (refused.value.hint or "")
+    ingested, data, _ = ingest_directory(os_harness, directory)
+    assert (
+        SymlinkEntry(b"out", target.encode())
+        in decode_listing(data[: ingested.listing_size]).entries
+    )
 
 
 def test_follow_links_imports_symlink_targets(os_harness: StoreHarness, directory: Path) -> None:

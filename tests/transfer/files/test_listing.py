@@ -90,25 +90,30 @@ def test_non_normalized_path_is_rejected(path: bytes, kind: type[DirectoryEntry]
 
 
 @pytest.mark.parametrize(
-    "target", [b"/etc", b"..", b"../../x", b"x/../y", b"d/../../x", b"./../..", b"a\0"]
+    "target", [b"/etc", b"..", b"../../x", b"x/../y", b"d/../../x", b"./../.."]
 )
-def test_potentially_escaping_symlink_is_rejected(target: bytes) -> None:
+def test_potentially_escaping_symlink_is_listed_but_not_contained(target: bytes) -> None:
+    link = SymlinkEntry(b"link", target)
+    assert decode_listing(encode_listing(build_listing([link]))).entries == (link,)
+    assert not link.is_contained
+
+
+@pytest.mark.parametrize("target", [b"", b"a\0", b"x" * 4096])
+def test_impossible_symlink_target_is_rejected(target: bytes) -> None:
     with pytest.raises(ProtocolError):
         decode_listing(encode_listing(Listing(2, (SymlinkEntry(b"link", target),))))
 
 
 @pytest.mark.parametrize("depth", [1, 2, 3])
-def test_symlink_may_ascend_to_root_but_not_beyond(depth: int) -> None:
+def test_contained_symlink_may_ascend_to_root_but_not_beyond(depth: int) -> None:
     path = b"folder/" * depth + b"link"
-    build_listing([SymlinkEntry(path, b"../" * depth)])
-    with pytest.raises(ProtocolError):
-        decode_listing(encode_listing(Listing(2, (SymlinkEntry(path, b"../" * (depth + 1)),))))
+    assert SymlinkEntry(path, b"../" * depth).is_contained
+    assert not SymlinkEntry(path, b"../" * (depth + 1)).is_contained
 
 
 @pytest.mark.parametrize("target", [b"x", b"../x", b"..", b"../.", b"./x/y", b"../other/x"])
-def test_internal_symlink_is_accepted(target: bytes) -> None:
-    listing = build_listing([SymlinkEntry(b"folder/link", target)])
-    assert decode_listing(encode_listing(listing)) == listing
+def test_internal_symlink_is_contained(target: bytes) -> None:
+    assert SymlinkEntry(b"folder/link", target).is_contained
 
 
 @pytest.mark.parametrize(

@@ -493,3 +493,50 @@ def test_find_file_resolves_paths_and_symlinks() -> None:
         assert archive.find_file(path) == TaskByteRange(100, 7, bytes(32))
     for path in ("", ".", "/data/v1/part", "../data", "data", "data/v1/part/x", "empty", "loop"):
         assert archive.find_file(path) is None
+
+
+@pytest.mark.parametrize(
+    "target", [b"/etc/y", b"/bin/etc/y", b"../../bin/etc/y", b"out/../etc/y", b"out/y"]
+)
+def test_find_file_returns_none_when_symlink_leaves_tree(target: bytes) -> None:
+    file = FileEntry(b"bin/etc/y", 7, executable=False, digest=bytes(32))
+    links = [SymlinkEntry(b"bin/x", target), SymlinkEntry(b"bin/out", b"/etc")]
+    archive = VirtualTar(build_listing([file, *links]), listing_size=100, leaf_size=0)
+    assert archive.find_file("bin/x") is None
+
+
+@pytest.mark.parametrize("mtime_s", [-1, 10**9, 8**11])
+def test_tar_has_listed_times_and_symlinks_last(mtime_s: int) -> None:
+    files = [FileEntry(path, 1, False, bytes(32), mtime_s * 10**9) for path in (b"a/1", b"b")]
+    listing = build_listing([SymlinkEntry(b"A", b"/etc"), *files])
+    archive = VirtualTar(listing, listing_size=0, leaf_size=0)
+    data = b"".join(
+        part if isinstance(part, bytes) else b"xy"[part.offset : part.end]
+        for part in archive.iter_range(0, archive.size)
+    )
+    with tarfile.open(fileobj=io.BytesIO(data)) as tar:
+        members = [(item.name, item.mtime, data[item.offset_data :][: item.size]) for item in tar]
+    assert members == [("a/1", mtime_s, b"x"), ("b", mtime_s, b"y"), ("A", 0, b"")]
+
+
+@pytest.mark.parametrize("options", [{}, {"overwrite": True}, {"overwrite": True, "delete": True}])
+@pytest.mark.parametrize("path", ["link/kept", "link/new", "link/sub/new"])
+def test_export_never_descends_through_symlink_from_earlier_export(
+    os_harness: StoreHarness, path: str, options: dict[str, Any]
+) -> None:
+    outside, old, new, target = (Path(os_harness.root) / name for name in ("x", "1", "2", "out"))
+    for directory in (outside / "sub", old, (new / path).parent):
+        directory.mkdir(parents=True)
+    (outside / "kept").write_text("mine")
+    (old / "link").symlink_to(outside)
+    (new / path).write_text("evil")
+    before = snapshot_tree(outside)
+    import_tree(os_harness, old)
+    export_task(os_harness, target)
+    assert (target / "link").readlink() == outside
+    os_harness.delete(TASK)
+    import_tree(os_harness, new)
+    with suppress(Conflict):
+        export_task(os_harness, target, **options)
+        assert snapshot_tree(target) == snapshot_tree(new)
+    assert snapshot_tree(outside) == before
