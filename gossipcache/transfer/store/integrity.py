@@ -14,6 +14,7 @@ from gossipcache.protocol.blob import BlobInfo
 from gossipcache.protocol.manifest import Manifest
 from gossipcache.system.env import SerialWorkerFactory
 from gossipcache.system.filesystem import DiskFile
+from gossipcache.system.segmented_file import drop_cached_pages
 from gossipcache.transfer.files.chunks import (
     CHUNK_BYTES,
     MULTITHREADING_THRESHOLD_BYTES,
@@ -29,6 +30,7 @@ from gossipcache.transfer.merkle import DigestTree, hash_leaf, hash_leaves, hash
 
 HASH_BUFFER_BYTES = 2**18
 """Small enough to stay in the CPU cache between reading and hashing."""
+LEAVES_PER_CACHE_DROP = 64
 
 
 def find_corrupt_pieces(
@@ -49,11 +51,18 @@ def find_corrupt_pieces(
 def copy_intact_pieces(
     source: DiskFile, target: DiskFile, info: BlobInfo, tree: DigestTree, pieces: Iterable[int]
 ) -> list[int]:
-    """Copy `pieces` to a new file, verifying each leaf on the way, and return the intact ones."""
+    """Copy `pieces` to a new file, verifying each leaf on the way, and return the intact ones.
+
+    Neither file stays in the page cache, where it would take the memory that a model is about to
+    be loaded into. The caller drops the last pages, once it has synced them.
+    """
     buffer, intact = memoryview(bytearray(info.leaf_size)), []
 
     def copy_leaf(leaf: int) -> bool:
         offset, data = leaf * info.leaf_size, buffer[: info.leaf_length(leaf)]
+        if leaf and not leaf % LEAVES_PER_CACHE_DROP:
+            drop_cached_pages(source, offset)
+            drop_cached_pages(target, offset)
         if is_hole(source, offset, len(data)):
             return hash_zeros(len(data)) == tree.get_leaf_digest(leaf)
         is_read = source.read_into(offset, data) == len(data)
