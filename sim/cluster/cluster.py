@@ -192,11 +192,16 @@ class SimCluster(Fleet):
         write = self.oracle.begin_import((cid, ""), content)
         return await self._run_write(name, "import", cid, write, work)
 
-    async def import_tree(self, name: str, cid: str, tree: Tree) -> ImportResult:
+    async def import_tree(
+        self, name: str, cid: str, tree: Tree, *, replace: bool = False
+    ) -> ImportResult:
         """Write `tree` to the node's disk and import it as a directory."""
         path = DATA_DIR / "import-tree"
-        write_tree(self.machines[name].disk, path, tree)
-        request = ImportRequest(path=path, cid=cid)
+        disk = self.machines[name].disk
+        if disk.stat(path) is not None:
+            disk.remove(path)
+        write_tree(disk, path, tree)
+        request = ImportRequest(path=path, cid=cid, replace=replace)
         result = await self._run_operation(
             name, "import", cid, lambda node: node.import_file(request)
         )

@@ -10,12 +10,13 @@ from sim.cluster.cluster import PIECE_BYTES, SimCluster
 from sim.cluster.invariants import final_checks
 from sim.cluster.invariants.oracle import Tree
 from sim.cluster.machine import NodeKilled
-from sim.faults import Kill, Restart
+from sim.faults import Kill, PowerLoss, Restart
 from sim.harness.scenario import ScenarioContext, scenario
 
 CID = "site"
 STREAM_BYTES = 60 * PIECE_BYTES + 11
 CHUNK_BYTES = 100_000
+UPDATED_FILE_COUNT = 200
 
 
 @scenario("tree", nodes=6)
@@ -28,6 +29,33 @@ async def directory_export_after_owner_death(ctx: ScenarioContext) -> None:
     await ctx.faults.inject(Kill(node=owner))
     result = await cluster.export(replicas[0], CID)
     final_checks.check_no_duplicate_fetch(cluster, result, imported.size)
+
+
+@scenario("tree-update", nodes=2)
+async def directory_update_shares_runs(ctx: ScenarioContext) -> None:
+    """Grow one of many small files; both nodes must share the other runs, despite a power loss."""
+    cluster, rng = ctx.cluster, ctx.cluster.streams.get("scenario")
+    await cluster.start_cluster(ctx.nodes)
+    # Where runs end depends on the sizes, so those are the same for every seed.
+    files = {f"{n:03}": rng.randbytes(PIECE_BYTES // 2 + n) for n in range(UPDATED_FILE_COUNT)}
+    size = (await cluster.import_tree("n0", CID, {**files})).size
+    await cluster.export("n1", CID, sync=True)
+    names = cluster.running_names()
+    used_bytes = {name: cluster.node(name).services.catalog.used_bytes for name in names}
+    files[rng.choice(list(files))] += b"one more line"
+    await cluster.import_tree("n0", CID, {**files}, replace=True)
+    fetched_bytes = (await cluster.export("n1", CID)).network_bytes
+    if fetched_bytes > size / 2:
+        cluster.report_violation(f"n1 fetched {fetched_bytes} of {size} bytes")
+    for name in names:
+        growth_bytes = cluster.node(name).services.catalog.used_bytes - used_bytes[name]
+        if growth_bytes > size / 2:
+            cluster.report_violation(f"{name} stored {growth_bytes} of {size} bytes again")
+    await ctx.faults.inject(PowerLoss(node="n1"))
+    await ctx.faults.inject(Restart(node="n1"))
+    await cluster.wait_converged(ctx.nodes)
+    await cluster.export("n1", CID)
+    await final_checks.check_settled(cluster)
 
 
 @scenario("stream-import")
@@ -68,6 +96,7 @@ def _build_tree(cluster: SimCluster) -> Tree:
         "empty": None,
         "latest": "pages/001.html",
         "bin/up": "../README",
+        "bin/python": "/usr/bin/python3",
         "video": rng.randbytes(20 * PIECE_BYTES + 1),
         **small,
     }
