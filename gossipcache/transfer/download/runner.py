@@ -454,7 +454,7 @@ class _DownloadRunner:
     def _dispatch_demand(self) -> None:
         pieces, fetch_all = self._demand.priority_pieces, self._demand.fetch_all
         if fetch_all and self._is_copying:  # Avoid fetching pieces that we may be able to copy.
-            pieces, fetch_all = pieces | self._listing_pieces, False
+            fetch_all = False
         self._dispatch_event(DemandChanged(pieces, fetch_all, self._demand.may_seek))
 
     async def _open_store_and_deduplicate(self) -> None:
@@ -469,7 +469,7 @@ class _DownloadRunner:
             await self._open_store()
         if self._missing_pieces and self._blob.leaf_count > 1:
             dedup = await self._workers.run(self._find_local_duplicates)
-            self._is_copying = dedup.may_share_files or bool(dedup.copyable_pieces)
+            self._is_copying = bool(dedup.copyable_pieces)
             self._dispatch_demand()
         self._dispatch_event(StoreReady(self._present_pieces))
         if self._is_copying:
@@ -560,20 +560,14 @@ class _DownloadRunner:
 
     # Deduplication
 
-    @property
-    def _listing_pieces(self) -> int:
-        """The bitmap of the pieces that contain the directory listing."""
-        return (1 << -(-self._signed.manifest.listing_size // self._blob.piece_size)) - 1
-
     def _find_local_duplicates(self) -> LocalDedup:
-        dedup = LocalDedup(self._downloader.store, self._downloader.catalog, self._signed)
-        dedup.find_duplicate_pieces(self._digest_tree.tree)
-        return dedup
+        store, catalog = self._downloader.store, self._downloader.catalog
+        return LocalDedup(store, catalog, self._signed, self._digest_tree.tree)
 
     async def _copy_local_duplicates(self, dedup: LocalDedup) -> None:
         """Copy pieces from other local blobs, as soon as a caller needs the whole blob.
 
-        Apart from priority pieces and the listing, nothing is fetched until this is done.
+        Apart from priority pieces, nothing is fetched until this is done.
         """
 
         def copy() -> bool:
@@ -582,10 +576,6 @@ class _DownloadRunner:
 
         while not self._demand.fetch_all:
             await self._demand.wait_for_change()
-        if dedup.may_share_files:
-            while not all(map(self._has_piece, range(self._listing_pieces.bit_length()))):
-                await self._live_pieces.wait_for_change(self._signed.blob_id)
-            await self._workers.run(lambda: dedup.find_duplicate_files(self._writer.file))
         for index in dedup.copyable_pieces:
             is_copied = not self._has_piece(index) and await self._workers.run(copy)
             if is_copied and not self._has_piece(index):

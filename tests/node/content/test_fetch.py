@@ -402,22 +402,6 @@ def test_unchanged_files_are_copied_from_local_version(
 
 
 @pytest.mark.slow
-def test_dedup_works_between_files_and_directories() -> None:
-    async def test(world: SimCluster) -> None:
-        await import_directory(world, "v1", PARTS)
-        await count_fetched_bytes(world, "v1", PARTS)
-        await world.import_content("n0", "single", 0, content=PARTS["part-5"])
-        assert (await world.export("n1", "single")).sources == ()
-
-        await world.import_content("n0", "new", 0, content=CHANGED["part-3"])
-        await world.export("n1", "new")
-        await import_directory(world, "v2", PARTS | CHANGED)
-        assert await count_fetched_bytes(world, "v2", PARTS | CHANGED) <= OVERHEAD_BYTES
-
-    run_in_cluster(test, nodes=2)
-
-
-@pytest.mark.slow
 def test_dedup_downloads_piece_when_local_copy_is_corrupt() -> None:
     async def test(world: SimCluster) -> None:
         await import_directory(world, "v1", PARTS)
