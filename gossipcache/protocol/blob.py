@@ -24,7 +24,7 @@ MIN_PIECE_COUNT = 256
 HUGE_BLOB_BYTES = 64 * 2**30
 """Smaller blobs use at most half of `MAX_PIECE_BYTES`, so that a reader that seeks waits less."""
 MIN_SEGMENT_LEAVES = 16
-"""In a directory, a file of this many leaves starts and ends on a leaf boundary."""
+"""The size from which a directory is padded, and a file in it is large; see `files.layout`."""
 PATCH_LEAVES_PER_LEAF = 16
 """A patch is small, so it gets smaller leaves, or else a swarm would have too few to exchange."""
 MAX_SEGMENTS = 250
