@@ -18,7 +18,7 @@ from msgspec.structs import FieldInfo
 from gossipcache.cli.output import ProgressBar, format_json, insert_home_flag, print_stderr
 from gossipcache.client.api import ControlClient
 from gossipcache.errors import UsageError
-from gossipcache.home.directory import Home, resolve_home
+from gossipcache.home.directory import Home, find_checkout_root, resolve_home
 from gossipcache.model.path_filter import PathFilter
 from gossipcache.model.results import JoinFailure
 from gossipcache.model.units import (
@@ -92,7 +92,6 @@ class GlobalOptions:
 
     def open_checkouts(self) -> CheckoutCache:
         """Return the checkouts that `Cache.get` has made for this user."""
-        from gossipcache.client.arguments import find_checkout_root
         from gossipcache.client.checkout_cache import CheckoutCache
 
         return CheckoutCache(find_checkout_root(self.home))

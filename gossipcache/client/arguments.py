@@ -7,12 +7,12 @@ import os
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
-from pathlib import Path, PurePath
+from pathlib import PurePath
 from typing import IO, TYPE_CHECKING, Any, Generic, TypeVar, Union
 
 from gossipcache.client.exports import build_export_request
 from gossipcache.errors import GossipcacheError, UsageError, WrongType
-from gossipcache.home.directory import Home, absolute_path, can_create_directory
+from gossipcache.home.directory import absolute_path
 from gossipcache.model.results import ExportResult, ImportResult
 from gossipcache.requests import ExportRequest, ImportRequest, TaskQuery
 
@@ -36,22 +36,6 @@ Importable = AnyPath | tuple[AnyPath, str] | ImportRequest
 """A path, a (path, cid) pair, or a complete request."""
 Exportable = tuple[str, AnyPath] | ExportRequest
 """A (cid, output path) pair, or a complete request."""
-
-
-def find_checkout_root(home: Home) -> Path:
-    """Return the directory in which `Cache.get` keeps its checkouts.
-
-    With an explicit home it is inside that home, so that checkouts can be hard links to the store.
-    """
-    # Hosts must not share checkouts, because each node prunes them according to its own store.
-    if home.is_default and not home.is_per_host:
-        import platformdirs
-
-        with suppress(RuntimeError):  # There is neither $HOME nor a passwd entry.
-            directory = platformdirs.user_cache_dir("gossipcache", appauthor=False)
-            if can_create_directory(directory):
-                return Path(directory)
-    return home.checkouts_path
 
 
 def to_absolute_path(path: AnyPath) -> PurePath:

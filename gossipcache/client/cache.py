@@ -23,7 +23,6 @@ from gossipcache.client.arguments import (
     BatchResult,
     Exportable,
     Importable,
-    find_checkout_root,
     iter_content_chunks,
     split_into_batches,
     to_absolute_path,
@@ -40,7 +39,7 @@ from gossipcache.client.http import ConnectionPool, warning_handler
 from gossipcache.client.once import get_or_create, move_output
 from gossipcache.client.prefix_delete import plan_deletion, run_deletion
 from gossipcache.errors import TaskNotFound, UsageError, WrongType
-from gossipcache.home.directory import resolve_home
+from gossipcache.home.directory import find_checkout_root, resolve_home
 from gossipcache.model.ids import encode_task_name
 from gossipcache.model.path_filter import PathFilter, Patterns
 from gossipcache.model.results import (

@@ -773,3 +773,19 @@ class FileLock:
         descriptor = self.detach()
         if descriptor >= 0:
             os.close(descriptor)
+
+
+def find_checkout_root(home: Home) -> Path:
+    """Return the directory in which `Cache.get` keeps its checkouts.
+
+    With an explicit home it is inside that home, so that checkouts can be hard links to the store.
+    """
+    # Hosts must not share checkouts, because each node prunes them according to its own store.
+    if home.is_default and not home.is_per_host:
+        import platformdirs
+
+        with suppress(RuntimeError):  # There is neither $HOME nor a passwd entry.
+            directory = platformdirs.user_cache_dir("gossipcache", appauthor=False)
+            if can_create_directory(directory):
+                return Path(directory)
+    return home.checkouts_path

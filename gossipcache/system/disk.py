@@ -633,6 +633,7 @@ def _to_file_stat(result: os.stat_result) -> FileStat:
         result.st_dev,
         result.st_uid,
         result.st_nlink,
+        result.st_ctime_ns,
     )
 
 

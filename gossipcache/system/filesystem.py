@@ -155,6 +155,8 @@ class FileStat:
     """The owner's uid."""
     links: int = field(default=1, compare=False)
     """The number of hard links."""
+    ctime_ns: int = field(default=0, compare=False)
+    """Excluded from comparisons, because a new hard link changes it."""
 
     @property
     def file_id(self) -> FileId:

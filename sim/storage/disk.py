@@ -236,6 +236,7 @@ class SimDisk(DiskFaultState):
             inode.mode,
             -(-size // 512) * 512,
             links=links,
+            ctime_ns=max(inode.ctime_ns, inode.mtime_ns),
         )
 
     def make_dirs(self, path: PurePath) -> None:
@@ -348,7 +349,7 @@ class SimDisk(DiskFaultState):
 
     def set_inode_mtime(self, inode: Inode, mtime_ns: int) -> None:
         self._begin_mutation("set_mtime", inode.number, mtime_ns)
-        inode.mtime_ns = mtime_ns
+        inode.mtime_ns, inode.ctime_ns = mtime_ns, self._now_ns()
 
     def remove(self, path: PurePath) -> None:
         """Remove `path` recursively, if it exists."""

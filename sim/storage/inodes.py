@@ -32,6 +32,8 @@ class Inode:
     number: int
     mode: int
     mtime_ns: int
+    ctime_ns: int = field(default=0, kw_only=True)
+    """When the mtime was last set explicitly. A write changes only `mtime_ns`."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -16,12 +16,11 @@ import trio
 
 from gossipcache import AsyncCache, open_node
 from gossipcache.client.api import ControlClient
-from gossipcache.client.arguments import find_checkout_root
 from gossipcache.client.checkout_cache import ORPHAN_TTL_S, CheckoutCache
 from gossipcache.client.exports import get_umask
 from gossipcache.daemon import embedded
 from gossipcache.errors import Conflict, TaskNotFound, TimedOut, UsageError
-from gossipcache.home.directory import FileLock, Home, resolve_home
+from gossipcache.home.directory import FileLock, Home, find_checkout_root, resolve_home
 from gossipcache.home.host import get_host_name
 from gossipcache.model.ids import derive_task_id
 from gossipcache.model.results import StoreLookup

@@ -1,0 +1,54 @@
+"""Keep the stat caches of a user's directories on disk. Losing one costs only time."""
+
+from __future__ import annotations
+
+import os
+import time
+from contextlib import suppress
+from pathlib import Path, PurePath
+from typing import Literal
+
+import msgspec
+from blake3 import blake3
+
+from gossipcache.home.directory import Home, find_checkout_root, make_private_directories
+from gossipcache.transfer.files.stat_cache import StatCache
+
+MAX_UNUSED_S = 30 * 86400
+_CHECKSUM_BYTES = 32
+
+
+class StatCacheFile:
+    """The file that holds what `import` or `export` knows about `directory`.
+
+    It starts with a checksum, so it needs no sync and no lock: a torn file counts as empty.
+    """
+
+    def __init__(
+        self, home: Home, purpose: Literal["import", "export"], directory: PurePath | str
+    ) -> None:
+        key = blake3(os.fsencode(os.path.realpath(directory))).hexdigest(16)
+        self._path = find_checkout_root(home) / "stat-cache" / f"{purpose}-{key}"
+
+    def load(self) -> StatCache:
+        """Return the saved cache, or an empty one if it is missing or damaged."""
+        with suppress(OSError, msgspec.DecodeError):
+            data = self._path.read_bytes()
+            checksum, body = data[:_CHECKSUM_BYTES], data[_CHECKSUM_BYTES:]
+            if blake3(body).digest() == checksum:
+                return msgspec.msgpack.decode(body, type=StatCache)
+        return StatCache()
+
+    def save(self, cache: StatCache) -> None:
+        """Save `cache` if the disk allows it, and remove the caches that are no longer used."""
+        body = msgspec.msgpack.encode(cache)
+        with suppress(OSError):
+            make_private_directories(self._path.parent)
+            self._path.write_bytes(blake3(body).digest() + body)
+            _remove_unused(self._path.parent)
+
+
+def _remove_unused(directory: Path) -> None:
+    for path in directory.iterdir():
+        if path.stat().st_mtime < time.time() - MAX_UNUSED_S:
+            path.unlink()

@@ -1,0 +1,63 @@
+"""Remember what the files of a directory contained, so that unchanged ones need not be read.
+
+Like Git's index, this trusts a file for as long as its size, inode, mtime and ctime stay the same.
+A program can restore an mtime, but not a ctime.
+"""
+
+from __future__ import annotations
+
+from msgspec import Struct
+
+from gossipcache.system.filesystem import FileStat
+
+CLOCK_TICK_NS = 50 * 10**6
+"""An upper bound on the resolution of the timestamps of a modern file system."""
+COARSE_CLOCK_TICK_NS = 2 * 10**9
+"""The same for a file system that stores whole seconds. FAT stores even ones."""
+
+
+class FileStamp(Struct, frozen=True, array_like=True, gc=False):
+    """The fields of stat(2) that change when a file is written to or replaced."""
+
+    size: int
+    inode: int
+    mtime_ns: int
+    ctime_ns: int
+
+    @classmethod
+    def from_stat(cls, stat: FileStat) -> FileStamp:
+        return cls(stat.size, stat.inode, stat.mtime_ns, stat.ctime_ns)
+
+
+class CachedFile(Struct, frozen=True, array_like=True, gc=False):
+    """The state of a file when its content was last known."""
+
+    stamp: FileStamp
+    content_id: bytes = b""
+
+
+class StatCache(Struct, array_like=True):
+    """The known files of one directory."""
+
+    files: dict[bytes, CachedFile] = {}
+    """Keyed by path relative to the directory."""
+    base: bytes = b""
+    """For an import, the id of the blob that has the content of `files`."""
+
+    def find(self, path: bytes, stat: FileStat) -> bytes | None:
+        """Return the content id of the file at `path`, or None if it is unknown or has changed."""
+        cached = self.files.get(path)
+        if cached is None or cached.stamp != FileStamp.from_stat(stat):
+            return None
+        return cached.content_id
+
+
+def is_settled(stat: FileStat, started_ns: int) -> bool:
+    """Return whether any write after the time `started_ns` would change the file's stamp.
+
+    A second write in the same clock tick leaves the timestamps as they are, so a file that is
+    younger than one tick must not be cached. Git calls such a file "racily clean".
+    """
+    has_whole_seconds = stat.ctime_ns % 10**9 == 0
+    tick_ns = COARSE_CLOCK_TICK_NS if has_whole_seconds else CLOCK_TICK_NS
+    return stat.ctime_ns + tick_ns <= started_ns
