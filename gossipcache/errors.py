@@ -17,6 +17,7 @@ _FLAG_TO_KEYWORD = {
     "-t ": "tag=",
     "--follow-links": "follow_links=True",
     "--force": "force=True",
+    "--link": "link=True",
     "--overwrite": "overwrite=True",
     "--replace": "replace=True",
     "--timeout": "timeout_s",

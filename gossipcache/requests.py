@@ -589,9 +589,12 @@ class ImportRequest(Request[results.ImportResult], frozen=True):
     ] = None
     no_wait: Annotated[bool, Flag("Return before the other copies are complete.")] = False
     pin: Annotated[bool, Flag("Protect this node's copy from eviction.")] = False
-    link: Annotated[bool, Flag("Hard-link the file instead of copying it.")] = False
+    link: Annotated[
+        bool, Flag("Hard-link the file, or a directory's large files, instead of copying.")
+    ] = False
     follow_links: Annotated[bool, Flag("Follow symbolic links inside a directory.")] = False
     times: Annotated[bool, Flag("Record modification times, which exports restore.")] = False
+    checksum: Annotated[bool, Flag("Read every file, even those that seem unchanged.")] = False
     replace: Annotated[bool, Flag("Replace the content if the name already exists.")] = False
     if_digest: Annotated[
         str | None,
@@ -603,6 +606,8 @@ class ImportRequest(Request[results.ImportResult], frozen=True):
     timeout_s: OptionalTimeout = None
     is_tree: bool = False
     """Whether the stream encodes a directory; see `transfer.files.ingest_tree`."""
+    base: Annotated[str, Meta(pattern="^(([0-9a-f]{2})+/.+)?$")] = ""
+    """The import that has the directory's unchanged files, as `TASK_ID/DIGEST`."""
     executable: bool = False
     mtime_ns: Mtime | None = None
     """The modification time of a single file, which exports restore."""

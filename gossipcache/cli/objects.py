@@ -126,8 +126,15 @@ def import_command(
     too few are available. The cluster then replaces any copy that is lost. If N is above 1, a file
     that is imported with --link does not count.
 
-    Importing identical content again repairs the local copy and applies --link to it. The entry
-    keeps the longest --ttl, the highest --copies and any --pin.
+    When a directory is imported again, only the files whose size, inode or timestamps have changed
+    are read. --checksum reads them all. Use it after writes through mmap, which may leave the
+    timestamps as they are, and on NFS, which caches them.
+
+    In a directory, --link applies to the 250 largest files of 16 MiB or more.
+
+    Importing identical content again repairs the local copy and applies --link to it. For a
+    directory, that takes --checksum. The entry keeps the longest --ttl, the highest --copies and
+    any --pin.
 
     Importing different content under an existing name fails with exit code 8 unless you pass
     --replace. Downloads that are already running finish with the old content, and 'rollback'
@@ -560,6 +567,8 @@ def _format_import_result(source: str, result: ImportResult) -> Iterator[str]:
         yield f"{name} is already cached: {size}{copies}"
     else:
         yield f"imported {name}: {size} in {result.seconds:.2f} s{copies}"
+    if result.copied_bytes is not None:
+        yield f"copied instead of linked: {format_size(result.copied_bytes)}"
     if result.digest != result.cid:
         yield f"digest: {result.digest}"
     command = ["gossipcache", "export", "-i", result.cid]

@@ -16,7 +16,6 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from urllib.parse import quote, urlencode
 
 import msgspec
-from msgspec.structs import replace
 
 from gossipcache.client.http import (
     ConnectionPool,
@@ -31,6 +30,7 @@ from gossipcache.errors import (
     GossipcacheError,
     Interrupted,
     NodeUnreachable,
+    NoSpace,
     NotPermitted,
     QuorumLost,
     TaskNotFound,
@@ -143,16 +143,16 @@ class ControlClient:
         on_progress: ProgressCallback | None = None,
         *,
         timeout_s: float | None = None,
-        file: int | None = None,
+        fds: Sequence[int] = (),
     ) -> R:
         """Run an operation in the node, and return its result.
 
         Args:
             timeout_s: The time that the node may take. By default, the request decides.
-            file: A descriptor to pass to the node.
+            fds: Descriptors to pass to the node.
         """
         timeout_s = timeout_s or request.response_timeout_s or None
-        with closing(self._start(request, timeout_s=timeout_s, file=file)) as response:
+        with closing(self._start(request, timeout_s=timeout_s, fds=fds)) as response:
             if request.reports_progress:
                 return _decode_result(type(request), response.read_result(on_progress))
             return _decode_result(type(request), _parse_json_object(response.read()))
@@ -221,7 +221,8 @@ class ControlClient:
             if not result.is_verified:
                 response.read_result(None)
 
-        with closing(self._start(request, file=scratch_fd)) as response:
+        fds = [] if scratch_fd is None else [scratch_fd]
+        with closing(self._start(request, fds=fds)) as response:
             result = _decode_result(FetchRequest, response.read_interim_result(on_progress))
             if result.is_verified:
                 response.finish()
@@ -254,20 +255,35 @@ class ControlClient:
         """
         source = ImportSource.from_path(str(request.path))
         path_filter.check_applicable(source.path, is_directory=source.is_directory)
+        if source.is_directory:
+            # Imported here because only directories need the slow hashing and encoding modules.
+            from gossipcache.client.tree_import import import_tree
+
+            def upload(
+                attempt: ImportRequest, parts: Iterable[Part], fds: Sequence[int]
+            ) -> ImportResult:
+                return self.upload(attempt, parts, on_progress, fds)
+
+            with self._suggest_link(request):
+                return import_tree(self.home, upload, request, path_filter)
         small_file = None if request.link else read_small_file(request, MAX_SMALL_IMPORT_BYTES)
         if small_file is not None:
             return self.import_small(*small_file, on_progress)
         if source.is_regular_file:
-            with source.open() as file:
+            with source.open() as file, self._suggest_link(request):
                 status = os.fstat(file.fileno())
                 request = add_file_attributes(request, status.st_mode, status.st_mtime_ns)
-                return self.send(request, on_progress, file=file.fileno())
-        stream = source.open_stream(
-            follow_links=request.follow_links, path_filter=path_filter, times=request.times
-        )
-        request = replace(request, is_tree=source.is_directory)
-        result = self.upload(request, stream.parts, on_progress)
-        return replace(result, skipped=tuple(stream.skipped))
+                return self.send(request, on_progress, fds=[file.fileno()])
+        return self.upload(request, source.iter_chunks(), on_progress)
+
+    @contextmanager
+    def _suggest_link(self, request: ImportRequest) -> Iterator[None]:
+        try:
+            yield
+        except NoSpace as error:
+            if not (request.link or self.uses_system_node):
+                error.hint = f"add --link to import large files without copying them; {error.hint}"
+            raise
 
     def import_small(
         self, request: ImportRequest, data: bytes, on_progress: ProgressCallback | None = None
@@ -286,17 +302,18 @@ class ControlClient:
         request: ImportRequest,
         parts: Iterable[Part],
         on_progress: ProgressCallback | None = None,
+        fds: Sequence[int] = (),
     ) -> ImportResult:
-        """Import content by streaming `parts` as the request body."""
-        with closing(self.start_upload(request)) as upload:
+        """Import content by streaming `parts` as the request body, and passing `fds` along."""
+        with closing(self.start_upload(request, fds)) as upload:
             for part in parts:
                 upload.send(part)
             return upload.finish(on_progress)
 
-    def start_upload(self, request: ImportRequest) -> Upload:
+    def start_upload(self, request: ImportRequest, fds: Sequence[int] = ()) -> Upload:
         """Start an import whose content the caller sends in parts."""
         headers = {"Content-Type": OCTET_STREAM_TYPE}
-        return Upload(self._start(request, headers, expect_continue=True))
+        return Upload(self._start(request, headers, fds=fds, expect_continue=True))
 
     def run_batch(
         self, batch: Request[None], entries: Sequence[tuple[Request[R], bytes | None]]
@@ -392,7 +409,7 @@ class ControlClient:
         headers: Mapping[str, str] = MappingProxyType({}),
         *,
         timeout_s: float | None = None,
-        file: int | None = None,
+        fds: Sequence[int] = (),
         expect_continue: bool = False,
     ) -> _ApiResponse:
         """Send a request, retrying on stale connections, and raise if the response is an error.
@@ -417,7 +434,7 @@ class ControlClient:
                         body,
                         headers,
                         socket_timeout_s,
-                        file=file,
+                        fds=fds,
                         expect_continue=expect_continue,
                     )
             except StaleConnection:  # The node evicted this idle connection.

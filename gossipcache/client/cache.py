@@ -151,6 +151,7 @@ class Cache:
         link: bool = False,
         follow_links: bool = False,
         times: bool = False,
+        checksum: bool = False,
         include: Patterns = (),
         exclude: Patterns = (),
         replace: bool = False,
@@ -169,11 +170,12 @@ class Cache:
                 `warnings` explain why. Defaults to 1, or to that of the replaced content.
             no_wait: Return before the other copies are complete.
             pin: Protect this node's copy from eviction; see `pin`.
-            link: Allow the node to link to the file instead of copying it. The file must not be
-                modified afterwards.
+            link: Allow the node to link to the file, or to the large files of a directory, instead
+                of copying. They must not be modified afterwards.
             follow_links: Import the targets of symlinks in a directory instead of the links.
             times: Record modification times, which exports restore. They become part of a
                 directory's digest.
+            checksum: Read every file of a directory, even those that seem unchanged.
             replace: Replace the content if the name already exists.
             if_digest: Replace only if the current content has this digest. "none" requires an
                 unused name.
@@ -200,6 +202,7 @@ class Cache:
             timeout_s=timeout_s,
             follow_links=follow_links,
             times=times,
+            checksum=checksum,
             no_wait=no_wait,
             replace=replace,
             if_digest=if_digest,

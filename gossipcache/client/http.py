@@ -13,7 +13,7 @@ import os
 import select
 import socket
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from contextvars import ContextVar
 from pathlib import Path
@@ -23,7 +23,13 @@ from weakref import finalize
 from gossipcache.errors import NotPermitted, SourceChanged
 from gossipcache.home.directory import SYSTEM_SOCKET, Home, short_socket_path
 from gossipcache.model.warnings import WARNING_HEADER
-from gossipcache.system.fd_passing import MAX_ANCILLARY_BYTES, get_peer_uid, pack_fds, unpack_fds
+from gossipcache.system.fd_passing import (
+    MAX_FDS,
+    get_peer_uid,
+    measure_ancillary_bytes,
+    pack_fds,
+    unpack_fds,
+)
 from gossipcache.system.fork_safety import close_in_forked_children, fork_lock
 
 if TYPE_CHECKING:
@@ -157,10 +163,10 @@ class HttpConnection:
         headers: Mapping[str, str],
         timeout_s: float | None,
         *,
-        file: int | None = None,
+        fds: Sequence[int] = (),
         expect_continue: bool = False,
     ) -> HttpResponse:
-        """Send a request, attaching the descriptor `file` if given, and read the response head.
+        """Send a request, attaching the descriptors `fds`, and read the response head.
 
         `timeout_s` applies to each socket operation. With `expect_continue`, status 100 means that
         the caller should call `send_chunk`, and any other status is final (RFC 9110, section
@@ -178,7 +184,7 @@ class HttpConnection:
         elif expect_continue:
             lines += ["Transfer-Encoding: chunked", "Expect: 100-continue"]
         head = "\r\n".join((*lines, "", "")).encode("ascii")
-        is_sent = self._send(head + (body or b""), file=file)
+        is_sent = self._send(head + (body or b""), fds=fds)
         if self._is_at_eof():
             # If it was sent completely, the node may have acted on it, so only a GET is retried.
             if self.idle_since is not None and (method == "GET" or not is_sent):
@@ -207,19 +213,19 @@ class HttpConnection:
         """Complete a chunked body. Call `read_response` afterwards."""
         self._send(b"0\r\n\r\n")
 
-    def _send(self, *parts: Part, file: int | None = None) -> bool:
-        """Send `parts`, attaching the descriptor `file` to the first one, which must be bytes.
+    def _send(self, *parts: Part, fds: Sequence[int] = ()) -> bool:
+        """Send `parts`, attaching the descriptors `fds` to the first one, which must be bytes.
 
         Returns False if the peer has stopped reading; its response may give the reason.
         """
         assert self._socket is not None
         try:
             for part in parts:
-                if file is not None:
+                if fds:
                     view = memoryview(part)  # type: ignore[arg-type]
-                    sent = self._socket.sendmsg([view], pack_fds(file))
+                    sent = self._socket.sendmsg([view], pack_fds(*fds))
                     self._socket.sendall(view[sent:])
-                    file = None
+                    fds = ()
                 elif isinstance(part, PipeChunk):
                     _splice_to_socket(part, self._socket)
                 else:
@@ -286,7 +292,8 @@ class _FdReceivingReader(io.RawIOBase):
 
     def readinto(self, buffer: WriteableBuffer) -> int:
         flags = socket.MSG_CMSG_CLOEXEC
-        count, ancillary, _, _ = self._socket.recvmsg_into([buffer], MAX_ANCILLARY_BYTES, flags)
+        ancillary_bytes = measure_ancillary_bytes(MAX_FDS)
+        count, ancillary, _, _ = self._socket.recvmsg_into([buffer], ancillary_bytes, flags)
         self._fds += unpack_fds(ancillary)
         return count
 

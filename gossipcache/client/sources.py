@@ -8,20 +8,16 @@ from __future__ import annotations
 
 import os
 import stat
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import suppress
-from pathlib import PurePath
-from typing import TYPE_CHECKING, BinaryIO, NamedTuple
+from functools import partial
+from typing import BinaryIO, NamedTuple
 
 from msgspec.structs import replace
 
 from gossipcache.errors import NotPermitted, UsageError, from_os_error
-from gossipcache.model.path_filter import ALL_PATHS, PathFilter
 from gossipcache.model.units import clamp_mtime
 from gossipcache.requests import ImportRequest
-
-if TYPE_CHECKING:
-    from gossipcache.system.filesystem import Buffer, Disk
 
 READ_CHUNK_BYTES = 1024 * 1024
 
@@ -68,80 +64,13 @@ class ImportSource(NamedTuple):
         except OSError as error:
             raise from_os_error(error) from error
 
-    def open_stream(
-        self, *, follow_links: bool, path_filter: PathFilter = ALL_PATHS, times: bool = False
-    ) -> SourceStream:
-        """Return the content as a stream.
-
-        Both this call and iteration may raise `SourceChanged`, `NotPermitted` or `UsageError`.
-        """
-        if not self.is_directory:
-            return SourceStream(_map_os_errors(self._iter_file_chunks()))
-        from gossipcache.system.disk import OsDisk
-
-        stream = open_tree_stream(
-            OsDisk(),
-            PurePath(self.path),
-            follow_links=follow_links,
-            path_filter=path_filter,
-            times=times,
-        )
-        return stream._replace(parts=_read_ahead(stream.parts))
-
-    def _iter_file_chunks(self) -> Iterator[bytes]:
+    def iter_chunks(self) -> Iterator[bytes]:
+        """Yield the content of a file, a pipe or a device."""
         with self.open() as file:
-            while part := file.read(READ_CHUNK_BYTES):
-                yield part
-
-
-def open_tree_stream(
-    disk: Disk,
-    path: PurePath,
-    *,
-    follow_links: bool,
-    path_filter: PathFilter = ALL_PATHS,
-    times: bool = False,
-) -> SourceStream:
-    """Scan a directory, and return a stream that reads its files on demand."""
-    # Imported here because only directories need the slow hashing and encoding modules.
-    from gossipcache.transfer.files.ingest_tree import scan_tree, serialize_tree
-
-    try:
-        tree = scan_tree(
-            disk, path, follow_links=follow_links, path_filter=path_filter, times=times
-        )
-    except OSError as error:
-        raise from_os_error(error) from error
-    parts = serialize_tree(disk, path, tree, follow_links=follow_links)
-    return SourceStream(_map_os_errors(parts), tree.skipped)
-
-
-def _read_ahead(parts: Iterator[Buffer]) -> Iterator[Buffer]:
-    """Yield `parts`, producing the next one in a thread while the caller sends the current one."""
-    from concurrent.futures import ThreadPoolExecutor
-
-    with ThreadPoolExecutor(max_workers=1) as executor:
-        upcoming = executor.submit(next, parts, None)
-        while (part := upcoming.result()) is not None:
-            upcoming = executor.submit(next, parts, None)
-            yield part
-
-
-def _map_os_errors(parts: Iterator[Buffer]) -> Iterator[Buffer]:
-    """Yield `parts`, translating `OSError` into the matching gossipcache error."""
-    try:
-        yield from parts
-    except OSError as error:
-        raise from_os_error(error) from error
-
-
-class SourceStream(NamedTuple):
-    """The streamed content of a directory, a pipe or a device."""
-
-    parts: Iterator[Buffer]
-    """Each part is valid only until the next one is requested."""
-    skipped: Sequence[str] = ()
-    """The paths in a directory that could not be included."""
+            try:
+                yield from iter(partial(file.read, READ_CHUNK_BYTES), b"")
+            except OSError as error:
+                raise from_os_error(error) from error
 
 
 def check_stdin_not_at_eof() -> None:

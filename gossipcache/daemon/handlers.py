@@ -13,7 +13,14 @@ import json
 import math
 import os
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
-from contextlib import ExitStack, aclosing, asynccontextmanager, closing, contextmanager
+from contextlib import (
+    AsyncExitStack,
+    ExitStack,
+    aclosing,
+    asynccontextmanager,
+    closing,
+    contextmanager,
+)
 from dataclasses import dataclass
 from functools import partial
 from pathlib import PurePath
@@ -34,6 +41,7 @@ from gossipcache.model import results
 from gossipcache.model.ids import INTERNAL_PREFIX, parse_address
 from gossipcache.model.results import ProgressCallback
 from gossipcache.node.commands.export import ExportHandle
+from gossipcache.node.commands.import_ import StreamWithFiles
 from gossipcache.node.commands.read import TaskReader
 from gossipcache.node.node import Node
 from gossipcache.requests import MAX_BATCH_ENTRIES, MAX_SMALL_IMPORT_BYTES, Request
@@ -209,7 +217,15 @@ async def import_task(
     """Import the request body, or the file descriptor that was sent with a JSON body."""
     exchange, node = call.exchange, call.node
     headers, query = exchange.request.headers, exchange.request.query
-    if headers.get("content-type", "").partition(";")[0].strip() == OCTET_STREAM_MEDIA_TYPE:
+    is_streamed = (
+        headers.get("content-type", "").partition(";")[0].strip() == OCTET_STREAM_MEDIA_TYPE
+    )
+    if not is_streamed:
+        request = request.from_parameters(query | decode_json_object(await exchange.read_body()))
+    if not call.is_admin:
+        # A user could write to a linked file after other users have come to rely on it.
+        request = replace(request, link=False)
+    if is_streamed:
         size = parse_uint(headers.get("content-length"))
         is_small = size is not None and size <= MAX_SMALL_IMPORT_BYTES and not request.is_tree
 
@@ -217,18 +233,21 @@ async def import_task(
             if is_small:
                 data = await exchange.read_body(MAX_SMALL_IMPORT_BYTES)
                 return await node.import_file(request, data, progress=progress)
-            async with aclosing(exchange.iter_body()) as body:
-                return await node.import_file(request, body, progress=progress)
+            async with aclosing(exchange.iter_body()) as body, AsyncExitStack() as stack:
+                files = []
+                while request.is_tree and request.link:
+                    file = await stack.enter_async_context(_open_received_file(exchange, None))
+                    if file is None:
+                        break
+                    files.append(file)
+                source = StreamWithFiles(body, files) if files else body
+                return await node.import_file(request, source, progress=progress)
 
         if headers.get("accept") == JSON_HEADER[1]:
             return await import_body(None)
         await exchange.send_continue()
         await _stream_operation(call, import_body)
         return None
-    request = request.from_parameters(query | decode_json_object(await exchange.read_body()))
-    if not call.is_admin:
-        # A user could write to a linked file after other users have come to rely on it.
-        request = replace(request, link=False)
     async with _open_received_file(exchange, request.path) as file:
         if file is None:
             raise UsageError(

@@ -21,7 +21,7 @@ from gossipcache.httpd.body import BODY_BUFFER_BYTES, RawBodyReader
 from gossipcache.httpd.socket_table import find_socket_owner
 from gossipcache.model.ids import Address
 from gossipcache.system.concurrency import run_in_thread
-from gossipcache.system.fd_passing import FD_ANCILLARY_BYTES, pack_fds, unpack_fds
+from gossipcache.system.fd_passing import measure_ancillary_bytes, pack_fds, unpack_fds
 
 MAX_REQUEST_HEAD_BYTES = 32 * 1024
 MAX_UNAUTHENTICATED_CONNECTIONS = 256
@@ -164,6 +164,8 @@ class ServerConnection:
         self._has_slot = False
         self._unauthenticated = unauthenticated
         self.fds: list[int] = []
+        self.max_fds = 1
+        """How many descriptors a request may carry. The others are closed."""
         """The next request's descriptor. We keep at most one, so a client cannot exhaust them."""
         self._h11 = _new_h11_connection()
         self.is_reading_raw_body = False
@@ -278,14 +280,14 @@ class ServerConnection:
         flags = socket.MSG_CMSG_CLOEXEC | socket.MSG_DONTWAIT  # See `_send_blocking`.
         try:
             data, ancillary, _, _ = await self._socket.recvmsg(
-                RECEIVE_SIZE_BYTES, FD_ANCILLARY_BYTES, flags
+                RECEIVE_SIZE_BYTES, measure_ancillary_bytes(self.max_fds), flags
             )
         except OSError as error:
             raise trio.BrokenResourceError("connection lost") from error
-        self.fds += unpack_fds(ancillary)
-        if len(self.fds) > 1:
-            excess, self.fds = self.fds[1:], self.fds[:1]
-            await close_fds(excess)
+        received = unpack_fds(ancillary)
+        if not self.fds:  # The descriptors of a request must arrive in one message.
+            self.fds, received = received[: self.max_fds], received[self.max_fds :]
+        await close_fds(received)
         return data
 
     async def next_event(self) -> object:

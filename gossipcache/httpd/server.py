@@ -7,6 +7,7 @@ the client disconnects.
 from __future__ import annotations
 
 import logging
+import os
 import socket
 import ssl
 from collections.abc import Awaitable, Callable
@@ -27,8 +28,9 @@ from gossipcache.httpd.connection import (
 )
 from gossipcache.httpd.exchange import Exchange, parse_request
 from gossipcache.httpd.ndjson import encode_error_line
+from gossipcache.httpd.socket_table import ROOT_UID
 from gossipcache.system.concurrency import leaf_exceptions
-from gossipcache.system.fd_passing import get_peer_uid
+from gossipcache.system.fd_passing import MAX_FDS, get_peer_uid
 from gossipcache.system.fork_safety import close_in_forked_children
 
 MAX_CONNECTIONS = 256
@@ -103,6 +105,8 @@ class HttpServer:
 
     async def _serve_connection(self, connection: ServerConnection, user: int | None) -> None:
         is_unix_socket = user is not None
+        if user in (os.geteuid(), ROOT_UID):  # Other users could exhaust our descriptors.
+            connection.max_fds = MAX_FDS
         try:
             if is_unix_socket:
                 await connection.acquire_slot()

@@ -38,6 +38,8 @@ class ImportResult(Struct, frozen=True):
     """How the file was added to the store: `link`, `reflink` or `copy`."""
     version: int = 0
     """The version of the content, as `history` lists it."""
+    copied_bytes: int | None = None
+    """With `link`, how much of a directory the cache holds as a copy instead."""
 
 
 class TaskVersion(Struct, frozen=True):

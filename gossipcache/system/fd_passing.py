@@ -6,10 +6,8 @@ import socket
 from array import array
 from collections.abc import Callable, Iterable
 
-FD_ANCILLARY_BYTES = socket.CMSG_SPACE(array("i").itemsize)
-"""The ancillary buffer size that recvmsg(2) needs for one file descriptor."""
-MAX_ANCILLARY_BYTES = socket.CMSG_SPACE(253 * array("i").itemsize)
-"""The size for as many as one message can carry (SCM_MAX_FD)."""
+MAX_FDS = 253
+"""The most descriptors that one message can carry (SCM_MAX_FD)."""
 
 AncillaryMessage = tuple[int, int, bytes]
 
@@ -19,6 +17,11 @@ def get_peer_uid(getsockopt: Callable[[int, int, int], bytes]) -> int:
     # struct ucred is (pid, uid, gid).
     size = 3 * array("I").itemsize
     return array("I", getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, size))[1]
+
+
+def measure_ancillary_bytes(fd_count: int) -> int:
+    """Return the size of the buffer that recvmsg(2) needs for `fd_count` descriptors."""
+    return socket.CMSG_SPACE(fd_count * array("i").itemsize)
 
 
 def pack_fds(*fds: int) -> list[AncillaryMessage]:

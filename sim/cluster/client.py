@@ -7,7 +7,7 @@ the node's simulated disk.
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Callable, Sequence
+from collections.abc import AsyncGenerator, Callable, Iterator, Sequence
 from contextlib import ExitStack, aclosing, closing
 from functools import partial
 
@@ -16,8 +16,8 @@ from msgspec.structs import replace
 
 from gossipcache.client.batches import MAX_CONCURRENT_REQUESTS, write_small_outputs
 from gossipcache.client.exports import build_fetch_request, open_scratch_file_near, write_output
-from gossipcache.client.sources import add_file_attributes, open_tree_stream
-from gossipcache.errors import NoSpace, UsageError
+from gossipcache.client.sources import add_file_attributes
+from gossipcache.errors import NoSpace, UsageError, from_os_error
 from gossipcache.model.ids import TaskId
 from gossipcache.model.results import BatchItemResult, ExportResult, ImportResult, ProgressCallback
 from gossipcache.node.commands.import_ import Source
@@ -26,8 +26,16 @@ from gossipcache.requests import MAX_BATCHED_FILE_BYTES, ExportRequest, ImportRe
 from gossipcache.system.concurrency import for_each_concurrent, result_or_error
 from gossipcache.system.filesystem import Buffer, Disk
 from gossipcache.transfer.files.ingest import open_source_file, resolve_and_stat
+from gossipcache.transfer.files.ingest_tree import scan_tree, serialize_tree
 
 OutcomeCallback = Callable[[int, BatchItemResult], None]
+
+
+def _map_os_errors(parts: Iterator[Buffer]) -> Iterator[Buffer]:
+    try:
+        yield from parts
+    except OSError as error:
+        raise from_os_error(error) from error
 
 
 class SimNode(Node):
@@ -57,14 +65,15 @@ class SimNode(Node):
             with closing(file):
                 request = add_file_attributes(request, stat.mode, stat.mtime_ns)
                 return await super().import_file(request, file, progress=progress)
-        tree = await run(
-            partial(
-                open_tree_stream, disk, path, follow_links=request.follow_links, times=request.times
-            )
-        )
+        scan = partial(scan_tree, follow_links=request.follow_links, times=request.times)
+        try:
+            tree = await run(partial(scan, disk, path))
+        except OSError as error:
+            raise from_os_error(error) from error
+        parts = _map_os_errors(serialize_tree(disk, tree))
 
         async def stream() -> AsyncGenerator[Buffer, None]:
-            while part := await run(lambda: next(tree.parts, b"")):
+            while part := await run(lambda: next(parts, b"")):
                 yield part
 
         async with aclosing(stream()) as content:

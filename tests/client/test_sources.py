@@ -21,8 +21,7 @@ from tests.embedded import EmbeddedDaemon
 
 
 def read_source(path: str | Path) -> bytes:
-    stream = ImportSource.from_path(str(path)).open_stream(follow_links=False)
-    return b"".join(map(bytes, stream.parts))
+    return b"".join(ImportSource.from_path(str(path)).iter_chunks())
 
 
 def test_regular_files_are_opened_as_descriptors(tmp_path: Path) -> None:

@@ -414,10 +414,10 @@ def test_descriptor_passing_does_not_leak(client: ControlClient, tmp_path: Path)
         assert os.pread(file, 10, 0) == b"data"
         os.close(file)
         with (tmp_path / "f").open("rb") as unwanted, pytest.raises(TaskNotFound):
-            client.send(FetchRequest(TaskQuery("y")), file=unwanted.fileno())
+            client.send(FetchRequest(TaskQuery("y")), fds=[unwanted.fileno()])
         folder = os.open(tmp_path, os.O_RDONLY)
         with pytest.raises(UsageError):
-            client.send(ImportRequest(cid="x"), file=folder)
+            client.send(ImportRequest(cid="x"), fds=[folder])
         os.close(folder)
     assert len(os.listdir("/proc/self/fd")) <= before + 3, "a connection stays open"
 

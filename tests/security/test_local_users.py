@@ -54,7 +54,7 @@ def test_blocking_close_does_not_stall_other_clients(
     attacker.connect(10)
     try:
         with (tmp_path / "f").open() as file:
-            attacker.send_request("GET", "/health", None, {}, 10, file=file.fileno())
+            attacker.send_request("GET", "/health", None, {}, 10, fds=[file.fileno()])
         assert hangs.wait(10)
         assert ControlClient(daemon.home).call("GET", "/health", timeout_s=1) == {"status": "ok"}
     finally:
@@ -85,7 +85,7 @@ def test_swapped_symlink_cannot_leak_private_file(tmp_path: Path) -> None:
     parcel = SendSource([str(shared)], follow_links=False)
     (shared / "open").rename(tmp_path / "before")
     (shared / "open").symlink_to(tmp_path / "private")
-    parts = serialize_tree(disk, shared, found, follow_links=False)
+    parts = serialize_tree(disk, found)
     next(parts)  # The listing.
     with pytest.raises(SourceChanged):
         next(parts)

@@ -18,13 +18,14 @@ from gossipcache.system.filesystem import Disk, DiskFile
 from gossipcache.transfer.files.atomic_write import OutputOptions
 from gossipcache.transfer.files.chunks import ByteProgressCallback, ignore_progress
 from gossipcache.transfer.files.ingest import IngestResult, StreamIngester, ingest_file
-from gossipcache.transfer.files.ingest_tree import TreeStreamIngester, scan_tree, serialize_tree
+from gossipcache.transfer.files.ingest_tree import scan_tree, serialize_tree
 from gossipcache.transfer.files.materialize import (
     ContentFile,
     CopyMethod,
     WarningCallback,
     materialize_content,
 )
+from gossipcache.transfer.files.tree_writer import TreeStreamIngester
 from gossipcache.transfer.store.files import Staging
 from gossipcache.transfer.store.integrity import verify_all_pieces
 from gossipcache.transfer.store.recovery import open_store
@@ -225,7 +226,7 @@ def ingest_tree(
     """Ingest the directory at `path` and return the result and the skipped paths."""
     found = scan_tree(disk, path, follow_links=follow_links)
     with closing(TreeStreamIngester(staging, leaf_size=leaf_size)) as stream:
-        for part in serialize_tree(disk, path, found, follow_links=follow_links):
+        for part in serialize_tree(disk, found):
             stream.feed(part)
         return stream.finish(), found.skipped
 

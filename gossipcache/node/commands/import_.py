@@ -4,18 +4,18 @@ from __future__ import annotations
 
 import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from contextlib import asynccontextmanager, nullcontext, suppress
+from contextlib import ExitStack, asynccontextmanager, closing, nullcontext, suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import PurePath
-from typing import Literal, TypeVar
+from typing import Literal, NamedTuple, TypeVar
 
 import trio
 from msgspec.structs import replace
 
 from gossipcache.auth.trust import TrustStore
 from gossipcache.dht.records.client import RecordClient
-from gossipcache.errors import GossipcacheError, IntegrityError, NoSpace, TimedOut
+from gossipcache.errors import GossipcacheError, IntegrityError, NoSpace, TaskNotFound, TimedOut
 from gossipcache.model.config import TransferConfig
 from gossipcache.model.ids import TaskId, derive_task_id, format_task_name
 from gossipcache.model.results import ImportResult
@@ -44,7 +44,7 @@ from gossipcache.transfer.files.ingest import (
     hash_in_memory,
     ingest_file,
 )
-from gossipcache.transfer.files.ingest_tree import TreeStreamIngester
+from gossipcache.transfer.files.tree_writer import BaseTree, TreeStreamIngester
 from gossipcache.transfer.store.files import Staging
 from gossipcache.transfer.store.store import NewBlob, Store
 
@@ -52,7 +52,16 @@ EARLY_CHECK_THRESHOLD_BYTES = 16 * 2**20
 """A larger file is checked for a conflict before it is copied, because copying takes longer."""
 
 R = TypeVar("R")
-Source = DiskFile | AsyncIterator[Buffer] | bytes
+
+
+class StreamWithFiles(NamedTuple):
+    """The stream of a directory, and the open files that it omits so that we can link them."""
+
+    stream: AsyncIterator[Buffer]
+    files: Sequence[DiskFile]
+
+
+Source = DiskFile | AsyncIterator[Buffer] | StreamWithFiles | bytes
 """Content that is given as bytes must be small, because it is hashed on the event loop."""
 
 
@@ -107,9 +116,10 @@ class Importer:
                 raise item.error
             published = item.manifest
             await self.publisher.complete_copies([item], tracker)
-            return _report_warnings(
-                replace(self.publisher.build_result(item, started_at), method=method)
-            )
+            result = replace(self.publisher.build_result(item, started_at), method=method)
+            if request.is_tree and request.link:
+                result = self._report_links(result, ingested)
+            return _report_warnings(result)
         if published is None:
             raise TimedOut(
                 f"cannot import {request.path or 'the stream'}: timed out after"
@@ -120,6 +130,14 @@ class Importer:
             f" {request.timeout_s:g} s waiting for {published.copies} copies",
             "replication continues in the background; run 'gossipcache ls --all' to check on it",
         )
+
+    def _report_links(self, result: ImportResult, ingested: IngestResult) -> ImportResult:
+        """Say how much of a directory is stored as a copy. The store may have replaced links."""
+        blob = self.store.catalog.find_blob(ingested.info.blob_id)
+        segments = blob.segments if blob else ()
+        linked_bytes = sum(item.size for item in segments if item.is_borrowed)
+        method = "link" if linked_bytes else "copy"
+        return replace(result, method=method, copied_bytes=ingested.size - linked_bytes)
 
     async def import_bytes(self, request: ImportRequest, data: bytes) -> ImportResult:
         """Import content that is in memory. Small content is batched with concurrent imports."""
@@ -266,18 +284,42 @@ class Importer:
             tracker.total_bytes = tracker.done_bytes = len(source)
             yield self._hash_bytes(request, source), source
             return
-        staging = self.store.stage()
+        if isinstance(source, AsyncIterator):
+            source = StreamWithFiles(source, ())
+        staging, cleanup = self.store.stage(), ExitStack()
+        cleanup.callback(staging.discard)
         try:
-            if isinstance(source, AsyncIterator):
-                yield (
-                    await self._ingest_stream(request, staging, source, tracker, spool_key),
-                    staging,
+            if isinstance(source, StreamWithFiles):
+                ingested = await self._ingest_stream(
+                    request, staging, source, tracker, spool_key, cleanup
                 )
             else:
-                yield await self._ingest_file(request, staging, source, tracker), staging
+                ingested = await self._ingest_file(request, staging, source, tracker)
+            yield ingested, staging
         finally:
             with trio.CancelScope(shield=True):
-                await self.env.workers.run(staging.discard)
+                await self.env.workers.run(cleanup.close)
+
+    def _open_base(self, base: str, cleanup: ExitStack) -> BaseTree:
+        """Open the import that `ImportRequest.base` names, and protect it until `cleanup` closes.
+
+        The client could export this version anyway, so reusing its files reveals nothing.
+        """
+        task_id, _, digest = base.partition("/")
+        catalog = self.store.catalog
+        for reference in catalog.get_references(TaskId(bytes.fromhex(task_id))):
+            manifest = reference.signed.manifest
+            is_own = reference.is_imported and reference.is_published_version
+            if not is_own or manifest.kind != "tree" or manifest.digest != digest:
+                continue
+            cleanup.enter_context(self.store.protect(reference.blob_id))
+            blob = catalog.get_blob(reference.blob_id)
+            # We reuse the digests in its listing, so we must have computed them ourselves.
+            is_trusted = blob.state == "complete" and digest in blob.digests
+            if is_trusted and blob.info.leaf_size == self.config.leaf_size_bytes:
+                tree, file = self.store.open_with_tree(blob.blob_id)
+                return BaseTree(manifest, blob, tree, cleanup.enter_context(closing(file)))
+        raise TaskNotFound("cannot reuse the previous import: this node no longer has it")
 
     def _hash_bytes(self, request: ImportRequest, data: bytes) -> IngestResult:
         leaf_size = self.config.leaf_size_bytes
@@ -310,16 +352,20 @@ class Importer:
         self,
         request: ImportRequest,
         staging: Staging,
-        stream: AsyncIterator[Buffer],
+        source: StreamWithFiles,
         tracker: ProgressTracker,
         spool_key: TaskId | None,
+        cleanup: ExitStack,
     ) -> IngestResult:
         run, disk = self.env.workers.run, self.env.disk
         leaf_size = self.config.leaf_size_bytes
 
         def create_ingester() -> StreamIngester | TreeStreamIngester:
             if request.is_tree:
-                return TreeStreamIngester(staging, leaf_size=leaf_size)
+                base = self._open_base(request.base, cleanup) if request.base else None
+                return TreeStreamIngester(
+                    staging, leaf_size=leaf_size, base=base, files=source.files, link=request.link
+                )
             return StreamIngester(
                 disk, staging, want_sha256=_needs_sha256(request), leaf_size=leaf_size
             )
@@ -336,12 +382,14 @@ class Importer:
             async with (
                 nullcontext() if spool_key is None else self.spools.open(spool_key, staging.path)
             ) as spool:
-                async for chunk in stream:
+                async for chunk in source.stream:
                     await self._retry_with_space(partial(feed, chunk))
                     tracker.done_bytes += len(chunk)
                     if spool is not None:
                         spool.extend(len(chunk))
-            return await run(ingester.finish)
+            if isinstance(ingester, StreamIngester):
+                return await run(ingester.finish)
+            return await run_cancellable_in_thread(self.env, ingester.finish)
         finally:
             with trio.CancelScope(shield=True):
                 await run(ingester.close)

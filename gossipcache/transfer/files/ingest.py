@@ -91,6 +91,11 @@ class LeafHasher:
         self._digests += hash_zeros(self._leaf_size) * leaves
         self.update(memoryview(bytes(tail)))
 
+    def add_leaf_digests(self, digests: bytes) -> None:
+        """Append whole leaves that are already hashed. The stream must be at a leaf boundary."""
+        assert not self._leaf_bytes
+        self._digests += digests
+
     def finish(self) -> bytes:
         """Finish the last leaf, and return the concatenated digests."""
         if self._leaf_bytes:

@@ -310,12 +310,18 @@ class ContentFiles:
         extents = [(item.offset, item.size) for item in segments]
         return SegmentedFile(base, size, extents, open_segment, frozen)
 
-    def sync(self, blobs: Collection[Blob], *others: PurePath) -> None:
-        """Make the files of `blobs` durable, along with their sidecars and directory entries."""
+    def sync(
+        self, blobs: Collection[Blob], *others: PurePath, skipped: Collection[int] = ()
+    ) -> None:
+        """Make the files of `blobs` durable, along with their sidecars and directory entries.
+
+        `skipped` lists segments that are durable. Syncing many files flushes the whole disk.
+        """
         numbers = dict.fromkeys(blob.location.file_number for blob in blobs)
         segments = dict.fromkeys(item.file_number for blob in blobs for item in blob.segments)
         if numbers:
-            extras = (*map(self.get_path, segments), *map(self.get_sidecar_path, numbers))
+            unsynced = (number for number in segments if number not in skipped)
+            extras = (*map(self.get_path, unsynced), *map(self.get_sidecar_path, numbers))
             existing = filter(self._disk.stat, extras)  # A damaged blob may lack some.
             if not all(number in self._open_packs for number in numbers):
                 others = (self.directory, *others)
@@ -424,6 +430,16 @@ class Staging:
         self.segments = tuple(created)
         base = files.create(self.number, size - sum(segment.size for segment in segments))
         return files.attach_segments(base, size, self.segments, "write")
+
+    @property
+    def adopted_numbers(self) -> set[int]:
+        """The files of the segments that were taken over from a complete blob."""
+        return {item.file_number for item in self.segments if item.key}
+
+    def is_same_file(self, segment: Segment, file: DiskFile) -> bool:
+        """Return whether a stored segment is a hard link to `file`."""
+        stat = self._files.stat_segment(segment)
+        return stat is not None and stat.file_id == file.stat().file_id
 
     def open(self, size: int) -> DiskFile:
         """Open the staged content for reading."""

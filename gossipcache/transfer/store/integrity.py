@@ -103,6 +103,14 @@ def verify_all_pieces(
         worker.wait()
 
 
+def verify_leaves(file: DiskFile, info: BlobInfo, tree: DigestTree, leaves: Iterable[int]) -> None:
+    """Raise `IntegrityError` at the first of `leaves` that is corrupt."""
+    buffer = _allocate_buffer(info)
+    for leaf in leaves:
+        if _hash_leaf(file, info, leaf, buffer) != tree.get_leaf_digest(leaf):
+            raise make_corruption_error(f"the data at offset {leaf * info.leaf_size}")
+
+
 def read_leaves(file: DiskFile, info: BlobInfo, tree: DigestTree, leaves: range) -> bytes:
     """Read consecutive leaves, raising `IntegrityError` if one is corrupt."""
     size, start = info.leaf_size, leaves.start * info.leaf_size

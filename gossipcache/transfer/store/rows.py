@@ -110,6 +110,10 @@ class Segment(Struct, frozen=True, array_like=True, gc=False):
         """The space charged to the store's quota, once for each file."""
         return 0 if self.is_borrowed else self.disk_bytes
 
+    def get_leaves(self, leaf_size: int) -> range:
+        """Return the leaves that it covers. Zeros pad the last one."""
+        return range(self.offset // leaf_size, -(-(self.offset + self.size) // leaf_size))
+
 
 class Blob(Struct, frozen=True, kw_only=True, array_like=True, gc=False):
     """Content that is stored, or being downloaded."""

@@ -46,7 +46,7 @@ class Segments:
         `protections` keeps that file until a row names it. Without `verify`, only the last
         leaf is read, to make sure that its padding consists of zeros.
         """
-        leaves = _get_leaves(segment, info)
+        leaves = segment.get_leaves(info.leaf_size)
         digests = tree.digests[leaves.start * DIGEST_BYTES : leaves.stop * DIGEST_BYTES]
         header = b"%d,%d,%d," % (segment.size, segment.is_file, info.leaf_size)
         key = blake3(header + digests).digest()
@@ -92,7 +92,9 @@ class Segments:
         """Return whether a download can complete `blob` without replacing `segment`."""
         info, have = blob.info, blob.have
         leaves_per_piece = info.piece_size // info.leaf_size
-        unknown = (n for n in _get_leaves(segment, info) if n // leaves_per_piece not in have)
+        unknown = (
+            n for n in segment.get_leaves(info.leaf_size) if n // leaves_per_piece not in have
+        )
         return self.has_right_size(segment) and (
             self.is_private(segment) or self._has_leaves(segment, info, tree, unknown)
         )
@@ -119,12 +121,7 @@ class Segments:
 
 def find_covered_pieces(info: BlobInfo, segments: Iterable[Segment]) -> PieceSet:
     """Return the pieces that consist entirely of `segments` and their padding."""
-    leaves = {leaf for segment in segments for leaf in _get_leaves(segment, info)}
+    leaves = {leaf for segment in segments for leaf in segment.get_leaves(info.leaf_size)}
     pieces = range(info.piece_count if leaves else 0)
     covered = [index for index in pieces if leaves.issuperset(info.get_leaves(index))]
     return PieceSet.empty(info.piece_count).with_pieces(covered)
-
-
-def _get_leaves(segment: Segment, info: BlobInfo) -> range:
-    end = segment.offset + segment.size
-    return range(segment.offset // info.leaf_size, -(-end // info.leaf_size))

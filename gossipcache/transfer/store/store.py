@@ -271,6 +271,7 @@ class Store:
                 error = None if blob_id in needed else self._prepare_sharing(blob_id, added)
                 if error:
                     errors[blob_id] = error
+            durable = {number for item in stagings.values() for number in item.adopted_numbers}
             with ExitStack() as locked:
                 locked.enter_context(self._lock)
                 # New blobs are synced along with the journal, which saves waiting twice. Nothing
@@ -280,7 +281,7 @@ class Store:
                     rows = {key: replace(blob, state="written") for key, blob in rows.items()}
                 elif rows:
                     locked.close()
-                    self.files.sync(rows.values())
+                    self.files.sync(rows.values(), skipped=durable)
                     locked.enter_context(self._lock)
                 overtaken = {key: self._catalog.find_blob(key) for key in rows}
                 accepted, failures = self._partition_references(references, errors)
@@ -288,18 +289,20 @@ class Store:
                 for blob_id, staging in stagings.items():
                     staging.mark_committed(rows[blob_id])
             if is_new:
-                self._sync_new(rows.values(), accepted)
+                self._sync_new(rows.values(), accepted, durable)
             for blob_id in by_blob:
                 # A new link may have replaced a damaged copy, or raced with another name.
                 if blob_id not in errors:
                     self._prepare_sharing(blob_id, (), overtaken.get(blob_id))
         return failures
 
-    def _sync_new(self, blobs: Collection[Blob], references: Sequence[Reference]) -> None:
+    def _sync_new(
+        self, blobs: Collection[Blob], references: Sequence[Reference], durable: Collection[int]
+    ) -> None:
         """Make written blobs and their references durable, or else remove the references."""
         try:
             with self._catalog.sync_externally(self._lock) as journal_path:
-                self.files.sync(blobs, journal_path)
+                self.files.sync(blobs, journal_path, skipped=durable)
         except (NoSpace, OSError):
             with self._lock:
                 for blob in blobs:
@@ -351,7 +354,7 @@ class Store:
         try:
             self.load_tree(blob.blob_id)
             with closing(self.open(blob.blob_id)) as file:
-                integrity.verify_all_pieces(file, blob.info, new.tree)
+                _verify_unshared(file, blob, new)
         except (IntegrityError, OSError):
             return False
         return True
@@ -426,8 +429,10 @@ class Store:
         """Return the staged segments, replacing each one that is stored intact or repeated."""
         by_key: dict[bytes, Segment] = {}
         segments = []
-        for staged in map(self.segments.freeze, staging.segments):
-            item = self.segments.share(staged, new.info, new.tree, protections, verify=True)
+        for item in staging.segments:
+            if not item.key:  # Otherwise, the import adopted it unread from its base.
+                staged = self.segments.freeze(item)
+                item = self.segments.share(staged, new.info, new.tree, protections, verify=True)
             segments.append(replace(by_key.setdefault(item.key, item), offset=item.offset))
         return tuple(segments)
 
@@ -988,6 +993,16 @@ class Store:
     def remove_deletions(self, should_remove: Callable[[Deletion], bool]) -> None:
         with self._lock:
             self._catalog.remove_deletions(should_remove)
+
+
+def _verify_unshared(file: DiskFile, blob: Blob, new: NewBlob) -> None:
+    """Verify a stored copy of `new`, except for the segments that the import adopted from it."""
+    adopted = new.content.adopted_numbers if isinstance(new.content, Staging) else ()
+    leaves = set(range(blob.info.leaf_count))
+    for item in blob.segments:
+        if item.file_number in adopted:
+            leaves.difference_update(item.get_leaves(blob.info.leaf_size))
+    integrity.verify_leaves(file, blob.info, new.tree, sorted(leaves))
 
 
 def _count_base_bytes(info: BlobInfo, tree: DigestTree, segments: Iterable[Segment]) -> int:

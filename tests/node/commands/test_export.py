@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from gossipcache.errors import Conflict, IntegrityError, NodeUnreachable, TaskNotFound, TimedOut
 from gossipcache.node.commands import read as reading
 from gossipcache.requests import ExportRequest, FetchRequest
-from gossipcache.transfer.files import ingest_tree
+from gossipcache.transfer.files import tree_writer
 from gossipcache.transfer.files.listing import Listing, build_listing, encode_listing
 from sim.cluster.client import SimNode
 from tests.node.content.helpers import get_content_path
@@ -393,7 +393,7 @@ def test_range_read_returns_nothing_when_member_has_wrong_digest(
         machine.disk.make_dirs(directory)
         machine.write_user_file("tree/a", b"x" * size)
         machine.write_user_file("tree/b", b"x" * 200 * PIECE_BYTES)
-        monkeypatch.setattr(ingest_tree, "encode_listing", forge_listing)
+        monkeypatch.setattr(tree_writer, "encode_listing", forge_listing)
         imported = await world.run_on_node(
             "n0", lambda node: node.import_file(make_import_request(directory, None))
         )

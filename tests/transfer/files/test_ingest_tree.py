@@ -14,10 +14,12 @@ import pytest
 from gossipcache.errors import NoSpace, ProtocolError, SourceChanged, UsageError
 from gossipcache.model.config import StoreConfig
 from gossipcache.transfer.files import ingest_tree as ingest_tree_module
+from gossipcache.transfer.files import tree_writer
 from gossipcache.transfer.files.atomic_write import OutputOptions, StagedOutput, staging_dir_name
 from gossipcache.transfer.files.ingest import IngestResult
-from gossipcache.transfer.files.ingest_tree import TreeStreamIngester, scan_tree, serialize_tree
+from gossipcache.transfer.files.ingest_tree import scan_tree, serialize_tree
 from gossipcache.transfer.files.listing import SymlinkEntry, decode_listing
+from gossipcache.transfer.files.tree_writer import TreeStreamIngester
 from tests.transfer.samples import StoreHarness, ingest_tree
 
 PIECE = 1000
@@ -30,6 +32,7 @@ def directory(os_harness: StoreHarness, monkeypatch: pytest.MonkeyPatch) -> Path
     One file is executable, and the largest spans two frames.
     """
     monkeypatch.setattr(ingest_tree_module, "CHUNK_BYTES", PIECE + 1)
+    monkeypatch.setattr(tree_writer, "CHUNK_BYTES", PIECE + 1)
     monkeypatch.setattr(ingest_tree_module, "LARGE_CHUNK_BYTES", 2 * PIECE)
     path = Path(os_harness.root) / "folder"
     (path / "sub" / "empty").mkdir(parents=True)
@@ -58,7 +61,7 @@ def listed_paths(ingested: IngestResult, data: bytes) -> list[str]:
 
 def serialize_directory(harness: StoreHarness, path: Path) -> Iterator[bytes]:
     found = scan_tree(harness.disk, path, follow_links=False)
-    return map(bytes, serialize_tree(harness.disk, path, found, follow_links=False))
+    return map(bytes, serialize_tree(harness.disk, found))
 
 
 @pytest.mark.parametrize("part_bytes", [1, 7, 1000, 10**6])
@@ -192,8 +195,8 @@ def test_serialize_tree_detects_change_before_sending_remaining_files(
         next(parts)
 
 
-@pytest.mark.parametrize("change", ["write", "create", "remove"])
-def test_serialize_tree_fails_when_directory_changes_after_file_was_read(
+@pytest.mark.parametrize("change", ["write", "remove"])
+def test_serialize_tree_fails_when_file_changes_after_it_was_read(
     os_harness: StoreHarness, directory: Path, change: str
 ) -> None:
     parts = serialize_directory(os_harness, directory)
@@ -202,7 +205,7 @@ def test_serialize_tree_fails_when_directory_changes_after_file_was_read(
     if change == "remove":
         (directory / "b").unlink()
     else:
-        (directory / ("b" if change == "write" else "new")).write_bytes(b"more")
+        (directory / "b").write_bytes(b"more")
     with pytest.raises(SourceChanged):
         list(parts)
 

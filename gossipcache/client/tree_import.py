@@ -1,0 +1,121 @@
+"""Import a directory, reading only the files that have changed since its last import."""
+
+from __future__ import annotations
+
+import heapq
+import time
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing
+
+from msgspec.structs import replace
+
+from gossipcache.client.stat_cache_files import StatCacheFile
+from gossipcache.errors import IntegrityError, ProtocolError, TaskNotFound, from_os_error
+from gossipcache.home.directory import Home
+from gossipcache.model.path_filter import PathFilter
+from gossipcache.model.results import ImportResult
+from gossipcache.protocol.blob import MAX_SEGMENTS
+from gossipcache.requests import ImportRequest
+from gossipcache.system.disk import OsDisk
+from gossipcache.system.filesystem import Buffer
+from gossipcache.transfer.files.ingest import open_source_file
+from gossipcache.transfer.files.ingest_tree import (
+    PASSED,
+    UNCHANGED,
+    ScannedTree,
+    scan_tree,
+    serialize_tree,
+)
+from gossipcache.transfer.files.stat_cache import CachedFile, FileStamp, StatCache, is_settled
+
+Upload = Callable[[ImportRequest, Iterable[Buffer], Sequence[int]], ImportResult]
+"""Sends a request with its body and its descriptors."""
+
+MIN_PASSED_BYTES = 2**20
+"""The node decides what it links. It would not link a smaller file, whatever its leaf size."""
+
+
+def import_tree(
+    home: Home,
+    upload: Upload,
+    request: ImportRequest,
+    path_filter: PathFilter,
+) -> ImportResult:
+    """Import the directory at `request.path`, and remember the state of its files."""
+    assert request.path is not None
+    cache_file = StatCacheFile(home, "import", request.path)
+    cache = StatCache() if request.checksum else cache_file.load()
+    wants_link = request.link
+    started_ns = time.time_ns()
+    try:
+        tree = scan_tree(
+            OsDisk(),
+            request.path,
+            follow_links=request.follow_links,
+            path_filter=path_filter,
+            times=request.times,
+        )
+        while True:
+            try:
+                result = _send_tree(upload, request, tree, cache)
+                break
+            except (TaskNotFound, IntegrityError):  # The base is gone or corrupt.
+                if not cache.base:
+                    raise
+                cache = StatCache()
+            except ProtocolError:  # The node does not link the files of this user.
+                if not request.link:
+                    raise
+                request = replace(request, link=False)
+    except OSError as error:
+        raise from_os_error(error) from error
+    files = {
+        path: CachedFile(FileStamp.from_stat(found.file_stat))
+        for path, found in tree.entries.items()
+        if found.file_stat.kind == "file" and is_settled(found.file_stat, started_ns)
+    }
+    cache_file.save(StatCache(files, f"{result.task_id}/{result.digest}".encode()))
+    if wants_link and not request.link:
+        result = replace(result, copied_bytes=result.size)
+    return replace(result, skipped=tuple(tree.skipped))
+
+
+def _send_tree(
+    upload: Upload,
+    request: ImportRequest,
+    tree: ScannedTree,
+    cache: StatCache,
+) -> ImportResult:
+    disk, marks = OsDisk(), {}
+    for path, found in tree.entries.items():
+        if cache.find(path, found.file_stat) is not None:
+            marks[path] = UNCHANGED
+    with ExitStack() as stack:
+        fds = []
+        for path in _choose_large_files(tree) if request.link else ():
+            if path not in marks:
+                found, marks[path] = tree.entries[path], PASSED
+                file = open_source_file(disk, found.path, found.file_stat)
+                descriptor = stack.enter_context(closing(file)).fileno()
+                assert descriptor is not None
+                fds.append(descriptor)
+        request = replace(request, is_tree=True, base=cache.base.decode())
+        parts = stack.enter_context(closing(_read_ahead(serialize_tree(disk, tree, marks))))
+        return upload(request, parts, fds)
+
+
+def _choose_large_files(tree: ScannedTree) -> list[bytes]:
+    """Return the paths of the files that may get a segment, in listing order."""
+    files = [entry for entry in tree.draft_listing.files() if entry.size >= MIN_PASSED_BYTES]
+    largest = set(heapq.nlargest(MAX_SEGMENTS, files, key=lambda entry: entry.size))
+    return [entry.path for entry in files if entry in largest]
+
+
+def _read_ahead(parts: Iterator[Buffer]) -> Generator[Buffer, None, None]:
+    """Yield `parts`, producing the next one in a thread while the caller sends the current one."""
+    with ThreadPoolExecutor(max_workers=1) as executor:
+        upcoming = executor.submit(next, parts, None)
+        while (part := upcoming.result()) is not None:
+            upcoming = executor.submit(next, parts, None)
+            yield part

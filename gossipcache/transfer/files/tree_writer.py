@@ -1,0 +1,468 @@
+"""Stage the directory that a client streams; see `ingest_tree` for the format.
+
+The data of a file comes from the stream, from a descriptor, or from the *base*, which is the
+client's previous import. The blob is the same in each case. We compute every digest ourselves or
+read it from the base, so a client that makes a false claim harms only its own import.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections import deque
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from functools import partial
+from pathlib import PurePath
+
+from blake3 import blake3
+from msgspec.structs import replace
+
+from gossipcache.errors import NoSpace, ProtocolError, TaskNotFound
+from gossipcache.protocol.manifest import MAX_LISTING_BYTES, Manifest
+from gossipcache.system.filesystem import Buffer, DiskFile, decode_path
+from gossipcache.transfer.files.chunks import (
+    CHUNK_BYTES,
+    ByteProgressCallback,
+    ignore_progress,
+    iter_zeros,
+    read_chunks,
+    write_sparse,
+)
+from gossipcache.transfer.files.ingest import IngestResult, LeafHasher, make_source_changed_error
+from gossipcache.transfer.files.ingest_tree import PASSED, STREAM_HEADER, UNCHANGED
+from gossipcache.transfer.files.listing import (
+    FileEntry,
+    Listing,
+    decode_listing,
+    encode_listing,
+    hash_listing,
+    read_listing,
+)
+from gossipcache.transfer.merkle import DIGEST_BYTES, DigestTree
+from gossipcache.transfer.store.files import Staging
+from gossipcache.transfer.store.integrity import read_leaves
+from gossipcache.transfer.store.rows import Blob, LinkStamp, Segment
+
+_LocatedFile = tuple[FileEntry, int]
+
+
+class BaseTree:
+    """A stored directory, which the caller keeps protected and open until the commit."""
+
+    def __init__(self, manifest: Manifest, blob: Blob, tree: DigestTree, file: DiskFile) -> None:
+        self._info, self._tree, self._file = blob.info, tree, file
+        self._leaf, self._leaf_data = -1, b""
+        located = _locate_data(
+            read_listing(file, manifest), manifest.listing_size, self._info.leaf_size
+        )
+        self.files = {entry.path: (entry, offset) for entry, offset in located}
+        self.segments = {_describe(item, located): item for item in blob.segments}
+        """Keyed by the layout of their files."""
+
+    def get_leaf_digests(self, segment: Segment) -> bytes:
+        leaves = segment.get_leaves(self._info.leaf_size)
+        return self._tree.digests[leaves.start * DIGEST_BYTES : leaves.stop * DIGEST_BYTES]
+
+    def read(self, offset: int, count: int) -> Iterator[memoryview]:
+        """Yield a range, verified so that corrupt bytes never get a new and valid Merkle root."""
+        end = offset + count
+        while offset < end:
+            leaf, start = divmod(offset, self._info.leaf_size)
+            if leaf != self._leaf:
+                leaves = range(leaf, leaf + 1)
+                self._leaf_data = read_leaves(self._file, self._info, self._tree, leaves)
+                self._leaf = leaf
+            part = memoryview(self._leaf_data)[start : start + end - offset]
+            yield part
+            offset += len(part)
+
+
+def _locate_data(listing: Listing, listing_size: int, leaf_size: int) -> list[_LocatedFile]:
+    return [item for item in listing.locate_files(listing_size, leaf_size) if item[0].size]
+
+
+def _describe(segment: Segment, files: Sequence[_LocatedFile]) -> tuple[tuple[bytes, int], ...]:
+    """Return the path of each file in `segment`, and its offset from the segment's start."""
+    first = bisect_left(files, segment.offset, key=lambda item: item[1])
+    stop = bisect_left(files, segment.offset + segment.size, key=lambda item: item[1])
+    return tuple((entry.path, offset - segment.offset) for entry, offset in files[first:stop])
+
+
+@dataclass(slots=True)
+class _Part:
+    """A range of the new blob. Its data is in the stream, unless one of the sources is set."""
+
+    start: int
+    stop: int
+    base_shift: int | None = None
+    """The data is in the base, this many bytes further on."""
+    shared: Segment | None = None
+    """The data is this segment of the base, which is neither read nor written."""
+    file: DiskFile | None = None
+    is_linked: bool = False
+
+    @property
+    def is_streamed(self) -> bool:
+        return self.base_shift is None and self.shared is None and self.file is None
+
+
+class _TreeWriter:
+    """A writer that stages a directory's files, and then the listing with their digests.
+
+    Creating it decides where the data comes from. Call `open` once the space is reserved.
+    """
+
+    def __init__(
+        self,
+        staging: Staging,
+        draft: Listing,
+        listing_size: int,
+        leaf_size: int,
+        base: BaseTree | None,
+        files: Sequence[DiskFile],
+        *,
+        link: bool,
+    ) -> None:
+        self._staging = staging
+        self._draft = draft
+        self._base = base
+        self._listing_size = listing_size
+        self._leaf_size = leaf_size
+        self._size = draft.measure_blob(listing_size, leaf_size)
+        self._extents = draft.choose_segments(listing_size, leaf_size)
+        self._head_size = min(-(-listing_size // leaf_size) * leaf_size, self._size)
+        """The total size of the leaves that overlap the listing, which are hashed last."""
+        self._offset = listing_size
+        self._tail_hasher = LeafHasher(leaf_size)
+        self._file_hasher = blake3()
+        self._digests: dict[bytes, bytes] = {}
+        self._parts: deque[_Part] = deque()
+        """The ranges that are not complete yet. Padding may separate them."""
+        self._segments = {item[0]: Segment(*item) for item in self._extents}
+        self._file: DiskFile | None = None
+
+        located = _locate_data(draft, listing_size, leaf_size)
+        passed = [entry for entry, _ in located if entry.digest == PASSED]
+        if len(passed) != len(files):
+            raise ProtocolError("cannot link the files: the node did not accept their descriptors")
+        self._passed = {entry.path: file for entry, file in zip(passed, files, strict=True)}
+        self._stamps = {
+            path: LinkStamp.from_stat(file.stat()) for path, file in self._passed.items()
+        }
+        base_offsets = self._find_unchanged(located)
+        self._plan_parts(located, base_offsets, self._share_segments(located, link=link))
+        self._unhashed = deque(entry for entry, _ in located if entry.path not in self._digests)
+        self._hashed_bytes = 0
+        """How much of the first unhashed file has been hashed."""
+        sizes = [(part, part.stop - part.start) for part in self._parts]
+        self.new_bytes = self._size - sum(n for part, n in sizes if part.shared or part.is_linked)
+        """The size of the blob without its shared and linked segments."""
+        self.local_bytes = (
+            self.new_bytes - self._size + sum(n for part, n in sizes if not part.is_streamed)
+        )
+        """How much of that is copied from the base and from descriptors."""
+
+    def _find_unchanged(self, located: Sequence[_LocatedFile]) -> dict[bytes, int]:
+        """Take the digests of unchanged files from the base, and return their offsets in it."""
+        old_files = self._base.files if self._base else {}
+        offsets = {}
+        for entry, _ in located:
+            if entry.digest != UNCHANGED and not self._is_linked_in_base(entry.path):
+                continue
+            old, offset = old_files.get(entry.path, (None, 0))
+            if old is None or old.size != entry.size:
+                raise TaskNotFound(f"cannot reuse {entry.path!r}: the previous import lacks it")
+            self._digests[entry.path], offsets[entry.path] = old.digest, offset
+        return offsets
+
+    def _is_linked_in_base(self, path: bytes) -> bool:
+        """Recognize a file that the client believes changed, because our link changed its ctime."""
+        if self._base is None or path not in self._passed:
+            return False
+        segment = self._base.segments.get(((path, 0),))
+        if segment is None or segment.stamp != self._stamps[path]:
+            return False
+        return self._staging.is_same_file(segment, self._passed[path])
+
+    def _share_segments(self, located: Sequence[_LocatedFile], *, link: bool) -> dict[int, Segment]:
+        """Adopt the base's segments that have not changed, and return them by their new offset."""
+        shared: dict[int, Segment] = {}
+        if self._base is None:
+            return shared
+        for offset, segment in self._segments.items():
+            layout = _describe(segment, located)
+            old = self._base.segments.get(layout)
+            if old is None or old.is_file != segment.is_file:
+                continue
+            if not all(path in self._digests for path, _ in layout):
+                continue
+            # Without --link, a copy replaces a link, whose file the user can modify.
+            if link or not old.is_borrowed:
+                shared[offset] = old
+                self._segments[offset] = replace(old, offset=offset)
+        return shared
+
+    def _plan_parts(
+        self,
+        located: Sequence[_LocatedFile],
+        base_offsets: dict[bytes, int],
+        shared: dict[int, Segment],
+    ) -> None:
+        last = _Part(0, 0)
+        for entry, start in located:
+            if start < last.stop:  # It is inside a shared segment.
+                continue
+            part = _Part(start, start + entry.size)
+            if start in shared:
+                part.shared, part.stop = shared[start], start + shared[start].size
+            elif entry.path in base_offsets:
+                part.base_shift = base_offsets[entry.path] - start
+            elif entry.path in self._passed:
+                part.file = self._passed[entry.path]
+                part.is_linked = self._link(start, part.file)
+            is_plain = not (part.shared or part.file or last.shared or last.file)
+            if is_plain and (last.stop, last.base_shift) == (start, part.base_shift):
+                last.stop = part.stop
+            else:
+                self._parts.append(part)
+                last = part
+
+    def _link(self, offset: int, file: DiskFile) -> bool:
+        """Make `file` the segment at `offset` if there is one, and return whether that worked."""
+        segment = self._segments.get(offset)
+        if segment is None or not segment.is_file:
+            return False
+        try:
+            self._segments[offset] = self._staging.link_segment(segment, file)
+        except OSError:  # It is on another file system, or belongs to another user.
+            return False
+        return True
+
+    def open(self) -> None:
+        self._file = self._staging.create(self._size, list(self._segments.values()))
+        self._file.enable_write_behind()
+
+    def write(self, data: memoryview, progress: ByteProgressCallback) -> None:
+        """Append streamed data, in listing order. Raises `ProtocolError` if there is too much."""
+        while data:
+            part = data[: self._claim(min(len(data), CHUNK_BYTES), progress)]
+            self._hash_files(part)
+            self._append(part)
+            data = data[len(part) :]
+
+    def write_zeros(self, count: int, progress: ByteProgressCallback) -> None:
+        """Append `count` zeros as a hole. Raises `ProtocolError` if there are too many."""
+        while count:
+            size = self._claim(count, progress)
+            for zeros in iter_zeros(size):
+                self._hash_files(zeros)
+                progress(self._offset)
+            self._skip_to(self._offset + size)
+            count -= size
+
+    def _claim(self, count: int, progress: ByteProgressCallback) -> int:
+        """Advance to the next streamed byte, and return how many of `count` bytes are adjacent."""
+        self._add_local_parts(progress)
+        if not self._parts:
+            raise ProtocolError("directory content is longer than its listing declares")
+        self._skip_to(self._parts[0].start)
+        if self._offset + count >= self._parts[0].stop:
+            return self._parts.popleft().stop - self._offset
+        return count
+
+    def _add_local_parts(self, progress: ByteProgressCallback) -> None:
+        """Add everything up to the next part that has to come from the stream."""
+        while self._parts and not self._parts[0].is_streamed:
+            part = self._parts.popleft()
+            self._skip_to(part.start)
+            size = part.stop - part.start
+            if part.file is not None:
+                self._add_passed_file(part.file, progress, is_linked=part.is_linked)
+                continue
+            assert self._base is not None
+            if part.shared is not None:
+                self._tail_hasher.add_leaf_digests(self._base.get_leaf_digests(part.shared))
+                self._offset += size + -size % self._leaf_size
+                continue
+            assert part.base_shift is not None
+            for chunk in self._base.read(part.start + part.base_shift, size):
+                self._append(chunk)
+                progress(self._offset)
+
+    def _add_passed_file(
+        self, file: DiskFile, progress: ByteProgressCallback, *, is_linked: bool
+    ) -> None:
+        entry = self._unhashed[0]
+        before = self._stamps[entry.path]
+        if before.size == entry.size:
+            for chunk in read_chunks(file, 0, entry.size, memoryview(bytearray(CHUNK_BYTES))):
+                self._hash_files(chunk)
+                self._append(chunk, is_stored=is_linked)
+                progress(self._offset)
+        if before.size != entry.size or LinkStamp.from_stat(file.stat()) != before:
+            raise make_source_changed_error(PurePath(decode_path(entry.path)))
+
+    def _append(self, data: memoryview, *, is_stored: bool = False) -> None:
+        assert self._file is not None
+        if not is_stored:
+            write_sparse(self._file.write_at, self._offset, data)
+        self._tail_hasher.update(data[max(0, self._head_size - self._offset) :])
+        self._offset += len(data)
+
+    def _hash_files(self, data: memoryview) -> None:
+        """Split the concatenated data of the files that have no digest yet, and hash each."""
+        while data:
+            entry = self._unhashed[0]
+            part = data[: entry.size - self._hashed_bytes]
+            data = data[len(part) :]
+            self._file_hasher.update(part)
+            self._hashed_bytes += len(part)
+            if self._hashed_bytes == entry.size:
+                self._digests[self._unhashed.popleft().path] = self._file_hasher.digest()
+                self._file_hasher.reset()
+                self._hashed_bytes = 0
+
+    def _skip_to(self, end: int) -> None:
+        if self._offset < end:
+            self._tail_hasher.update_zeros(max(0, end - max(self._offset, self._head_size)))
+            self._offset = end
+
+    def finish(self, progress: ByteProgressCallback) -> IngestResult:
+        """Write the listing and return the digests. Raises `ProtocolError` if data is missing."""
+        assert self._file is not None
+        self._add_local_parts(progress)
+        if self._parts:
+            raise ProtocolError("directory content is shorter than its listing declares")
+        self._skip_to(self._size)
+        entries, empty = list(self._draft.entries), blake3().digest()
+        for position, entry in enumerate(entries):
+            if isinstance(entry, FileEntry):
+                digest = self._digests[entry.path] if entry.size else empty
+                entries[position] = replace(entry, digest=digest)
+        # Digests have a fixed length, so the listing has the same size as the draft.
+        listing = encode_listing(Listing(self._draft.version, tuple(entries)))
+        self._file.write_at(0, listing)
+        head, buffer = LeafHasher(self._leaf_size), memoryview(bytearray(CHUNK_BYTES))
+        for chunk in read_chunks(self._file, 0, self._head_size, buffer):
+            head.update(chunk)
+        return IngestResult(
+            size=self._size,
+            leaf_size=self._leaf_size,
+            tree=DigestTree(head.finish() + self._tail_hasher.finish()),
+            digest=f"tree:{hash_listing(listing)}",
+            listing_size=self._listing_size,
+            segments=self._extents,
+        )
+
+    def close(self) -> None:
+        """Close the file. This is idempotent."""
+        if self._file is not None:
+            self._file.close()
+
+
+class TreeStreamIngester:
+    """The counterpart of `StreamIngester` for the output of `serialize_tree`.
+
+    Args:
+        base: Supplies the files that are marked `UNCHANGED`.
+        files: The files that are marked `PASSED`, in listing order. They are linked if possible.
+        link: Whether the links that the base has may stay links.
+    """
+
+    def __init__(
+        self,
+        staging: Staging,
+        *,
+        leaf_size: int,
+        base: BaseTree | None = None,
+        files: Sequence[DiskFile] = (),
+        link: bool = False,
+    ) -> None:
+        self._staging = staging
+        self._create_writer = partial(
+            _TreeWriter, staging, leaf_size=leaf_size, base=base, files=files, link=link
+        )
+        self._is_open = False
+        self._head = bytearray()
+        """Buffers the listing, or the header of a frame, until it is complete."""
+        self._writer: _TreeWriter | None = None
+        self._frame_bytes = 0
+        """The data that the current frame still has to deliver."""
+        self._received_bytes = 0
+        self._reserved_bytes = 0
+
+    def feed(self, data: Buffer, progress: ByteProgressCallback = ignore_progress) -> None:
+        """Consume the next bytes of the stream, which may be split at any point.
+
+        Raises:
+            ProtocolError: If the stream is malformed.
+            NoSpace: If the store is full. Only with `required_bytes` may the call be repeated.
+        """
+        view = memoryview(data).cast("B")
+        received_bytes = self._received_bytes + len(view)
+        if not self._is_open:
+            view = self._read_listing(view)
+        else:  # The sender may have announced more holes than there are.
+            self._reserve(received_bytes)
+        self._received_bytes = received_bytes
+        self._read_frames(view, progress)
+
+    def _reserve(self, streamed_bytes: int) -> None:
+        writer = self._writer
+        assert writer is not None
+        missing = min(writer.local_bytes + streamed_bytes, writer.new_bytes) - self._reserved_bytes
+        if missing > 0:
+            self._staging.reserve(missing)
+            self._reserved_bytes += missing
+
+    def _read_listing(self, data: memoryview) -> memoryview:
+        """Buffer `data`, create the writer if the listing is complete, and return the rest."""
+        before = len(self._head)
+        self._head += data
+        if len(self._head) < STREAM_HEADER.size:
+            return data[:0]
+        hole_bytes, listing_size = STREAM_HEADER.unpack_from(self._head)
+        if listing_size > MAX_LISTING_BYTES:
+            raise ProtocolError("directory listing is too long")
+        end = STREAM_HEADER.size + listing_size
+        if len(self._head) < end:
+            return data[:0]
+        if self._writer is None:  # Otherwise, this call is being repeated.
+            draft = decode_listing(bytes(self._head[STREAM_HEADER.size : end]))
+            self._writer = self._create_writer(draft, listing_size)
+        streamed_bytes = self._writer.new_bytes - self._writer.local_bytes
+        try:
+            self._reserve(max(streamed_bytes - hole_bytes, len(self._head)))
+        except NoSpace:
+            del self._head[before:]
+            raise
+        self._writer.open()
+        self._is_open = True
+        self._head.clear()
+        return data[end - before :]
+
+    def _read_frames(self, data: memoryview, progress: ByteProgressCallback) -> None:
+        while data:
+            assert self._writer is not None
+            part = data[: self._frame_bytes or STREAM_HEADER.size - len(self._head)]
+            data = data[len(part) :]
+            if self._frame_bytes:
+                self._writer.write(part, progress)
+                self._frame_bytes -= len(part)
+                continue
+            self._head += part
+            if len(self._head) == STREAM_HEADER.size:
+                hole_bytes, self._frame_bytes = STREAM_HEADER.unpack(self._head)
+                self._head.clear()
+                self._writer.write_zeros(hole_bytes, progress)
+
+    def finish(self, progress: ByteProgressCallback = ignore_progress) -> IngestResult:
+        """Finish the stream and return its size and digests."""
+        if self._writer is None or self._head or self._frame_bytes:
+            raise ProtocolError("directory stream is truncated")
+        return self._writer.finish(progress)
+
+    def close(self) -> None:
+        """Close the file. This is idempotent."""
+        if self._writer is not None:
+            self._writer.close()

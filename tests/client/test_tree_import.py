@@ -1,0 +1,216 @@
+"""Tests for importing a directory against its previous import, and with hard links."""
+
+from __future__ import annotations
+
+import os
+import shutil
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+from random import Random
+from typing import Any
+
+import pytest
+
+from gossipcache import Cache
+from gossipcache.client.api import ControlClient
+from gossipcache.errors import NoSpace, TaskNotFound
+from gossipcache.home.directory import Home
+from gossipcache.model.ids import TaskId
+from gossipcache.model.results import ImportResult
+from gossipcache.requests import ImportRequest
+from gossipcache.system.disk import OsDisk, OsFile
+from gossipcache.transfer.files.ingest_tree import UNCHANGED, scan_tree, serialize_tree
+from gossipcache.transfer.store.rows import Blob
+from tests.embedded import EmbeddedDaemon
+
+LEAF_BYTES = 2**16
+SHARD_BYTES = 2**20 + 5
+
+
+@pytest.fixture
+def daemon(tmp_path: Path) -> Iterator[EmbeddedDaemon]:
+    settings = {"transfer.leaf_size_bytes": LEAF_BYTES}
+    with EmbeddedDaemon(Home(tmp_path / "home"), settings) as running:
+        yield running
+
+
+@pytest.fixture
+def model(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """Create two shards and several runs of small files, all old enough to be cached."""
+    monkeypatch.setattr("gossipcache.transfer.files.stat_cache.CLOCK_TICK_NS", 0)
+    path, random = tmp_path / "model", Random(0)
+    (path / "small").mkdir(parents=True)
+    (path / "config.json").write_text("{}")
+    for number in range(2):
+        (path / f"shard-{number}").write_bytes(random.randbytes(SHARD_BYTES))
+    for number in range(100):
+        (path / "small" / str(number)).write_bytes(random.randbytes(random.randrange(LEAF_BYTES)))
+    return path
+
+
+@pytest.fixture
+def read_inodes(monkeypatch: pytest.MonkeyPatch) -> set[int]:
+    """Collect the files that the client or the node reads."""
+    inodes: set[int] = set()
+    for name in ("read_at", "read_into"):
+        method = getattr(OsFile, name)
+
+        def read(file: OsFile, *arguments: Any, original: Any = method) -> Any:
+            inodes.add(file.stat().inode)
+            return original(file, *arguments)
+
+        monkeypatch.setattr(OsFile, name, read)
+    return inodes
+
+
+def import_model(daemon: EmbeddedDaemon, model: Path, **options: Any) -> ImportResult:
+    return daemon.cache.import_file(model, "model", replace=True, **options)
+
+
+def find_blob(daemon: EmbeddedDaemon, result: ImportResult) -> Blob:
+    catalog = daemon.node.services.store.catalog
+    reference = catalog.find_current(TaskId(bytes.fromhex(result.task_id)))
+    assert reference is not None
+    return catalog.get_blob(reference.blob_id)
+
+
+def list_segments(daemon: EmbeddedDaemon, result: ImportResult, *, is_file: bool) -> list[Path]:
+    files, segments = daemon.node.services.store.files, find_blob(daemon, result).segments
+    return [Path(files.get_path(item.file_number)) for item in segments if item.is_file == is_file]
+
+
+def flip_first_byte(path: Path) -> None:
+    """Change a file without changing its size or mtime."""
+    before = path.stat()
+    with path.open("r+b") as file:
+        os.pwrite(file.fileno(), bytes([file.read(1)[0] ^ 1]), 0)
+    os.utime(path, ns=(before.st_atime_ns, before.st_mtime_ns))
+
+
+def read_files(root: Path) -> dict[Path, bytes]:
+    return {path.relative_to(root): path.read_bytes() for path in root.rglob("*") if path.is_file()}
+
+
+def check_import(daemon: EmbeddedDaemon, model: Path, result: ImportResult) -> None:
+    """Check that the entry has the directory's content, in the blob that a full import makes."""
+    output, blob_id = model.parent / "output", find_blob(daemon, result).blob_id
+    assert not daemon.node.services.store.verify(blob_id)
+    daemon.cache.export("model", output)
+    assert read_files(output) == read_files(model)
+    shutil.rmtree(output)
+    assert find_blob(daemon, import_model(daemon, model, checksum=True)).blob_id == blob_id
+
+
+@pytest.mark.parametrize("link", [False, True])
+@pytest.mark.parametrize("is_edited", [False, True])
+def test_import_reads_no_unchanged_shard(
+    daemon: EmbeddedDaemon, model: Path, read_inodes: set[int], link: bool, is_edited: bool
+) -> None:
+    first = import_model(daemon, model, link=link)
+    shards = [*model.glob("shard-*"), *list_segments(daemon, first, is_file=True)]
+    assert len(shards) == 4
+    if is_edited:
+        (model / "config.json").write_text('{"layers": 2}')
+    read_inodes.clear()
+    second = import_model(daemon, model, link=link)
+    assert read_inodes.isdisjoint(path.stat().st_ino for path in shards)
+    check_import(daemon, model, second)
+
+
+def test_import_matches_full_import_after_any_edit(daemon: EmbeddedDaemon, model: Path) -> None:
+    random = Random(1)
+    import_model(daemon, model)
+    for number in range(12):
+        path = random.choice(sorted(path for path in model.rglob("*") if path.is_file()))
+        if number % 3 == 0:
+            path.unlink()
+        elif number % 3 == 1:
+            path.write_bytes(random.randbytes(random.choice([0, 100, SHARD_BYTES])))
+        else:
+            path.rename(path.with_name(f"{random.randrange(100)}-renamed"))
+        check_import(daemon, model, import_model(daemon, model))
+
+
+def test_import_notices_edit_that_restores_mtime(daemon: EmbeddedDaemon, model: Path) -> None:
+    import_model(daemon, model)
+    flip_first_byte(model / "shard-0")
+    check_import(daemon, model, import_model(daemon, model))
+
+
+def test_import_rereads_file_that_was_written_in_the_tick_of_the_scan(
+    daemon: EmbeddedDaemon, model: Path, read_inodes: set[int], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("gossipcache.transfer.files.stat_cache.CLOCK_TICK_NS", 10**12)
+    import_model(daemon, model)
+    read_inodes.clear()
+    import_model(daemon, model)
+    assert (model / "config.json").stat().st_ino in read_inodes
+
+
+def test_import_sends_everything_when_base_is_gone(daemon: EmbeddedDaemon, model: Path) -> None:
+    import_model(daemon, model)
+    daemon.cache.delete("model")
+    check_import(daemon, model, import_model(daemon, model))
+
+
+def test_import_does_not_copy_corruption_from_base(daemon: EmbeddedDaemon, model: Path) -> None:
+    for path in list_segments(daemon, import_model(daemon, model), is_file=False):
+        flip_first_byte(path)
+    (model / "small" / "1").write_text("edited")
+    check_import(daemon, model, import_model(daemon, model))
+
+
+def test_checksum_repairs_shared_segment(daemon: EmbeddedDaemon, model: Path) -> None:
+    flip_first_byte(list_segments(daemon, import_model(daemon, model), is_file=True)[0])
+    check_import(daemon, model, import_model(daemon, model, checksum=True))
+
+
+@pytest.mark.parametrize("claim", ["no base", "other digest", "other size", "other path"])
+def test_node_refuses_false_claim(daemon: EmbeddedDaemon, model: Path, claim: str) -> None:
+    first = import_model(daemon, model)
+    digest = "tree:" + "0" * 64 if claim == "other digest" else first.digest
+    base = "" if claim == "no base" else f"{first.task_id}/{digest}"
+    name = "other" if claim == "other path" else "config.json"
+    (model / name).write_text("longer" if claim == "other size" else "{}")
+    tree = scan_tree(OsDisk(), model, follow_links=False)
+    parts = serialize_tree(OsDisk(), tree, {name.encode(): UNCHANGED})
+    with closing(ControlClient(daemon.home)) as client, pytest.raises(TaskNotFound):
+        client.upload(ImportRequest(cid="x", is_tree=True, base=base), parts)
+
+
+def test_link_reports_copied_bytes(daemon: EmbeddedDaemon, model: Path) -> None:
+    result = import_model(daemon, model, link=True)
+    assert result.method == "link"
+    assert result.copied_bytes == find_blob(daemon, result).size - 2 * SHARD_BYTES
+    assert (model / "shard-0").stat().st_nlink == 2
+
+
+def test_link_notices_shard_edited_in_place(daemon: EmbeddedDaemon, model: Path) -> None:
+    import_model(daemon, model, link=True)
+    (model / "shard-0").write_bytes(bytes(SHARD_BYTES))
+    check_import(daemon, model, import_model(daemon, model, link=True))
+
+
+def test_plain_import_replaces_links(daemon: EmbeddedDaemon, model: Path) -> None:
+    for link in (True, True, False):
+        result = import_model(daemon, model, link=link)
+    assert not any(item.is_borrowed for item in find_blob(daemon, result).segments)
+    check_import(daemon, model, result)
+
+
+def test_shared_socket_never_links(daemon: EmbeddedDaemon, model: Path) -> None:
+    result = Cache(daemon.shared_home.path, start=False).import_file(model, "model", link=True)
+    assert result.method == "copy"
+    assert result.copied_bytes == find_blob(daemon, result).size
+    assert (model / "shard-0").stat().st_nlink == 1
+
+
+def test_import_that_does_not_fit_suggests_link(daemon: EmbeddedDaemon, model: Path) -> None:
+    shutil.rmtree(model / "small")
+    daemon.node.services.store.set_quota(SHARD_BYTES // 2)
+    for path in (model, model / "shard-0"):
+        with pytest.raises(NoSpace) as caught:
+            daemon.cache.import_file(path, path.name)
+        assert "--link" in caught.value.hint
+    assert import_model(daemon, model, link=True).method == "link"
