@@ -19,7 +19,6 @@ from gossipcache.protocol.blob import MAX_SEGMENTS
 from gossipcache.requests import ImportRequest
 from gossipcache.system.disk import OsDisk
 from gossipcache.system.filesystem import Buffer
-from gossipcache.transfer.files.ingest import open_source_file
 from gossipcache.transfer.files.ingest_tree import (
     PASSED,
     UNCHANGED,
@@ -27,6 +26,7 @@ from gossipcache.transfer.files.ingest_tree import (
     scan_tree,
     serialize_tree,
 )
+from gossipcache.transfer.files.source_files import open_source_file
 from gossipcache.transfer.files.stat_cache import CachedFile, FileStamp, StatCache, is_settled
 
 Upload = Callable[[ImportRequest, Iterable[Buffer], Sequence[int]], ImportResult]

@@ -37,7 +37,6 @@ from gossipcache.system.concurrency import run_in_thread
 from gossipcache.system.disk import OsDisk
 from gossipcache.system.filesystem import DiskFile, FileStat, decode_path, encode_path
 from gossipcache.system.real_env import ThreadSerialWorker
-from gossipcache.transfer.files.ingest import make_source_changed_error, open_source_file
 from gossipcache.transfer.files.ingest_tree import (
     ScannedEntry,
     ScannedTree,
@@ -45,6 +44,7 @@ from gossipcache.transfer.files.ingest_tree import (
     scan_tree,
 )
 from gossipcache.transfer.files.listing import DirectoryEntry, encode_listing
+from gossipcache.transfer.files.source_files import make_source_changed_error, open_source_file
 from gossipcache.transfer.merkle import hash_leaf
 
 _ZEROS = bytes(PART_SIZE_BYTES)

@@ -25,8 +25,8 @@ from gossipcache.node.node import Node
 from gossipcache.requests import MAX_BATCHED_FILE_BYTES, ExportRequest, ImportRequest
 from gossipcache.system.concurrency import for_each_concurrent, result_or_error
 from gossipcache.system.filesystem import Buffer, Disk
-from gossipcache.transfer.files.ingest import open_source_file, resolve_and_stat
 from gossipcache.transfer.files.ingest_tree import scan_tree, serialize_tree
+from gossipcache.transfer.files.source_files import open_source_file, resolve_and_stat
 
 OutcomeCallback = Callable[[int, BatchItemResult], None]
 

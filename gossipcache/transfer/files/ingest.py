@@ -17,9 +17,8 @@ from typing import TYPE_CHECKING
 
 from blake3 import blake3
 
-from gossipcache.errors import NotPermitted, SourceChanged, UsageError
 from gossipcache.protocol.blob import BlobInfo
-from gossipcache.system.filesystem import Buffer, Disk, DiskFile, FileStat
+from gossipcache.system.filesystem import Buffer, Disk, DiskFile
 from gossipcache.transfer.files.chunks import (
     CHUNK_BYTES,
     LARGE_CHUNK_BYTES,
@@ -32,6 +31,7 @@ from gossipcache.transfer.files.chunks import (
     write_sparse,
 )
 from gossipcache.transfer.files.materialize import CopyMethod
+from gossipcache.transfer.files.source_files import make_source_changed_error
 from gossipcache.transfer.merkle import DigestTree, hash_zeros
 from gossipcache.transfer.store.files import Staging
 from gossipcache.transfer.store.rows import LinkStamp
@@ -39,8 +39,6 @@ from gossipcache.transfer.store.rows import LinkStamp
 if TYPE_CHECKING:
     # This module imports Trio, which would delay `gossipcache import` by 0.2 s.
     from gossipcache.system.env import SerialWorkerFactory
-
-_MAX_SYMLINK_HOPS = 40
 
 
 @dataclass(frozen=True)
@@ -278,48 +276,3 @@ def _hash_and_copy(
             progress(hasher.size)
         hash_worker.wait()
         write_worker.wait()
-
-
-def resolve_symlink(disk: Disk, path: PurePath) -> PurePath:
-    """Follow `path` for as long as its last component is a symlink."""
-    return resolve_and_stat(disk, path)[0]
-
-
-def resolve_and_stat(disk: Disk, path: PurePath) -> tuple[PurePath, FileStat | None]:
-    """Resolve symlinks like `resolve_symlink`, and return the path and its stat result.
-
-    There is no stat result if the path does not exist.
-    """
-    for _ in range(_MAX_SYMLINK_HOPS):
-        file_stat = disk.stat(path)
-        if file_stat is None or file_stat.kind != "link":
-            return path, file_stat
-        path = path.parent / disk.read_symlink(path)
-    raise UsageError(f"cannot read {path}: too many levels of symbolic links")
-
-
-def open_source_file(disk: Disk, path: PurePath, expected_stat: FileStat | None = None) -> DiskFile:
-    """Open a file for reading, and check that the file matches `stamp`.
-
-    The check matters because anyone with write access to a parent directory could swap in a
-    symlink. Raises `NotPermitted` or `SourceChanged`.
-    """
-    try:
-        file = disk.open(path, "read")
-    except PermissionError as error:
-        raise NotPermitted(
-            f"cannot read {path}: {error.strerror}", "check its owner and permissions"
-        ) from error
-    except FileNotFoundError as error:
-        raise make_source_changed_error(path) from error
-    if expected_stat is not None and file.stat().file_id != expected_stat.file_id:
-        file.close()
-        raise make_source_changed_error(path)
-    return file
-
-
-def make_source_changed_error(path: PurePath) -> SourceChanged:
-    return SourceChanged(
-        f"{path} changed while it was being read",
-        "wait until nothing is writing to it, then try again",
-    )

@@ -34,12 +34,6 @@ from gossipcache.transfer.files.chunks import (
     CHUNK_BYTES,
     LARGE_CHUNK_BYTES,
 )
-from gossipcache.transfer.files.ingest import (
-    make_source_changed_error,
-    open_source_file,
-    resolve_and_stat,
-    resolve_symlink,
-)
 from gossipcache.transfer.files.leftovers import NODE_HOME_MARKER_FILES
 from gossipcache.transfer.files.listing import (
     DirectoryEntry,
@@ -49,6 +43,12 @@ from gossipcache.transfer.files.listing import (
     TreeEntry,
     build_listing,
     encode_listing,
+)
+from gossipcache.transfer.files.source_files import (
+    make_source_changed_error,
+    open_source_file,
+    resolve_and_stat,
+    resolve_symlink,
 )
 from gossipcache.transfer.merkle import DIGEST_BYTES
 

@@ -28,7 +28,7 @@ from gossipcache.transfer.files.chunks import (
     read_chunks,
     write_sparse,
 )
-from gossipcache.transfer.files.ingest import IngestResult, LeafHasher, make_source_changed_error
+from gossipcache.transfer.files.ingest import IngestResult, LeafHasher
 from gossipcache.transfer.files.ingest_tree import PASSED, STREAM_HEADER, UNCHANGED
 from gossipcache.transfer.files.listing import (
     FileEntry,
@@ -38,6 +38,7 @@ from gossipcache.transfer.files.listing import (
     hash_listing,
     read_listing,
 )
+from gossipcache.transfer.files.source_files import make_source_changed_error
 from gossipcache.transfer.merkle import DIGEST_BYTES, DigestTree
 from gossipcache.transfer.store.files import Staging
 from gossipcache.transfer.store.integrity import read_leaves
