@@ -152,6 +152,9 @@ class OsFile:
     def enable_write_behind(self) -> None:
         self._unflushed_bytes = 0
 
+    def drop_cache(self, end: int) -> None:
+        os.posix_fadvise(self._require_fd(), 0, end, os.POSIX_FADV_DONTNEED)
+
     def _start_writeback(self) -> None:
         self._unflushed_bytes, whole_file = 0, (ctypes.c_int64(0), ctypes.c_int64(0))
         with suppress(OSError):  # This does not consume a write error, so `sync` reports it.

@@ -68,6 +68,12 @@ class DiskFile(Protocol):
     def enable_write_behind(self) -> None:
         """Start flushing large writes in the background, so that `sync` has little left to do."""
 
+    def drop_cache(self, end: int) -> None:
+        """Remove the bytes before `end` from the page cache.
+
+        Pages that are mapped stay. So do dirty ones, whose write-back starts, until a later call.
+        """
+
     def sync(self) -> None:
         """Flush all writes to stable storage."""
 
@@ -88,6 +94,9 @@ class ReadOnlyFile:
         return start, end
 
     def enable_write_behind(self) -> None:
+        pass
+
+    def drop_cache(self, end: int) -> None:
         pass
 
     def write_at(self, offset: int, data: Buffer) -> None:

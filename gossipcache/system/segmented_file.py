@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import dataclasses
-import os
 import threading
 from bisect import bisect_right
 from collections.abc import Callable, Container, Iterator, Sequence
@@ -152,6 +151,10 @@ class SegmentedFile:
         for file in self.list_files():
             file.enable_write_behind()
 
+    def drop_cache(self, end: int) -> None:
+        for file, at, part in self.split(0, end):
+            file.drop_cache(at + part.stop - part.start)
+
     def sync(self) -> None:
         for file in self.list_files():
             file.sync()
@@ -171,14 +174,3 @@ def split_range(file: DiskFile, offset: int, count: int) -> list[tuple[DiskFile,
     if not isinstance(file, SegmentedFile) or offset + count > file.size():
         return [(file, offset, count)]
     return [(source, at, part.stop - part.start) for source, at, part in file.split(offset, count)]
-
-
-def drop_cached_pages(file: DiskFile, end: int) -> None:
-    """Remove the first `end` bytes of `file` from the page cache.
-
-    Pages that are mapped stay. So do dirty ones, whose write-back starts, until a later call.
-    """
-    for part, offset, size in split_range(file, 0, end):
-        descriptor = part.fileno()
-        if descriptor is not None:
-            os.posix_fadvise(descriptor, offset, size, os.POSIX_FADV_DONTNEED)

@@ -78,6 +78,9 @@ class SimFile:
     def enable_write_behind(self) -> None:
         """Do nothing, because write-behind makes no promise of durability."""
 
+    def drop_cache(self, end: int) -> None:
+        """Do nothing, because reads take no time."""
+
     def sync(self) -> None:
         """Make all writes durable, like fsync(2)."""
         self._check_open()

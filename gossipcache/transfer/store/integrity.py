@@ -14,7 +14,6 @@ from gossipcache.protocol.blob import BlobInfo
 from gossipcache.protocol.manifest import Manifest
 from gossipcache.system.env import SerialWorkerFactory
 from gossipcache.system.filesystem import DiskFile
-from gossipcache.system.segmented_file import drop_cached_pages
 from gossipcache.transfer.files.chunks import (
     CHUNK_BYTES,
     MULTITHREADING_THRESHOLD_BYTES,
@@ -61,8 +60,8 @@ def copy_intact_pieces(
     def copy_leaf(leaf: int) -> bool:
         offset, data = leaf * info.leaf_size, buffer[: info.leaf_length(leaf)]
         if leaf and not leaf % LEAVES_PER_CACHE_DROP:
-            drop_cached_pages(source, offset)
-            drop_cached_pages(target, offset)
+            source.drop_cache(offset)
+            target.drop_cache(offset)
         if is_hole(source, offset, len(data)):
             return hash_zeros(len(data)) == tree.get_leaf_digest(leaf)
         is_read = source.read_into(offset, data) == len(data)

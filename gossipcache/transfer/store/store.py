@@ -29,7 +29,6 @@ from gossipcache.protocol.bitmap import PieceSet
 from gossipcache.protocol.blob import BlobInfo
 from gossipcache.protocol.manifest import Manifest
 from gossipcache.system.filesystem import Disk, DiskFile, FileStat
-from gossipcache.system.segmented_file import drop_cached_pages
 from gossipcache.transfer.merkle import DigestTree
 from gossipcache.transfer.store import integrity
 from gossipcache.transfer.store.catalog import Catalog, Durability, WritableCatalog
@@ -611,8 +610,8 @@ class Store:
                     integrity.copy_intact_pieces(file, copy, info, tree, pieces)
                 )
                 copy.sync()  # The last pages must be clean before they can be dropped.
-                drop_cached_pages(copy, info.size)
-                drop_cached_pages(file, info.size)
+                copy.drop_cache(info.size)
+                file.drop_cache(info.size)
             has_lost_pieces = old.has_lost_pieces or have != pieces
             blob = replace(
                 self._create_row(info, Location(staging.number), round_up_to_block(old.base_size)),
