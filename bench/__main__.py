@@ -14,8 +14,10 @@ from pathlib import Path
 import click
 
 import gossipcache
-from bench.delta import MAX_RUNS, PARTS, measure_delta
+from bench import delta, directories, everyday
+from bench.delta import MAX_RUNS, measure_delta
 from bench.delta_data import DATA_LAYOUT
+from bench.directories import measure_directories
 from bench.everyday import measure_everyday
 from bench.gateway import measure_s3
 from bench.gil import measure_gil
@@ -36,6 +38,7 @@ from bench.watchers import measure_watchers
 
 BENCHMARKS: dict[str, Callable[[BenchmarkParams], Report]] = {
     "everyday": measure_everyday,
+    "directories": measure_directories,
     "gil": measure_gil,
     "two-hosts": measure_two_hosts,
     "one-to-four": measure_one_to_four,
@@ -57,6 +60,7 @@ BENCHMARKS: dict[str, Callable[[BenchmarkParams], Report]] = {
 }
 NEEDS_NAMESPACES = {
     "everyday",
+    "directories",
     "gil",
     "two-hosts",
     "one-to-four",
@@ -67,6 +71,7 @@ NEEDS_NAMESPACES = {
     "delta",
     "long-partition",
 }
+PARTS = {"everyday": everyday.PARTS, "directories": directories.PARTS, "delta": delta.PARTS}
 DEFAULT_SIZES_MIB = {"one-to-twenty": 256, "gil": 8192, "delta": 96}
 _EPILOG = f"""\
 The layout of --data DIR is as follows. bench/rivals/train_weights.py writes the required paths, and
@@ -83,7 +88,8 @@ optional pairs are generated if they are missing.
 @click.option(
     "--size-mib",
     type=int,
-    help="File size.  [default: 1024; 96 for delta; 256 for one-to-twenty; 8192 for gil]",
+    help="File size, with which all inputs of everyday and directories scale.  "
+    "[default: 1024; 96 for delta; 256 for one-to-twenty; 8192 for gil]",
 )
 @click.option("--tasks", default=100_000, show_default=True, help="Tasks for large-store.")
 @click.option(
@@ -94,7 +100,7 @@ optional pairs are generated if they are missing.
 @click.option(
     "--baseline",
     type=click.Path(path_type=Path, exists=True, resolve_path=True),
-    help="A checkout of another commit, for gil and wan to compare with.",
+    help="A checkout of another commit, for directories, gil and wan to compare with.",
 )
 @click.option(
     "--data",
@@ -105,9 +111,9 @@ optional pairs are generated if they are missing.
 @click.option(
     "--part",
     "parts",
-    type=click.Choice(PARTS),
+    metavar="PART",
     multiple=True,
-    help="A part of delta to run. Repeatable.  [default: all]",
+    help="A part to run; `list` names them. Repeatable.  [default: all]",
 )
 @click.option(
     "--rate-mbit",
@@ -134,7 +140,12 @@ def main(
     if name == "list":
         for benchmark_name, benchmark in BENCHMARKS.items():
             click.echo(f"{benchmark_name:<16} {(benchmark.__doc__ or '').splitlines()[0]}")
+            if benchmark_name in PARTS:
+                click.echo(f"{'':<16} Parts: {', '.join(PARTS[benchmark_name])}")
         return
+    for part in parts:
+        if part not in PARTS.get(name, ()):
+            raise click.UsageError(f"invalid part of {name}: {part}\nsee `python -m bench list`")
     if name == "delta" and not 1 <= runs <= MAX_RUNS:
         raise click.UsageError(f"invalid number of runs: {runs}\ndelta supports 1 to {MAX_RUNS}")
     if name in NEEDS_NAMESPACES and (reason := get_namespaces_unavailable_reason()):
@@ -147,6 +158,8 @@ def main(
     signal.signal(signal.SIGTERM, lambda *_: sys.exit("stopped"))
     # Compile up front, as pip does, so that commands are not timed with compilation.
     compileall.compile_dir(Path(gossipcache.__file__).parent, quiet=1)
+    if baseline is not None:
+        compileall.compile_dir(baseline / "gossipcache", quiet=1)
     with tempfile.TemporaryDirectory(dir=directory, prefix="gossipcache-bench-") as work_dir:
         size_bytes = (size_mib or DEFAULT_SIZES_MIB.get(name, 1024)) * MIB
         params = BenchmarkParams(

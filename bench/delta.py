@@ -31,7 +31,14 @@ from bench.delta_data import (
 )
 from bench.measure import Sample, compute_speedup, run_interleaved, time_concurrent_commands
 from bench.netns import Network, create_network
-from bench.nodes import POLL_INTERVAL_S, NodeProcess, run_cluster, run_node, wait_for_members
+from bench.nodes import (
+    POLL_INTERVAL_S,
+    NodeProcess,
+    run_cluster,
+    run_node,
+    wait_for_members,
+    wait_until_idle,
+)
 from bench.report import BenchmarkParams, Figure, Report
 from gossipcache import Cache
 
@@ -49,8 +56,6 @@ IMPORT_RATE_MBIT = 1000
 SPEEDUP_GOALS = {100: 8.0}
 """By link rate in Mbit/s."""
 TIMEOUT_S = 600.0
-_IDLE_INTERVAL_S, _IDLE_CPU_S = 0.2, 0.03
-"""A cluster is idle once its nodes use less than this much CPU time within the interval."""
 _NAME = "bench"
 _PATCHES, _NO_PATCHES = "with patches", "without patches"
 _PAIR_GOALS = {
@@ -98,7 +103,7 @@ class _Cluster:
 
     def delete(self) -> None:
         self.nodes[0].run_command("delete", "-i", _NAME)
-        self._wait_until_idle()
+        wait_until_idle(self.nodes)
 
     def publish(self, source: Path) -> _Update:
         """Import a version, wait until all followers have it, and verify their copies."""
@@ -108,7 +113,7 @@ class _Cluster:
         started = time.perf_counter()
         _wait_for_version(self.nodes[1:], self._import(source), started)
         seconds = time.perf_counter() - started
-        self._wait_until_idle()
+        wait_until_idle(self.nodes)
         sent_bytes = publisher.read_traffic().sent_bytes - sent_before
         received_bytes = mean(
             machine.read_traffic().received_bytes - before
@@ -129,7 +134,7 @@ class _Cluster:
         node = self.stack.enter_context(run_node(stopped.home, stopped.address, (), stopped.enter))
         self.nodes.append(node)
         _wait_for_version([node], digest, time.perf_counter())
-        self._wait_until_idle()
+        wait_until_idle(self.nodes)
         received_bytes = machine.read_traffic().received_bytes - before
         _verify_copy(node, missed[-1])
         wait_for_members(self.nodes)
@@ -154,24 +159,13 @@ class _Cluster:
             cache.follow(_NAME)
             _wait_for_version([holder], digest, time.perf_counter())
             cache.unfollow(_NAME)
-        self._wait_until_idle()
+        wait_until_idle(self.nodes)
         _verify_copy(holder, source)
         return sample
 
     def _import(self, source: Path) -> str:
         result = self.nodes[0].run_command("import", "-i", _NAME, str(source), "--replace")
         return str(result["digest"])
-
-    def _wait_until_idle(self) -> None:
-        for node in self.nodes:
-            node.wait_for_downloads()
-        deadline = time.perf_counter() + TIMEOUT_S
-        while time.perf_counter() < deadline:
-            before_s = sum(node.process.cpu_time_s() for node in self.nodes)
-            time.sleep(_IDLE_INTERVAL_S)
-            if sum(node.process.cpu_time_s() for node in self.nodes) - before_s < _IDLE_CPU_S:
-                return
-        raise RuntimeError(f"cannot measure: the nodes are still busy after {TIMEOUT_S:g} s")
 
 
 @dataclass(frozen=True)

@@ -1,5 +1,8 @@
 """Compare what a user runs, from the first command to the last, with `rsync -a` over SSH.
 
+A first transfer of a directory, or to several machines, also has `tar | ssh` as a rival. Its
+receivers form a chain, in which each passes the stream on while it unpacks.
+
 Machines are network namespaces, traffic is encrypted, and all flags are the defaults. Each case is
 also timed until the nodes are idle and sync(2) has returned, because both tools exit before all of
 their writes have reached the disk.
@@ -9,18 +12,17 @@ from __future__ import annotations
 
 import os
 import re
-import shutil
+import shlex
 import subprocess
-import sysconfig
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
 from functools import partial
-from itertools import islice
 from pathlib import Path
 from statistics import median
 
+from bench import directory_data as data
 from bench.contenders import NODE_PORT, SshServer, run_sshd, time_disk_write
 from bench.measure import (
     MIB,
@@ -33,30 +35,38 @@ from bench.measure import (
     write_random_file,
 )
 from bench.netns import GOSSIPCACHE_COMMAND, Network, create_network
-from bench.nodes import NodeProcess, run_cluster, time_commands
+from bench.nodes import NodeProcess, forget_entry, run_cluster, time_commands, wait_until_idle
 from bench.report import BenchmarkParams, Figure, Report, build_memory_figure
 
-VIRTUALENV_FILES = 9000
+PARTS = ("file", "virtualenv", "shards", "four-machines")
+SHARDS_PER_FILE_SIZE = 8
+"""The shards together are this many times as large as the single file."""
 SOURCE_LINK_BYTES_PER_S = 125_000_000
 _NAME = "bench"
 _RSYNC = "rsync"
+_TAR = "tar over SSH"
 
 
 @dataclass(frozen=True)
 class _Testbed:
-    """A sender and its receivers, each with a node. The sender also runs sshd."""
+    """A sender and its receivers, each with a node and sshd."""
 
     network: Network
     nodes: Sequence[NodeProcess]
-    ssh: SshServer
+    ssh_servers: Sequence[SshServer]
 
     @property
     def outputs(self) -> list[Path]:
         return [machine.directory / "output" for machine in self.network.machines[1:]]
 
-    def time_import_and_export(self, source: Path, *, is_update: bool = False) -> Sample:
+    def time_import_and_export(self, source: Path, *flags: str, is_update: bool = False) -> Sample:
+        return self._finish(self.run_import_and_export(source, *flags, is_update=is_update), source)
+
+    def run_import_and_export(self, source: Path, *flags: str, is_update: bool = False) -> Sample:
+        """Time `import` with `flags` and then `export`, without verifying the outputs."""
         sender, *receivers = self.nodes
         import_flags, export_flags = (["--replace"], ["--overwrite"]) if is_update else ([], [])
+        import_flags += flags
         command = sender.build_command("import", "-i", _NAME, str(source), "-q", *import_flags)
         imported = time_commands(self.nodes, [command])
         exports = [
@@ -64,21 +74,38 @@ class _Testbed:
             for node, output in zip(receivers, self.outputs, strict=True)
         ]
         exported = time_commands(self.nodes, exports)
-        total = replace(
+        return replace(
             exported,
             seconds=imported.seconds + exported.seconds,
             cpu_s=imported.cpu_s + exported.cpu_s,
             sender_peak_mib=max(imported.sender_peak_mib, exported.sender_peak_mib),
         )
-        return self._finish(total, source)
 
     def time_rsync(self, source: Path) -> Sample:
-        remote = f"{self.ssh.destination}:{source}{'/' if source.is_dir() else ''}"
+        return self._finish(self.run_rsync(source, self.outputs), source)
+
+    def run_rsync(self, source: Path, outputs: Sequence[Path]) -> Sample:
+        ssh = self.ssh_servers[0]
+        remote = f"{ssh.destination}:{source}{'/' if source.is_dir() else ''}"
         commands = [
-            [*machine.enter, "rsync", "-a", "-e", self.ssh.remote_shell, remote, str(output)]
-            for machine, output in zip(self.network.machines[1:], self.outputs, strict=True)
+            [*machine.enter, "rsync", "-a", "-e", ssh.remote_shell, remote, str(output)]
+            for machine, output in zip(self.network.machines[1:], outputs, strict=True)
         ]
-        return self._finish(time_concurrent_commands(commands), source)
+        return time_concurrent_commands(commands)
+
+    def time_tar_chain(self, source: Path) -> Sample:
+        """Time `tar | ssh`, where each receiver also forwards the stream to the next one."""
+        forward = ""
+        for ssh, output in reversed(list(zip(self.ssh_servers[1:], self.outputs, strict=True))):
+            path = shlex.quote(str(output))
+            script = f"mkdir {path} && tar -xC {path}" if source.is_dir() else f"tar -xO > {path}"
+            if forward:
+                script = f"{{ tee /dev/fd/3 | {{ {script}; }}; }} 3>&1 | {forward}"
+            forward = shlex.join(["ssh", *ssh.options, ssh.destination, script])
+        directory, member = (source, ".") if source.is_dir() else (source.parent, source.name)
+        pack = shlex.join(["tar", "-cC", str(directory), member])
+        command = [*self.network.machines[0].enter, "sh", "-c", f"{pack} | {forward}"]
+        return self._finish(time_concurrent_commands([command]), source)
 
     def time_send_and_get(self, source: Path) -> Sample:
         (sender, receiver), (output,) = self.network.machines, self.outputs
@@ -101,7 +128,7 @@ class _Testbed:
         os.sync()
         sample = replace(sample, background_s=time.perf_counter() - started)
         for output in self.outputs:
-            subprocess.run(["diff", "--recursive", "--brief", source, output], check=True)
+            data.verify_copy(source, output)
         return sample
 
     def reset(self) -> None:
@@ -109,9 +136,7 @@ class _Testbed:
         for output in self.outputs:
             subprocess.run(["rm", "-rf", output], check=True)
         if self.nodes[0].run_command("ls")["tasks"]:
-            for node in self.nodes[1:]:
-                node.run_command("delete", "-i", _NAME, "--local", "--force")
-            self.nodes[0].run_command("delete", "-i", _NAME)
+            forget_entry(self.nodes, _NAME)
 
     def reset_after(self, run: Callable[[Path], Sample], source: Path) -> Contender:
         def contender() -> Sample:
@@ -127,19 +152,32 @@ def _create_testbed(directory: Path, receivers: int) -> Iterator[_Testbed]:
     with (
         create_network(directory, 1 + receivers) as network,
         run_cluster(network.machines, directory / "nodes", NODE_PORT) as nodes,
-        run_sshd(directory / "ssh", network.machines[0]) as ssh,
+        ExitStack() as stack,
     ):
-        yield _Testbed(network, nodes, ssh)
+        ssh_servers = [
+            stack.enter_context(run_sshd(directory / f"ssh-{machine.name}", machine))
+            for machine in network.machines
+        ]
+        yield _Testbed(network, nodes, ssh_servers)
 
 
 def measure_everyday(job: BenchmarkParams) -> Report:
-    """Compare `import` + `export` and `send` + `get` with rsync, for a file and a virtualenv."""
-    file = job.directory / "file"
-    write_random_file(file, job.size_bytes)
+    """Compare `import` + `export` and `send` + `get` with rsync, for files and directories."""
+    parts, file = job.parts or PARTS, job.directory / "file"
+    if "file" in parts or "four-machines" in parts:
+        write_random_file(file, job.size_bytes)
+    figures = []
     with _create_testbed(job.directory / "pair", 1) as testbed:
-        figures = _measure_file(job, testbed, file) + _measure_virtualenv(job, testbed)
-    with _create_testbed(job.directory / "five", 4) as testbed:
-        figures += _measure_four_receivers(job, testbed, file)
+        if "file" in parts:
+            figures += _measure_file(job, testbed, file)
+        if "virtualenv" in parts:
+            figures += _measure_virtualenv(job, testbed)
+        if "shards" in parts:
+            figures += _measure_shards(job, testbed)
+    if "four-machines" in parts:
+        data.remove(job.directory / "pair")
+        with _create_testbed(job.directory / "five", 4) as testbed:
+            figures += _measure_four_receivers(job, testbed, file)
     return Report(figures)
 
 
@@ -162,33 +200,67 @@ def _measure_file(job: BenchmarkParams, testbed: _Testbed, file: Path) -> list[F
 
 def _measure_virtualenv(job: BenchmarkParams, testbed: _Testbed) -> list[Figure]:
     source = job.directory / "virtualenv"
-    paths = _create_virtualenv(source)
-    edited = next(path for path in paths[len(paths) // 2 :] if path.suffix == ".py")
+    data.create_virtualenv(source, job.size_bytes / data.FULL_SIZE_BYTES)
+    modules = data.list_modules(source)
     updates: dict[str, list[Sample]] = {}
     first, second = "virtualenv, import + export", "virtualenv, after editing one line"
 
     def copy_and_update(name: str, copy: Contender, update: Contender) -> Sample:
         sample = copy()
-        edited.write_bytes(b"# edited\n" + edited.read_bytes())
+        data.add_line(modules[len(modules) // 2])
         updates.setdefault(name, []).append(update())
         testbed.reset()
         return sample
 
     ours, rsync = (
-        partial(testbed.time_import_and_export, source),
+        partial(testbed.time_import_and_export, source, "--times"),  # rsync -a keeps times too.
         partial(testbed.time_rsync, source),
     )
-    contenders = {
+    contenders: dict[str, Contender] = {
         first: partial(copy_and_update, second, ours, partial(ours, is_update=True)),
         _RSYNC: partial(copy_and_update, _RSYNC, rsync, rsync),
+        _TAR: testbed.reset_after(testbed.time_tar_chain, source),
     }
-    size_bytes = sum(path.stat().st_size for path in paths)
+    file_count, size_bytes = data.measure_files(source)
     samples = run_interleaved(contenders, job.runs, job.log, warm_bytes=8 * size_bytes)
     return [
-        Figure(f"virtualenv of {len(paths)} files", size_bytes / MIB, "MiB"),
-        *_compare_with_rsync(samples, first, 1.0),
-        *_compare_with_rsync({name: runs[1:] for name, runs in updates.items()}, second, 0.25),
+        Figure(f"virtualenv of {file_count} files", size_bytes / MIB, "MiB"),
+        *_compare_with_rsync(samples, first, 0.8),
+        _compare(samples, first, _TAR, f"{first}, against {_TAR}"),
+        *_compare_with_rsync({name: runs[1:] for name, runs in updates.items()}, second, 0.35),
     ]
+
+
+def _measure_shards(job: BenchmarkParams, testbed: _Testbed) -> list[Figure]:
+    """Time updates of `config.json`. The shards are transferred and verified only once."""
+    source, rsync_output = job.directory / "model", job.directory / "rsync-model"
+    size_bytes = SHARDS_PER_FILE_SIZE * job.size_bytes
+    data.create_model(source, size_bytes)
+    # rsync needs only matching sizes and times, so links can stand in for its first transfer.
+    subprocess.run(["cp", "--archive", "--link", source, rsync_output], check=True)
+    testbed.run_import_and_export(source)
+    wait_until_idle(testbed.nodes)
+
+    def update(run: Contender, output: Path) -> Sample:
+        data.edit_config(source)
+        sample = run()
+        data.verify_copy(source / "config.json", output / "config.json")
+        wait_until_idle(testbed.nodes)
+        return sample
+
+    name = f"config.json beside {size_bytes / 2**30:g} GiB of shards"
+    ours = partial(testbed.run_import_and_export, source, is_update=True)
+    contenders: dict[str, Contender] = {
+        name: partial(update, ours, testbed.outputs[0]),
+        _RSYNC: partial(update, partial(testbed.run_rsync, source, [rsync_output]), rsync_output),
+    }
+    samples = run_interleaved(contenders, job.runs, job.log, warm_bytes=64 * MIB)
+    for shard in source.glob("*.safetensors"):
+        data.verify_copy(shard, testbed.outputs[0] / shard.name)
+    data.remove(source)
+    data.remove(rsync_output)
+    ours_s, rsync_s = (median(run.seconds for run in samples[key]) for key in (name, _RSYNC))
+    return [Figure(name, ours_s, f"s (rsync {rsync_s:.2f} s)", at_most=2.0)]
 
 
 def _measure_four_receivers(job: BenchmarkParams, testbed: _Testbed, file: Path) -> list[Figure]:
@@ -197,25 +269,13 @@ def _measure_four_receivers(job: BenchmarkParams, testbed: _Testbed, file: Path)
     contenders = {
         name: testbed.reset_after(testbed.time_import_and_export, file),
         _RSYNC: testbed.reset_after(testbed.time_rsync, file),
+        _TAR: testbed.reset_after(testbed.time_tar_chain, file),
     }
     samples = run_interleaved(contenders, job.runs, job.log, warm_bytes=5 * job.size_bytes)
-    return _compare_with_rsync(samples, name, 2.5)
-
-
-def _create_virtualenv(directory: Path) -> list[Path]:
-    """Copy files from our own packages, and from the standard library if those are too few."""
-    found = (
-        (path, directory / scheme / path.relative_to(root))
-        for scheme in ("purelib", "stdlib")
-        for root in [Path(sysconfig.get_path(scheme))]
-        for path in sorted(root.rglob("*"))
-        if path.is_file()
-    )
-    copies = []
-    for path, copy in islice(found, VIRTUALENV_FILES):
-        copy.parent.mkdir(parents=True, exist_ok=True)
-        copies.append(Path(shutil.copy(path, copy)))
-    return copies
+    return [
+        *_compare_with_rsync(samples, name, 2.5),
+        _compare(samples, name, _TAR, f"{name}, against a chain of {_TAR}"),
+    ]
 
 
 def _compare_with_rsync(
@@ -225,14 +285,13 @@ def _compare_with_rsync(
         key: [replace(run, seconds=run.seconds + run.background_s) for run in runs]
         for key, runs in samples.items()
     }
-
-    def format_times(times: Mapping[str, Sequence[Sample]]) -> str:
-        ours_s, rsync_s = (median(run.seconds for run in times[key]) for key in (name, _RSYNC))
-        return f"times ({ours_s:.2f} s; rsync {rsync_s:.2f} s)"
-
     return [
-        Figure(name, compute_speedup(samples, name, _RSYNC), format_times(samples), at_least=goal),
-        Figure(
-            f"{name}, until on disk", compute_speedup(settled, name, _RSYNC), format_times(settled)
-        ),
+        replace(_compare(samples, name, _RSYNC, name), at_least=goal),
+        _compare(settled, name, _RSYNC, f"{name}, until on disk"),
     ]
+
+
+def _compare(samples: Mapping[str, Sequence[Sample]], ours: str, rival: str, title: str) -> Figure:
+    ours_s, rival_s = (median(run.seconds for run in samples[key]) for key in (ours, rival))
+    unit = f"times ({ours_s:.2f} s; {rival} {rival_s:.2f} s)"
+    return Figure(title, compute_speedup(samples, ours, rival), unit)

@@ -103,6 +103,8 @@ class Sample:
     """With several receivers, the highest peak among them."""
     background_s: float = 0.0
     """The time after `seconds` until all writes had reached the disk, if that was measured."""
+    command_peak_mib: float = 0.0
+    """The highest peak among the commands, as opposed to the nodes. It is at least our own."""
 
 
 Contender = Callable[[], Sample]
@@ -185,6 +187,14 @@ def compute_speedup(samples: Mapping[str, Sequence[Sample]], ours: str, theirs: 
     return statistics.median(other.seconds / own.seconds for own, other in pairs)
 
 
+def count_bytes_read(pid: int) -> int:
+    """Return what a process and its reaped children have read, even from the page cache.
+
+    This is `rchar` in proc(5), which does not cover recv(2) or memory-mapped files.
+    """
+    return int(Path(f"/proc/{pid}/io").read_text().partition("rchar:")[2].split()[0])
+
+
 def write_random_file(path: Path, size_bytes: int) -> None:
     """Write a file of random bytes and fsync it."""
     with path.open("wb") as file:
@@ -204,6 +214,7 @@ def time_concurrent_commands(commands: Sequence[list[str]]) -> Sample:
     """
     discard_stdout = [(os.POSIX_SPAWN_OPEN, 1, os.devnull, os.O_WRONLY, 0)]
     started, cpu_s, failed = time.perf_counter(), 0.0, []
+    peak_mib = 0.0
     running = {
         os.posix_spawnp(argv[0], argv, os.environ, file_actions=discard_stdout): argv
         for argv in commands
@@ -211,8 +222,9 @@ def time_concurrent_commands(commands: Sequence[list[str]]) -> Sample:
     for pid, command in running.items():
         _, status, usage = os.wait4(pid, 0)
         cpu_s += usage.ru_utime + usage.ru_stime
+        peak_mib = max(peak_mib, usage.ru_maxrss / 1024)
         if status:
             failed.append(f"{' '.join(command)}: exit {os.waitstatus_to_exitcode(status)}")
     if failed:
         raise RuntimeError("; ".join(failed))
-    return Sample(time.perf_counter() - started, cpu_s)
+    return Sample(time.perf_counter() - started, cpu_s, command_peak_mib=peak_mib)

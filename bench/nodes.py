@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+import shutil
 import subprocess
 import sys
 import time
@@ -15,9 +16,12 @@ from pathlib import Path
 
 from bench.measure import Process, Sample, time_concurrent_commands
 from bench.netns import Machine
-from gossipcache.home.directory import CONTROL_SOCKET
+from gossipcache.home.directory import CONTROL_SOCKET, Home, find_checkout_root
 
 POLL_INTERVAL_S = 0.02
+IDLE_TIMEOUT_S = 600.0
+_IDLE_INTERVAL_S, _IDLE_CPU_S = 0.2, 0.03
+"""Nodes are idle once they use less than this much CPU time within the interval."""
 
 
 @dataclass(frozen=True)
@@ -133,7 +137,12 @@ def time_commands(nodes: Sequence[NodeProcess], commands: Sequence[list[str]]) -
     result = time_concurrent_commands(commands)
     cpu_s = result.cpu_s + sum(node.process.cpu_time_s() for node in nodes) - cpu_before_s
     sender_mib, *receiver_mib = (node.process.peak_memory_mib() for node in nodes)
-    return Sample(result.seconds, cpu_s, sender_mib, max(receiver_mib, default=0.0))
+    return replace(
+        result,
+        cpu_s=cpu_s,
+        sender_peak_mib=sender_mib,
+        receiver_peak_mib=max(receiver_mib, default=0.0),
+    )
 
 
 @contextmanager
@@ -154,6 +163,27 @@ def run_node(
 def wait_for_members(nodes: Sequence[NodeProcess]) -> None:
     for node in nodes:
         node.run_command("members", "--expect", str(len(nodes)), "--timeout", "60s")
+
+
+def wait_until_idle(nodes: Sequence[NodeProcess]) -> None:
+    for node in nodes:
+        node.wait_for_downloads()
+    deadline = time.perf_counter() + IDLE_TIMEOUT_S
+    while time.perf_counter() < deadline:
+        before_s = sum(node.process.cpu_time_s() for node in nodes)
+        time.sleep(_IDLE_INTERVAL_S)
+        if sum(node.process.cpu_time_s() for node in nodes) - before_s < _IDLE_CPU_S:
+            return
+    raise RuntimeError(f"cannot measure: the nodes are still busy after {IDLE_TIMEOUT_S:g} s")
+
+
+def forget_entry(nodes: Sequence[NodeProcess], name: str) -> None:
+    """Delete an entry of the first node, and all stat caches, so that nothing can be reused."""
+    for node in nodes[1:]:
+        node.run_command("delete", "-i", name, "--local", "--force")
+    nodes[0].run_command("delete", "-i", name)
+    for node in nodes:
+        shutil.rmtree(find_checkout_root(Home(node.home)) / "stat-cache", ignore_errors=True)
 
 
 def _build_command(home: Path, *arguments: str) -> list[str]:
