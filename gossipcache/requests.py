@@ -853,9 +853,9 @@ class ExportRequest(Request[results.ExportResult], frozen=True):
     sync: Annotated[bool, Flag("Flush the output to disk before exiting.", hidden=True)] = False
     timeout_s: OptionalTimeout = None
     umask: int = 0o077
-    requires_directory: bool = False
-    """Whether the path had a trailing slash. Like `cp`, we then refuse to write a file there."""
     path_filter: PathFilter = ALL_PATHS
+    dry_run: Annotated[bool, Flag("List what would change, and change nothing.")] = False
+    verbose: Annotated[bool, Flag("List the files that changed.", "-v --verbose")] = False
 
     @property
     def fetch_request(self) -> FetchRequest:

@@ -41,7 +41,7 @@ from gossipcache.cli.output import (
     print_stderr,
 )
 from gossipcache.client.api import ControlClient
-from gossipcache.client.exports import build_export_request, export, is_directory_task, is_stdout
+from gossipcache.client.exports import build_export_request, export, is_stdout
 from gossipcache.client.http import PipeChunk
 from gossipcache.client.sources import ImportSource, check_stdin_not_at_eof
 from gossipcache.errors import (
@@ -201,7 +201,7 @@ def stat_command(options: GlobalOptions, /, **fields: Any) -> None:
     epilog=format_examples(
         "export models/weights.bin",
         "export model -t v2 weights.bin",
-        "export model /srv/model --delete",
+        "export model /srv/ --delete --dry-run",
         "export model --include '*.json'",
         "export dataset - | tar x",
     ),
@@ -218,7 +218,11 @@ def export_command(
     """Download a file or directory from the cache.
 
     PATH defaults to the last component of NAME, in the current directory. If PATH ends with a
-    slash, a file is saved in that directory under the same default name.
+    slash, the file or directory is saved inside that directory, under the same default name.
+
+    The result counts the files that were added, updated and deleted. An output that is already
+    right is up to date, and needs no --overwrite. An existing file keeps its permissions, except
+    for the executable bit. --dry-run downloads to the cache, but leaves PATH alone.
 
     The output is verified and appears atomically. If a directory is exported to an existing
     directory, its files are added one by one, each atomically. Files that already have the right
@@ -243,26 +247,28 @@ def export_command(
     """
     if target == "":
         raise click.UsageError("invalid output path: ''")
-    if target is None:
-        target = os.path.join(os.curdir, _derive_file_name(task.cid))
+    target = target or "./"
     request = build_export_request(task, target, **flags)
     client = options.connect()
-    is_into_directory = target.endswith("/") and os.path.isdir(target)
-    if is_into_directory and not is_directory_task(client, request):
-        target += _derive_file_name(task.cid)
-        request = build_export_request(task, target, **flags)
     with options.create_progress_bar("export") as bar:
         result = export(client, request, bar)
-    print_export_result(options, result, target)
+    print_export_result(options, result, target, dry_run=request.dry_run)
 
 
 def print_export_result(
-    options: GlobalOptions, result: ExportResult, target: str, **more: object
+    options: GlobalOptions,
+    result: ExportResult,
+    target: str,
+    *,
+    dry_run: bool = False,
+    **more: object,
 ) -> None:
     """Print the warnings and the result of an export. `more` is added to its JSON."""
     for warning in result.warnings:
         options.warn(warning)
-    print_beside_content(options, target, result, lambda: _format_export_result(result), **more)
+    print_beside_content(
+        options, target, result, lambda: _format_export_result(result, dry_run=dry_run), **more
+    )
 
 
 def print_beside_content(
@@ -378,16 +384,6 @@ def _delete_prefix(
         )
     if not lines:
         options.notify(f"no names start with {prefix!r}")
-
-
-def _derive_file_name(cid: str) -> str:
-    """Return the last component of `cid`, or raise `UsageError` if it is not a valid file name."""
-    name = cid.rpartition("/")[2]
-    if name in ("", os.curdir, os.pardir):
-        raise UsageError(
-            f"cannot derive a file name from {cid!r}", "specify an output path with -O"
-        )
-    return name
 
 
 def _confirm_delete(client: ControlClient, task: TaskQuery) -> None:
@@ -616,7 +612,16 @@ def _format_node(node: HolderStatus | DeletedCopy) -> str:
     return f"{node.name} ({format_address(node.address)})"
 
 
-def _format_export_result(result: ExportResult) -> Iterator[str]:
+def _format_export_result(result: ExportResult, *, dry_run: bool) -> Iterator[str]:
+    for change in result.changes:
+        yield f"{change.action:7} {change.path}"
+    if not (result.added or result.updated or result.deleted):
+        yield f"{result.path} is up to date"
+        return
+    counts = f"{result.added} added, {result.updated} updated, {result.deleted} deleted"
+    if dry_run:
+        yield f"would write {result.path}: {counts} (dry run)"
+        return
     seconds, network_bytes = result.seconds, result.network_bytes
     if network_bytes and result.resumed_bytes:
         # We omit the rate, because it would read as that of the network.
@@ -624,7 +629,7 @@ def _format_export_result(result: ExportResult) -> Iterator[str]:
     else:
         size = format_size(result.size)
         rate = f", {format_size(result.size / seconds)}/s" if seconds > 0 else ""
-    yield f"wrote {result.path}: {size} in {seconds:.2f} s{rate}"
+    yield f"wrote {result.path}: {size} in {seconds:.2f} s{rate}; {counts}"
     for source in sorted(result.sources, key=lambda source: source.name):
         yield f"  {format_size(source.size_bytes)} from {source.name}"
     if result.resumed_bytes:

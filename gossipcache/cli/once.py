@@ -88,10 +88,6 @@ def once_command(
         _run_command(command, output)
 
     def keep_private(output: Path, warning: str) -> ExportResult | str:
-        if request.requires_directory and not output.is_dir():
-            raise UsageError(
-                f"cannot write to {target}: the result is a file", "omit the final '/'"
-            )
         save_private_result(output, path, overwrite=overwrite)
         return warning
 

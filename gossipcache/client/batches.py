@@ -11,6 +11,8 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, TypeVar
 
+from msgspec.structs import replace
+
 from gossipcache.client.api import ControlClient
 from gossipcache.client.arguments import BatchResult
 from gossipcache.client.exports import export, is_regular_destination
@@ -74,7 +76,7 @@ def export_files(
         index
         for index, request in enumerate(requests)
         if is_regular_destination(str(request.path))
-        and not request.requires_directory
+        and not request.dry_run
         and not request.path_filter.has_patterns
     )
 
@@ -86,12 +88,11 @@ def export_files(
             for position, fetch_result, data in client.run_batch(BatchFetchRequest(), entries):
                 if not isinstance(fetch_result, GossipcacheError):
                     fetched[batch[position][0]] = data, fetch_result
-        failed = write_small_outputs(OsDisk(), requests, fetched, os.urandom(8).hex())
-        for index, (_, fetch_result) in fetched.items():
-            request = requests[index]
-            seconds = time.monotonic() - started
-            result = ExportResult.from_download(fetch_result, str(request.path), seconds)
-            results[index] = _build_batch_result(request, failed.get(index, result))
+        outcomes = write_small_outputs(OsDisk(), requests, fetched, os.urandom(8).hex())
+        for index, outcome in outcomes.items():
+            if isinstance(outcome, ExportResult):
+                outcome = replace(outcome, seconds=time.monotonic() - started)
+            results[index] = _build_batch_result(requests[index], outcome)
 
     _run_concurrently(client, run, _pack_batches((index, b"") for index in indexes))
     return _run_unbatched_requests(client, requests, results, partial(export, client))
@@ -102,8 +103,8 @@ def write_small_outputs(
     requests: Sequence[ExportRequest],
     fetched: Mapping[int, tuple[bytes, FetchResult]],
     token: str,
-) -> dict[int, GossipcacheError]:
-    """Write the content that was fetched for each index of `requests`, and return any errors."""
+) -> dict[int, ExportResult | GossipcacheError]:
+    """Write the content that was fetched for each index of `requests`, and return the outcomes."""
     from gossipcache.transfer.files.atomic_write import OutputOptions
     from gossipcache.transfer.files.batch import SmallFile, write_small_files
 
@@ -112,7 +113,16 @@ def write_small_outputs(
         request = requests[index]
         options = OutputOptions.from_request(request)
         targets[index] = SmallFile(data, request.path, options, result.executable, result.mtime_ns)
-    return write_small_files(disk, targets, token)
+    outcomes: dict[int, ExportResult | GossipcacheError] = {}
+    for index, changes in write_small_files(disk, targets, token).items():
+        request, (_, result) = requests[index], fetched[index]
+        if isinstance(changes, GossipcacheError):
+            outcomes[index] = changes
+        else:
+            outcomes[index] = ExportResult.from_download(
+                result, str(request.path), changes, verbose=request.verbose
+            )
+    return outcomes
 
 
 def _run_unbatched_requests(

@@ -579,15 +579,17 @@ class Cache:
         delete: bool = False,
         link: bool = False,
         sync: bool = False,
+        dry_run: bool = False,
+        verbose: bool = False,
         timeout_s: float | None = None,
         progress: ProgressCallback | None = None,
     ) -> ExportResult:
         """Download an entry to `path`. The output is verified and appears atomically.
 
         Args:
-            path: The destination. A directory is merged into an existing one file by file. Files
-                that already have the right content are not rewritten, and other files are named in
-                a warning.
+            path: The destination. A string that ends with a slash means "inside this directory".
+                A directory is merged into an existing one file by file. Files that already have
+                the right content are not rewritten, and other files are named in a warning.
             local: Use only this node's cache.
             overwrite: Overwrite existing files.
             delete: Overwrite, and delete the other files of an existing directory, like `rsync
@@ -596,13 +598,16 @@ class Cache:
             link: Link to the cached file if possible, which makes the output read-only. A linked
                 file keeps the modification time of the cached one.
             sync: Flush the output to disk before returning.
+            dry_run: Leave `path` alone, and list in `changes` what would change.
+            verbose: List in `changes` what changed.
 
         Returns:
-            The size and sources of the download, and the `method` used to create the output.
+            The size and sources of the download, the `method` used to create the output, and how
+            many files were `added`, `updated` and `deleted`.
 
         Raises:
             TaskNotFound: If the entry does not exist.
-            Conflict: If the output exists and `overwrite` is false.
+            Conflict: If an existing file differs and `overwrite` is false.
             NodeUnreachable: If no node with a copy is reachable.
             IntegrityError: If the content fails verification.
             NoSpace: If there is not enough disk space.
@@ -621,6 +626,8 @@ class Cache:
             timeout_s=timeout_s,
             sync=sync,
             path_filter=PathFilter.from_patterns(include, exclude),
+            dry_run=dry_run,
+            verbose=verbose,
         )
         return export(self._ensure_node(), request, progress)
 

@@ -37,7 +37,13 @@ from gossipcache.errors import (
     from_os_error,
 )
 from gossipcache.home.directory import absolute_path
-from gossipcache.model.results import ContentResult, ExportResult, FetchResult, ProgressCallback
+from gossipcache.model.results import (
+    ContentResult,
+    ExportResult,
+    FetchResult,
+    FileChange,
+    ProgressCallback,
+)
 from gossipcache.requests import (
     ContentRequest,
     ExportRequest,
@@ -62,41 +68,53 @@ def export(
     """
     started = time.monotonic()
     request = replace(request, overwrite=request.overwrite or request.delete)
-    target = f"{request.path}/" if request.requires_directory else str(request.path)
+    target = str(request.path)
+    if request.dry_run and (target == "-" or not is_regular_destination(target)):
+        raise UsageError(f"cannot compare with {target}: it is a stream", "omit --dry-run")
     if request.delete and target != "-":
         _check_no_foreign_links(request.path)
     try:
         stream = open_output_stream(target, overwrite=request.overwrite)
         if stream is not None:
             with open(stream, "wb") as file:
-                result, method = _export_to_stream(client, file, request, on_progress), "copy"
+                download = _export_to_stream(client, file, request, on_progress)
                 if request.sync and stat.S_ISBLK(os.fstat(stream).st_mode):
                     file.flush()
                     os.fsync(stream)
+            result = ExportResult.from_download(download, target, [FileChange("added", target)])
         else:
-            if request.requires_directory or os.path.isdir(target):
-                _check_task_is_directory(client, target, request)
             target = _make_output_path(target, delete=request.delete)
-            result, method = _export_to_path(client, target, request, on_progress)
+            result = _export_to_path(client, target, request, on_progress)
     except BrokenPipeError:
         raise
     except OSError as error:
         raise from_os_error(error) from error
-    return ExportResult.from_download(result, target, time.monotonic() - started, method)
+    return replace(result, seconds=time.monotonic() - started)
 
 
 def build_export_request(task: TaskQuery, target: str, **options: Any) -> ExportRequest:
     """Build and validate a request to export `task` to `target` with this process's umask.
 
-    `options` are further fields of `ExportRequest`.
+    A trailing slash means "inside this directory". `options` are further fields of `ExportRequest`.
     """
+    if target.endswith("/"):
+        target += _derive_file_name(task.cid)
     # Compare before normalizing, because `./-` is an ordinary file.
     path = "-" if target == "-" else _make_output_path(target, delete=options.get("delete", False))
-    request = ExportRequest(
-        task, PurePath(path), umask=get_umask(), requires_directory=target.endswith("/"), **options
-    )
+    request = ExportRequest(task, PurePath(path), umask=get_umask(), **options)
     request.validate()
     return request
+
+
+def _derive_file_name(cid: str) -> str:
+    """Return the last component of `cid`, or raise `UsageError` if it is not a valid file name."""
+    name = cid.rpartition("/")[2]
+    if name in ("", os.curdir, os.pardir):
+        raise UsageError(
+            f"cannot derive a file name from {cid!r}",
+            "specify an output path that does not end with a slash",
+        )
+    return name
 
 
 def _make_output_path(path: str, *, delete: bool) -> str:
@@ -123,13 +141,18 @@ def _export_to_path(
     path: str,
     request: ExportRequest,
     on_progress: ProgressCallback | None,
-) -> tuple[FetchResult, str]:
-    """Write the content to `path`, and return the node's result and the export method used."""
-    mounted = _open_for_in_place_overwrite(path, overwrite=request.overwrite)
+) -> ExportResult:
+    """Write the content to `path`."""
+    mounted = _open_for_in_place_overwrite(
+        path, overwrite=request.overwrite and not request.dry_run
+    )
     if mounted is not None:
         with mounted:
-            return _overwrite_in_place(client, mounted, path, request, on_progress), "copy"
-    check_destination(path, overwrite=request.overwrite)
+            download = _overwrite_in_place(client, mounted, path, request, on_progress)
+        changes = [FileChange("updated", os.path.basename(path))]
+        return ExportResult.from_download(download, path, changes, verbose=request.verbose)
+    check_destination(path, overwrite=True)
+    _check_existing_output(client, path, request)
     # Import these modules while we wait for the node.
     Thread(
         target=import_module, args=("gossipcache.transfer.files.materialize",), daemon=True
@@ -145,6 +168,8 @@ def _export_to_path(
 
 def build_fetch_request(request: ExportRequest, output_device: int | None) -> FetchRequest:
     """Return the node's part of an export to a path on `output_device`."""
+    if request.dry_run:
+        return _build_fetch_request_without_link(request)
     if request.link:
         return request.fetch_request
     return replace(request.fetch_request, output_device=output_device)
@@ -169,7 +194,7 @@ def _fetch_and_write(
     request: ExportRequest,
     on_progress: ProgressCallback | None,
     fetch: FetchRequest,
-) -> tuple[FetchResult, str]:
+) -> ExportResult:
     fds: list[int] = []
 
     def wait_until_verified() -> None:
@@ -188,7 +213,8 @@ def _fetch_and_write(
 
         disk, token = OsDisk(), os.urandom(8).hex()
         if not fds:  # Even if the store is full, the destination may be on another disk.
-            file = stack.enter_context(open_scratch_file_near(disk, request.path, token))
+            near = PurePath(get_scratch_directory()) if request.dry_run else request.path
+            file = stack.enter_context(open_scratch_file_near(disk, near, token))
             result, fds, wait_for_node = stack.enter_context(
                 client.open_fetch(fetch, on_progress, file.fileno())
             )
@@ -236,8 +262,8 @@ def write_output(
     token: str,
     is_scratch: bool,
     wait_until_verified: Callable[[], None] = lambda: None,
-) -> tuple[FetchResult, str]:
-    """Write a fetched file to `request.path`. Return `result` with any warnings, and the method."""
+) -> ExportResult:
+    """Write a fetched file to `request.path`. The caller sets the result's `seconds`."""
     from gossipcache.transfer.files.atomic_write import OutputOptions
     from gossipcache.transfer.files.materialize import ContentFile, materialize_content
 
@@ -257,6 +283,7 @@ def write_output(
     )
     options = OutputOptions.from_request(request)
     warnings = list(result.warnings)
+    changes: list[FileChange] = []
     method = materialize_content(
         disk,
         content,
@@ -265,8 +292,18 @@ def write_output(
         token=token,
         link=result.may_link,
         warn=warnings.append,
+        report=changes.append,
     )
-    return replace(result, warnings=tuple(warnings)), method
+    is_update = any(change.action == "updated" for change in changes)
+    if request.dry_run and is_update and not request.overwrite:
+        warnings.append("existing files are updated only with --overwrite")
+    return ExportResult.from_download(
+        replace(result, warnings=tuple(warnings)),
+        str(request.path),
+        changes,
+        method=method,
+        verbose=request.verbose or request.dry_run,
+    )
 
 
 @contextmanager
@@ -283,26 +320,20 @@ def _adopt_fds(fds: list[int], result: FetchResult, path: PurePath) -> Iterator[
         yield (SegmentedFile(base, result.size, extents, segments.__getitem__) if extents else base)
 
 
-def is_directory_task(client: ControlClient, request: ExportRequest) -> bool:
-    """Return whether the task is exported as a directory, without downloading it."""
+def _check_existing_output(client: ControlClient, path: str, request: ExportRequest) -> None:
+    """Raise `Conflict` before the download if the type or size of `path` shows that it is wrong."""
+    is_directory = os.path.isdir(path)
+    may_replace = request.overwrite or request.dry_run
+    if not is_directory and (may_replace or not os.path.lexists(path)):
+        return
+    from gossipcache.system.disk import OsDisk
+    from gossipcache.transfer.files.atomic_write import check_not_directory, make_file_exists_error
+
     resolved = client.send(ResolveRequest(request.task, request.local, request.timeout_s))
-    return resolved.kind != "file"
-
-
-def _check_task_is_directory(client: ControlClient, target: str, request: ExportRequest) -> None:
-    """Check, before downloading, that the task is a directory, and raise `Conflict` otherwise.
-
-    `target` is a directory or ends with a slash. Like `cp`, we never write a file named `dir/`.
-    """
-    if not is_directory_task(client, request):
-        from gossipcache.system.disk import OsDisk
-        from gossipcache.transfer.files.atomic_write import check_not_directory
-
-        check_not_directory(OsDisk(), PurePath(absolute_path(target)))
-        raise Conflict(
-            f"cannot export a file to {target}: no such directory",
-            f"create the directory, or omit the slash: -O {target.rstrip('/')}",
-        )
+    if resolved.kind == "file":
+        check_not_directory(OsDisk(), PurePath(path))
+    if not is_directory and (resolved.kind != "file" or resolved.size != os.lstat(path).st_size):
+        raise make_file_exists_error(PurePath(path))
 
 
 def check_destination(path: str, *, overwrite: bool) -> None:

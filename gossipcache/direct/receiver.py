@@ -387,7 +387,8 @@ def _check_tree_conflicts(listing: Listing, target: PurePath, options: OutputOpt
     if os.path.isdir(target):
         token = os.urandom(8).hex()
         output, _ = reserve_output_paths(OsDisk(), listing, target, options, token=token)
-        output.close()
+        with closing(output):
+            output.check_overwrite()
 
 
 async def _receive_parts(

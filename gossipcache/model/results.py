@@ -6,7 +6,8 @@ Unix timestamps.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from typing import Literal
 
 from msgspec import Struct, field
 
@@ -250,6 +251,14 @@ class ContentResult(Struct, frozen=True):
     network_bytes: int
 
 
+class FileChange(Struct, frozen=True):
+    """A file, symlink or empty directory that an export added, updated or deleted."""
+
+    action: Literal["added", "updated", "deleted"]
+    path: str
+    """Relative to the output directory. For a single file, this is its name."""
+
+
 class ExportResult(Struct, frozen=True):
     """The result of `export`: the output path and the nodes that served the content."""
 
@@ -268,12 +277,28 @@ class ExportResult(Struct, frozen=True):
     """The total of `sources`. It includes patches, and can be far less than `size`."""
     version: int = 0
     """The version of the content, as `history` lists it."""
+    added: int = 0
+    """The number of new files. Symlinks and empty directories count as files."""
+    updated: int = 0
+    """The number of files whose content, executable bit or modification time changed."""
+    deleted: int = 0
+    """The number of files that `delete` removed."""
+    changes: tuple[FileChange, ...] = ()
+    """The files that were counted. Filled only with `verbose` or `dry_run`."""
 
     @classmethod
     def from_download(
-        cls, download: FetchResult | ContentResult, path: str, seconds: float, method: str = "copy"
+        cls,
+        download: FetchResult | ContentResult,
+        path: str,
+        changes: Sequence[FileChange],
+        *,
+        seconds: float = 0,
+        method: str = "copy",
+        verbose: bool = False,
     ) -> ExportResult:
         """Build the result of writing `download` to `path`."""
+        actions = [change.action for change in changes]
         return cls(
             path=path,
             size=download.size,
@@ -285,6 +310,10 @@ class ExportResult(Struct, frozen=True):
             method=method,
             network_bytes=sum(source.size_bytes for source in download.sources),
             version=download.version,
+            added=actions.count("added"),
+            updated=actions.count("updated"),
+            deleted=actions.count("deleted"),
+            changes=tuple(changes) if verbose else (),
         )
 
 

@@ -124,14 +124,13 @@ class SimNode(Node):
                 handle = await self.open_export(fetch, scratch, progress=progress)
             files.callback(handle.file.close)
             write = partial(write_output, env.disk, request, handle.result, handle.file)
-            result, method = await env.workers.run(
+            result = await env.workers.run(
                 lambda: write(token=token, is_scratch=handle.file is scratch)
             )
         finally:
             with trio.CancelScope(shield=True):
                 await env.workers.run(files.close)
-        seconds = trio.current_time() - started
-        return ExportResult.from_download(result, str(request.path), seconds, method)
+        return replace(result, seconds=trio.current_time() - started)
 
     async def export_files(
         self, requests: Sequence[ExportRequest], on_outcome: OutcomeCallback
@@ -140,14 +139,14 @@ class SimNode(Node):
         env, started = self.services.env, trio.current_time()
         small = await self.export_inline([request.fetch_request for request in requests])
         token = env.entropy(8).hex()
-        failed = await env.workers.run(
+        outcomes = await env.workers.run(
             lambda: write_small_outputs(env.disk, requests, small, token)
         )
-        for index, (_, result) in small.items():
-            path, seconds = str(requests[index].path), trio.current_time() - started
-            on_outcome(
-                index, failed.get(index) or ExportResult.from_download(result, path, seconds)
-            )
+        for index in small:
+            outcome = outcomes[index]
+            if isinstance(outcome, ExportResult):
+                outcome = replace(outcome, seconds=trio.current_time() - started)
+            on_outcome(index, outcome)
 
         async def export_single(index: int) -> None:
             on_outcome(index, await result_or_error(lambda: self.export(requests[index])))

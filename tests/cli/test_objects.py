@@ -345,6 +345,56 @@ def test_export_to_default_name_requires_overwrite_when_file_exists(
     assert (files / "a").read_bytes() == b"data"
 
 
+@pytest.fixture
+def model(run: RunCli, files: Path) -> Path:
+    """Import a directory as `org/llama`, and export it beside another model."""
+    (files / "source" / "sub").mkdir(parents=True)
+    for name in ("config", "weights", "sub/vocabulary"):
+        (files / "source" / name).write_text(name)
+    (files / "source" / "link").symlink_to("config")
+    (files / "models" / "other").mkdir(parents=True)
+    assert run("import", "-i", "org/llama", "source").code == 0
+    assert "4 added, 0 updated, 0 deleted" in run("export", "org/llama", "models/").out
+    return files / "models" / "llama"
+
+
+def test_export_saves_directory_inside_path_with_trailing_slash(run: RunCli, model: Path) -> None:
+    assert run("export", "org/llama", "models/", "--delete").code == 0
+    assert sorted(os.listdir(model.parent)) == ["llama", "other"]
+    assert (model / "config").read_text() == "config"
+
+
+def test_export_is_up_to_date_only_while_output_is_right(run: RunCli, model: Path) -> None:
+    assert run("import", "-i", "config", "source/config").code == 0
+    for name, target in (("org/llama", "models/"), ("config", "models/llama/")):
+        assert "is up to date" in run("export", name, target).out
+    (model / "config").write_text("CONFIG")
+    for name, target in (("org/llama", "models/"), ("config", "models/llama/")):
+        assert run("export", name, target).code == 8
+    assert (model / "config").read_text() == "CONFIG"
+
+
+def test_export_dry_run_lists_what_verbose_export_then_changes(run: RunCli, model: Path) -> None:
+    (model / "config").write_text("edited")
+    (model / "weights").unlink()
+    (model / "weights").mkdir()
+    (model / "weights" / "part").touch()
+    (model / "extra").touch()
+
+    def stat_all() -> dict[Path, int]:
+        return {path: path.lstat().st_ctime_ns for path in (model, *model.rglob("*"))}
+
+    before = stat_all()
+    planned = run("export", "org/llama", "models/", "--delete", "--dry-run").out
+    assert stat_all() == before
+    done = run("export", "org/llama", "models/", "--delete", "-v").out
+    expected = ["updated config", "added   weights", "deleted extra", "deleted weights/part"]
+    for output in (planned, done):
+        assert output.splitlines()[:4] == expected
+        assert "1 added, 1 updated, 2 deleted" in output
+    assert "is up to date" in run("export", "org/llama", "models/", "--delete").out
+
+
 def test_export_delete_removes_nothing_when_file_is_saved_in_directory(
     run: RunCli, daemon: EmbeddedDaemon, files: Path
 ) -> None:

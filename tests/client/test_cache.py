@@ -163,7 +163,7 @@ def test_get_rejects_non_string_cid(cache: Cache) -> None:
 
 def test_hints_use_keyword_arguments_instead_of_flags(cache: Cache, tmp_path: Path) -> None:
     cache.import_bytes(b"data", "x")
-    cache.export("x", tmp_path / "out")
+    (tmp_path / "out").write_bytes(b"mine")
     with pytest.raises(Conflict, match="overwrite=True"):
         cache.export("x", tmp_path / "out")
     with pytest.raises(Conflict, match=f"{tmp_path}/NAME"):
@@ -254,11 +254,23 @@ def test_watch_yields_current_version(cache: Cache) -> None:
     assert next(cache.watch("x")).digest == imported.digest
 
 
+def test_export_files_counts_changes(cache: Cache, tmp_path: Path) -> None:
+    for name in ("new", "same", "differs"):
+        cache.import_bytes(b"data", name)
+    (tmp_path / "same").write_bytes(b"data")
+    (tmp_path / "differs").write_bytes(b"DATA")
+    pairs = [(name, f"{tmp_path}/") for name in ("new", "same", "differs")]
+    new, same, differs = cache.export_files(pairs, sync=True)
+    assert (new.get().added, same.get().added, same.get().updated) == (1, 0, 0)
+    assert isinstance(differs.error, Conflict)
+    assert [item.get().updated for item in cache.export_files(pairs, overwrite=True)] == [0, 0, 1]
+
+
 def test_export_rejects_trailing_slash_on_missing_directory(cache: Cache, tmp_path: Path) -> None:
     cache.import_bytes(b"data", "x")
     (many,) = cache.export_files([("x", f"{tmp_path}/new/")])
-    assert isinstance(many.error, Conflict)
-    with pytest.raises(Conflict):
+    assert isinstance(many.error, UsageError)
+    with pytest.raises(UsageError):
         cache.export("x", f"{tmp_path}/new/")
     assert not (tmp_path / "new").exists()
     cache.export("x", f"{tmp_path}/new")

@@ -46,10 +46,7 @@ def output_dir(tmp_path: Path) -> Path:
 def export_to(daemon: EmbeddedDaemon, target: str | Path, **options: Any) -> ExportResult:
     client = ControlClient(daemon.home)
     try:
-        is_directory = str(target).endswith("/")
-        request = ExportRequest(
-            TaskQuery("x"), Path(target), umask=0o027, requires_directory=is_directory, **options
-        )
+        request = ExportRequest(TaskQuery("x"), Path(target), umask=0o027, **options)
         return export(client, request)
     finally:
         client.close()
@@ -93,9 +90,9 @@ def test_export_applies_caller_umask(daemon: EmbeddedDaemon, output_dir: Path) -
     assert (output_dir / "out").read_bytes() == CONTENT
     assert (output_dir / "out").stat().st_mode & 0o777 == 0o640
     assert (result.path, result.size) == (str(output_dir / "out"), len(CONTENT))
+    daemon.put("x", b"new")
     with pytest.raises(Conflict, match=str(output_dir / "out")):
         export_to(daemon, output_dir / "out")
-    daemon.put("x", b"new")
     export_to(daemon, output_dir / "out", overwrite=True, sync=True)
     assert (output_dir / "out").read_bytes() == b"new"
     assert os.listdir(output_dir) == ["out"]
@@ -128,6 +125,7 @@ def test_export_creates_or_merges_directory(
     assert (target / "sub" / "run").read_bytes() == b"2" * 5000
     assert (target / "sub" / "run").stat().st_mode & 0o777 == 0o750
     assert (target / "sub" / "mine").exists() is exists
+    (target / "sub" / "run").write_bytes(b"edited")
     with pytest.raises(Conflict, match="sub/run"):
         export_to(daemon, target)
     assert os.listdir(output_dir) == ["out"]

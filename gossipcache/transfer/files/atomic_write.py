@@ -64,15 +64,18 @@ class OutputOptions:
     """Delete the entries of an existing directory that are not part of the content."""
     path_filter: PathFilter = ALL_PATHS
     """Selects the entries that `delete` applies to."""
+    dry_run: bool = False
+    """Only find out what would change."""
 
     @classmethod
     def from_request(cls, request: ExportRequest) -> OutputOptions:
         return cls(
             request.umask,
-            request.overwrite or request.delete,
+            request.overwrite or request.delete or request.dry_run,
             request.sync,
             request.delete,
             request.path_filter,
+            request.dry_run,
         )
 
 
@@ -135,9 +138,9 @@ def _is_stale_staging_dir(staging: DirHandle, now_ns: int) -> bool:
 class StagedOutput:
     """A set of files and directories to be added atomically to a destination directory.
 
-    Call `reserve_paths`, create or keep each entry, then call `apply_metadata` and `commit`. Always
-    call `close`, which removes anything uncommitted. Other entries in the destination are left
-    alone.
+    Call `reserve_paths`, keep the entries that are right, and call `check_overwrite`. Then create
+    the others, and call `apply_metadata` and `commit`. Always call `close`, which removes anything
+    uncommitted. Other entries in the destination are left alone.
     """
 
     def __init__(
@@ -171,11 +174,13 @@ class StagedOutput:
         self._name_count = 0
         self._replacing: dict[PathParts, FileStat] = {}
         """Reserved paths that will replace existing files. Cleared by the first `commit`."""
-        self._displacing: set[PathParts] = set()
+        self.displacing: set[PathParts] = set()
         """Reserved paths that will replace an entry of another type."""
         self._kept: list[PathParts] = []
         """Existing files that already have the right content."""
-        self._kept_updates: list[tuple[PathParts, int, int | None]] = []
+        self._unchanged: set[PathParts] = set()
+        """Existing files and symlinks that are right in every respect."""
+        self._kept_updates: dict[PathParts, tuple[int, int | None]] = {}
         """The mode and mtime that `commit` gives to those of them that have others."""
         self._created: dict[PathParts, EntryKind] = {}
         """Every staged entry, with each directory before its contents."""
@@ -192,7 +197,7 @@ class StagedOutput:
         Parent directories may be omitted, but must otherwise precede their contents.
 
         Raises:
-            Conflict: If existing files are in the way. The message lists them.
+            Conflict: If entries of another type are in the way. The message lists them.
         """
         classified: set[PathParts] = set()
         new: list[PathParts] = []
@@ -211,20 +216,30 @@ class StagedOutput:
                 existing[path] = found
             elif self._is_deletable(path):
                 new.append(path)
-                self._displacing.add(path)
+                self.displacing.add(path)
             else:
                 conflicts[path] = _describe_conflict(found, needs_directory=needs_directory)
         if conflicts:
             raise self._make_type_conflict_error(conflicts)
-        if existing and not self._options.overwrite:
-            raise self._make_exists_error(list(existing))
         # Existing files may turn out to be kept, so they get a staging directory only on demand.
-        for parts in new:
-            self._ensure_staging_dir(parts[:-1])
+        if not self._options.dry_run:
+            for parts in new:
+                self._ensure_staging_dir(parts[:-1])
         for parts in (*new, *existing):
             self._staged_names[parts] = f"{_STAGED_ENTRY_PREFIX}{self._name_count}"
             self._name_count += 1
         self._replacing |= existing
+
+    def check_overwrite(self) -> None:
+        """Raise `Conflict` if a file that was not kept is in the way, and may not be replaced."""
+        if self._replacing and not self._options.overwrite:
+            raise self._make_exists_error(list(self._replacing))
+
+    def get_action(self, parts: PathParts) -> Literal["added", "updated"] | None:
+        """Return what `commit` will do to a reserved path, or None if it is already right."""
+        if parts in self._unchanged or parts in self._existing_dirs:
+            return None
+        return "updated" if parts in self._replacing or parts in self._kept_updates else "added"
 
     def _find_top_entry(
         self, parts: PathParts, kind: EntryKind, classified: Container[PathParts]
@@ -274,6 +289,10 @@ class StagedOutput:
         file_stat = self._ensure_staging_dir(()).stat()
         return None if file_stat is None else file_stat.owner
 
+    def _is_ours(self, found: FileStat) -> bool:
+        # We learn our own uid from a staging directory, which a dry run must not create.
+        return self._options.dry_run or found.owner == self._owner
+
     def _get_mode(self, parts: PathParts, directory: DirHandle, *, executable: bool) -> int:
         """Return the mode for the file `parts`, whose parent is open as `directory`.
 
@@ -293,7 +312,7 @@ class StagedOutput:
         elif not old_mode & 0o100:
             old_mode |= (old_mode & 0o444) >> 2 & mask  # Whoever may read it may run it.
         # Another user could have planted a file that everybody may write to.
-        return old_mode if old.owner == self._owner else old_mode & mode
+        return old_mode if self._is_ours(old) else old_mode & mode
 
     def keep_file(
         self,
@@ -308,7 +327,7 @@ class StagedOutput:
         """
         if parts not in self._replacing:
             return False
-        owner, directory = self._owner, self._dirs.open(parts[:-1])
+        directory = self._dirs.open(parts[:-1])
         mode = self._get_mode(parts, directory, executable=attributes.executable)
         try:
             file = directory.open(parts[-1], "read")
@@ -316,9 +335,11 @@ class StagedOutput:
             return False
         with closing(file):
             found = file.stat()
-            if found.size != size or found.owner != owner:
+            if found.size != size or not self._is_ours(found):
                 return False
             is_exact = found.mode == mode and attributes.mtime_ns in (None, found.mtime_ns)
+            if not is_exact and not self._options.overwrite:
+                return False
             # Other names would share a change of metadata, and one of them may be in the store.
             if not is_exact and found.links != 1:
                 return False
@@ -329,8 +350,10 @@ class StagedOutput:
                 return False
         del self._replacing[parts], self._staged_names[parts]
         self._kept.append(parts)
-        if not is_exact:
-            self._kept_updates.append((parts, mode, attributes.mtime_ns))
+        if is_exact:
+            self._unchanged.add(parts)
+        else:
+            self._kept_updates[parts] = mode, attributes.mtime_ns
         return True
 
     def keep_symlink(self, target: str, parts: PathParts) -> bool:
@@ -340,6 +363,7 @@ class StagedOutput:
         with suppress(OSError):
             if self._disk.read_symlink(self._path.joinpath(*parts)) == target:
                 del self._replacing[parts], self._staged_names[parts]
+                self._unchanged.add(parts)
                 return True
         return False
 
@@ -469,7 +493,9 @@ class StagedOutput:
         return (*self._staged_dirs[parts[:-1]], parts[-1])
 
     def staged_path(self, parts: PathParts) -> PurePath:
-        """Return the full path of an entry while it is staged."""
+        """Return the full path of an entry before `commit`."""
+        if parts in self._unchanged or parts in self._kept_updates:
+            return self._path.joinpath(*parts)
         return self._path.joinpath(*self._to_staged_parts(parts))
 
     def apply_metadata(self) -> None:
@@ -514,8 +540,9 @@ class StagedOutput:
         Raises:
             Conflict: If a conflicting entry has appeared since `reserve_paths`.
         """
-        targets = list(self._staged_names if paths is None else paths)
-        if self._displacing:
+        requested = self._staged_names if paths is None else paths
+        targets = [parts for parts in requested if parts in self._staged_names]
+        if self.displacing:
             self.sync_files()
         self._bulk_sync(self._replacing)
         self._replacing = {}
@@ -524,10 +551,11 @@ class StagedOutput:
             for parts in targets:
                 staged = self._to_staged_parts(parts)
                 # Check again, because the entry may have changed while we were writing.
-                if parts in self._displacing and self._is_deletable(parts):
+                if parts in self.displacing and self._is_deletable(parts):
                     transaction.displace(parts, (*staged[:-1], f"{staged[-1]}-old"))
                 transaction.move(staged, parts)
-            for parts, mode, mtime_ns in self._kept_updates:
+            while self._kept_updates:
+                parts, (mode, mtime_ns) = self._kept_updates.popitem()
                 if mtime_ns is not None:
                     self._dirs.open(parts[:-1]).set_mtime(parts[-1], mtime_ns)
                 self._dirs.open(parts[:-1]).set_mode(parts[-1], mode)

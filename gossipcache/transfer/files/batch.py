@@ -9,12 +9,14 @@ from dataclasses import dataclass, replace
 from pathlib import PurePath
 
 from gossipcache.errors import GossipcacheError, normalize_error
+from gossipcache.model.results import FileChange
 from gossipcache.system.filesystem import Disk
 from gossipcache.transfer.files.atomic_write import (
     FileAttributes,
     OutputOptions,
     StagedOutput,
     check_not_directory,
+    make_file_exists_error,
 )
 from gossipcache.transfer.files.chunks import write_sparse
 
@@ -32,12 +34,14 @@ class SmallFile:
 
 MAX_OPEN_DIRS = 32
 
+Outcome = list[FileChange] | GossipcacheError
+
 
 def write_small_files(
     disk: Disk, targets: Mapping[int, SmallFile], token: str
-) -> dict[int, GossipcacheError]:
-    """Write each file to its destination, and return any errors keyed as in `targets`."""
-    failed: dict[int, GossipcacheError] = {}
+) -> dict[int, Outcome]:
+    """Write each file to its destination, and return the outcomes keyed as in `targets`."""
+    outcomes: dict[int, Outcome] = {}
     remaining = dict(targets)
     while remaining:
         directories = list(dict.fromkeys(target.path.parent for target in remaining.values()))
@@ -46,15 +50,14 @@ def write_small_files(
             for n, target in remaining.items()
             if target.path.parent in directories[:MAX_OPEN_DIRS]
         }
-        failed |= _write_batch(disk, batch, f"{token}-{len(remaining):x}")
+        outcomes |= _write_batch(disk, batch, f"{token}-{len(remaining):x}")
         remaining = {index: target for index, target in remaining.items() if index not in batch}
-    return failed
+    return outcomes
 
 
-def _write_batch(
-    disk: Disk, targets: Mapping[int, SmallFile], token: str
-) -> dict[int, GossipcacheError]:
+def _write_batch(disk: Disk, targets: Mapping[int, SmallFile], token: str) -> dict[int, Outcome]:
     failed: dict[int, GossipcacheError] = {}
+    changes: dict[int, list[FileChange]] = {}
     tokens = _assign_staging_tokens(targets, token)
     outputs: dict[str, StagedOutput] = {}
 
@@ -74,14 +77,7 @@ def _write_batch(
                 replace(target.options, sync=False),  # We sync the whole batch below.
                 token=tokens[index],
             )
-        parts = (target.path.name,)
-        output.reserve_paths([(parts, "file")])
-        attributes = FileAttributes(target.executable, target.mtime_ns)
-        with closing(output.create_file(parts, attributes)) as file:
-            file.truncate(len(target.data))
-            if target.data:
-                write_sparse(file.write_at, 0, memoryview(target.data))
-        output.apply_metadata()
+        changes[index] = _stage_file(output, target)
 
     def commit(index: int, target: SmallFile) -> None:
         outputs[tokens[index]].commit([(target.path.name,)])
@@ -108,7 +104,27 @@ def _write_batch(
     finally:
         for output in outputs.values():
             output.close()
-    return failed
+    return {**changes, **failed}
+
+
+def _stage_file(output: StagedOutput, target: SmallFile) -> list[FileChange]:
+    """Stage a file unless it is already right, and return what will change."""
+    parts, size = (target.path.name,), len(target.data)
+    attributes = FileAttributes(target.executable, target.mtime_ns)
+    output.reserve_paths([(parts, "file")])
+    is_kept = output.keep_file(
+        parts, size, attributes, lambda file: file.read_at(0, size) == target.data
+    )
+    action = output.get_action(parts)
+    if action == "updated" and not target.options.overwrite:
+        raise make_file_exists_error(target.path)
+    if not is_kept:
+        with closing(output.create_file(parts, attributes)) as file:
+            file.truncate(size)
+            if target.data:
+                write_sparse(file.write_at, 0, memoryview(target.data))
+        output.apply_metadata()
+    return [FileChange(action, target.path.name)] if action else []
 
 
 def _assign_staging_tokens(targets: Mapping[int, SmallFile], token: str) -> dict[int, str]:

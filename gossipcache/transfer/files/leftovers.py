@@ -59,7 +59,7 @@ class Leftovers:
                 continue
             for name in self._select_unexpected(parent, names, expected[parent]):
                 if self._options.delete:
-                    self.paths += self._list_deletable((*parent, name))
+                    self.paths += self.list_deletable((*parent, name))
                 elif self._is_selected((*parent, name)):
                     self.paths.append((*parent, name))
             children = ((*parent, name) for name in sorted(expected[parent], reverse=True))
@@ -70,7 +70,7 @@ class Leftovers:
         return (
             self._options.delete
             and parts[:-1] in self._searched
-            and parts in self._list_deletable(parts)
+            and parts in self.list_deletable(parts)
         )
 
     def delete(self) -> None:
@@ -103,7 +103,7 @@ class Leftovers:
         if self.paths and not self._options.delete:
             yield (
                 f"{self._path} also contains files that are not part of the export:"
-                f" {_format_paths(self.paths)}; --delete would remove them"
+                f" {_format_paths(self.paths)}; they were kept"
             )
 
     def close(self) -> None:
@@ -141,7 +141,7 @@ class Leftovers:
             ]
         return unexpected
 
-    def _list_deletable(self, root: PathParts) -> list[PathParts]:
+    def list_deletable(self, root: PathParts) -> list[PathParts]:
         """Return the deletable entries at and below `root`, each directory after its contents."""
         deletable: dict[PathParts, None] = {}
         pending = [root]

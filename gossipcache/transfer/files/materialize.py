@@ -14,6 +14,7 @@ from pathlib import PurePath
 from typing import TYPE_CHECKING, Literal
 
 from gossipcache.errors import IntegrityError, NoSpace
+from gossipcache.model.results import FileChange
 from gossipcache.model.units import format_size
 from gossipcache.system.filesystem import Disk, DiskFile, decode_path
 from gossipcache.system.segmented_file import SegmentedFile, split_range
@@ -43,6 +44,7 @@ _LINK_UNSUPPORTED_ERRNOS = frozenset(
 CopyMethod = Literal["link", "reflink", "copy"]
 """How the data of a file was transferred to its destination."""
 WarningCallback = Callable[[str], None]
+ChangeCallback = Callable[[FileChange], None]
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,18 +92,22 @@ def materialize_content(
     link: bool = False,
     progress: ByteProgressCallback = ignore_progress,
     warn: WarningCallback = lambda _warning: None,
+    report: ChangeCallback = lambda _change: None,
 ) -> CopyMethod:
     """Write `content` to `target`, and return the method that was used.
 
-    With `link`, a file or the large files of a directory are hard-linked if possible. In an
-    existing directory, files that already have the right content are not rewritten. `token` must be
-    unique, as it names the staging directory. `warn` is told about leftover files.
+    With `link`, a file or the large files of a directory are hard-linked if possible. Files that
+    already have the right content are not rewritten, and are no conflict. `token` must be unique,
+    as it names the staging directory. `warn` is told about leftover files. `report` is told about
+    each change before it is made.
     Raises `Conflict`, `NoSpace`, `NotPermitted`, `PartialFailure` or `UsageError`.
     """
     try:
         if content.is_tree:
-            return _materialize_tree(disk, content, target, options, token, link, progress, warn)
-        return _materialize_file(disk, content, target, options, token, link, progress)
+            return _materialize_tree(
+                disk, content, target, options, token, link, progress, warn, report
+            )
+        return _materialize_file(disk, content, target, options, token, link, progress, report)
     except NoSpace as error:
         raise NoSpace(
             f"cannot write {format_size(content.size)} to {target.parent}: not enough disk space",
@@ -117,18 +123,36 @@ def _materialize_file(
     token: str,
     link: bool,
     progress: ByteProgressCallback,
+    report: ChangeCallback,
 ) -> CopyMethod:
     check_not_directory(disk, target)
     with closing(StagedOutput(disk, target.parent, options, token=token)) as output:
         parts = (target.name,)
         output.reserve_paths([(parts, "file")])
         attributes = FileAttributes(content.executable, content.mtime_ns)
-        method = _stage_file(output, parts, content, attributes, link=link, progress=progress)
+        members = _MemberStager(content, {(0, content.size): content.file}, link, progress)
+        is_kept = members.keep(output, parts, attributes, 0, content.size)
+        if not is_kept and not options.overwrite and output.get_action(parts) == "updated":
+            content.wait_until_verified()  # It may be the cached file that is wrong.
+        output.check_overwrite()
+        _report_change(output, parts, target.name, report)
+        method: CopyMethod = "copy"
+        if not is_kept and not options.dry_run:
+            method = _stage_file(output, parts, content, attributes, link=link, progress=progress)
         content.wait_until_verified()
         check_unmodified(content.file, content.verified_mtime_ns)
-        output.apply_metadata()
-        output.commit()
+        if not options.dry_run:
+            output.apply_metadata()
+            output.commit()
         return method
+
+
+def _report_change(
+    output: StagedOutput, parts: PathParts, path: str, report: ChangeCallback
+) -> None:
+    action = output.get_action(parts)
+    if action:
+        report(FileChange(action, path))
 
 
 def _stage_file(
@@ -200,6 +224,7 @@ def _materialize_tree(
     link: bool,
     progress: ByteProgressCallback,
     warn: WarningCallback,
+    report: ChangeCallback,
 ) -> CopyMethod:
     """Unpack a directory into `target`, and return the best method that was used.
 
@@ -211,11 +236,28 @@ def _materialize_tree(
     listing = decode_listing(content.file.read_at(0, content.listing_size))
     members = _MemberStager(content, map_segments(content.file), link, progress)
     methods: list[CopyMethod] = ["copy"]
-    with _write_directory(disk, listing, target, options, token, warn) as (output, root):
+    with _write_directory(disk, listing, target, options, token, warn, report) as (output, root):
+        differing = []
+        for file, start in listing.locate_files(content.listing_size, content.leaf_size):
+            parts = _split_path(root, file.path)
+            attributes = FileAttributes(file.executable, file.mtime_ns)
+            if not members.keep(output, parts, attributes, start, file.size):
+                differing.append((file, start))
+        for entry in listing.entries:
+            parts = _split_path(root, entry.path)
+            if isinstance(entry, SymlinkEntry):
+                output.keep_symlink(decode_path(entry.target), parts)
+            _report_change(output, parts, decode_path(entry.path), report)
+        if not listing.entries:
+            _report_change(output, root, ".", report)
+        output.check_overwrite()
+        if options.dry_run:
+            return "copy"
+        output.mkdir(root)
         for entry in listing.entries:
             if isinstance(entry, DirectoryEntry):
                 output.mkdir(_split_path(root, entry.path))
-        for entry, start in listing.locate_files(content.listing_size, content.leaf_size):
+        for entry, start in differing:
             parts = _split_path(root, entry.path)
             attributes = FileAttributes(entry.executable, entry.mtime_ns)
             methods.append(members.stage(output, parts, attributes, start, entry.size))
@@ -224,7 +266,7 @@ def _materialize_tree(
         for entry in listing.entries:
             if isinstance(entry, SymlinkEntry):
                 link_target, parts = decode_path(entry.target), _split_path(root, entry.path)
-                if not output.keep_symlink(link_target, parts):
+                if output.get_action(parts):
                     output.symlink(link_target, parts)
         check_unmodified(content.file, content.verified_mtime_ns)
     return min(methods, key=("link", "reflink", "copy").index)
@@ -238,6 +280,27 @@ class _MemberStager:
     segments: Mapping[tuple[int, int], DiskFile]
     link: bool
     progress: ByteProgressCallback
+
+    def keep(
+        self,
+        output: StagedOutput,
+        parts: PathParts,
+        attributes: FileAttributes,
+        start: int,
+        size: int,
+    ) -> bool:
+        """Keep an existing file that has the `size` bytes at `start`, and return whether we did."""
+        segment = self.segments.get((start, size))
+        if segment and self.link:  # A link has the time of the cached file.
+            attributes = FileAttributes(attributes.executable)
+
+        def has_content(file: DiskFile) -> bool:
+            if segment and self.link and file.stat().file_id == segment.stat().file_id:
+                return True
+            # We compare every byte, because a program can modify a file and restore its mtime.
+            return has_same_bytes(file, self.content.file, start, size, self.progress)
+
+        return output.keep_file(parts, size, attributes, has_content)
 
     def stage(
         self,
@@ -253,13 +316,6 @@ class _MemberStager:
         may_link = self.link and start in content.linkable_offsets
         if segment and may_link and _try_hard_link(output, parts, segment, None):
             return "link"
-
-        def has_content(file: DiskFile) -> bool:
-            # We compare every byte, because a program can modify a file and restore its mtime.
-            return has_same_bytes(file, content.file, start, size, self.progress)
-
-        if output.keep_file(parts, size, attributes, has_content):
-            return "copy"
         if segment:
             movable_path = content.movable_paths.get(start)
             if movable_path and output.move_in(movable_path, segment, parts, attributes):
@@ -284,6 +340,7 @@ def _write_directory(
     options: OutputOptions,
     token: str,
     warn: WarningCallback,
+    report: ChangeCallback,
 ) -> Iterator[tuple[StagedOutput, PathParts]]:
     """Provide the result of `reserve_output_paths`, then commit it and deal with leftovers."""
     with ExitStack() as stack:
@@ -295,17 +352,30 @@ def _write_directory(
             disk, listing, target, options, token=token, leftovers=leftovers
         )
         with closing(output):
-            output.mkdir(root)
             yield output, root
-            output.apply_metadata()
-            if leftovers and leftovers.paths and options.delete:
-                output.sync_files()
-            output.commit()
+            if leftovers and options.delete:
+                _report_deletions(leftovers, output.displacing, report)
+            if not options.dry_run:
+                output.apply_metadata()
+                if leftovers and leftovers.paths and options.delete:
+                    output.sync_files()
+                output.commit()
         if leftovers:
-            if options.delete:
+            if options.delete and not options.dry_run:
                 leftovers.delete()
             for warning in leftovers.iter_warnings():
                 warn(warning)
+
+
+def _report_deletions(
+    leftovers: Leftovers, displaced: Collection[PathParts], report: ChangeCallback
+) -> None:
+    deleted = list(leftovers.paths)
+    for parts in displaced:
+        deleted += leftovers.list_deletable(parts)
+    parents = {parts[:-1] for parts in deleted}
+    for parts in sorted(set(deleted) - parents):
+        report(FileChange("deleted", "/".join(parts)))
 
 
 def map_segments(file: DiskFile) -> dict[tuple[int, int], DiskFile]:
@@ -327,7 +397,7 @@ def reserve_output_paths(
     """Open an output and reserve every path in `listing` under `target`.
 
     Returns the output, which the caller must close, and the path of the tree's root within it.
-    Raises `Conflict` if existing files are in the way.
+    Raises `Conflict` if entries of another type are in the way.
     """
     directory, root = (
         (target, ()) if is_directory(disk, target) else (target.parent, (target.name,))

@@ -35,6 +35,7 @@ class OutputFile:
         self._output = StagedOutput(harness.disk, target.parent, options, token="1234")
         try:
             self._output.reserve_paths([((target.name,), "file")])
+            self._output.check_overwrite()
             self._file = self._output.create_file((target.name,))
         except BaseException:
             self._output.close()
@@ -485,6 +486,8 @@ def test_complete_task_is_exported_from_local_store(harness: StoreHarness, size:
     harness.import_bytes(content)
     export_task(harness, target)
     assert harness.read(target) == content
+    export_task(harness, target)
+    harness.write_source("out", b"edited")
     with pytest.raises(Conflict):
         export_task(harness, target)
     export_task(harness, target, overwrite=True)
@@ -525,8 +528,8 @@ def test_link_export_shares_read_only_inode_with_store(os_harness: StoreHarness)
     assert stat.S_IMODE(target.stat().st_mode) == 0o400
     os_harness.reopen()
     assert os_harness.content() == content
-    with pytest.raises(Conflict):
-        export_task(os_harness, target, umask=0o077, link=True)
+    export_task(os_harness, target, umask=0o077, link=True)
+    assert target.samefile(os_harness.content_path())
     export_task(os_harness, target, umask=0o077, link=True, overwrite=True)
     assert os_harness.content() == content
     assert list_output_names(os_harness) == ["out"]
