@@ -835,7 +835,10 @@ class FetchRequest(Request[results.FetchResult], frozen=True):
     output_device: Natural | None = None
     """The `st_dev` of the destination, if the caller is able to move files there."""
     defer_verification: bool = False
-    """Whether a cached file may be verified while the caller copies it, instead of beforehand."""
+    """Whether a cached file may be verified while the caller copies it, instead of beforehand.
+
+    The caller then checks a directory itself; see `FetchResult.needs_check`.
+    """
 
 
 class ExportRequest(Request[results.ExportResult], frozen=True):
@@ -854,6 +857,7 @@ class ExportRequest(Request[results.ExportResult], frozen=True):
     timeout_s: OptionalTimeout = None
     umask: int = 0o077
     path_filter: PathFilter = ALL_PATHS
+    checksum: Annotated[bool, Flag("Read every file, even those that seem unchanged.")] = False
     dry_run: Annotated[bool, Flag("List what would change, and change nothing.")] = False
     verbose: Annotated[bool, Flag("List the files that changed.", "-v --verbose")] = False
 

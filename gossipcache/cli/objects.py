@@ -232,6 +232,10 @@ def export_command(
     the wrong type. Mount points, node home directories and paths that --include or --exclude leave
     out are kept. If something cannot be deleted, the exit code is 7.
 
+    An update reads only the files whose size, inode or timestamps have changed since the last
+    export. --checksum reads them all. Use it after writes through mmap, which may leave the
+    timestamps as they are, and on NFS, which caches them.
+
     If an earlier version is cached, only a patch is downloaded where that is faster. The result
     shows how much was transferred; with --json, that is network_bytes.
 

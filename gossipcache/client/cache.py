@@ -579,6 +579,7 @@ class Cache:
         delete: bool = False,
         link: bool = False,
         sync: bool = False,
+        checksum: bool = False,
         dry_run: bool = False,
         verbose: bool = False,
         timeout_s: float | None = None,
@@ -598,6 +599,7 @@ class Cache:
             link: Link to the cached file if possible, which makes the output read-only. A linked
                 file keeps the modification time of the cached one.
             sync: Flush the output to disk before returning.
+            checksum: Read every existing file of a directory, even those that seem unchanged.
             dry_run: Leave `path` alone, and list in `changes` what would change.
             verbose: List in `changes` what changed.
 
@@ -626,6 +628,7 @@ class Cache:
             timeout_s=timeout_s,
             sync=sync,
             path_filter=PathFilter.from_patterns(include, exclude),
+            checksum=checksum,
             dry_run=dry_run,
             verbose=verbose,
         )

@@ -36,7 +36,7 @@ from gossipcache.errors import (
     UsageError,
     from_os_error,
 )
-from gossipcache.home.directory import absolute_path
+from gossipcache.home.directory import Home, absolute_path
 from gossipcache.model.results import (
     ContentResult,
     ExportResult,
@@ -54,8 +54,10 @@ from gossipcache.requests import (
 
 if TYPE_CHECKING:
     from gossipcache.system.filesystem import Disk, DiskFile
+    from gossipcache.transfer.files.output_checker import OutputChecker
 
 _MAX_SYMLINK_DEPTH = 40
+_MIN_RETRY_TIMEOUT_S = 0.001
 
 
 def export(
@@ -160,9 +162,12 @@ def _export_to_path(
     request = replace(request, path=PurePath(path))
     fetch = build_fetch_request(request, _find_plain_device(path))
     write = partial(_fetch_and_write, client, request, on_progress)
-    if request.timeout_s is None:
-        with suppress(_CorruptCopy):
-            return write(replace(fetch, defer_verification=True))
+    started = time.monotonic()
+    with suppress(_CorruptCopy):
+        return write(replace(fetch, defer_verification=True))
+    if fetch.timeout_s:
+        remaining_s = fetch.timeout_s - (time.monotonic() - started)
+        fetch = replace(fetch, timeout_s=max(remaining_s, _MIN_RETRY_TIMEOUT_S))
     return write(fetch)
 
 
@@ -221,7 +226,8 @@ def _fetch_and_write(
         if fds:
             file = stack.enter_context(_adopt_fds(fds, result, request.path))
             result = _forbid_sharing_foreign_files(result, os.fstat(fds[0]))
-        return write_output(
+        write = partial(
+            write_output,
             disk,
             request,
             result,
@@ -230,6 +236,32 @@ def _fetch_and_write(
             is_scratch=not fds,
             wait_until_verified=wait_until_verified,
         )
+        if not result.listing_size:
+            return write()
+        return _write_with_checks(client.home, request, result, write)
+
+
+def _write_with_checks(
+    home: Home, request: ExportRequest, result: FetchResult, write: Callable[..., ExportResult]
+) -> ExportResult:
+    """Write a directory with the help of its stat cache. Raises `_CorruptCopy`."""
+    from gossipcache.client.stat_cache_files import StatCacheFile
+    from gossipcache.transfer.files.output_checker import OutputChecker
+    from gossipcache.transfer.files.stat_cache import StatCache
+
+    cache_file = StatCacheFile(home, "export", request.path)
+    previous = StatCache() if request.checksum else cache_file.load()
+    checker = OutputChecker(result, previous, time.time_ns, time.sleep)
+    try:
+        exported = write(checker=checker)
+    except (IntegrityError, OSError) as error:
+        is_damage = isinstance(error, IntegrityError) or error.errno == errno.EIO
+        if is_damage and result.needs_check:
+            raise _CorruptCopy from error
+        raise
+    if not request.dry_run:
+        cache_file.save(checker.cache)
+    return exported
 
 
 def _forbid_sharing_foreign_files(result: FetchResult, status: os.stat_result) -> FetchResult:
@@ -262,6 +294,7 @@ def write_output(
     token: str,
     is_scratch: bool,
     wait_until_verified: Callable[[], None] = lambda: None,
+    checker: OutputChecker | None = None,
 ) -> ExportResult:
     """Write a fetched file to `request.path`. The caller sets the result's `seconds`."""
     from gossipcache.transfer.files.atomic_write import OutputOptions
@@ -280,6 +313,7 @@ def write_output(
         linkable_offsets=result.linkable_offsets,
         movable_paths={offset: PurePath(path) for offset, path in result.movable_paths},
         wait_until_verified=wait_until_verified,
+        checker=checker,
     )
     options = OutputOptions.from_request(request)
     warnings = list(result.warnings)

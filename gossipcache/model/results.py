@@ -214,6 +214,12 @@ class FetchResult(Struct, frozen=True):
     """The offset and path of each file that the caller may move out of the store."""
     is_verified: bool = True
     """False if the caller must wait for the outcome of the verification before using its copy."""
+    needs_check: bool = False
+    """Whether the caller must check a directory's listing, and the files that it copies."""
+    verified_offsets: tuple[int, ...] = ()
+    """The offsets of the segments that `needs_check` does not apply to."""
+    segment_keys: tuple[tuple[int, int, bytes], ...] = ()
+    """The offset, size and `Segment.key` of each segment that is one large file."""
     executable: bool = False
     mtime_ns: int | None = None
     """The modification time of a single file, if it was recorded."""

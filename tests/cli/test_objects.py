@@ -295,7 +295,9 @@ def test_export_forwards_options_and_umask(
     finally:
         os.umask(previous)
     assert set(result.json) >= {"path", "size", "seconds", "sources", "resumed_bytes"}
-    assert exports.requests == [FetchRequest(TaskQuery("x"), local=True, link=True, umask=0o027)]
+    assert exports.requests == [
+        FetchRequest(TaskQuery("x"), local=True, link=True, umask=0o027, defer_verification=True)
+    ]
 
 
 def test_export_does_not_overwrite_by_default(

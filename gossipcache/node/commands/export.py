@@ -35,7 +35,7 @@ from gossipcache.transfer.files.listing import read_listing
 from gossipcache.transfer.files.materialize import map_segments
 from gossipcache.transfer.store.catalog import Catalog
 from gossipcache.transfer.store.integrity import verify_all_pieces, verify_digest
-from gossipcache.transfer.store.rows import Reference
+from gossipcache.transfer.store.rows import Blob, Reference
 from gossipcache.transfer.store.store import Store
 
 NOT_CACHED_WARNING = "the content was not cached on this node because the cache is full"
@@ -195,6 +195,7 @@ class Exporter:
                 tracker=tracker,
                 needs_digest=request.task.digest is not None,
             )
+            is_new = catalog.find_blob(blob_id) is None
             download = await fetch(needs_sync=request.sync, output_device=device)
             movable = self.store.claim_movable_files(blob_id) if device is not None else {}
             if not movable and self.store.is_detached(blob_id):
@@ -207,6 +208,11 @@ class Exporter:
             result = replace(
                 result, movable_paths=tuple((at, str(path)) for at, path in movable.items())
             )
+            is_checked_by_caller = request.defer_verification and result.listing_size > 0
+            result = _describe_segments(result, catalog.get_blob(blob_id), is_new=is_new)
+            if is_checked_by_caller:
+                result = replace(result, needs_check=needs_check)
+                needs_check = False
             return await self._open_blob(request, reference.signed, result, tracker, needs_check)
 
         with self.store.protect(blob_id):
@@ -238,7 +244,7 @@ class Exporter:
         is_deferred = (
             needs_check
             and request.defer_verification
-            and manifest.kind == "file"
+            and not request.timeout_s
             and not request.link
         )
         if needs_check and not is_deferred:
@@ -300,6 +306,18 @@ class Exporter:
         if requires_digest(request.task, signed):
             await run(partial(verify_digest, file, manifest))
         return result
+
+
+def _describe_segments(result: FetchResult, blob: Blob, *, is_new: bool) -> FetchResult:
+    """Add the keys of the large files. `is_new` means that this export began the download."""
+    files = [item for item in blob.segments if item.is_file]
+    # File numbers ascend, so a segment that was taken over from another blob has a lower one.
+    fresh = [item for item in files if is_new and item.file_number > blob.location.file_number]
+    return replace(
+        result,
+        segment_keys=tuple((item.offset, item.size, item.key) for item in files),
+        verified_offsets=tuple(item.offset for item in fresh),
+    )
 
 
 def _prepare_segment_links(

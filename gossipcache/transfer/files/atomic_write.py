@@ -320,33 +320,31 @@ class StagedOutput:
         size: int,
         attributes: FileAttributes,
         has_content: Callable[[DiskFile], bool],
+        is_known: Callable[[FileStat], bool] = lambda _stat: False,
     ) -> bool:
         """Leave the existing file at `parts` in place if `has_content` accepts it.
 
+        The file is not opened if `is_known` accepts it.
+
         Returns whether it was kept. A file of another user never is, since they could change it.
         """
-        if parts not in self._replacing:
+        found = self._replacing.get(parts)
+        if found is None or found.kind != "file" or found.size != size or not self._is_ours(found):
             return False
         directory = self._dirs.open(parts[:-1])
         mode = self._get_mode(parts, directory, executable=attributes.executable)
-        try:
-            file = directory.open(parts[-1], "read")
-        except OSError:  # It is a symlink, or unreadable.
+        is_exact = found.mode == mode and attributes.mtime_ns in (None, found.mtime_ns)
+        if not is_exact and not self._options.overwrite:
             return False
-        with closing(file):
-            found = file.stat()
-            if found.size != size or not self._is_ours(found):
-                return False
-            is_exact = found.mode == mode and attributes.mtime_ns in (None, found.mtime_ns)
-            if not is_exact and not self._options.overwrite:
-                return False
-            # Other names would share a change of metadata, and one of them may be in the store.
-            if not is_exact and found.links != 1:
-                return False
+        # Other names would share a change of metadata, and one of them may be in the store.
+        if not is_exact and found.links != 1:
+            return False
+        if not is_known(found):
             try:
-                if not has_content(file):
-                    return False
-            except OSError:  # Replacing a damaged file repairs it.
+                with closing(directory.open(parts[-1], "read")) as file:
+                    if file.stat() != found or not has_content(file):
+                        return False
+            except OSError:  # Replacing an unreadable or damaged file repairs it.
                 return False
         del self._replacing[parts], self._staged_names[parts]
         self._kept.append(parts)
@@ -441,6 +439,23 @@ class StagedOutput:
             self._pending_modes[parts] = mode
         if attributes.mtime_ns is not None:
             self._pending_mtimes[parts] = attributes.mtime_ns
+
+    def finish_file(self, parts: PathParts) -> FileStat | None:
+        """Give a staged file its mtime ahead of `apply_metadata`, and return its metadata."""
+        directory, name = self._ensure_parent_dir(parts)
+        if parts in self._pending_mtimes:
+            directory.set_mtime(name, self._pending_mtimes.pop(parts))
+        return directory.stat(name)
+
+    def is_changed_by_commit(self, parts: PathParts) -> bool:
+        """Return whether a finished file has yet to be renamed or given its mode."""
+        return parts in self._staged_names or parts in self._pending_modes
+
+    def stat_committed(self, parts: PathParts) -> FileStat | None:
+        """Return the metadata of whatever is now at `parts`, or None if we cannot tell."""
+        with suppress(OSError, Conflict):
+            return self._dirs.open(parts[:-1]).stat(parts[-1])
+        return None
 
     def create_scratch_file(self) -> DiskFile:
         """Create a temporary file on the destination file system. `close` removes it."""

@@ -10,13 +10,14 @@ import errno
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import PurePath
 from typing import TYPE_CHECKING, Literal
 
 from gossipcache.errors import IntegrityError, NoSpace
 from gossipcache.model.results import FileChange
 from gossipcache.model.units import format_size
-from gossipcache.system.filesystem import Disk, DiskFile, decode_path
+from gossipcache.system.filesystem import Disk, DiskFile, FileStat, decode_path
 from gossipcache.system.segmented_file import SegmentedFile, split_range
 from gossipcache.transfer.files.atomic_write import (
     EntryKind,
@@ -27,11 +28,17 @@ from gossipcache.transfer.files.atomic_write import (
     check_not_directory,
     is_directory,
 )
-from gossipcache.transfer.files.chunks import ByteProgressCallback, has_same_bytes, ignore_progress
+from gossipcache.transfer.files.chunks import (
+    CHUNK_BYTES,
+    ByteProgressCallback,
+    has_same_bytes,
+    ignore_progress,
+)
 from gossipcache.transfer.files.leftovers import Leftovers
 
 if TYPE_CHECKING:
-    from gossipcache.transfer.files.listing import Listing
+    from gossipcache.transfer.files.listing import FileEntry, Listing
+    from gossipcache.transfer.files.output_checker import OutputChecker
 
 COPY_STEP_BYTES = 64 * 2**20
 """How much to copy between progress callbacks."""
@@ -71,6 +78,8 @@ class ContentFile:
     """The paths from which the file or its segments may be moved to the output, by offset."""
     wait_until_verified: Callable[[], None] = lambda: None
     """Raises `IntegrityError` if the node finds the file to be corrupt while we copy it."""
+    checker: OutputChecker | None = None
+    """For a directory. Without it, the content must be verified, and every file is compared."""
 
 
 def check_unmodified(file: DiskFile, verified_mtime_ns: int | None) -> None:
@@ -131,7 +140,10 @@ def _materialize_file(
         output.reserve_paths([(parts, "file")])
         attributes = FileAttributes(content.executable, content.mtime_ns)
         members = _MemberStager(content, {(0, content.size): content.file}, link, progress)
-        is_kept = members.keep(output, parts, attributes, 0, content.size)
+        # A link has the time of the cached file.
+        expected = FileAttributes(content.executable) if link else attributes
+        has_content = partial(members.compare, start=0, size=content.size)
+        is_kept = output.keep_file(parts, content.size, expected, has_content)
         if not is_kept and not options.overwrite and output.get_action(parts) == "updated":
             content.wait_until_verified()  # It may be the cached file that is wrong.
         output.check_overwrite()
@@ -233,16 +245,21 @@ def _materialize_tree(
     # Imported lazily to speed up the start of single-file exports.
     from gossipcache.transfer.files.listing import DirectoryEntry, SymlinkEntry, decode_listing
 
-    listing = decode_listing(content.file.read_at(0, content.listing_size))
+    encoded = content.file.read_at(0, content.listing_size)
+    if content.checker:
+        content.checker.check_listing(encoded)
+    listing = decode_listing(encoded)
     members = _MemberStager(content, map_segments(content.file), link, progress)
-    methods: list[CopyMethod] = ["copy"]
-    with _write_directory(disk, listing, target, options, token, warn, report) as (output, root):
+    methods: set[CopyMethod] = {"copy"}
+    with _write_directory(disk, listing, target, options, token, warn, report, content.checker) as (
+        output,
+        root,
+    ):
         differing = []
         for file, start in listing.locate_files(content.listing_size, content.leaf_size):
             parts = _split_path(root, file.path)
-            attributes = FileAttributes(file.executable, file.mtime_ns)
-            if not members.keep(output, parts, attributes, start, file.size):
-                differing.append((file, start))
+            if not members.keep_entry(output, parts, file, start):
+                differing.append((file, parts, start))
         for entry in listing.entries:
             parts = _split_path(root, entry.path)
             if isinstance(entry, SymlinkEntry):
@@ -257,11 +274,9 @@ def _materialize_tree(
         for entry in listing.entries:
             if isinstance(entry, DirectoryEntry):
                 output.mkdir(_split_path(root, entry.path))
-        for entry, start in differing:
-            parts = _split_path(root, entry.path)
-            attributes = FileAttributes(entry.executable, entry.mtime_ns)
-            methods.append(members.stage(output, parts, attributes, start, entry.size))
-            progress(start + entry.size)
+        for file, parts, start in differing:
+            methods.add(members.stage_entry(output, parts, file, start))
+            progress(start + file.size)
         # Create symlinks last, so that we never write through one.
         for entry in listing.entries:
             if isinstance(entry, SymlinkEntry):
@@ -281,28 +296,65 @@ class _MemberStager:
     link: bool
     progress: ByteProgressCallback
 
-    def keep(
-        self,
-        output: StagedOutput,
-        parts: PathParts,
-        attributes: FileAttributes,
-        start: int,
-        size: int,
+    def keep_entry(
+        self, output: StagedOutput, parts: PathParts, entry: FileEntry, start: int
     ) -> bool:
-        """Keep an existing file that has the `size` bytes at `start`, and return whether we did."""
-        segment = self.segments.get((start, size))
-        if segment and self.link:  # A link has the time of the cached file.
-            attributes = FileAttributes(attributes.executable)
+        """Keep an existing file if it has the content of `entry`, and return whether we did."""
+        checker = self.content.checker
+        is_linked = self.link and (start, entry.size) in self.segments
+        # A link has the time of the cached file.
+        attributes = FileAttributes(entry.executable, None if is_linked else entry.mtime_ns)
 
         def has_content(file: DiskFile) -> bool:
-            if segment and self.link and file.stat().file_id == segment.stat().file_id:
-                return True
-            # We compare every byte, because a program can modify a file and restore its mtime.
-            return has_same_bytes(file, self.content.file, start, size, self.progress)
+            if checker is None:
+                return self.compare(file, start, entry.size)
+            stat, content_id = file.stat(), checker.find_verified_key(entry, start)
+            if content_id:
+                is_equal = self.compare(file, start, entry.size)
+            else:
+                # The cached copy may be corrupt, and through a link it may be this very file.
+                content_id = checker.hash_range(file, 0, entry.size)
+                is_equal = content_id == entry.digest
+            if is_equal:
+                checker.add_existing(entry, stat, content_id)
+            return is_equal
 
-        return output.keep_file(parts, size, attributes, has_content)
+        def is_known(stat: FileStat) -> bool:
+            return checker is not None and checker.is_known(entry, start, stat)
 
-    def stage(
+        return output.keep_file(parts, entry.size, attributes, has_content, is_known)
+
+    def compare(self, file: DiskFile, start: int, size: int) -> bool:
+        """Return whether `file` has the `size` bytes at `start`."""
+        segment = self.segments.get((start, size))
+        if segment and self.link and file.stat().file_id == segment.stat().file_id:
+            return True
+        return has_same_bytes(file, self.content.file, start, size, self.progress)
+
+    def stage_entry(
+        self, output: StagedOutput, parts: PathParts, entry: FileEntry, start: int
+    ) -> CopyMethod:
+        """Check and stage the file at `start`. Raises `IntegrityError` if it is corrupt."""
+        content, checker = self.content, self.content.checker
+        attributes = FileAttributes(entry.executable, entry.mtime_ns)
+        if checker is None:
+            return self._stage(output, parts, attributes, start, entry.size)
+        method: CopyMethod = "copy"
+        is_shareable = (start, entry.size) in self.segments
+        if entry.size >= CHUNK_BYTES or is_shareable or content.is_temporary:
+            content_id = checker.check_range(entry, content.file, start)
+            method = self._stage(output, parts, attributes, start, entry.size)
+        else:  # One read serves for both the hash and the copy.
+            data = content.file.read_at(start, entry.size)
+            if len(data) < entry.size:
+                raise IntegrityError("source file was truncated during the copy")
+            content_id = checker.check_data(entry, data)
+            with closing(output.create_file(parts, attributes)) as file:
+                file.write_at(0, data)
+        checker.add_staged(entry, output, parts, content_id)
+        return method
+
+    def _stage(
         self,
         output: StagedOutput,
         parts: PathParts,
@@ -341,6 +393,7 @@ def _write_directory(
     token: str,
     warn: WarningCallback,
     report: ChangeCallback,
+    checker: OutputChecker | None,
 ) -> Iterator[tuple[StagedOutput, PathParts]]:
     """Provide the result of `reserve_output_paths`, then commit it and deal with leftovers."""
     with ExitStack() as stack:
@@ -359,7 +412,10 @@ def _write_directory(
                 output.apply_metadata()
                 if leftovers and leftovers.paths and options.delete:
                     output.sync_files()
-                output.commit()
+                if checker:
+                    checker.commit(output)
+                else:
+                    output.commit()
         if leftovers:
             if options.delete and not options.dry_run:
                 leftovers.delete()

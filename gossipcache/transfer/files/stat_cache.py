@@ -52,7 +52,7 @@ class StatCache(Struct, array_like=True):
         return cached.content_id
 
 
-def is_settled(stat: FileStat, started_ns: int) -> bool:
+def is_settled(stat: FileStat | FileStamp, started_ns: int) -> bool:
     """Return whether any write after the time `started_ns` would change the file's stamp.
 
     A second write in the same clock tick leaves the timestamps as they are, so a file that is

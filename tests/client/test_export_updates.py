@@ -1,0 +1,202 @@
+"""Tests that an update of a directory reads only what changed, and never leaves a wrong byte."""
+
+from __future__ import annotations
+
+import os
+import time
+from pathlib import Path
+from random import Random
+from typing import Any
+
+import pytest
+from blake3 import blake3
+
+from gossipcache.client.stat_cache_files import StatCacheFile
+from gossipcache.model.results import FetchResult
+from gossipcache.node.commands import export as export_command
+from gossipcache.system.disk import OsDirHandle, OsDisk, OsFile
+from gossipcache.system.filesystem import BytesFile, OpenMode
+from gossipcache.transfer.files.atomic_write import OutputOptions, StagedOutput
+from gossipcache.transfer.files.listing import FileEntry, build_listing, encode_listing
+from gossipcache.transfer.files.materialize import ContentFile, materialize_content
+from gossipcache.transfer.files.output_checker import OutputChecker
+from gossipcache.transfer.files.stat_cache import CLOCK_TICK_NS, StatCache
+from tests.embedded import EmbeddedDaemon
+
+SHARD = Random(0).randbytes(17 * 2**20)
+CONFIG = b"the first configuration"
+
+
+@pytest.fixture
+def source(daemon: EmbeddedDaemon, tmp_path: Path) -> Path:
+    path = tmp_path / "source"
+    path.mkdir()
+    (path / "config").write_bytes(CONFIG)
+    (path / "shard").write_bytes(SHARD)
+    daemon.cache.import_file(path, "model")
+    return path
+
+
+@pytest.fixture
+def peer(daemon: EmbeddedDaemon, source: Path) -> EmbeddedDaemon:
+    return daemon.add_peer()
+
+
+@pytest.fixture
+def output(tmp_path: Path) -> Path:
+    return tmp_path / "output"
+
+
+@pytest.fixture
+def hashed_sizes(monkeypatch: pytest.MonkeyPatch) -> list[int]:
+    """Record the size of each range that the client hashes."""
+    sizes: list[int] = []
+    hash_range = OutputChecker.hash_range
+
+    def record(checker: OutputChecker, file: OsFile, start: int, size: int) -> bytes:
+        sizes.append(size)
+        return hash_range(checker, file, start, size)
+
+    monkeypatch.setattr(OutputChecker, "hash_range", record)
+    return sizes
+
+
+def overwrite_and_restore_mtime(path: Path, offset: int = 0) -> None:
+    status = path.stat()
+    path.chmod(0o600)
+    with path.open("r+b") as file:
+        file.seek(offset)
+        file.write(b"wrong")
+    path.chmod(status.st_mode)
+    os.utime(path, ns=(status.st_atime_ns, status.st_mtime_ns))
+
+
+def corrupt_store(node: EmbeddedDaemon, needle: bytes) -> None:
+    files = [
+        path
+        for path in Path(node.node.services.store.files.directory).iterdir()
+        if path.name.isdecimal()
+    ]
+    [path] = [path for path in files if needle in path.read_bytes()]
+    overwrite_and_restore_mtime(path, path.read_bytes().index(needle))
+
+
+@pytest.mark.parametrize("link", [False, True])
+@pytest.mark.parametrize("exists", [False, True])
+def test_first_update_reads_no_shard(
+    daemon: EmbeddedDaemon,
+    peer: EmbeddedDaemon,
+    source: Path,
+    output: Path,
+    hashed_sizes: list[int],
+    monkeypatch: pytest.MonkeyPatch,
+    link: bool,
+    exists: bool,
+) -> None:
+    if exists:
+        output.mkdir()
+    opened, open_file = [], OsDirHandle.open
+
+    def record(directory: OsDirHandle, name: str, mode: OpenMode) -> OsFile:
+        opened.append(name)
+        return open_file(directory, name, mode)
+
+    peer.cache.export("model", output, link=link, sync=True)
+    (source / "config").write_bytes(b"the second one")
+    daemon.cache.import_file(source, "model", replace=True)
+    monkeypatch.setattr(OsDirHandle, "open", record)
+    monkeypatch.delattr(export_command, "verify_all_pieces")
+    assert peer.cache.export("model", output, link=link, overwrite=True).updated == 1
+    assert peer.cache.export("model", output, link=link, timeout_s=60).updated == 0
+    assert "shard" not in opened
+    assert len(SHARD) not in hashed_sizes
+    assert (output / "config").read_bytes() == b"the second one"
+
+
+def test_checksum_reads_every_file(
+    peer: EmbeddedDaemon, output: Path, hashed_sizes: list[int]
+) -> None:
+    peer.cache.export("model", output)
+    hashed_sizes.clear()
+    peer.cache.export("model", output, checksum=True)
+    assert hashed_sizes == [len(CONFIG), len(SHARD)]
+
+
+@pytest.mark.parametrize("link", [False, True])
+@pytest.mark.parametrize("name", ["config", "shard"])
+def test_update_repairs_edit_that_restored_mtime(
+    peer: EmbeddedDaemon, source: Path, output: Path, name: str, link: bool
+) -> None:
+    peer.cache.export("model", output, link=link, sync=True)
+    overwrite_and_restore_mtime(output / name)
+    assert peer.cache.export("model", output, link=link, overwrite=True).updated == 1
+    assert (output / name).read_bytes() == (source / name).read_bytes()
+
+
+@pytest.mark.parametrize("options", [{}, {"link": True}, {"timeout_s": 60}], ids=str)
+@pytest.mark.parametrize("needle", [b"shard", CONFIG, SHARD[:32]], ids=["listing", "run", "shard"])
+def test_export_repairs_corrupt_store(
+    peer: EmbeddedDaemon, output: Path, needle: bytes, options: dict[str, Any]
+) -> None:
+    peer.cache.export("model", output.with_name("first"), sync=True)
+    corrupt_store(peer, needle)
+    peer.cache.export("model", output, **options)
+    assert {path.name: path.read_bytes() for path in output.iterdir()} == {
+        "config": CONFIG,
+        "shard": SHARD,
+    }
+
+
+def test_new_version_does_not_count_shared_segment_as_verified(
+    daemon: EmbeddedDaemon, peer: EmbeddedDaemon, source: Path, output: Path
+) -> None:
+    peer.cache.export("model", output.with_name("first"), sync=True)
+    corrupt_store(peer, SHARD[2**23 : 2**23 + 32])
+    (source / "config").write_bytes(b"the second one")
+    daemon.cache.import_file(source, "model", replace=True)
+    peer.cache.export("model", output)
+    assert (output / "shard").read_bytes() == SHARD
+
+
+def test_dry_run_saves_no_cache(peer: EmbeddedDaemon, output: Path) -> None:
+    peer.cache.export("model", output, dry_run=True)
+    assert not StatCacheFile(peer.home, "export", output).load().files
+
+
+def export_one_file(target: Path, data: bytes, listed: bytes, *, age_ns: int) -> StatCache:
+    """Export `data` with the digest of `listed`, as if it had been written `age_ns` ago."""
+    entry = FileEntry(b"file", len(data), False, blake3(listed).digest())
+    listing = encode_listing(build_listing([entry]))
+    now_ns = time.time_ns() + age_ns
+    result = FetchResult(len(listing) + len(data), 0, "")
+    checker = OutputChecker(result, StatCache(), lambda: now_ns, time.sleep)
+    content = ContentFile(
+        BytesFile(listing + data), result.size, len(listing), is_tree=True, checker=checker
+    )
+    materialize_content(OsDisk(), content, target, OutputOptions(), token="t")
+    return checker.cache
+
+
+def test_cache_has_computed_digest_when_listing_is_false(output: Path) -> None:
+    cache = export_one_file(output, b"evil", b"good", age_ns=10**11)
+    assert cache.files[b"file"].content_id == blake3(b"evil").digest()
+
+
+def test_cache_omits_file_of_same_tick(output: Path) -> None:
+    for _written_and_then_kept in range(2):
+        assert not export_one_file(output, b"data", b"data", age_ns=-CLOCK_TICK_NS).files
+
+
+def test_cache_omits_file_that_is_replaced_right_after_commit(
+    output: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    commit = StagedOutput.commit
+
+    def commit_and_replace(staged: StagedOutput) -> None:
+        commit(staged)
+        (output / "other").write_bytes(b"evil")
+        (output / "other").replace(output / "file")
+
+    output.mkdir()
+    monkeypatch.setattr(StagedOutput, "commit", commit_and_replace)
+    assert not export_one_file(output, b"data", b"data", age_ns=10**11).files
