@@ -156,9 +156,7 @@ def _export_to_path(
     check_destination(path, overwrite=True)
     _check_existing_output(client, path, request)
     # Import these modules while we wait for the node.
-    Thread(
-        target=import_module, args=("gossipcache.transfer.files.materialize",), daemon=True
-    ).start()
+    Thread(target=_import_writers, args=(os.path.isdir(path),), daemon=True).start()
     request = replace(request, path=PurePath(path))
     fetch = build_fetch_request(request, _find_plain_device(path))
     write = partial(_fetch_and_write, client, request, on_progress)
@@ -169,6 +167,12 @@ def _export_to_path(
         remaining_s = fetch.timeout_s - (time.monotonic() - started)
         fetch = replace(fetch, timeout_s=max(remaining_s, _MIN_RETRY_TIMEOUT_S))
     return write(fetch)
+
+
+def _import_writers(is_directory: bool) -> None:
+    import_module("gossipcache.transfer.files.materialize")
+    if is_directory:
+        import_module("gossipcache.transfer.files.output_checker")
 
 
 def build_fetch_request(request: ExportRequest, output_device: int | None) -> FetchRequest:

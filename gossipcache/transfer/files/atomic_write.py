@@ -331,8 +331,11 @@ class StagedOutput:
         found = self._replacing.get(parts)
         if found is None or found.kind != "file" or found.size != size or not self._is_ours(found):
             return False
-        directory = self._dirs.open(parts[:-1])
-        mode = self._get_mode(parts, directory, executable=attributes.executable)
+        mode = found.mode
+        # Most files need no new mode, and then we need not open their directory.
+        if not _is_mode_consistent(mode, executable=attributes.executable):
+            directory = self._dirs.open(parts[:-1])
+            mode = self._get_mode(parts, directory, executable=attributes.executable)
         is_exact = found.mode == mode and attributes.mtime_ns in (None, found.mtime_ns)
         if not is_exact and not self._options.overwrite:
             return False
@@ -340,6 +343,7 @@ class StagedOutput:
         if not is_exact and found.links != 1:
             return False
         if not is_known(found):
+            directory = self._dirs.open(parts[:-1])
             try:
                 with closing(directory.open(parts[-1], "read")) as file:
                     if file.stat() != found or not has_content(file):
@@ -715,6 +719,11 @@ class _RenameTransaction:
             file_stat is not None
             and self._our_inodes.get(target, file_stat.inode) == file_stat.inode
         )
+
+
+def _is_mode_consistent(mode: int, *, executable: bool) -> bool:
+    """Return whether `mode` has no special bits, and its executable bits suit the content."""
+    return mode & ~0o677 == 0o100 if executable else mode & ~0o666 == 0
 
 
 def _sync_entry(dirs: DirHandleCache, staged: PathParts, kind: str) -> None:

@@ -250,21 +250,23 @@ def _materialize_tree(
         content.checker.check_listing(encoded)
     listing = decode_listing(encoded)
     members = _MemberStager(content, map_segments(content.file), link, progress)
-    methods: set[CopyMethod] = {"copy"}
+    methods: list[CopyMethod] = ["copy"]
     with _write_directory(disk, listing, target, options, token, warn, report, content.checker) as (
         output,
         root,
     ):
         differing = []
-        for file, start in listing.locate_files(content.listing_size, content.leaf_size):
-            parts = _split_path(root, file.path)
-            if not members.keep_entry(output, parts, file, start):
-                differing.append((file, parts, start))
+        located = listing.locate_files(content.listing_size, content.leaf_size)
         for entry in listing.entries:
-            parts = _split_path(root, entry.path)
+            path = decode_path(entry.path)
+            parts = (*root, *path.split("/"))
             if isinstance(entry, SymlinkEntry):
                 output.keep_symlink(decode_path(entry.target), parts)
-            _report_change(output, parts, decode_path(entry.path), report)
+            elif not isinstance(entry, DirectoryEntry):
+                file, start = next(located)
+                if not members.keep_entry(output, parts, file, start):
+                    differing.append((file, parts, start))
+            _report_change(output, parts, path, report)
         if not listing.entries:
             _report_change(output, root, ".", report)
         output.check_overwrite()
@@ -275,7 +277,7 @@ def _materialize_tree(
             if isinstance(entry, DirectoryEntry):
                 output.mkdir(_split_path(root, entry.path))
         for file, parts, start in differing:
-            methods.add(members.stage_entry(output, parts, file, start))
+            methods.append(members.stage_entry(output, parts, file, start))
             progress(start + file.size)
         # Create symlinks last, so that we never write through one.
         for entry in listing.entries:
