@@ -410,7 +410,7 @@ class NodeServices:
             evictor,
         )
         patch_creator = PatchCreator(
-            env, config.transfer, metrics, store, catalog, limits, patch_policy
+            env, config.transfer, metrics, records, store, catalog, limits, patch_policy
         )
         self.conflicts = conflicts = ConflictKeeper(
             env,

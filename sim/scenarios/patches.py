@@ -15,9 +15,10 @@ from gossipcache.model.ids import derive_task_id
 from gossipcache.node.content.patch_fetch import STALL_TIMEOUT_S
 from gossipcache.protocol.blob import LEAF_BYTES
 from gossipcache.protocol.manifest import SignedManifest
-from gossipcache.requests import TaskQuery
+from gossipcache.requests import ExportRequest, TaskQuery
 from sim.cluster.client import SimNode
 from sim.cluster.invariants import final_checks
+from sim.cluster.machine import DATA_DIR
 from sim.faults import BitRot, EndlessPromise, Kill, LyingParent, PowerLoss, Restart, VanishedFile
 from sim.harness.scenario import ScenarioContext, scenario
 from sim.network.fabric import LinkProfile
@@ -41,6 +42,7 @@ UPDATE_TIMEOUT_S = 120.0
 POLL_INTERVAL_S = 0.1
 MAX_RECOVERY_S = 3 * STALL_TIMEOUT_S
 MAX_SKIPPED_VERSIONS = 10
+TAG_COUNT = 4
 HOLDER_FAULTS = (
     "kill",
     "power loss",
@@ -197,6 +199,27 @@ async def patch_skipped_versions(ctx: ScenarioContext) -> None:
     )
 
 
+@scenario("patch-new-tags", nodes=3, light=True, profile=GIGABIT_LINK)
+async def patch_new_tags(ctx: ScenarioContext) -> None:
+    """Give each version a tag of its own, while publishers change and lose power."""
+    cluster, rng = ctx.cluster, ctx.cluster.streams.get("scenario")
+    trial = _PatchTrial(ctx, SMALL_LEAVES, version_count=TAG_COUNT + 1)
+    await trial.start()
+    for number in range(TAG_COUNT):
+        publisher, *receivers = rng.sample(cluster.running_names(), ctx.nodes)
+        if rng.random() < 0.5:
+            await ctx.faults.inject(PowerLoss(node=publisher))
+            await ctx.faults.inject(Restart(node=publisher))
+            await cluster.wait_converged(ctx.nodes)
+        await trio.sleep(WARMUP_S)
+        whole_before = trial.count_whole_bytes(receivers)
+        await trial.send_tag(f"step-{number}", publisher, receivers)
+        if trial.count_whole_bytes(receivers) > whole_before:
+            cluster.report_violation(f"step-{number} was downloaded whole")
+    trial.record_patch_counts()
+    await final_checks.check_settled(cluster)
+
+
 class _PatchTrial:
     """A cluster in which every node but `PUBLISHER` follows one name."""
 
@@ -232,6 +255,16 @@ class _PatchTrial:
         """Import the next version on the named node."""
         await self._cluster.import_content(name, CID, 0, content=next(self._versions), replace=True)
         return self.get_current()
+
+    async def send_tag(self, tag: str, publisher: str, receivers: Sequence[str]) -> None:
+        """Import the next version under `tag`, and check what each of `receivers` exports."""
+        cluster, content = self._cluster, next(self._versions)
+        await cluster.import_content(publisher, CID, 0, tag=tag, content=content)
+        request = ExportRequest(TaskQuery(CID, tag), DATA_DIR / tag, sync=True)
+        for name in receivers:
+            await cluster.run_on_node(name, lambda node: node.export(request))
+            if cluster.machines[name].read_file(DATA_DIR / tag) != content:
+                cluster.report_violation(f"{name} exported wrong content for {tag}")
 
     def get_current(self) -> SignedManifest:
         record = self._cluster.find_newest_record(CID)

@@ -203,6 +203,18 @@ def test_export_downloads_everything_when_patches_are_disabled(tmp_path: Path) -
         assert publisher.metric("patches_created") == 0
 
 
+def test_new_tag_transfers_only_patch(pair: list[Node], tmp_path: Path) -> None:
+    publisher, node = pair
+    source, transferred = tmp_path / "weights", []
+    for tag, content in zip(("v1", "v2"), make_training_step(), strict=True):
+        source.write_bytes(b"tagged" + content)
+        run_json(publisher, "import", "-i", "tagged", "-t", tag, str(source))
+        result = run_json(node, "export", "tagged", "-t", tag, str(tmp_path / tag), "--sync")
+        assert (tmp_path / tag).read_bytes() == b"tagged" + content
+        transferred.append(result["network_bytes"])
+    assert 0 < transferred[1] < 0.02 * transferred[0]
+
+
 def test_export_prints_saving(pair: list[Node], tmp_path: Path) -> None:
     publisher, node = pair
     words = ["export", "text", str(tmp_path / "output"), "--overwrite", "--sync"]

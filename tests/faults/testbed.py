@@ -21,7 +21,7 @@ from bench.netns import GOSSIPCACHE_COMMAND, Machine, Network, create_network
 from gossipcache import Cache
 from gossipcache.errors import GossipcacheError
 from gossipcache.model.config import StoreConfig
-from gossipcache.node.content.conflicts import CONFLICT_TAG_PREFIX
+from gossipcache.model.ids import CONFLICT_TAG_PREFIX
 from tests.e2e.cluster import Node, list_open_files
 from tests.faults.disk import Disk, mount_disk
 from tests.faults.history import ResourceSample

@@ -17,7 +17,7 @@ from itertools import count
 from typing import cast
 
 from gossipcache.errors import GossipcacheError, NodeUnreachable, TaskNotFound
-from gossipcache.node.content.conflicts import CONFLICT_TAG_PREFIX
+from gossipcache.model.ids import CONFLICT_TAG_PREFIX
 from tests.faults.client import COPIES, DIRECTORY_NAME, RecordingClient
 from tests.faults.content import SIMILAR_PREFIX
 from tests.faults.history import (

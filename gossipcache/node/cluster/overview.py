@@ -16,13 +16,12 @@ from gossipcache.dht.membership.member import Member
 from gossipcache.dht.membership.service import MembershipService
 from gossipcache.dht.records.client import RecordClient
 from gossipcache.errors import GossipcacheError, QuorumLost
-from gossipcache.model.ids import NodeId
+from gossipcache.model.ids import CONFLICT_TAG_PREFIX, NodeId
 from gossipcache.model.results import ClusterOverview, JoinFailure, MemberOverview, MemberUsage
 from gossipcache.model.timeouts import RPC_TIMEOUT_S
 from gossipcache.net.interface import RpcTransport
 from gossipcache.node.cluster.health_checks import MAX_FAILURE_MESSAGE_CHARS
 from gossipcache.node.cluster.status import StatusReporter
-from gossipcache.node.content.conflicts import CONFLICT_TAG_PREFIX
 from gossipcache.protocol.messages.diagnostics import StatusRequest, StatusResponse
 from gossipcache.system.concurrency import BackgroundTasks
 from gossipcache.system.env import Env

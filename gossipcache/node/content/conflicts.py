@@ -20,7 +20,12 @@ from gossipcache.auth.trust import TrustStore
 from gossipcache.dht.records.client import RecordClient
 from gossipcache.dht.records.mutations import apply_permitted_renewal
 from gossipcache.errors import ClockSkew, GossipcacheError, NotPermitted, NotReady
-from gossipcache.model.ids import INTERNAL_PREFIX, derive_task_id, format_task_name
+from gossipcache.model.ids import (
+    CONFLICT_TAG_PREFIX,
+    INTERNAL_PREFIX,
+    derive_task_id,
+    format_task_name,
+)
 from gossipcache.model.timeouts import RPC_TIMEOUT_S
 from gossipcache.net.interface import Peer, RpcTransport
 from gossipcache.node.content.publisher import PUBLISH_TIMEOUT_S, Publication, Publisher
@@ -37,7 +42,6 @@ from gossipcache.system.metrics import Metrics
 from gossipcache.transfer.store.catalog import Catalog
 from gossipcache.transfer.store.rows import Reference
 
-CONFLICT_TAG_PREFIX = "conflict-"
 CONFLICT_NOTICE_DURATION_S = 3600.0
 """How long a node reports a conflict copy."""
 TAG_HASH_BYTES = 6
@@ -178,4 +182,5 @@ def _build_copy_manifest(signed: SignedManifest) -> Manifest:
     tag_hash = hashlib.blake2b(encode(signed.dot), digest_size=TAG_HASH_BYTES)
     tag = CONFLICT_TAG_PREFIX + tag_hash.hexdigest()
     task_id = derive_task_id(signed.manifest.cid, tag)
-    return replace(signed.manifest, tag=tag, task_id=task_id, retention="keep")
+    # Its patches are stored and announced under the name that it lost.
+    return replace(signed.manifest, tag=tag, task_id=task_id, retention="keep", patches=())

@@ -1,4 +1,4 @@
-"""Create the patch that a replacing import publishes along with its content."""
+"""Create the patch that an import publishes along with its content."""
 
 from __future__ import annotations
 
@@ -12,8 +12,11 @@ from typing import TYPE_CHECKING
 import trio
 from msgspec.structs import replace
 
+from gossipcache.dht.records.client import RecordClient
 from gossipcache.errors import GossipcacheError
 from gossipcache.model.config import TransferConfig
+from gossipcache.model.ids import CONFLICT_TAG_PREFIX
+from gossipcache.model.timeouts import RPC_TIMEOUT_S
 from gossipcache.node.content.patch_policy import PatchPolicy, is_patch_faster
 from gossipcache.node.content.publisher import Publication
 from gossipcache.node.progress import ProgressTracker
@@ -25,13 +28,13 @@ from gossipcache.system.metrics import Metrics
 from gossipcache.transfer.limits import TransferLimits
 from gossipcache.transfer.store.catalog import Catalog
 from gossipcache.transfer.store.files import Staging
-from gossipcache.transfer.store.rows import Reference
 from gossipcache.transfer.store.store import NewBlob, Store
 
 if TYPE_CHECKING:
     from gossipcache.transfer.patch.encoder import LeafEncoder, PatchPlan
 
 MIN_PATCHED_LEAVES = 16
+MAX_POLLED_NAMES = 8
 BATCH_LEAVES = 32
 """How many leaves a thread encodes at a time. This bounds memory and the delay of cancellation."""
 
@@ -40,11 +43,12 @@ _log = logging.getLogger(__name__)
 
 @dataclass
 class PatchCreator:
-    """Encodes the difference between the cached version of a task and a new one."""
+    """Encodes the difference between new content and a cached version or tag of its name."""
 
     env: Env
     config: TransferConfig
     metrics: Metrics
+    records: RecordClient
     store: Store
     catalog: Catalog
     limits: TransferLimits
@@ -54,7 +58,7 @@ class PatchCreator:
     async def attach_patch(
         self, item: Publication, tracker: ProgressTracker
     ) -> AsyncIterator[None]:
-        """Give `item` a patch from the task's cached version, staged until the end of the block.
+        """Give `item` a patch from a cached version, staged until the end of the block.
 
         Nothing happens if no other node would gain from a patch, or if it cannot be created.
         """
@@ -68,33 +72,48 @@ class PatchCreator:
             try:
                 with store.protect(base.blob_id), ExitStack() as files:
                     item.patch = await self._create_patch(
-                        base.signed, item.manifest, new, staging, files, tracker
+                        base, item.manifest, new, staging, files, tracker
                     )
             except* (GossipcacheError, OSError, ValueError) as errors:
                 fields = {"task": item.task_id, "cause": str(errors.exceptions[0])}
                 _log.info("cannot create a patch", extra={"fields": fields})
             if item.patch is not None:
                 patch = Patch(base.blob_id, item.patch.info.size, item.patch.info.root)
-                patches = limit_patches((patch, *base.signed.manifest.patches), new.info)
+                patches = limit_patches((patch, *base.manifest.patches), new.info)
                 item.manifest = replace(item.manifest, patches=patches)
+                if base.task_id == item.task_id:
+                    item.replaced_base = base.blob_id
             yield
         finally:
             with trio.CancelScope(shield=True):
                 await self.env.workers.run(staging.discard)
 
-    def _find_base(self, item: Publication) -> Reference | None:
-        """Return the stored version that `item` replaces, if a patch from it is possible."""
-        new = item.content
-        if not self.config.patches or isinstance(item.condition, IfAbsentOrSame | IfAbsent):
+    def _find_base(self, item: Publication) -> SignedManifest | None:
+        """Return the stored version that `item` replaces, or else the newest other tag."""
+        info = item.manifest.blob
+        if not self.config.patches or info.leaf_count < MIN_PATCHED_LEAVES:
             return None
-        if not isinstance(new, NewBlob):
+        current = self.catalog.find_current(item.task_id)
+        if current is None:
+            base = self._find_newest_tag(item.manifest.cid)
+        elif isinstance(item.condition, IfAbsentOrSame | IfAbsent):
             return None
-        if new.info.leaf_count < MIN_PATCHED_LEAVES or not new.info.can_be_patched:
-            return None
-        base = self.catalog.find_current(item.task_id)
-        if base is None or base.blob_id == new.info.blob_id:
+        else:
+            base = current.signed
+        if base is None or base.blob_id == info.blob_id or not info.can_be_patched:
             return None
         return base if self.catalog.has_complete_blob(base.blob_id) else None
+
+    def _find_newest_tag(self, cid: str) -> SignedManifest | None:
+        tags = self.catalog.list_large_tags(cid)
+        for reference in sorted(tags, key=lambda item: -item.generation):
+            signed = reference.signed
+            # A conflict copy is newer than the write that won, but few nodes have it.
+            is_conflict_copy = signed.manifest.tag.startswith(CONFLICT_TAG_PREFIX)
+            if self.catalog.has_complete_blob(signed.blob_id) and not is_conflict_copy:
+                # Its patches are stored and announced under its own tag, so we cannot list them.
+                return SignedManifest(signed.signed, replace(signed.manifest, patches=()))
+        return None
 
     async def _create_patch(
         self,
@@ -105,9 +124,15 @@ class PatchCreator:
         files: ExitStack,
         tracker: ProgressTracker,
     ) -> NewBlob | None:
-        rate = await self.patch_policy.poll_slowest_rate(base)
+        referrers = self.catalog.list_referrers(base.blob_id)[:MAX_POLLED_NAMES]
+        rate = await self.patch_policy.poll_slowest_rate(base, [item.task_id for item in referrers])
         if rate is None or not is_patch_faster(rate, manifest.size, 0):
             return None
+        if base.task_id != manifest.task_id:
+            # We may have missed a deletion, and a patch would reveal most of the deleted content.
+            live = await self.records.read_manifest(base.task_id, timeout_s=RPC_TIMEOUT_S)
+            if live is None or live.blob_id != base.blob_id:
+                return None
         store, run = self.store, self.env.workers.run
 
         def plan_patch() -> tuple[PatchPlan, list[LeafEncoder]] | None:

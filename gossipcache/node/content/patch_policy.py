@@ -3,19 +3,18 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from functools import partial
 from math import inf
 
 from gossipcache.dht.membership.service import MembershipService
 from gossipcache.errors import NodeUnreachable
 from gossipcache.model.config import TransferConfig
-from gossipcache.model.ids import BlobId, NodeId
+from gossipcache.model.ids import BlobId, NodeId, TaskId
 from gossipcache.net.interface import Peer, RpcTransport
 from gossipcache.node.content.availability import AvailabilityChecker
 from gossipcache.node.members import Members
 from gossipcache.protocol.manifest import MAX_PATCHES, SignedManifest
 from gossipcache.protocol.messages.transfer import DownloadRateRequest, DownloadRateResponse
-from gossipcache.schedule.client import SchedulerClient
+from gossipcache.schedule.client import HolderLookup, SchedulerClient
 from gossipcache.system.concurrency import map_concurrent
 from gossipcache.transfer.download.manager import DownloadManager
 from gossipcache.transfer.limits import TransferLimits
@@ -85,13 +84,15 @@ class PatchPolicy:
         rate = self.estimate_download_rate(peer.node_id)
         return DownloadRateResponse(bytes_per_s=None if rate == inf else int(rate))
 
-    async def poll_slowest_rate(self, base: SignedManifest) -> float | None:
+    async def poll_slowest_rate(self, base: SignedManifest, names: list[TaskId]) -> float | None:
         """Return the lowest download rate among the nodes that could use a patch from `base`.
+
+        Such a node may have the content of `base` under any of `names`.
 
         Returns 0 if that rate is unknown, and None if there is no such node.
         """
         try:
-            holders = await self._find_potential_users(base)
+            holders = await self._find_potential_users(base, names)
         except NodeUnreachable:
             return 0.0
         if not holders:
@@ -107,11 +108,19 @@ class PatchPolicy:
         rates = [item.bytes_per_s for item in responses.values() if item.bytes_per_s is not None]
         return min(self.limits.upload.rate or inf, *rates) if rates else None
 
-    async def _find_potential_users(self, base: SignedManifest) -> list[NodeId]:
+    async def _find_potential_users(
+        self, base: SignedManifest, names: list[TaskId]
+    ) -> list[NodeId]:
         """Return the other online holders of every version that the new chain could start from."""
-        older = [BlobId(patch.base) for patch in base.manifest.patches[: MAX_PATCHES - 1]]
-        find_holders = partial(self.announcer.find_holders, base.task_id, POLL_TIMEOUT_S)
-        found = await map_concurrent([base.blob_id, *older], find_holders, limit=MAX_PATCHES)
+
+        async def find_holders(version: tuple[TaskId, BlobId]) -> HolderLookup:
+            task_id, blob_id = version
+            return await self.announcer.find_holders(task_id, POLL_TIMEOUT_S, blob_id)
+
+        versions = [(name, base.blob_id) for name in dict.fromkeys([base.task_id, *names])]
+        older = base.manifest.patches[: MAX_PATCHES - 1]
+        versions += [(base.task_id, BlobId(patch.base)) for patch in older]
+        found = await map_concurrent(versions, find_holders, limit=len(versions))
         holders = dict.fromkeys(item.node_id for lookup in found for item in lookup.online)
         return [node for node in holders if node != self.members.node_id]
 

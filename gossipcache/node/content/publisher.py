@@ -107,6 +107,8 @@ class Publication:
     """The command, for the audit log."""
     patch: NewBlob | None = None
     """The first of the manifest's patches, if that is new."""
+    replaced_base: BlobId | None = None
+    """The base of `patch`, unless that is another tag."""
     needs_quorum: bool = False
     """Whether even an unconditional write must not be provisional."""
 
@@ -500,8 +502,7 @@ class _PublishBatch:
             expires_at=template.expires_at if item.ttl_s is None else int(now_s + item.ttl_s),
             copies=item.copies or max(template.copies, live.manifest.copies if live else 1),
         )
-        has_new_patch = item.patch is not None and bool(manifest.patches)
-        if has_new_patch and (live is None or live.blob_id != manifest.patches[0].base):
+        if item.replaced_base and (live is None or live.blob_id != item.replaced_base):
             # The base may have been deleted, and a patch would reveal most of it.
             manifest = replace(manifest, patches=())
         return manifest

@@ -69,6 +69,8 @@ class Catalog:
         self._task_count = 0
         self._incomplete_blobs: dict[BlobId, None] = {}
         self._large_blobs: dict[BlobId, None] = {}
+        self._large_tasks: dict[str, dict[TaskId, None]] = {}
+        """The tasks that refer to one of `large_blobs`, by cid."""
         self._superseded_tasks: dict[TaskId, None] = {}
         self._cache_tasks: dict[TaskId, None] = {}
         self._indexed_tasks: dict[TaskId, None] = {}
@@ -143,6 +145,10 @@ class Catalog:
     def find_current(self, task_id: TaskId) -> Reference | None:
         """Return a task's newest current reference. The record may have changed since."""
         return next((item for item in self.get_references(task_id) if item.is_current), None)
+
+    def list_large_tags(self, cid: str) -> list[Reference]:
+        """Return the current reference of each tag of `cid` that has one of `large_blobs`."""
+        return list(filter(None, map(self.find_current, list(self._large_tasks.get(cid, ())))))
 
     def get_known_version(self, task_id: TaskId) -> int:
         """Return the record version that a task's references reflect, or 0."""
@@ -290,7 +296,8 @@ class WritableCatalog(Catalog):
         """Load or create the journal at `path`. Raises the errors of `Journal.open`."""
         super().__init__(Journal.open(disk, path, reserve=True))
         self._path = path
-        for key, value in self._journal.items():
+        # Blobs come first, because the lookups of a task depend on them.
+        for key, value in sorted(self._journal.items(), key=lambda item: item[0][0]):
             self._update_lookups(key, None, value)
 
     def close(self) -> None:
@@ -451,6 +458,12 @@ class WritableCatalog(Catalog):
         for blob_id in (*had, *has):
             if (blob_id in had) != (blob_id in has):
                 self._set_referrer(blob_id, key, blob_id in has)
+        is_large = any(blob_id in self._large_blobs for blob_id in has)
+        for item in (references or old)[:1]:  # All have the same cid.
+            tags = self._large_tasks.setdefault(item.cid, {})
+            _set_member(tags, task_id, is_large)
+            if not tags:
+                del self._large_tasks[item.cid]
         is_superseded = any(item.is_pending or not item.is_current for item in references)
         _set_member(self._superseded_tasks, task_id, is_superseded)
         retentions = [item.retention for item in references]

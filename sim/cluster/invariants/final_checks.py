@@ -10,9 +10,8 @@ from contextlib import closing, suppress
 from functools import partial
 
 from gossipcache.errors import GossipcacheError, TaskNotFound
-from gossipcache.model.ids import derive_task_id
+from gossipcache.model.ids import CONFLICT_TAG_PREFIX, derive_task_id
 from gossipcache.model.results import ExportResult
-from gossipcache.node.content.conflicts import CONFLICT_TAG_PREFIX
 from gossipcache.requests import TaskQuery
 from gossipcache.transfer.store.files import BLOCK_BYTES
 from gossipcache.transfer.store.rows import LinkStamp, Reference

@@ -11,11 +11,12 @@ import trio
 
 from gossipcache.errors import TaskNotFound
 from gossipcache.model.config import StoreConfig, TransferConfig
+from gossipcache.model.ids import CONFLICT_TAG_PREFIX
 from gossipcache.node.content import patch_policy
 from gossipcache.protocol.manifest import MAX_PATCHES
 from gossipcache.protocol.messages.replication import ReconcileRequest
 from gossipcache.protocol.messages.transfer import DownloadRateRequest
-from gossipcache.requests import LimitsChange
+from gossipcache.requests import DeleteRequest, ExportRequest, LimitsChange, TaskQuery
 from gossipcache.transfer.store.rows import Reference
 from sim.cluster.client import SimNode
 from sim.cluster.invariants.oracle import Tree, write_tree
@@ -197,6 +198,107 @@ def test_patch_starts_from_restored_version_when_rolled_back() -> None:
         await publish(world, 2)
         assert await export(world) < 2 * MAX_PATCH_BYTES
 
+    run_in_cluster(test)
+
+
+# New tags
+
+
+async def export_tag(world: SimCluster, tag: str, number: int, machine: str = "n1") -> int:
+    """Export a tag, check that it is version `number`, and return the bytes downloaded."""
+    world.machines[machine].disk.make_dirs(DATA_DIR)
+    request = ExportRequest(TaskQuery("model", tag), DATA_DIR / tag, sync=True)
+    result = await world.run_on_node(machine, lambda node: node.export(request))
+    assert read(world, machine, tag) == VERSIONS[number]
+    await trio.sleep(1)  # For the announcement.
+    return result.network_bytes
+
+
+async def add_tag(
+    world: SimCluster, tag: str, number: int, machine: str = "n0", **options: Any
+) -> None:
+    await world.import_content(machine, "model", 0, tag=tag, content=VERSIONS[number], **options)
+
+
+def list_bases(world: SimCluster, tag: str, machine: str = "n0") -> list[bytes]:
+    patches = get_current(world, machine, "model", tag).signed.manifest.patches
+    return [patch.base for patch in patches]
+
+
+@pytest.mark.parametrize("retention", ["keep", "cache"])
+def test_new_tag_gets_one_patch_from_newest_tag(retention: str) -> None:
+    async def test(world: SimCluster) -> None:
+        await add_tag(world, "z", 0, retention=retention)
+        await export_tag(world, "z", 0)
+        for number, (previous, tag) in enumerate([("z", "a"), ("a", "m")], 1):
+            await add_tag(world, tag, number, retention=retention)
+            assert list_bases(world, tag) == [get_current(world, "n0", "model", previous).blob_id]
+            assert await export_tag(world, tag, number) < MAX_PATCH_BYTES
+
+    run_in_cluster(test, nodes=2)
+
+
+def test_new_tag_gets_patch_when_receiver_has_base_under_other_name() -> None:
+    async def test(world: SimCluster) -> None:
+        await add_tag(world, "stable", 0)
+        await export_tag(world, "stable", 0)
+        await add_tag(world, "v1", 0)
+        await add_tag(world, "v2", 1)
+        assert await export_tag(world, "v2", 1) < MAX_PATCH_BYTES
+
+    run_in_cluster(test, nodes=2)
+
+
+def test_new_tag_gets_patch_when_importer_has_restarted() -> None:
+    async def test(world: SimCluster) -> None:
+        await world.import_content("n0", "model", 1)
+        await seed(world)
+        await world.stop("n0")
+        await world.start("n0")
+        await world.wait_converged(2)
+        await add_tag(world, "v2", 1)
+        assert await export_tag(world, "v2", 1) < MAX_PATCH_BYTES
+
+    run_in_cluster(test, nodes=2)
+
+
+def test_new_tag_gets_patch_when_importer_is_confined_to_prefix() -> None:
+    async def test(world: SimCluster) -> None:
+        await add_tag(world, "v1", 0, "n1")
+        await export_tag(world, "v1", 0, "n0")
+        await add_tag(world, "v2", 1, "n1")
+        assert await export_tag(world, "v2", 1, "n0") < MAX_PATCH_BYTES
+
+    run_in_cluster(test, nodes=1, peers=1, prefixes=["model"])
+
+
+def test_new_tag_skips_deleted_tags_and_conflict_copies() -> None:
+    async def test(world: SimCluster) -> None:
+        await seed(world)
+        await add_tag(world, "deleted", 1)
+        await world.node("n0").delete(DeleteRequest(task=TaskQuery("model", "deleted")))
+        await add_tag(world, f"{CONFLICT_TAG_PREFIX}0", 2)
+        await add_tag(world, "v2", 3)
+        assert list_bases(world, "v2") == [get_current(world, "n0", "model").blob_id]
+
+    run_in_cluster(test, nodes=2)
+
+
+def test_new_tag_lists_no_patch_when_base_was_deleted_unnoticed(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async def assume_slow_holder(*_arguments: object) -> float:
+        return 0.0
+
+    async def test(world: SimCluster) -> None:
+        await seed(world)
+        with intercept_requests(world, "n2", ReconcileRequest, lose_request):
+            await world.node("n2").delete(make_delete_request("model", timeout_s=0.5))
+            assert list_states(world, "n0", "model") == ["current"]
+            await add_tag(world, "v2", 1)
+        assert not list_bases(world, "v2")
+
+    monkeypatch.setattr(patch_policy.PatchPolicy, "poll_slowest_rate", assume_slow_holder)
     run_in_cluster(test)
 
 
