@@ -57,7 +57,7 @@ MAX_PATCHES = 8
 MAX_PATCH_FRACTION = 0.5
 """The limit on the total size of a manifest's patches, relative to its content."""
 MAX_MANIFEST_BYTES = (
-    5 * 1024 + MAX_METADATA_BYTES + 20 * MAX_SEGMENTS + 78 * MAX_PATCHES + 40 * MAX_CONTEXT_ENTRIES
+    5 * 1024 + MAX_METADATA_BYTES + 20 * MAX_SEGMENTS + 87 * MAX_PATCHES + 40 * MAX_CONTEXT_ENTRIES
 )
 MAX_TOMBSTONE_BYTES = 8 * 1024
 MAX_RENEWAL_BYTES = 2 * 1024
@@ -84,6 +84,8 @@ class Patch(CompactRecord, frozen=True):
     base: BlobIdBytes
     size: Annotated[int, Meta(ge=1, le=2**63 - 1)]
     root: Digest
+    unshared_bytes: Count
+    """How much of the next version lies outside the segments that it shares with `base`."""
 
 
 class Manifest(CompactRecord, frozen=True, kw_only=True):

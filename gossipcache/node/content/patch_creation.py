@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
 from contextlib import ExitStack, asynccontextmanager, closing
 from dataclasses import dataclass
 from functools import partial
@@ -26,6 +26,7 @@ from gossipcache.system.env import Env
 from gossipcache.system.filesystem import DiskFile
 from gossipcache.system.metrics import Metrics
 from gossipcache.transfer.limits import TransferLimits
+from gossipcache.transfer.merkle import DIGEST_BYTES, DigestTree
 from gossipcache.transfer.store.catalog import Catalog
 from gossipcache.transfer.store.files import Staging
 from gossipcache.transfer.store.store import NewBlob, Store
@@ -35,6 +36,8 @@ if TYPE_CHECKING:
 
 MIN_PATCHED_LEAVES = 16
 MAX_POLLED_NAMES = 8
+PLANNED_LEAVES_PER_S, PLANNED_LISTING_BYTES_PER_S = 2e5, 1e7
+"""Planning takes time for every leaf and every file, even if it lies in a shared segment."""
 BATCH_LEAVES = 32
 """How many leaves a thread encodes at a time. This bounds memory and the delay of cancellation."""
 
@@ -71,18 +74,10 @@ class PatchCreator:
         try:
             try:
                 with store.protect(base.blob_id), ExitStack() as files:
-                    item.patch = await self._create_patch(
-                        base, item.manifest, new, staging, files, tracker
-                    )
+                    await self._add_patch(base, item, new, staging, files, tracker)
             except* (GossipcacheError, OSError, ValueError) as errors:
                 fields = {"task": item.task_id, "cause": str(errors.exceptions[0])}
                 _log.info("cannot create a patch", extra={"fields": fields})
-            if item.patch is not None:
-                patch = Patch(base.blob_id, item.patch.info.size, item.patch.info.root)
-                patches = limit_patches((patch, *base.manifest.patches), new.info)
-                item.manifest = replace(item.manifest, patches=patches)
-                if base.task_id == item.task_id:
-                    item.replaced_base = base.blob_id
             yield
         finally:
             with trio.CancelScope(shield=True):
@@ -115,32 +110,41 @@ class PatchCreator:
                 return SignedManifest(signed.signed, replace(signed.manifest, patches=()))
         return None
 
-    async def _create_patch(
+    async def _add_patch(
         self,
         base: SignedManifest,
-        manifest: Manifest,
+        item: Publication,
         new: NewBlob,
         staging: Staging,
         files: ExitStack,
         tracker: ProgressTracker,
-    ) -> NewBlob | None:
+    ) -> None:
+        store, run, manifest = self.store, self.env.workers.run, item.manifest
         referrers = self.catalog.list_referrers(base.blob_id)[:MAX_POLLED_NAMES]
-        rate = await self.patch_policy.poll_slowest_rate(base, [item.task_id for item in referrers])
-        if rate is None or not is_patch_faster(rate, manifest.size, 0):
-            return None
+        rate = await self.patch_policy.poll_slowest_rate(base, [old.task_id for old in referrers])
+        if rate is None:
+            return
+        base_tree, base_file = await run(partial(store.open_with_tree, base.blob_id))
+        files.enter_context(closing(base_file))
+        base_segments = set(_iter_segment_digests(base.manifest, base_tree))
+        unshared_bytes = manifest.size
+        for digests in _iter_segment_digests(manifest, new.tree):
+            if digests in base_segments:
+                unshared_bytes -= len(digests) // DIGEST_BYTES * manifest.leaf_size
+        plan_s = new.info.leaf_count / PLANNED_LEAVES_PER_S
+        plan_s += manifest.listing_size / PLANNED_LISTING_BYTES_PER_S
+        if not is_patch_faster(rate, unshared_bytes, 0, encode_s=plan_s):
+            return
         if base.task_id != manifest.task_id:
             # We may have missed a deletion, and a patch would reveal most of the deleted content.
             live = await self.records.read_manifest(base.task_id, timeout_s=RPC_TIMEOUT_S)
             if live is None or live.blob_id != base.blob_id:
-                return None
-        store, run = self.store, self.env.workers.run
+                return
 
         def plan_patch() -> tuple[PatchPlan, list[LeafEncoder]] | None:
             from gossipcache.transfer.patch.encoder import LeafEncoder, PatchPlan, VersionContent
 
             assert isinstance(new.content, Staging)
-            base_tree, base_file = store.open_with_tree(base.blob_id)
-            files.enter_context(closing(base_file))
             new_file = files.enter_context(closing(new.content.open(manifest.size)))
             plan = PatchPlan(
                 VersionContent.load(base.manifest, base_tree, base_file),
@@ -156,11 +160,17 @@ class PatchCreator:
                 return None
             return plan, [LeafEncoder(plan, base_file, new_file) for _ in range(count)]
 
-        if (planned := await run(plan_patch)) is None:
-            return None
+        planned = await run(plan_patch)
+        if planned is None:
+            return
         file = await run(partial(self.env.disk.open, staging.path, "create"))
         files.enter_context(closing(file))
-        return await self._write_patch(*planned, staging, file, tracker)
+        item.patch = await self._write_patch(*planned, staging, file, tracker)
+        patch = Patch(base.blob_id, item.patch.info.size, item.patch.info.root, unshared_bytes)
+        patches = limit_patches((patch, *base.manifest.patches), new.info)
+        item.manifest = replace(manifest, patches=patches)
+        if base.task_id == item.task_id:
+            item.replaced_base = base.blob_id
 
     async def _write_patch(
         self,
@@ -193,3 +203,10 @@ class PatchCreator:
         info, tree = await run(writer.finish)
         self.metrics.patches_created.inc()
         return NewBlob(info, tree, staging)
+
+
+def _iter_segment_digests(manifest: Manifest, tree: DigestTree) -> Iterator[bytes]:
+    """Yield the concatenated leaf digests of each segment."""
+    for offset, size, _ in manifest.segments:
+        start, stop = offset // manifest.leaf_size, -(-(offset + size) // manifest.leaf_size)
+        yield tree.digests[start * DIGEST_BYTES : stop * DIGEST_BYTES]

@@ -81,7 +81,8 @@ class PatchFetcher:
         received: dict[BlobId, Counter[NodeId]] = {}
         if (route := self._choose_route(reference, fetch_all=fetch_all)) is None:
             return Counter()
-        store, whole_s = self.store, self.patch_policy.estimate_download_time(reference.signed)
+        store, publisher = self.store, reference.signed.publisher
+        whole_s = self.patch_policy.estimate_download_time(publisher, route.unshared_bytes)
         stall_timeout_s = max(STALL_TIMEOUT_S, STALL_FRACTION * whole_s)
         missing = [
             item for item in route.patches if not self.catalog.has_complete_blob(item.blob_id)
@@ -107,7 +108,7 @@ class PatchFetcher:
             for blob_id in (route.base, *(item.blob_id for item in route.patches)):
                 held.enter_context(store.protect(blob_id))
             needed_bytes = patch_bytes = sum(item.manifest.size for item in missing)
-            needed_bytes += 0 if self.catalog.find_blob(reference.blob_id) else reference.size
+            needed_bytes += 0 if self.catalog.find_blob(reference.blob_id) else route.unshared_bytes
             if may_evict:
                 await self.evictor.evict_for(needed_bytes)
             if not await self.env.workers.run(partial(store.quota.can_store, needed_bytes)):
@@ -134,6 +135,7 @@ class PatchFetcher:
         if route is None:
             return None
         missing_bytes = reference.size - (blob.have.count * blob.info.piece_size if blob else 0)
+        missing_bytes = min(missing_bytes, route.unshared_bytes)
         patch_bytes = sum(item.manifest.size for item in route.patches)
         max_fraction = 1 if fetch_all else MAX_FRACTION_FOR_RANGES
         if patch_bytes >= missing_bytes * max_fraction:

@@ -69,14 +69,14 @@ class PatchPolicy:
         measured = MEASURED_RATE_FACTOR * self.downloads.get_measured_rate(publisher)
         return min(measured, self.limits.download.rate or inf)
 
-    def estimate_download_time(self, signed: SignedManifest) -> float:
+    def estimate_download_time(self, publisher: NodeId, size_bytes: int) -> float:
         """Return how many seconds a version would take without patches, as a basis for timeouts.
 
         This errs on the slow side, whereas `estimate_download_rate` errs on the fast one.
         """
-        rate = self.downloads.get_measured_rate(signed.publisher) or ASSUMED_BYTES_PER_S
+        rate = self.downloads.get_measured_rate(publisher) or ASSUMED_BYTES_PER_S
         rate = min(rate, self.limits.download.rate or inf)
-        return signed.manifest.size / rate
+        return size_bytes / rate
 
     async def _handle_request(
         self, peer: Peer, _request: DownloadRateRequest

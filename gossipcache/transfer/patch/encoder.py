@@ -77,6 +77,7 @@ class PatchPlan:
         changed_leaves: The leaves of the target that the base does not have at any position.
         changed_bytes: Their total length.
         unchanged_records: The records of all other leaves.
+        shared_offsets: The offsets of those leaves in the base.
     """
 
     def __init__(self, base: VersionContent, target: VersionContent) -> None:
@@ -87,11 +88,13 @@ class PatchPlan:
         offsets[hash_zeros(leaf_size)] = -leaf_size
         self.changed_leaves: list[int] = []
         self.unchanged_records: dict[int, bytes] = {}
+        self.shared_offsets: set[int] = set()
         for leaf in range(target.info.leaf_count):
             offset = offsets.get(target.tree.get_leaf_digest(leaf))
             if offset is None:
                 self.changed_leaves.append(leaf)
             else:
+                self.shared_offsets.add(offset)
                 length = target.info.leaf_length(leaf)
                 self.unchanged_records[leaf] = UNIT_HEADER.pack(UnitKind.SAME, length, offset, 0)
         self.changed_bytes = sum(map(target.info.leaf_length, self.changed_leaves))
@@ -231,9 +234,19 @@ class LeafEncoder:
         if similarity > 1 / 4:
             return shift
         radius = SEARCH_RADIUS_UNITS * len(new)
-        nearby = self._base.read(offset + shift - radius, len(new) + 2 * radius)
+        nearby = self._read_unshared(offset + shift - radius, len(new) + 2 * radius)
         found = (shift - radius + at for at in _search(new, nearby, spots))
         return rank_shifts((shift, *found))[0]
+
+    def _read_unshared(self, offset: int, count: int) -> ByteArray:
+        """Read from the base, but leave zeros in place of the leaves that the target has too."""
+        out, leaf_size = np.zeros(count, np.uint8), self._plan.base.leaf_size
+        end = min(offset + count, self._base.size)
+        for leaf_start in range(max(0, offset - offset % leaf_size), end, leaf_size):
+            if leaf_start not in self._plan.shared_offsets:
+                start = max(leaf_start, offset)
+                self._base.read_into(start, out[start - offset : leaf_start + leaf_size - offset])
+        return out
 
 
 def _search(needle: ByteArray, haystack: ByteArray, spots: range) -> list[int]:

@@ -24,14 +24,18 @@ class PatchRoute:
     base: BlobId
     patches: tuple[SignedManifest, ...]
     """See `SignedManifest.patch_views`."""
+    unshared_bytes: int
+    """How much has to be rebuilt at most. The store shares the other segments with `base`."""
 
 
 def find_route(catalog: Catalog, signed: SignedManifest) -> PatchRoute | None:
     """Return the shortest route to the content of `signed`. The patches need not be stored."""
+    unshared_bytes = 0
     for position, patch in enumerate(signed.manifest.patches):
+        unshared_bytes = min(unshared_bytes + patch.unshared_bytes, signed.manifest.size)
         base = BlobId(patch.base)
         if catalog.has_complete_blob(base):
-            return PatchRoute(base, signed.patch_views[position::-1])
+            return PatchRoute(base, signed.patch_views[position::-1], unshared_bytes)
     return None
 
 

@@ -59,7 +59,7 @@ def make_blob(content: bytes, leaf_size: int = PATCH_LEAF) -> NewBlob:
 
 
 def describe_patch(base: BlobId, patch: bytes) -> Patch:
-    return Patch(base, len(patch), make_blob(patch).info.root)
+    return Patch(base, len(patch), make_blob(patch).info.root, 2**62)
 
 
 OLD_ID = make_blob(OLD, PIECE_BYTES).info.blob_id

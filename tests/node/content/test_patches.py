@@ -187,6 +187,33 @@ def test_directory_is_patched_when_each_file_shifts_differently() -> None:
     run_in_cluster(test)
 
 
+def test_directory_patch_needs_neither_space_nor_work_for_shared_segments() -> None:
+    shard = random.Random(1).randbytes(4 * SIZE)
+
+    async def publish_directory(world: SimCluster, number: int) -> int:
+        tree: Tree = {"adapter": VERSIONS[number], "shard": shard}
+        write_tree(world.machines["n0"].disk, DATA_DIR / f"v{number}", tree)
+        request = make_import_request(DATA_DIR / f"v{number}", "model", replace=True)
+        await world.run_on_node("n0", partial(SimNode.import_file, request=request))
+        export = make_export_request("model", f"v{number}", sync=True)
+        result = await world.run_on_node("n1", lambda node: node.export(export))
+        assert all(read(world, "n1", f"v{number}/{name}") == data for name, data in tree.items())
+        await trio.sleep(1)  # For the announcement.
+        return result.network_bytes
+
+    async def test(world: SimCluster) -> None:
+        world.machines["n1"].disk.make_dirs(DATA_DIR)
+        await publish_directory(world, 0)
+        world.node("n1").services.store.set_quota(7 * SIZE)
+        assert await publish_directory(world, 1) < SIZE // 10
+        [patch] = get_current(world, "n1", "model").signed.manifest.patches
+        listing_bytes = PIECE_BYTES
+        assert world.sum_metric("patch_rebuilt_bytes") == SIZE + listing_bytes
+        assert patch.unshared_bytes == SIZE + listing_bytes
+
+    run_in_cluster(test, nodes=2)
+
+
 @pytest.mark.slow
 def test_patch_starts_from_restored_version_when_rolled_back() -> None:
     async def test(world: SimCluster) -> None:

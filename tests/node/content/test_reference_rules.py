@@ -47,7 +47,7 @@ def make_record(*writes: SignedManifest | None) -> TaskRecord:
 OLDER, OURS, NEXT, LAST = (make_version(number, 10 * number) for number in range(1, 5))
 ROLLED_BACK = make_version(2, 50)
 EXPIRED = make_version(3, 30, expires_at=NOW_S)
-PATCHED = make_signed_manifest(generation=35, patches=(Patch(OURS.blob_id, 10, bytes(32)),))
+PATCHED = make_signed_manifest(generation=35, patches=(Patch(OURS.blob_id, 10, bytes(32), 100),))
 
 
 def plan(

@@ -100,6 +100,22 @@ def test_round_trip_handles_base_with_other_leaf_size() -> None:
     check_round_trip(BASE, target, describe_content(BASE, leaf_size=1000))
 
 
+def test_encoder_reads_no_shared_leaf_but_those_next_to_change() -> None:
+    class RecordingFile(BytesFile):
+        def read_into(self, offset: int, buffer: memoryview) -> int:
+            touched.update(range(offset // LEAF, -(-(offset + len(buffer)) // LEAF)))
+            return super().read_into(offset, buffer)
+
+    touched: set[int] = set()
+    base = random_content(40 * LEAF)
+    target = base[: 20 * LEAF] + random_content(LEAF, seed=1) + base[21 * LEAF :]
+    plan = PatchPlan(describe_content(base), describe_content(target))
+    encoder = LeafEncoder(plan, RecordingFile(base), RecordingFile(target))
+    encoder.take_sample()
+    encoder.encode_leaves(plan.changed_leaves)
+    assert touched == {19, 20, 21}
+
+
 def import_directory(
     harness: StoreHarness, cid: str, files: Mapping[str, bytes]
 ) -> tuple[bytes, VersionContent]:
