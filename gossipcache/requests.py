@@ -834,6 +834,14 @@ class FetchRequest(Request[results.FetchResult], frozen=True):
     """Selects the files of a directory. Only their pieces are downloaded."""
     output_device: Natural | None = None
     """The `st_dev` of the destination, if the caller is able to move files there."""
+    disk_device: Natural | None = None
+    """The `st_dev` of the destination, if the node should check that the output fits there."""
+    disk_free_bytes: Natural = 0
+    """The free space on that device."""
+    existing_bytes: Natural = 0
+    """The size of the files at the destination, which an update may keep."""
+    link_if_full: bool = False
+    """Whether to act as with `link` if the destination has no room for a copy."""
     defer_verification: bool = False
     """Whether a cached file may be verified while the caller copies it, instead of beforehand.
 

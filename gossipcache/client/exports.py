@@ -56,6 +56,10 @@ if TYPE_CHECKING:
     from gossipcache.system.filesystem import Disk, DiskFile
     from gossipcache.transfer.files.output_checker import OutputChecker
 
+LINKED_OUTPUT_WARNING = (
+    "the disk has no room for a second copy, so large files are hard links to the cached ones;"
+    " replace them instead of editing them"
+)
 _MAX_SYMLINK_DEPTH = 40
 _MIN_RETRY_TIMEOUT_S = 0.001
 
@@ -159,6 +163,8 @@ def _export_to_path(
     Thread(target=_import_writers, args=(os.path.isdir(path),), daemon=True).start()
     request = replace(request, path=PurePath(path))
     fetch = build_fetch_request(request, _find_plain_device(path))
+    if not request.dry_run:
+        fetch = _describe_disk(fetch, path if os.path.isdir(path) else os.path.dirname(path))
     write = partial(_fetch_and_write, client, request, on_progress)
     started = time.monotonic()
     with suppress(_CorruptCopy):
@@ -182,6 +188,28 @@ def build_fetch_request(request: ExportRequest, output_device: int | None) -> Fe
     if request.link:
         return request.fetch_request
     return replace(request.fetch_request, output_device=output_device)
+
+
+def _describe_disk(fetch: FetchRequest, directory: str) -> FetchRequest:
+    """Let the node check that the output fits in `directory`, and link it if a copy would not."""
+    space = os.statvfs(directory)
+    if not space.f_blocks:  # Some FUSE file systems report no size.
+        return fetch
+    return replace(
+        fetch,
+        disk_device=os.stat(directory).st_dev,
+        disk_free_bytes=space.f_bavail * space.f_frsize,
+        link_if_full=True,
+    )
+
+
+def _measure_existing_bytes(path: PurePath) -> int:
+    """Return the total size of the file at `path`, or of those below it."""
+    total_bytes = 0
+    for file in (Path(path), *Path(path).rglob("*")):
+        with suppress(OSError):
+            total_bytes += file.lstat().st_size
+    return total_bytes
 
 
 class _CorruptCopy(Exception):
@@ -222,6 +250,9 @@ def _fetch_and_write(
 
         disk, token = OsDisk(), os.urandom(8).hex()
         if not fds:  # Even if the store is full, the destination may be on another disk.
+            if not fetch.path_filter.has_patterns:
+                # An update may need less space. Measuring is slow, so the first attempt did not.
+                fetch = replace(fetch, existing_bytes=_measure_existing_bytes(request.path))
             near = PurePath(get_scratch_directory()) if request.dry_run else request.path
             file = stack.enter_context(open_scratch_file_near(disk, near, token))
             result, fds, wait_for_node = stack.enter_context(
@@ -332,6 +363,8 @@ def write_output(
         warn=warnings.append,
         report=changes.append,
     )
+    if method == "link" and not request.link:
+        warnings.append(LINKED_OUTPUT_WARNING)
     is_update = any(change.action == "updated" for change in changes)
     if request.dry_run and is_update and not request.overwrite:
         warnings.append("existing files are updated only with --overwrite")

@@ -293,7 +293,7 @@ async def fetch_task(call: ApiCall, request: requests.FetchRequest) -> None:
     exchange = call.exchange
     if not call.is_admin or exchange.request.user != os.geteuid():
         # Other users must not end up with our files, even if they have our uid in a container.
-        request = replace(request, output_device=None, link=False)
+        request = replace(request, output_device=None, link=False, link_if_full=False)
     with ExitStack() as stack:
         async with _open_received_file(exchange, None) as fallback_file:
 

@@ -113,6 +113,11 @@ class SimNode(Node):
         env, started = self.services.env, trio.current_time()
         parent = env.disk.stat(request.path.parent)
         fetch = build_fetch_request(request, parent.device if parent else None)
+        if parent:
+            free_bytes = env.disk.free_bytes(request.path.parent)
+            fetch = replace(
+                fetch, disk_device=parent.device, disk_free_bytes=free_bytes, link_if_full=True
+            )
         token = env.entropy(8).hex()
         files, scratch = ExitStack(), None
         try:

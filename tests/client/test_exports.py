@@ -13,7 +13,9 @@ from random import Random
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
+from gossipcache.client import exports
 from gossipcache.client.api import ControlClient
 from gossipcache.client.cache import Cache
 from gossipcache.client.exports import export
@@ -431,3 +433,18 @@ def test_delete_fails_when_symlinks_form_loop(daemon: EmbeddedDaemon, output_dir
     (output_dir / "loop").symlink_to("loop")
     with pytest.raises(Conflict):
         export_to(daemon, output_dir / "loop", delete=True)
+
+
+def test_update_on_other_disk_counts_files_that_it_may_keep(
+    daemon: EmbeddedDaemon, output_dir: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    peer = daemon.add_peer()
+    peer.cache.import_bytes(LARGE_CONTENT, "y")
+    (output_dir / "y").write_bytes(LARGE_CONTENT)
+    describe_disk = exports._describe_disk
+    monkeypatch.setattr(
+        exports,
+        "_describe_disk",
+        lambda *args: replace(describe_disk(*args), disk_device=0, disk_free_bytes=4096),
+    )
+    assert daemon.cache.export("y", output_dir / "y", overwrite=True).warnings == ()

@@ -26,19 +26,22 @@ from gossipcache.node.content.inline_fetch import InlineContent, InlineFetcher
 from gossipcache.node.content.resolver import Resolver
 from gossipcache.node.members import Members
 from gossipcache.node.progress import ProgressTracker, run_cancellable_in_thread
-from gossipcache.protocol.manifest import SignedManifest
+from gossipcache.protocol.manifest import Manifest, SignedManifest
 from gossipcache.requests import MAX_BATCHED_FILE_BYTES, FetchRequest, TaskQuery
 from gossipcache.system.env import Env
 from gossipcache.system.filesystem import BytesFile, DiskFile
 from gossipcache.transfer.download.progress import DownloadResult
 from gossipcache.transfer.files.listing import read_listing
 from gossipcache.transfer.files.materialize import map_segments
+from gossipcache.transfer.merkle import DigestTree
 from gossipcache.transfer.store.catalog import Catalog
 from gossipcache.transfer.store.integrity import verify_all_pieces, verify_digest
 from gossipcache.transfer.store.rows import Blob, Reference
 from gossipcache.transfer.store.store import Store
 
 NOT_CACHED_WARNING = "the content was not cached on this node because the cache is full"
+_NO_ROOM = "not enough space on the destination disk"
+_NO_ROOM_HINT = "free up space, or export to another disk"
 
 InlineExport = tuple[bytes, FetchResult]
 
@@ -186,6 +189,10 @@ class Exporter:
         may_move = not (request.link or request.sync or reference.signed.manifest.has_times)
         device = request.output_device if may_move else None
 
+        check_space = None
+        if _may_lack_space(request, reference.size):
+            check_space = partial(self._check_space, request, reference.signed.manifest)
+
         async def fetch_and_open() -> ExportHandle:
             if not catalog.has_complete_blob(blob_id):
                 tracker.start_phase("export", reference.size)
@@ -194,6 +201,7 @@ class Exporter:
                 reference,
                 tracker=tracker,
                 needs_digest=request.task.digest is not None,
+                check_space=check_space,
             )
             is_new = catalog.find_blob(blob_id) is None
             download = await fetch(needs_sync=request.sync, output_device=device)
@@ -231,6 +239,34 @@ class Exporter:
                     raise
             return await fetch_and_open()
 
+    def _check_space(self, request: FetchRequest, manifest: Manifest, tree: DigestTree) -> None:
+        """Raise `NoSpace` if the output cannot fit once the blob is in the store. This blocks.
+
+        We have no listing yet, so we assume that an update keeps all existing files.
+        """
+        store, info = self.store, manifest.blob
+        zero_bytes = tree.count_zero_leaves(info, range(info.leaf_count)) * info.leaf_size
+        needed_bytes = info.size - zero_bytes - request.existing_bytes
+        free_bytes = request.disk_free_bytes
+        if store.is_on_device(request.disk_device):
+            with ExitStack() as protections:
+                download_bytes = store.measure_download(manifest, tree, protections)
+            free_bytes = store.quota.measure_free_bytes() - download_bytes
+            if request.link or request.link_if_full or store.files.supports_reflinks():
+                file_bytes = sum(size for _, size, is_file in manifest.segments if is_file)
+                needed_bytes -= file_bytes if manifest.kind == "tree" else info.size
+        if needed_bytes > free_bytes:
+            raise NoSpace(f"cannot export {format_size(info.size)}: {_NO_ROOM}", _NO_ROOM_HINT)
+
+    def _lacks_room_for_copy(self, request: FetchRequest, file: DiskFile) -> bool:
+        """Return whether only a hard link can put `file` on the destination. This blocks."""
+        store = self.store
+        return (
+            store.is_on_device(request.disk_device)
+            and file.stat().allocated_bytes > store.quota.measure_free_bytes()
+            and not store.files.supports_reflinks()
+        )
+
     async def _open_blob(
         self,
         request: FetchRequest,
@@ -241,11 +277,12 @@ class Exporter:
     ) -> ExportHandle:
         """Open a complete, protected blob. With `needs_check`, verify it through that file."""
         store, manifest, blob_id = self.store, signed.manifest, signed.blob_id
+        may_need_link = request.link_if_full and _may_lack_space(request, manifest.size)
         is_deferred = (
             needs_check
             and request.defer_verification
             and not request.timeout_s
-            and not request.link
+            and not (request.link or may_need_link)
         )
         if needs_check and not is_deferred:
             tracker.start_phase("verify", manifest.size)
@@ -266,10 +303,11 @@ class Exporter:
                     verify_later = partial(run_cancellable_in_thread, self.env, verify)
                     return ExportHandle(file, replace(opened, is_verified=False), verify_later)
                 verify(progress)
-            if request.link and manifest.kind == "tree":
+            link = request.link or (may_need_link and self._lacks_room_for_copy(request, file))
+            if link and manifest.kind == "tree":
                 offsets = tuple(_prepare_segment_links(store, signed, file, request.umask))
                 opened = replace(opened, may_link=bool(offsets), linkable_offsets=offsets)
-            elif request.link:
+            elif link:
                 with suppress(NoSpace, OSError):  # The client makes a copy instead.
                     mode = _get_link_mode(manifest.executable, request.umask)
                     store.prepare_link(blob_id, file, mode)
@@ -297,9 +335,7 @@ class Exporter:
             await run(allocate)
         except NoSpace as error:
             raise NoSpace(
-                f"cannot export {format_size(manifest.size)}: not enough space in the cache or on"
-                " the destination disk",
-                "free up space, or export to another disk",
+                f"cannot export {format_size(manifest.size)}: {_NO_ROOM}", _NO_ROOM_HINT
             ) from error
         async with self.fetcher.open_uncached(reference, file, tracker) as download:
             result = await download.wait_durable()
@@ -318,6 +354,11 @@ def _describe_segments(result: FetchResult, blob: Blob, *, is_new: bool) -> Fetc
         segment_keys=tuple((item.offset, item.size, item.key) for item in files),
         verified_offsets=tuple(item.offset for item in fresh),
     )
+
+
+def _may_lack_space(request: FetchRequest, size: int) -> bool:
+    """Return whether the destination has no room for both the cached copy and the output."""
+    return request.disk_device is not None and 2 * size > request.disk_free_bytes
 
 
 def _prepare_segment_links(

@@ -12,9 +12,11 @@ blobs first within each:
     cache       The retention is "cache", and one other copy exists.
     last cache  The retention is "cache".
 
-The last two are evicted only for content that would not fit otherwise, and the last one only for
-an import or a wanted copy, so a read never destroys data. Like Redis, we approximate LRU within
-a large class by sampling, so the cost does not grow with the number of stored tasks.
+A blob whose files are hard-linked to an output stays, because removing it would free nothing.
+
+The last two classes are evicted only for content that would not fit otherwise, and the last one
+only for an import or a wanted copy, so a read never destroys data. Like Redis, we approximate LRU
+within a large class by sampling, so the cost does not grow with the number of stored tasks.
 """
 
 from __future__ import annotations
@@ -210,6 +212,8 @@ class _Eviction:
         return max(self.required_bytes, self._size_bytes + self._min_free_bytes - self.free_bytes)
 
     async def run(self, last_class: _Class, idle_ttl_s: float | None = None) -> None:
+        if self._catalog.linkable_blobs or self._catalog.exported_blobs:
+            await self._evictor.env.workers.run(self._store.find_exported_blobs)
         await self._remove_expired()
         if not self._size_bytes:
             await self._remove_idle_superseded()
@@ -432,6 +436,8 @@ class _Eviction:
     ) -> dict[Reference, _Removal] | None:
         """Return the terms for removing each reference to a blob, or None if the blob must stay."""
         if self._catalog.is_protected(blob.blob_id) or blob.state == "written":
+            return None
+        if blob.blob_id in self._catalog.exported_blobs:
             return None
         plan = {}
         for item in self._catalog.list_referrers(blob.blob_id):

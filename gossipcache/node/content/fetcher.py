@@ -7,7 +7,7 @@ it. `resolver` is the first half.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import AsyncIterator, Iterable, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from contextlib import AbstractAsyncContextManager, ExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
@@ -32,6 +32,7 @@ from gossipcache.transfer.download.progress import (
     DownloadProgress,
     DownloadResult,
 )
+from gossipcache.transfer.merkle import DigestTree
 from gossipcache.transfer.store.catalog import Catalog
 from gossipcache.transfer.store.integrity import make_corruption_error
 from gossipcache.transfer.store.rows import Blob, Reference
@@ -79,11 +80,13 @@ class Fetcher:
         linger_s: float = 0.0,
         source: NodeId | None = None,
         output_device: int | None = None,
+        check_space: Callable[[DigestTree], None] | None = None,
     ) -> AsyncIterator[DownloadHandle | None]:
         """Protect a blob, store `reference`, and yield its download, or None if it is complete.
 
         `needs_digest` hashes the content as it arrives, for `verify_digest`. With `needs_sync`, a
         blob counts as complete only if it is durable. Without `may_evict`, only free space is used.
+        `check_space` runs in a worker after the eviction, and may refuse a new download.
         For the other options, see `evict_for` and `DownloadManager.join`.
         """
         catalog, blob_id = self.catalog, reference.blob_id
@@ -114,14 +117,17 @@ class Fetcher:
                 source=source,
                 tracker=tracker,
             )
-            manifest, reclaim_space = reference.signed.manifest, None
+            manifest = reference.signed.manifest
             needs_eviction = may_evict and catalog.find_blob(blob_id) is None
-            if needs_eviction and manifest.segments:
-                # Only the digest tree tells which of the segments we have.
-                reclaim_space = partial(
-                    self.evictor.evict_for_directory, manifest, is_wanted=is_wanted
-                )
-            elif needs_eviction:
+
+            async def reclaim_space(tree: DigestTree) -> None:
+                # Only the digest tree tells which of the segments we have, and where the holes are.
+                if manifest.segments:
+                    await self.evictor.evict_for_directory(manifest, tree, is_wanted=is_wanted)
+                if check_space is not None:
+                    await self.env.workers.run(partial(check_space, tree))
+
+            if needs_eviction and not manifest.segments:
                 await self.evictor.evict_for(reference.size, is_wanted=is_wanted)
             scheme = manifest.digest.partition(":")[0]
             hashes = (needs_digest or manifest.is_content_addressed) and scheme != "tree"
@@ -130,7 +136,7 @@ class Fetcher:
                 on_progress=on_progress,
                 on_stall=self.stalls.on_source_stall if source else self.stalls.on_stall,
                 compute_digest=scheme if hashes else None,
-                reclaim_space=reclaim_space,
+                reclaim_space=reclaim_space if needs_eviction else None,
                 fetch_all=fetch_all,
                 linger_s=linger_s,
                 source=source,
@@ -150,6 +156,7 @@ class Fetcher:
         is_wanted: bool = False,
         source: NodeId | None = None,
         output_device: int | None = None,
+        check_space: Callable[[DigestTree], None] | None = None,
     ) -> DownloadResult:
         """Store a whole blob, and verify its digest if required or if that is its name."""
         was_cached = self.catalog.has_complete_blob(reference.blob_id)
@@ -162,6 +169,7 @@ class Fetcher:
             is_wanted=is_wanted,
             source=source,
             output_device=output_device,
+            check_space=check_space,
         ) as download:
             result = cached = DownloadResult({}, reference.size)
             if download is not None:

@@ -308,6 +308,8 @@ class Reconciler:
         blob = self._catalog.find_blob(reference.blob_id)
         if blob is None or self._catalog.is_protected(blob.blob_id) or self.is_followed(reference):
             return math.inf
+        if blob.blob_id in self._catalog.exported_blobs:
+            return math.inf
         return self._catalog.get_last_use(blob)
 
     def is_followed(self, reference: Reference) -> bool:

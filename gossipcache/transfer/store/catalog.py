@@ -58,6 +58,8 @@ class Catalog:
     Attributes:
         incomplete_blobs: The blobs in any state but "complete".
         large_blobs: The blobs with more than one leaf.
+        linkable_blobs: The blobs that have segments or a link.
+        exported_blobs: Those that hold the files of an output; see `Store.find_exported_blobs`.
         superseded_tasks: The tasks with a reference that is pending or not current.
         cache_tasks: The tasks with a reference whose retention is "cache".
         indexed_tasks: The tasks with a reference whose retention is "indexed".
@@ -71,6 +73,7 @@ class Catalog:
         self._large_blobs: dict[BlobId, None] = {}
         self._large_tasks: dict[str, dict[TaskId, None]] = {}
         """The tasks that refer to one of `large_blobs`, by cid."""
+        self._linkable_blobs: dict[BlobId, None] = {}
         self._superseded_tasks: dict[TaskId, None] = {}
         self._cache_tasks: dict[TaskId, None] = {}
         self._indexed_tasks: dict[TaskId, None] = {}
@@ -88,6 +91,8 @@ class Catalog:
         """Changes that the journal could not take."""
         self.incomplete_blobs: Final = self._incomplete_blobs.keys()
         self.large_blobs: Final = self._large_blobs.keys()
+        self.linkable_blobs: Final = self._linkable_blobs.keys()
+        self.exported_blobs: Collection[BlobId] = ()
         self.superseded_tasks: Final = self._superseded_tasks.keys()
         self.cache_tasks: Final = self._cache_tasks.keys()
         self.indexed_tasks: Final = self._indexed_tasks.keys()
@@ -426,6 +431,7 @@ class WritableCatalog(Catalog):
         self._replace_segments(blob_id, old.segments if old else (), new.segments if new else ())
         _set_member(self._incomplete_blobs, blob_id, new is not None and new.state != "complete")
         _set_member(self._large_blobs, blob_id, new is not None and new.info.leaf_count > 1)
+        _set_member(self._linkable_blobs, blob_id, bool(new and (new.link or new.segments)))
         _set_member(self._unreferenced, blob_id, new is not None and not is_referenced)
 
     def _replace_segments(

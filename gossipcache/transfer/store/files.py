@@ -232,12 +232,11 @@ class ContentFiles:
     def is_detached(self, number: int) -> bool:
         return number in self._detached
 
-    def supports_reflinks(self, blob: Blob) -> bool:
-        """Return whether the file system can clone files, by trying it on a blob's sidecar."""
+    def supports_reflinks(self) -> bool:
+        """Return whether the file system can clone files, by trying it on `format.json`."""
         path = self.get_path(self.allocate_number())
-        sidecar_path = self.get_sidecar_path(blob.location.file_number)
-        with closing(self._disk.open(sidecar_path, "read")) as sidecar:
-            is_cloned = self._disk.clone(sidecar, path)
+        with closing(self._disk.open(self.directory.parent / "format.json", "read")) as file:
+            is_cloned = self._disk.clone(file, path)
         self._disk.remove(path)
         return is_cloned
 

@@ -43,10 +43,13 @@ class SpaceQuota:
         self._lock = threading.Lock()
         self._reserved_bytes = 0
         self.limit_bytes = 0
+        self.exported_bytes = 0
+        """The part of the used space that outputs share. It does not count against the limit."""
 
     def get_excess_bytes(self, extra_bytes: int = 0) -> int:
         """Return by how much `extra_bytes` more would exceed the quota (<= 0 if they fit)."""
-        return self._get_used_bytes() + self._reserved_bytes + extra_bytes - self.limit_bytes
+        used_bytes = max(0, self._get_used_bytes() - self.exported_bytes)
+        return used_bytes + self._reserved_bytes + extra_bytes - self.limit_bytes
 
     def measure_free_bytes(self) -> int:
         """Return the free disk space, less what running downloads will write."""

@@ -124,6 +124,10 @@ class Store:
     def set_quota(self, limit_bytes: int) -> None:
         self.quota.limit_bytes = limit_bytes
 
+    def is_on_device(self, device: int | None) -> bool:
+        stat = self._disk.stat(self.files.directory)
+        return stat is not None and stat.device == device
+
     def _measure_unallocated(self) -> int:
         blobs = filter(None, map(self._catalog.find_blob, list(self._catalog.incomplete_blobs)))
         files = []
@@ -132,6 +136,31 @@ class Store:
                 files.append((blob.disk_bytes, self.files.stat(blob)))
                 files += [(s.disk_bytes, self.files.stat_segment(s)) for s in blob.segments]
         return sum(max(0, charged - stat.allocated_bytes) for charged, stat in files if stat)
+
+    def find_exported_blobs(self) -> None:
+        """Update `Catalog.exported_blobs` and `SpaceQuota.exported_bytes`.
+
+        A blob is exported while most of its space is hard-linked to a user's output. Removing it
+        would free little, and an update of the output would then need room for a second copy.
+        """
+        holders: dict[int, BlobId] = {}
+        sizes: dict[int, int] = {}
+        blobs = filter(None, map(self._catalog.find_blob, list(self._catalog.linkable_blobs)))
+        # Of the versions that share a file, only the one that was used last has to stay.
+        for blob in sorted(blobs, key=self._catalog.get_last_use):
+            files = [
+                Segment(
+                    0, blob.base_size, True, blob.location.file_number, disk_bytes=blob.disk_bytes
+                )
+            ]
+            files += blob.segments
+            linked = list(filter(self.segments.has_links, files))
+            if 2 * _count_charged_bytes(linked) > _count_charged_bytes(files):
+                for item in linked:
+                    holders[item.file_number] = blob.blob_id
+                    sizes[item.file_number] = item.charged_bytes
+        self._catalog.exported_blobs = set(holders.values())
+        self.quota.exported_bytes = sum(sizes.values())
 
     # Reading
 
@@ -718,7 +747,7 @@ class Store:
         if sum(item.allocated_bytes for item in stats) < min_bytes:
             return
         spare_bytes = self.quota.measure_free_bytes() - self.quota.measure_min_free_bytes()
-        if spare_bytes < 2 * blob.size or self.files.supports_reflinks(blob):
+        if spare_bytes < 2 * blob.size or self.files.supports_reflinks():
             return
         for item in files:
             self.files.detach(item.file_number)
@@ -1008,6 +1037,10 @@ def _count_base_bytes(info: BlobInfo, tree: DigestTree, segments: Iterable[Segme
     """Return the space that a download needs besides `segments`. Pieces of zeros stay holes."""
     data_bytes = info.size - len(tree.find_zero_pieces(info)) * info.piece_size
     return max(0, data_bytes - sum(item.disk_bytes for item in segments))
+
+
+def _count_charged_bytes(segments: Iterable[Segment]) -> int:
+    return sum(item.charged_bytes for item in segments)
 
 
 def _count_new_bytes(segments: Iterable[Segment]) -> int:
