@@ -14,17 +14,24 @@ import heapq
 from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import pairwise
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 from blake3 import blake3
 
 from gossipcache.protocol.blob import MAX_SEGMENTS, MIN_SEGMENT_LEAVES
 
-if TYPE_CHECKING:
-    from gossipcache.transfer.files.listing import FileEntry
-
 MIN_RUN_LEAVES = 8
 """On average a run is twice as long, so that half a leaf of padding costs about 3 %."""
+
+
+class SizedFile(Protocol):
+    """The attributes of a file that determine its position."""
+
+    @property
+    def path(self) -> bytes: ...
+
+    @property
+    def size(self) -> int: ...
 
 
 @dataclass(slots=True)
@@ -41,7 +48,7 @@ class _Span:
 class Layout:
     """The positions of a directory's files. A `leaf_size` of 0 stands for a stream without gaps."""
 
-    def __init__(self, files: Sequence[FileEntry], listing_size: int, leaf_size: int) -> None:
+    def __init__(self, files: Sequence[SizedFile], listing_size: int, leaf_size: int) -> None:
         self.offsets: list[int] = []
         """The offset of each of `files`."""
         self.size = listing_size
@@ -54,14 +61,14 @@ class Layout:
         for file in files:
             self._place(file)
 
-    def _place(self, file: FileEntry) -> None:
+    def _place(self, file: SizedFile) -> None:
         self.offsets.append(self.size)
         self.size += file.size
 
     def _pad(self) -> None:
         self.size += -self.size % self._leaf_size
 
-    def _place_in_spans(self, files: Sequence[FileEntry]) -> None:
+    def _place_in_spans(self, files: Sequence[SizedFile]) -> None:
         min_run_bytes = MIN_RUN_LEAVES * self._leaf_size
         span = None
         for file in files:
@@ -110,6 +117,6 @@ class Layout:
         return groups
 
 
-def _compute_rank(file: FileEntry) -> int:
+def _compute_rank(file: SizedFile) -> int:
     """Return a pseudorandom number. A file's chance of a low one is proportional to its size."""
     return int.from_bytes(blake3(file.path).digest(8), "big") // file.size
