@@ -348,7 +348,7 @@ def test_export_to_default_name_requires_overwrite_when_file_exists(
 
 
 @pytest.fixture
-def model(run: RunCli, files: Path) -> Path:
+def model(run: RunCli, daemon: EmbeddedDaemon, files: Path) -> Path:
     """Import a directory as `org/llama`, and export it beside another model."""
     (files / "source" / "sub").mkdir(parents=True)
     for name in ("config", "weights", "sub/vocabulary"):
