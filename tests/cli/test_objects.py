@@ -295,9 +295,17 @@ def test_export_forwards_options_and_umask(
     finally:
         os.umask(previous)
     assert set(result.json) >= {"path", "size", "seconds", "sources", "resumed_bytes"}
-    assert exports.requests == [
-        FetchRequest(TaskQuery("x"), local=True, link=True, umask=0o027, defer_verification=True)
-    ]
+    (request,) = exports.requests
+    assert request == FetchRequest(
+        TaskQuery("x"),
+        local=True,
+        link=True,
+        umask=0o027,
+        disk_device=tmp_path.stat().st_dev,
+        disk_free_bytes=request.disk_free_bytes,
+        link_if_full=True,
+        defer_verification=True,
+    )
 
 
 def test_export_does_not_overwrite_by_default(

@@ -151,6 +151,7 @@ def test_directory_round_trip_preserves_modes_and_symlinks(
     with tarfile.open(fileobj=io.BytesIO(packed[0])) as tar:
         assert "sub folder/run" in tar.getnames()
     assert a.import_file(out)["cid"] == cid
+    (out / "nothing").write_text("edited")
     with expect_exit_code(8):
         b.export(cid, out)
     (out / "mine").touch()
@@ -338,7 +339,7 @@ def test_large_files_of_directory_are_linked_shared_and_repaired(
     (source / "config").write_text("shifts the offsets")
     a.import_file(source, f"{cid} 2")
     result = b.export(f"{cid} 2", second, link=True, umask=get_umask())
-    assert result["network_bytes"] == PIECE_BYTES
+    assert result["network_bytes"] == 2 * PIECE_BYTES, "the listing, and the run of `config`"
     assert (second / "weights").samefile(first / "weights")
 
     with Cache(b.home.path, start=False) as cache:

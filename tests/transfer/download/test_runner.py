@@ -429,11 +429,11 @@ async def test_directory_download_fetches_only_listing_and_changed_files(
     parent = SwarmNode(board, "a")
     parent.serve(LinkFaults(piece_s=0.1))
     child.harness.import_directory("old", old)
-    signed = parent.harness.import_directory("new", old | {"b": random_content(PIECE)})
+    signed = parent.harness.import_directory("new", old | {"b": random_content(PIECE, 3)})
     with trio.fail_after(60):
         outcome = await child.download(signed, FakeSwarm(parent.node_id))
     assert child.harness.content(signed.task_id) == parent.harness.content(signed.task_id)
-    assert child.metrics.value("pieces_received") == 3, "the listing, and `b` with its neighbours"
+    assert child.metrics.value("pieces_received") == 2, "the listing and `b`"
     fetched = sum(outcome.bytes_by_source.values())
     assert outcome.resumed_bytes + fetched == signed.manifest.size
 
