@@ -128,7 +128,8 @@ def import_command(
 
     When a directory is imported again, only the files whose size, inode or timestamps have changed
     are read. --checksum reads them all. Use it after writes through mmap, which may leave the
-    timestamps as they are, and on NFS, which caches them.
+    timestamps as they are, and on NFS, which caches them. A file that was imported with --link
+    also needs it after an edit that kept its size and restored its modification time.
 
     In a directory, --link applies to the 250 largest files of 16 MiB or more.
 

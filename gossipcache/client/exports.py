@@ -105,6 +105,7 @@ def build_export_request(task: TaskQuery, target: str, **options: Any) -> Export
     """
     if target.endswith("/"):
         target += _derive_file_name(task.cid)
+        _check_not_redirected(target)
     # Compare before normalizing, because `./-` is an ordinary file.
     path = "-" if target == "-" else _make_output_path(target, delete=options.get("delete", False))
     request = ExportRequest(task, PurePath(path), umask=get_umask(), **options)
@@ -121,6 +122,20 @@ def _derive_file_name(cid: str) -> str:
             "specify an output path that does not end with a slash",
         )
     return name
+
+
+def _check_not_redirected(path: str) -> None:
+    """Raise `Conflict` if writing to `path`, which the user did not name, would follow a symlink.
+
+    An earlier export may have created the link. One that leads to a file is replaced, not followed.
+    """
+    if not os.path.islink(path):
+        return
+    if os.path.isdir(path) or not is_regular_destination(path):
+        raise Conflict(
+            f"cannot write to {path}: it is a symlink to {os.readlink(path)}",
+            "remove the symlink, or name it as the output path to follow it",
+        )
 
 
 def _make_output_path(path: str, *, delete: bool) -> str:

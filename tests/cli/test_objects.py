@@ -374,6 +374,16 @@ def test_export_saves_directory_inside_path_with_trailing_slash(run: RunCli, mod
     assert (model / "config").read_text() == "config"
 
 
+@pytest.mark.parametrize("link_target", ["other", os.devnull])
+def test_export_refuses_symlink_inside_path_with_trailing_slash(
+    run: RunCli, model: Path, link_target: str
+) -> None:
+    (model.parent / "planted").symlink_to(link_target)
+    assert run("cp", "org/llama", "planted").code == 0
+    assert run("export", "planted", "models/", "--delete").code == 8
+    assert os.listdir(model.parent / "other") == []
+
+
 def test_export_is_up_to_date_only_while_output_is_right(run: RunCli, model: Path) -> None:
     assert run("import", "-i", "config", "source/config").code == 0
     for name, target in (("org/llama", "models/"), ("config", "models/llama/")):
