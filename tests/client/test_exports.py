@@ -448,3 +448,18 @@ def test_update_on_other_disk_counts_files_that_it_may_keep(
         lambda *args: replace(describe_disk(*args), disk_device=0, disk_free_bytes=4096),
     )
     assert daemon.cache.export("y", output_dir / "y", overwrite=True).warnings == ()
+
+
+def test_export_does_not_link_imported_file_when_disk_is_full(
+    daemon: EmbeddedDaemon, output_dir: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    source = output_dir / "source"
+    source.mkdir()
+    (source / "shard").write_bytes(Random(0).randbytes(16 * 2**20))
+    daemon.cache.import_file(source, "y", link=True)
+    monkeypatch.setattr("gossipcache.node.commands.export._may_lack_space", lambda *_: True)
+    monkeypatch.setattr(
+        "gossipcache.node.commands.export.Exporter._lacks_room_for_copy", lambda *_: True
+    )
+    daemon.cache.export("y", output_dir / "y")
+    assert not (output_dir / "y" / "shard").samefile(source / "shard")

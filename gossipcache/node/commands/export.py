@@ -277,7 +277,9 @@ class Exporter:
     ) -> ExportHandle:
         """Open a complete, protected blob. With `needs_check`, verify it through that file."""
         store, manifest, blob_id = self.store, signed.manifest, signed.blob_id
-        may_need_link = request.link_if_full and _may_lack_space(request, manifest.size)
+        # A borrowed file is the user's own and is writable, so we never link it unasked.
+        may_link_unasked = request.link_if_full and not self.catalog.is_borrowed(blob_id)
+        may_need_link = may_link_unasked and _may_lack_space(request, manifest.size)
         is_deferred = (
             needs_check
             and request.defer_verification
