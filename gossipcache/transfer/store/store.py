@@ -148,6 +148,8 @@ class Store:
         blobs = filter(None, map(self._catalog.find_blob, list(self._catalog.linkable_blobs)))
         # Of the versions that share a file, only the one that was used last has to stay.
         for blob in sorted(blobs, key=self._catalog.get_last_use):
+            if not blob.is_complete:  # It cannot lend its files to the next version.
+                continue
             files = [
                 Segment(
                     0, blob.base_size, True, blob.location.file_number, disk_bytes=blob.disk_bytes
@@ -377,7 +379,9 @@ class Store:
             return False
         if blob.is_borrowed and not new.is_borrowed:
             return False  # A copy replaces a link, whose file the user can modify.
-        if new.is_borrowed and self._may_borrow(blob, references):
+        referrers = (*self._catalog.list_referrers(blob.blob_id), *references)
+        has_one_name = len({item.task_id for item in referrers}) == 1
+        if new.is_borrowed and has_one_name:
             return False  # A new link takes over, because no other name depends on the blob.
         try:
             self.load_tree(blob.blob_id)

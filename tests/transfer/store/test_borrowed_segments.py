@@ -108,6 +108,14 @@ def test_second_linked_import_needs_no_copy(sim: SimHarness, is_changed: bool) -
     check_invariants(sim)
 
 
+def test_edit_of_second_linked_directory_does_not_harm_first(sim: SimHarness) -> None:
+    import_linked(sim)
+    sim.disk.remove(SHARD)  # The store keeps its link, and the next import gets another file.
+    import_linked(sim, CONTENT, SECOND_NAME)
+    overwrite(sim, SHARD, 0)
+    assert sim.content() == CONTENT
+
+
 @pytest.mark.parametrize("is_changed", [False, True])
 @pytest.mark.parametrize("is_download", [False, True])
 def test_edit_does_not_harm_name_that_was_not_linked(
