@@ -222,6 +222,7 @@ def test_export_prints_saving(pair: list[Node], tmp_path: Path) -> None:
     for content in make_training_step():
         publish(publisher, tmp_path / "weights", content, "text")
         outputs.append(run_text(node, *words))
+    (tmp_path / "output").unlink()
     first, patched, cached = *outputs, run_text(node, *words)
     assert "transferred" not in first + cached
     assert ": 20.0 MiB, " in patched
