@@ -41,7 +41,7 @@ OUTPUT_VARIABLE = "GOSSIPCACHE_OUTPUT"
 )
 @click.option("-i", "--cid", metavar="NAME", required=True, help="Name of the entry.")
 @click.option("-O", "--output", "target", metavar="PATH", required=True, help="Where to save it.")
-@request_options(ImportRequest, "tag", "ttl_s", "copies")
+@request_options(ImportRequest, "tag", "ttl_s", "copies", "times")
 @request_options(ExportRequest, "overwrite", "timeout_s")
 @no_start_option
 @global_options
@@ -54,6 +54,7 @@ def once_command(
     overwrite: bool,
     ttl_s: float | None,
     copies: int | None,
+    times: bool,
     timeout_s: float | None,
     command: tuple[str, ...],
 ) -> None:
@@ -94,7 +95,7 @@ def once_command(
     with options.create_progress_bar("once") as bar:
         result, imported = get_or_create(
             client,
-            ImportRequest(None, cid, tag, ttl_s, copies),
+            ImportRequest(None, cid, tag, ttl_s, copies, times=times),
             create,
             partial(export, client, request, bar),
             keep_private,

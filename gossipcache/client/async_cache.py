@@ -120,6 +120,7 @@ class AsyncCache:
         *,
         ttl_s: float | None = None,
         copies: int | None = None,
+        times: bool = False,
         timeout_s: float | None = None,
         progress: ProgressCallback | None = None,
     ) -> Path:
@@ -133,6 +134,7 @@ class AsyncCache:
                 tag,
                 ttl_s=ttl_s,
                 copies=copies,
+                times=times,
                 timeout_s=timeout_s,
                 progress=progress and (lambda event: from_thread.run_sync(progress, event)),
             )

@@ -330,6 +330,7 @@ class Cache:
         *,
         ttl_s: float | None = None,
         copies: int | None = None,
+        times: bool = False,
         timeout_s: float | None = None,
         progress: ProgressCallback | None = None,
     ) -> Path:
@@ -352,6 +353,7 @@ class Cache:
                 `$TMPDIR` (default: /var/tmp) and does not exist yet.
             ttl_s: The lifetime of a newly created entry; see `import_file`.
             copies: The number of trusted machines that keep a newly created entry.
+            times: Record the modification times of a newly created entry.
             timeout_s: Limits the wait for other callers and the download, but not `create`.
 
         Raises:
@@ -372,7 +374,7 @@ class Cache:
 
         path, imported = get_or_create(
             client,
-            ImportRequest(None, cid, tag, ttl_s, copies),
+            ImportRequest(None, cid, tag, ttl_s, copies, times=times),
             create,
             partial(self.get, cid, tag, timeout_s=timeout_s, progress=progress),
             keep_private,

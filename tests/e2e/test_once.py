@@ -60,6 +60,15 @@ def test_once_publishes_nothing_when_command_fails(
 
 
 @pytest.mark.slow
+def test_once_restores_times_on_other_node_when_asked(nodes: list[Node], tmp_path: Path) -> None:
+    script = 'mkdir "$GOSSIPCACHE_OUTPUT" && touch -d @1000 "$GOSSIPCACHE_OUTPUT/module.py"'
+    command, *arguments = build_once("dated", tmp_path / "first", script)
+    assert nodes[0].run(command, "--times", *arguments).returncode == 0
+    assert nodes[1].run(*build_once("dated", tmp_path / "second", "false")).returncode == 0
+    assert (tmp_path / "second/module.py").stat().st_mtime == 1000
+
+
+@pytest.mark.slow
 def test_once_runs_nothing_when_output_exists(nodes: list[Node], tmp_path: Path) -> None:
     (tmp_path / "out").touch()
     done = nodes[0].run(*build_once("unused", tmp_path / "out", f"touch {tmp_path}/ran"))
