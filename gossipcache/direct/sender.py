@@ -70,20 +70,23 @@ class SendSource:
         """The encoded listing that precedes a directory's files. Empty for a single file."""
         self.skipped: list[str] = []
         """Paths omitted from a directory, such as sockets, pipes and devices."""
+        is_executable, mtime_ns = False, None  # A directory has these in its listing.
         if len(paths) > 1 or os.path.isdir(paths[0]):
             scan = partial(
                 scan_tree, disk, follow_links=follow_links, path_filter=path_filter, times=times
             )
-            tree = (
-                _scan_side_by_side(paths, scan, times)
-                if len(paths) > 1
-                else scan(PurePath(paths[0]))
-            )
+            if len(paths) > 1:
+                tree = _scan_side_by_side(paths, scan, times)
+            else:
+                tree = scan(PurePath(paths[0]))
             self.listing, self.skipped = encode_listing(tree.draft_listing), tree.skipped
             entries = [tree.entries[entry.path] for entry in tree.draft_listing.files()]
             files = [(entry.path, entry.file_stat) for entry in entries]
         else:
-            files = [_stat_source(paths[0])]
+            real_path, file_stat = _stat_source(paths[0])
+            files = [(real_path, file_stat)]
+            is_executable = bool(file_stat.mode & 0o100)
+            mtime_ns = clamp_mtime(file_stat.mtime_ns) if times else None
         path_filter.check_applicable(paths[0], is_directory=any(map(os.path.isdir, paths)))
         for file, _ in files:
             if not os.access(file, os.R_OK):
@@ -101,8 +104,8 @@ class SendSource:
                 min(file_stat.size, file_stat.allocated_bytes) for _, file_stat in self.files
             ),
             listing_size=len(self.listing),
-            executable=not self.listing and bool(files[0][1].mode & 0o100),
-            mtime_ns=clamp_mtime(files[0][1].mtime_ns) if times and not self.listing else None,
+            executable=is_executable,
+            mtime_ns=mtime_ns,
         )
         self.completion_lock = trio.Semaphore(1)
         """Serializes the final exchange, so that only one of several sessions can succeed."""

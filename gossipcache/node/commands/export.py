@@ -349,8 +349,10 @@ class Exporter:
 def _describe_segments(result: FetchResult, blob: Blob, *, is_new: bool) -> FetchResult:
     """Add the keys of the large files. `is_new` means that this export began the download."""
     files = [item for item in blob.segments if item.is_file]
-    # File numbers ascend, so a segment that was taken over from another blob has a lower one.
-    fresh = [item for item in files if is_new and item.file_number > blob.location.file_number]
+    fresh = []
+    if is_new:
+        # File numbers ascend, so a segment that was taken over from another blob has a lower one.
+        fresh = [item for item in files if item.file_number > blob.location.file_number]
     return replace(
         result,
         segment_keys=tuple((item.offset, item.size, item.key) for item in files),

@@ -310,7 +310,8 @@ class StagedOutput:
         if not executable:
             old_mode &= 0o666
         elif not old_mode & 0o100:
-            old_mode |= (old_mode & 0o444) >> 2 & mask  # Whoever may read it may run it.
+            executable_bits = (old_mode & 0o444) >> 2  # Whoever may read it may run it.
+            old_mode |= executable_bits & mask
         # Another user could have planted a file that everybody may write to.
         return old_mode if self._is_ours(old) else old_mode & mode
 
@@ -329,7 +330,9 @@ class StagedOutput:
         Returns whether it was kept. A file of another user never is, since they could change it.
         """
         found = self._replacing.get(parts)
-        if found is None or found.kind != "file" or found.size != size or not self._is_ours(found):
+        if found is None or found.kind != "file":
+            return False
+        if found.size != size or not self._is_ours(found):
             return False
         mode = found.mode
         # Most files need no new mode, and then we need not open their directory.
@@ -723,7 +726,9 @@ class _RenameTransaction:
 
 def _is_mode_consistent(mode: int, *, executable: bool) -> bool:
     """Return whether `mode` has no special bits, and its executable bits suit the content."""
-    return mode & ~0o677 == 0o100 if executable else mode & ~0o666 == 0
+    if mode & ~0o777:
+        return False
+    return bool(mode & 0o100) if executable else not mode & 0o111
 
 
 def _sync_entry(dirs: DirHandleCache, staged: PathParts, kind: str) -> None:

@@ -32,7 +32,7 @@ def resolve_and_stat(disk: Disk, path: PurePath) -> tuple[PurePath, FileStat | N
 
 
 def open_source_file(disk: Disk, path: PurePath, expected_stat: FileStat | None = None) -> DiskFile:
-    """Open a file for reading, and check that the file matches `stamp`.
+    """Open a file for reading, and check that it is the one of `expected_stat`.
 
     The check matters because anyone with write access to a parent directory could swap in a
     symlink. Raises `NotPermitted` or `SourceChanged`.

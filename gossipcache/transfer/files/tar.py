@@ -57,10 +57,11 @@ class VirtualTar:
     def __init__(self, listing: Listing, listing_size: int, leaf_size: int) -> None:
         self.entries = listing.entries
         offsets = (offset for _, offset in listing.locate_files(listing_size, leaf_size))
-        self._content_offsets = array(
-            "Q", (next(offsets) if isinstance(entry, FileEntry) else 0 for entry in self.entries)
-        )
+        self._content_offsets = array("Q")
         """The offset of each entry's data in the task's content."""
+        for entry in self.entries:
+            has_data = isinstance(entry, FileEntry)
+            self._content_offsets.append(next(offsets) if has_data else 0)
         is_link = [isinstance(entry, SymlinkEntry) for entry in self.entries]
         self._order = array("L", sorted(range(len(is_link)), key=is_link.__getitem__))
         """The index in `entries` of each member of the archive."""

@@ -106,6 +106,20 @@ class _Part:
     def is_streamed(self) -> bool:
         return self.base_shift is None and self.shared is None and self.file is None
 
+    @property
+    def is_stored(self) -> bool:
+        """Whether the store has the data already, as a shared segment or a link."""
+        return self.shared is not None or self.is_linked
+
+    @property
+    def is_copied(self) -> bool:
+        """Whether the data is copied from the base or from a descriptor."""
+        return not (self.is_streamed or self.is_stored)
+
+    @property
+    def size(self) -> int:
+        return self.stop - self.start
+
 
 class _TreeWriter:
     """A writer that stages a directory's files, and then the listing with their digests.
@@ -155,12 +169,9 @@ class _TreeWriter:
         self._unhashed = deque(entry for entry, _ in located if entry.path not in self._digests)
         self._hashed_bytes = 0
         """How much of the first unhashed file has been hashed."""
-        sizes = [(part, part.stop - part.start) for part in self._parts]
-        self.new_bytes = self._size - sum(n for part, n in sizes if part.shared or part.is_linked)
+        self.new_bytes = self._size - sum(part.size for part in self._parts if part.is_stored)
         """The size of the blob without its shared and linked segments."""
-        self.local_bytes = (
-            self.new_bytes - self._size + sum(n for part, n in sizes if not part.is_streamed)
-        )
+        self.local_bytes = sum(part.size for part in self._parts if part.is_copied)
         """How much of that is copied from the base and from descriptors."""
 
     def _find_unchanged(self, located: Sequence[_LocatedFile]) -> dict[bytes, int]:
@@ -221,8 +232,10 @@ class _TreeWriter:
             elif entry.path in self._passed:
                 part.file = self._passed[entry.path]
                 part.is_linked = self._link(start, part.file)
-            is_plain = not (part.shared or part.file or last.shared or last.file)
-            if is_plain and (last.stop, last.base_shift) == (start, part.base_shift):
+            # A shared segment and a passed file each need a part of their own.
+            may_merge = not (part.shared or part.file or last.shared or last.file)
+            is_contiguous = last.stop == start and last.base_shift == part.base_shift
+            if may_merge and is_contiguous:
                 last.stop = part.stop
             else:
                 self._parts.append(part)
@@ -276,17 +289,17 @@ class _TreeWriter:
         while self._parts and not self._parts[0].is_streamed:
             part = self._parts.popleft()
             self._skip_to(part.start)
-            size = part.stop - part.start
             if part.file is not None:
                 self._add_passed_file(part.file, progress, is_linked=part.is_linked)
                 continue
             assert self._base is not None
             if part.shared is not None:
                 self._tail_hasher.add_leaf_digests(self._base.get_leaf_digests(part.shared))
-                self._offset += size + -size % self._leaf_size
+                padding_bytes = -part.size % self._leaf_size
+                self._offset += part.size + padding_bytes
                 continue
             assert part.base_shift is not None
-            for chunk in self._base.read(part.start + part.base_shift, size):
+            for chunk in self._base.read(part.start + part.base_shift, part.size):
                 self._append(chunk)
                 progress(self._offset)
 

@@ -150,12 +150,9 @@ class Store:
         for blob in sorted(blobs, key=self._catalog.get_last_use):
             if not blob.is_complete:  # It cannot lend its files to the next version.
                 continue
-            files = [
-                Segment(
-                    0, blob.base_size, True, blob.location.file_number, disk_bytes=blob.disk_bytes
-                )
-            ]
-            files += blob.segments
+            number = blob.location.file_number
+            base = Segment(0, blob.base_size, True, number, disk_bytes=blob.disk_bytes)
+            files = [base, *blob.segments]
             linked = list(filter(self.segments.has_links, files))
             if 2 * _count_charged_bytes(linked) > _count_charged_bytes(files):
                 for item in linked:
@@ -683,7 +680,8 @@ class Store:
                 segments.append(self.segments.stamp(item))
             else:
                 segments.append(replace(item, file_number=0, stamp=None, is_borrowed=False))
-                extra_bytes += item.disk_bytes if is_shared or item.is_borrowed else 0
+                if is_shared or item.is_borrowed:  # The old file stays.
+                    extra_bytes += item.disk_bytes
         return segments, extra_bytes
 
     def _update_blob(self, seen: Blob, durability: Durability, **changes: object) -> None:
@@ -740,7 +738,8 @@ class Store:
         space for two more copies, because a client that cannot move the files copies them.
         """
         whole = Segment(0, blob.size, True, blob.location.file_number)
-        large_files = (item for item in blob.segments or [whole] if item.is_file)
+        segments = blob.segments or (whole,)
+        large_files = [item for item in segments if item.is_file]
         files = list(filter(self.segments.is_private, large_files))
         stat, stats = self.files.stat(blob), filter(None, map(self.files.stat_segment, files))
         # Our copy includes the small files of a directory, so they must not be most of it.
