@@ -9,6 +9,8 @@ unexport PYTHONDONTWRITEBYTECODE
 
 INSTALL := -m pip install --quiet --disable-pip-version-check
 LOCKED := --constraint constraints.txt
+# A test that hangs prints the stacks of its threads and fails, instead of blocking the run.
+FAIL_HANGS := -o faulthandler_timeout=300 -o faulthandler_exit_on_timeout=true
 
 .PHONY: audit check clean clients console demo deploy determinism docs lint lock mutants \
 	soak soak-cluster soak-faults test test-lowest test-slow types weights
@@ -19,11 +21,11 @@ demo: $(VENV)/.installed
 
 # Run the fast tests.
 test: $(VENV)/.compiled-tests
-	$(BIN)/python -m pytest -n $(JOBS) --dist worksteal
+	$(BIN)/python -m pytest -n $(JOBS) --dist worksteal $(FAIL_HANGS)
 
 # Run the slow tests and every simulator scenario.
 test-slow: $(VENV)/.compiled-tests
-	$(BIN)/python -m pytest -m 'slow and not soak' -n $(JOBS) --dist worksteal
+	$(BIN)/python -m pytest -m 'slow and not soak' -n $(JOBS) --dist worksteal $(FAIL_HANGS)
 
 # Run the fast and slow tests against the lowest allowed dependency versions, in a separate
 # environment. To run a subset: make test-lowest PYTEST_ARGS=tests/net
