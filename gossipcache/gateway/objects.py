@@ -10,7 +10,7 @@ between all prefixes, so a confined token can create and read it, but cannot lis
 from __future__ import annotations
 
 import re
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable, Iterator
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Iterator
 from contextlib import aclosing, asynccontextmanager, contextmanager, suppress
 from functools import partial
 from typing import TypeVar
@@ -54,7 +54,7 @@ from gossipcache.requests import (
     ImportRequest,
     TaskQuery,
 )
-from gossipcache.system.concurrency import result_or_error, run_with_background, unwrap_single_error
+from gossipcache.system.concurrency import result_or_error, unwrap_single_error
 from gossipcache.system.filesystem import Buffer
 from gossipcache.transfer.store.catalog import Catalog
 from gossipcache.transfer.store.quota import SpaceQuota
@@ -75,7 +75,6 @@ UPLOAD_PREFIX = f"{AUXILIARY_PREFIX}s3-uploads/"
 _ETAG_PATTERN = re.compile(r"[0-9a-f]{32}(-[0-9]{1,5})?")
 
 B = TypeVar("B", bound=Buffer)
-T = TypeVar("T")
 
 
 class ObjectStore:
@@ -420,15 +419,3 @@ async def prepend_chunk(first: B, rest: AsyncIterator[B]) -> AsyncGenerator[B, N
     yield first
     async for chunk in rest:
         yield chunk
-
-
-async def run_with_keepalive(exchange: Exchange, work: Callable[[], Awaitable[T]]) -> T:
-    """Run `work`, and send interim responses so that the client does not time out."""
-
-    async def send_interim_responses() -> None:
-        with suppress(trio.BrokenResourceError, trio.ClosedResourceError):
-            while True:
-                await trio.sleep(MAX_RESPONSE_DELAY_S)
-                await exchange.send_interim_response()
-
-    return await run_with_background(send_interim_responses, work)

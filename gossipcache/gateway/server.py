@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 
 import trio
@@ -31,6 +32,8 @@ FRONTENDS: dict[str, type[Frontend]] = {
 """Keyed by the first path segment; "" is the fallback. The path `/` goes to "ui"."""
 
 FrontendFactory = Callable[[FrontendContext], Frontend]
+
+_log = logging.getLogger(__name__)
 
 
 class Gateway:
@@ -110,6 +113,8 @@ class Gateway:
     async def send_error(self, exchange: Exchange, error: GossipcacheError) -> None:
         """Send an error response, or abort the connection if a response has already started."""
         if exchange.response_started and not exchange.is_ndjson:
+            # The client sees only a short body.
+            _log.warning("a response was aborted: %s", error.message)
             raise trio.BrokenResourceError("the response has already started")
         error = self._name_offline_machines(error)
         await self._select_frontend(exchange.request).send_error(exchange, error)

@@ -362,10 +362,6 @@ class ServerConnection:
             os.set_blocking(fd, False)
 
     @property
-    def is_http10(self) -> bool:
-        return self._h11.their_http_version == b"1.0"
-
-    @property
     def expects_continue(self) -> bool:
         """Whether the client is waiting for 100 Continue before it sends the body."""
         return self._h11.they_are_waiting_for_100_continue

@@ -154,15 +154,6 @@ class Exchange:
         """Send 100 Continue if the client expects it. Call this before starting the response."""
         await self._connection.send_continue()
 
-    async def send_interim_response(self) -> None:
-        """Send 100 Continue to keep the client from timing out while it waits for the response.
-
-        Every HTTP/1.1 client must accept unexpected 1xx responses (RFC 9110, 15.2). HTTP/1.0
-        clients, such as nginx acting as a proxy, do not, so they get none.
-        """
-        if not self._connection.is_http10:
-            await self._connection.send(h11.InformationalResponse(status_code=100, headers=[]))
-
     async def iter_body(self) -> AsyncGenerator[Buffer, None]:
         """Yield the request body as it arrives.
 

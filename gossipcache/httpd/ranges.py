@@ -18,8 +18,9 @@ async def send_content(
     """Respond to GET or HEAD with `size` bytes of content, honoring the Range header.
 
     `open_range(start, stop)` provides the bytes of a half-open range. The headers are held back
-    until the first chunk is available, so an early failure still gets a proper error response. A
-    later failure aborts the response. For HEAD, `open_range` may be None.
+    until the first chunk is available, so an early failure still gets a proper error response. An
+    empty chunk releases them too. A later failure aborts the response. For HEAD, `open_range` may
+    be None.
     """
     requested = requested_range(exchange.request, size, etag)
     await send_range(exchange, size, etag, headers, open_range, requested)

@@ -11,12 +11,10 @@ from contextlib import aclosing, asynccontextmanager
 from functools import partial
 from typing import NamedTuple
 
-import trio
-
 from gossipcache.errors import Conflict, GossipcacheError, NoSpace
 from gossipcache.gateway.frontend import FrontendContext
 from gossipcache.gateway.mirror.files import FileVerifier, MirroredFile
-from gossipcache.gateway.mirror.metrics import ByteSource, MirrorMetrics
+from gossipcache.gateway.mirror.metrics import ByteSource, MirrorMetrics, OriginKind
 from gossipcache.gateway.mirror.names import MirrorKey, find_entry
 from gossipcache.gateway.objects import CACHE_TTL_S
 from gossipcache.node.content.indexes import select_blob
@@ -25,8 +23,13 @@ from gossipcache.requests import ImportRequest
 from gossipcache.system.concurrency import Future, SharedJobs
 from gossipcache.system.filesystem import Buffer
 
-MAX_CONCURRENT_FETCHES = 8
-"""Applies only to files that are large enough to be spooled."""
+MAX_CONCURRENT_FETCHES = 256
+"""Further files are passed through. In a queue, their clients would time out."""
+MAX_SMALL_RANGE_BYTES = 4 * 2**20
+"""Larger ranges are usually the parts of a parallel download, which the fetch will reach soon."""
+MAX_PASSED_FRACTION = 1 / 16
+"""How much of a large file its small ranges may add up to before we fetch all of it."""
+MAX_COUNTED_FILES = 4096
 
 
 class FetchResult(NamedTuple):
@@ -37,11 +40,14 @@ class FetchResult(NamedTuple):
 class FileFetcher:
     """Finds, imports and opens the copies of one origin's files."""
 
-    def __init__(self, context: FrontendContext, metrics: MirrorMetrics) -> None:
+    def __init__(self, context: FrontendContext, metrics: MirrorMetrics, kind: OriginKind) -> None:
         self._context = context
         self._metrics = metrics
         self._fetches = SharedJobs[MirrorKey, FetchResult](context.background, "a fetch")
-        self._limiter = trio.CapacityLimiter(MAX_CONCURRENT_FETCHES)
+        # A claim costs more than fetching a small file twice, unless the origin rations requests.
+        self._claims_small_files = kind != "s3"
+        self._small_range_bytes: dict[MirrorKey, int] = {}
+        """The totals of the files that were read most recently, oldest first."""
 
     @asynccontextmanager
     async def open_copy(
@@ -56,12 +62,26 @@ class FileFetcher:
             yield chunks
 
     def start_fetch(self, file: MirroredFile) -> Future[FetchResult]:
-        """Start or join the job that finds or imports a usable copy. It outlives the request."""
+        """Start or join the job that finds or imports a usable copy. It outlives the request.
+
+        Raises `NoSpace` if too many are running.
+        """
+        if file.key not in self._fetches and len(self._fetches) >= MAX_CONCURRENT_FETCHES:
+            raise NoSpace("cannot cache the file: too many others are being fetched")
         return self._fetches.start(file.key, partial(self._fetch, file))
 
-    def would_queue(self, file: MirroredFile) -> bool:
-        """Return whether `start_fetch` would add a job that has to wait for others."""
-        return file.key not in self._fetches and len(self._fetches) >= MAX_CONCURRENT_FETCHES
+    def count_small_range(self, file: MirroredFile, size_bytes: int) -> bool:
+        """Count a small range of an uncached file, and return whether to fetch the whole file.
+
+        A client that reads the footers of many files must not make us fetch them all. But a file
+        that is read in many small ranges has to be cached at some point.
+        """
+        totals = self._small_range_bytes
+        total_bytes = totals[file.key] = totals.pop(file.key, 0) + size_bytes
+        if len(totals) > MAX_COUNTED_FILES:
+            del totals[next(iter(totals))]
+        limit_bytes = max(MAX_SMALL_RANGE_BYTES, file.size * MAX_PASSED_FRACTION)
+        return total_bytes > limit_bytes or file.key in self._fetches
 
     async def iter_origin(
         self, file: MirroredFile, start: int, stop: int
@@ -83,8 +103,9 @@ class FileFetcher:
             self._context.members.check_write_permission(file.name, None, "create")
             return FetchResult(await self._import(file), "origin")
 
-        limiter = self._limiter if file.is_spooled else None
-        return await self._context.single_flight.run_once(file.name, find, create, limiter=limiter)
+        if file.is_spooled or self._claims_small_files:
+            return await self._context.single_flight.run_once(file.name, find, create)
+        return await find() or await create()
 
     async def _find_available_copy(self, file: MirroredFile) -> SignedManifest | None:
         """Return the file's manifest if its first byte can be read."""

@@ -3,7 +3,7 @@
 The first request for a file starts its fetch. Until that has finished, responses follow the spool
 of the fetching node, and then continue from the store. A complete response is hashed on the way,
 and its last chunk is withheld unless the checksum matches. A range that the spool does not reach in
-time is requested from the origin.
+time is requested from the origin, and so is a small one that is not worth a fetch.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from gossipcache.errors import (
     TimedOut,
 )
 from gossipcache.gateway.frontend import FrontendContext
-from gossipcache.gateway.mirror.fetcher import FetchResult, FileFetcher
+from gossipcache.gateway.mirror.fetcher import MAX_SMALL_RANGE_BYTES, FetchResult, FileFetcher
 from gossipcache.gateway.mirror.files import FileVerifier, MirroredFile
 from gossipcache.gateway.mirror.metrics import ByteSource, MirrorMetrics, OriginKind
 from gossipcache.gateway.mirror.names import MirrorKey, find_entry
@@ -35,7 +35,6 @@ from gossipcache.gateway.objects import (
     MAX_RESPONSE_DELAY_S,
     SANDBOX_HEADER,
     prepend_chunk,
-    run_with_keepalive,
 )
 from gossipcache.httpd.connection import Headers
 from gossipcache.httpd.exchange import Exchange
@@ -49,10 +48,13 @@ from gossipcache.system.concurrency import (
 )
 from gossipcache.system.filesystem import Buffer
 
-MAX_SMALL_RANGE_BYTES = 4 * 2**20
-"""Larger ranges are usually the parts of a parallel download, which the fetch will reach soon."""
 SMALL_RANGE_TIMEOUT_S = 0.5
-LARGE_RANGE_TIMEOUT_S = 30.0
+LARGE_RANGE_TIMEOUT_S = 20.0
+WHOLE_FILE_TIMEOUT_S = 60.0
+LAST_TIMEOUT_S = 300.0
+"""How long we still wait for a fetch, perhaps on another node, after the origin has failed us."""
+HEADER_DELAY_S = 1.0
+"""How long the headers wait for the first byte, so that a prompt refusal keeps its status."""
 CLAIMANT_POLL_INTERVAL_S = 0.02
 CORRUPTION_NOTICE_DURATION_S = 300.0
 """How long downloads of a file cannot be resumed after the origin has sent it corrupt."""
@@ -64,7 +66,7 @@ class FileSender:
     def __init__(self, context: FrontendContext, kind: OriginKind) -> None:
         self.context = context
         self.metrics = MirrorMetrics(context.node.metrics, kind)
-        self.fetcher = FileFetcher(context, self.metrics)
+        self.fetcher = FileFetcher(context, self.metrics, kind)
         self._corrupt_until: dict[MirrorKey, float] = {}
 
     async def send(self, exchange: Exchange, file: MirroredFile, headers: Headers) -> None:
@@ -73,12 +75,12 @@ class FileSender:
         Raises `IntegrityError` if the origin's content does not match its checksum, and the errors
         of `file.iter_range`.
         """
-        open_range = partial(self._open_range, exchange, file) if file.size else None
+        open_range = partial(self._open_range, file) if file.size else None
         await send_content(exchange, file.size, file.etag, [SANDBOX_HEADER, *headers], open_range)
 
     @asynccontextmanager
     async def _open_range(
-        self, exchange: Exchange, file: MirroredFile, start: int, stop: int
+        self, file: MirroredFile, start: int, stop: int
     ) -> AsyncIterator[AsyncIterator[Buffer]]:
         if start and trio.current_time() < self._corrupt_until.get(file.key, -math.inf):
             raise IntegrityError(
@@ -94,7 +96,9 @@ class FileSender:
         try:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(produce)
-                first = await run_with_keepalive(exchange, receive_channel.receive)
+                first: Buffer = b""
+                with trio.move_on_after(HEADER_DELAY_S):
+                    first = await receive_channel.receive()
                 async with aclosing(prepend_chunk(first, receive_channel)) as chunks:
                     yield chunks
         except BaseExceptionGroup as group:
@@ -147,31 +151,44 @@ class _RangeCopier:
 
     async def _copy_uncached(self) -> None:
         file, size = self._file, self._stop - self._start
-        timeout_s = math.inf
+        timeout_s = WHOLE_FILE_TIMEOUT_S
         if size == file.size:
             self._verifier = FileVerifier(self._context, file)
         elif file.is_spooled and size > MAX_SMALL_RANGE_BYTES:
             timeout_s = LARGE_RANGE_TIMEOUT_S
         elif file.is_spooled:
             timeout_s = SMALL_RANGE_TIMEOUT_S
-            # A client that reads the footers of many files must not make us fetch them all.
-            if self._fetcher.would_queue(file) and await self._try_copy_from_origin():
-                return
-        self._fetch = fetch = self._fetcher.start_fetch(file)
-        while self._offset < self._stop and not fetch.done.is_set():
-            with trio.move_on_after(timeout_s) as waiting:
-                data, source = await self._read_spool(fetch.done)
-            if waiting.cancelled_caught:
-                await self._try_copy_from_origin()
-                timeout_s = math.inf
-            elif data:
-                await self._send(data, source)
-        if self._offset < self._stop:
-            try:
+            if not self._fetcher.count_small_range(file, size):
+                with suppress(Busy, NodeUnreachable):  # Another node may be able to fetch it.
+                    await self._copy_from_origin()
+                    return
+        try:
+            self._fetch = fetch = self._fetcher.start_fetch(file)
+            if not await self._follow_spool(fetch.done, timeout_s):
+                await self._copy_after_stall(fetch.done)
+            if self._offset < self._stop:
                 await self._copy_from_store(*await fetch.wait())
-            except (Conflict, NoSpace, NotFound, NotPermitted, TimedOut):
-                # It cannot be cached, or the origin has refused the caller who started the fetch.
-                await self._copy_from_origin()
+        except (Conflict, NoSpace, NotFound, NotPermitted, TimedOut):
+            # It cannot be cached, or the origin has refused the caller who started the fetch.
+            await self._copy_from_origin()
+
+    async def _copy_after_stall(self, done: trio.Event) -> None:
+        try:
+            await self._copy_from_origin()
+        except (Busy, NodeUnreachable):
+            if not await self._follow_spool(done, LAST_TIMEOUT_S):
+                raise
+
+    async def _follow_spool(self, done: trio.Event, timeout_s: float) -> bool:
+        """Copy until the range or the fetch ends. Return False after `timeout_s` without data."""
+        while self._offset < self._stop and not done.is_set():
+            with trio.move_on_after(timeout_s) as waiting:
+                data, source = await self._read_spool(done)
+            if waiting.cancelled_caught:
+                return False
+            if data:
+                await self._send(data, source)
+        return True
 
     async def _read_spool(self, done: trio.Event) -> tuple[bytes, ByteSource]:
         """Wait for the next bytes. They are empty if `done` is set first."""
@@ -197,11 +214,6 @@ class _RangeCopier:
         async with self._fetcher.open_copy(signed, self._offset, self._stop) as chunks:
             async for chunk in chunks:
                 await self._send(chunk, source)
-
-    async def _try_copy_from_origin(self) -> bool:
-        with suppress(Busy, NodeUnreachable):
-            await self._copy_from_origin()
-        return self._offset == self._stop
 
     async def _copy_from_origin(self) -> None:
         origin = self._fetcher.iter_origin(self._file, self._offset, self._stop)

@@ -56,8 +56,6 @@ SUSPECT_TIMEOUT_S = 4.0
 """How long a claimant may be suspect or unknown before another node takes over."""
 MAX_ABANDONED_CLAIMS = 16
 MAX_LOST_RACES = 8
-CLAIM_DELAY_PER_JOB_S = 0.1
-"""Delay before claiming a job, for each job already running here. This balances the load."""
 RELEASE_RETRY_DELAY_S = 1.0
 
 T = TypeVar("T")
@@ -93,8 +91,6 @@ class SingleFlight:
         name: TaskQuery,
         find: Callable[[], Awaitable[T | None]],
         create: Callable[[], Awaitable[T]],
-        *,
-        limiter: trio.CapacityLimiter | None = None,
     ) -> T:
         """Return what `find` finds. If that is nothing, one caller in the cluster runs `create`.
 
@@ -103,7 +99,6 @@ class SingleFlight:
         Args:
             name: The task that `create` publishes. Nodes that may not write it are never waited
                 for.
-            limiter: Is held while `create` runs, so that a busy node leaves the job to others.
         """
         flight = self._flights.setdefault(derive_task_id(name.cid, name.tag), _Flight())
         claims, lost_races = _ClaimChain(self, name), 0
@@ -116,9 +111,6 @@ class SingleFlight:
                     await claims.wait_for_change(slot)
                     continue
                 async with AsyncExitStack() as stack:
-                    if limiter is not None:
-                        await trio.sleep(CLAIM_DELAY_PER_JOB_S * limiter.borrowed_tokens)
-                        await stack.enter_async_context(limiter)
                     try:
                         if slot is not None:
                             await stack.enter_async_context(claims.hold(slot))

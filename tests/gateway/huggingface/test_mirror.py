@@ -26,6 +26,7 @@ from gossipcache.gateway.huggingface.commits import (
 )
 from gossipcache.gateway.huggingface.mirror import build_file_key, build_revision_key
 from gossipcache.gateway.mirror.names import build_mirror_name
+from gossipcache.gateway.mirror.sender import LAST_TIMEOUT_S, WHOLE_FILE_TIMEOUT_S
 from gossipcache.gateway.server import Gateway
 from gossipcache.httpd.connection import Headers
 from gossipcache.httpd.exchange import Exchange, HttpRequest
@@ -151,9 +152,6 @@ class Recorder:
         await self.write(data)
 
     async def finish(self) -> None:
-        pass
-
-    async def send_interim_response(self) -> None:
         pass
 
 
@@ -299,6 +297,24 @@ def test_mirror_serves_origin_when_peer_claims_names(run_mirror: ScenarioRunner)
         for name in (build_revision_name(COMMIT), build_file_name("model.py")):
             await scenario.put(ATTACKER, b"", build_claim_name(name).cid, metadata=claim)
         assert await scenario.download(SCHEDULER, "model.py") == FILES["model.py"]
+
+    run_mirror(test)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("is_up", "body"), [(True, FILES["model.py"]), (False, b"")])
+def test_mirror_ends_response_when_live_claimant_never_fetches(
+    run_mirror: ScenarioRunner, is_up: bool, body: bytes
+) -> None:
+    async def test(scenario: MirrorScenario) -> None:
+        services = scenario.cluster.world.node(OTHER_SCHEDULER).services
+        claim = ((PROCESS_KEY, str(get_process_id(services.membership.me))),)
+        name = build_claim_name(build_file_name("model.py"))
+        await scenario.put(OTHER_SCHEDULER, b"", name.cid, metadata=claim)
+        await scenario.request(SCHEDULER, f"/api/models/lab/model/revision/{COMMIT}")
+        scenario.origin.is_up = is_up
+        with trio.fail_after(WHOLE_FILE_TIMEOUT_S + LAST_TIMEOUT_S + CLIENT_TIMEOUT_S):
+            assert await scenario.download(SCHEDULER, "model.py") == body
 
     run_mirror(test)
 

@@ -10,21 +10,18 @@ import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from functools import partial
 from pathlib import Path
 
 import httpx2
 import pytest
 import trio
 
-from gossipcache.errors import GossipcacheError, NodeUnreachable, NotPermitted
+from gossipcache.errors import NodeUnreachable, NotPermitted
 from gossipcache.gateway.huggingface.commits import Commit, RepoFile, Repository
 from gossipcache.gateway.huggingface.upstream import UpstreamHub
 from gossipcache.gateway.mirror import origin as origin_module
 from gossipcache.gateway.mirror.origin import MAX_DOWNLOAD_ATTEMPTS
 from gossipcache.gateway.mirror.redirects import check_redirect
-from gossipcache.httpd.exchange import Exchange
-from gossipcache.httpd.server import HttpServer
 from gossipcache.testing import cluster
 from tests.fakes.origin import COMMIT, FakeHub
 from tests.gateway.conftest import GatewayClient
@@ -174,29 +171,6 @@ async def test_download_stops_retrying_when_origin_sends_short_body(
     with trio.fail_after(10):
         assert await download_from_origin(hub, "weights/0.bin", 2**20) == said
     assert hub.downloads[f"/me/model/resolve/{COMMIT}/weights/0.bin"] == MAX_DOWNLOAD_ATTEMPTS
-
-
-@pytest.mark.parametrize(("version", "status"), [("1.1", b"100"), ("1.0", b"200")])
-async def test_interim_response_is_sent_only_to_http_1_1_clients(
-    version: str, status: bytes
-) -> None:
-    """An HTTP/1.0 proxy would treat the 100 status as the final response."""
-
-    async def answer(exchange: Exchange) -> None:
-        await exchange.send_interim_response()
-        await exchange.respond(200, b"", [])
-
-    async def fail(_exchange: Exchange, error: GossipcacheError) -> None:
-        raise error
-
-    (listener,) = await trio.open_tcp_listeners(0, host="127.0.0.1")
-    server = HttpServer(answer, fail)
-    async with trio.open_nursery() as nursery:
-        await nursery.start(partial(server.serve, listener, is_unix_socket=False))
-        async with await trio.open_tcp_stream(*listener.socket.getsockname()) as client:
-            await client.send_all(f"GET / HTTP/{version}\r\nHost: x\r\n\r\n".encode())
-            assert (await client.receive_some()).split()[1] == status
-        nursery.cancel_scope.cancel()
 
 
 @pytest.mark.slow

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import http.client
 import os
+import socket
+import threading
 from collections import Counter
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -14,20 +16,22 @@ import pytest
 
 from gossipcache.gateway.mirror.metrics import ByteSource
 from gossipcache.testing import cluster
-from tests.fakes.origin import COMMIT, FakeHub
+from tests.e2e.cluster import wait_until
+from tests.fakes.origin import COMMIT, FakeHub, OriginRequest, OriginResponse
 from tests.gateway.conftest import LIMIT_S, GatewayClient
 
 SIZE = 3 * 2**20
-NAMES = ("streamed", "ranged", "corrupt", "counted", "parts", "sparse")
+NAMES = ("streamed", "ranged", "corrupt", "counted", "parts", "sparse", "late", "footer", "sliced")
 FILES = {name: os.urandom(SIZE) for name in NAMES} | {
     "parts": os.urandom(10 * 2**20),
     "sparse": b"x".ljust(SIZE, b"\0"),
 }
+LAYERS = {f"layer-{number}": os.urandom(2**20 + 1) for number in range(12)}
 
 
 @pytest.fixture(scope="module")
 def hub() -> Iterator[FakeHub]:
-    with FakeHub(FILES) as hub:
+    with FakeHub(FILES | LAYERS) as hub:
         yield hub
 
 
@@ -73,11 +77,88 @@ def test_mirror_proxies_small_range_when_fetch_has_not_reached_it(
     hub: FakeHub, gateways: list[GatewayClient]
 ) -> None:
     path, before = build_path("ranged"), hub.file_bytes
-    with hub.stall_next_download():
+    with hub.stall_next_download() as stalled, open_download(gateways[0], "ranged"):
+        assert stalled.wait(LIMIT_S)
         response = gateways[0]("GET", path, headers={"Range": "bytes=-10"})
         assert (response.status, response.body) == (206, FILES["ranged"][-10:])
     assert gateways[1]("GET", path).body == FILES["ranged"]
     assert hub.file_bytes - before == SIZE + 10
+
+
+def test_mirror_fetches_only_footer_when_client_reads_nothing_else(
+    hub: FakeHub, gateways: list[GatewayClient]
+) -> None:
+    before = hub.file_bytes
+    for gateway in gateways:
+        response = gateway("GET", build_path("footer"), headers={"Range": "bytes=-10"})
+        assert response.body == FILES["footer"][-10:]
+    assert hub.file_bytes - before == 30
+
+
+@pytest.mark.slow
+def test_mirror_caches_file_when_small_ranges_add_up(
+    hub: FakeHub, gateways: list[GatewayClient]
+) -> None:
+    def is_fetched() -> bool:
+        return any(one.path == path and "range" not in one.headers for one in hub.log)
+
+    path = build_path("sliced")
+    for _ in range(2):
+        assert gateways[0]("GET", path, headers={"Range": "bytes=1-"}).body == FILES["sliced"][1:]
+    wait_until(is_fetched, "the whole file is requested")
+
+
+@contextmanager
+def hold_downloads(
+    hub: FakeHub, refusal: OriginResponse | None = None
+) -> Iterator[tuple[list[str], threading.Event]]:
+    """Leave requests for files unanswered until the block ends or the provided event is set."""
+    route, released, held = hub.route, threading.Event(), list[str]()
+
+    def route_later(request: OriginRequest) -> OriginResponse:
+        if "/resolve/" not in request.path:
+            return route(request)
+        held.append(request.path)
+        released.wait()
+        return refusal or route(request)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(hub, "route", route_later)
+        try:
+            yield held, released
+        finally:
+            released.set()
+
+
+@pytest.mark.slow
+def test_mirror_sends_final_headers_and_queues_nothing_when_origin_is_slow(
+    hub: FakeHub, gateways: list[GatewayClient]
+) -> None:
+    host, port = gateways[0].address.split(":")
+    with ExitStack() as stack, hold_downloads(hub) as (held, _):
+        clients = []
+        for name in LAYERS:
+            client = stack.enter_context(socket.create_connection((host, int(port)), LIMIT_S))
+            client.sendall(
+                f"GET {build_path(name)} HTTP/1.1\r\nHost: {host}:{port}\r\n\r\n".encode()
+            )
+            clients.append(client)
+        assert {client.recv(12) for client in clients} == {b"HTTP/1.1 200"}
+        wait_until(lambda: len(held) == len(LAYERS), "all layers have been requested")
+
+
+@pytest.mark.slow
+def test_mirror_aborts_response_when_origin_refuses_after_headers(
+    hub: FakeHub, gateways: list[GatewayClient]
+) -> None:
+    with (
+        hold_downloads(hub, OriginResponse(404)) as (_, released),
+        open_download(gateways[0], "late") as response,
+    ):
+        released.set()
+        with pytest.raises((ConnectionError, http.client.IncompleteRead)):
+            response.read()
+    assert gateways[0]("GET", build_path("late")).body == FILES["late"]
 
 
 @pytest.mark.slow
