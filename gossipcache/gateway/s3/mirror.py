@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from email.utils import parsedate_to_datetime
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 from urllib.parse import quote, urlencode
 
 import msgspec
@@ -20,6 +20,7 @@ from gossipcache.errors import (
     NodeUnreachable,
     NotFound,
     NotPermitted,
+    PreconditionFailed,
     UsageError,
 )
 from gossipcache.gateway.auth import current_token
@@ -46,6 +47,7 @@ from gossipcache.httpd.exchange import decode_json, parse_uint
 if TYPE_CHECKING:
     import httpx2
 
+MAX_FRESH_VERSIONS = 16_384
 _REGION_SOURCES = ("region", ["AWS_REGION", "AWS_DEFAULT_REGION"], "us-east-1", None)
 """The key in ~/.aws/config, the variables and the default. botocore alone ignores AWS_REGION."""
 _REGION_PATTERN = re.compile(r"(?<=\.)[a-z]{2}(-[a-z]+)+-[0-9]+(?=\.amazonaws\.com)")
@@ -68,6 +70,11 @@ class _ObjectVersion(msgspec.Struct):
     """The header that names the algorithm, and the digest."""
 
 
+class _FreshVersion(NamedTuple):
+    version: _ObjectVersion
+    expires_at: float
+
+
 class BucketMirror(OriginClient):
     """The mirror of one entry of `gateway.s3_origins`."""
 
@@ -77,6 +84,9 @@ class BucketMirror(OriginClient):
         self._files = FileSender(context, "s3")
         self._responses = ResponseCache(context)
         self._auth = _AwsAuth(address)
+        self._ttl_s = context.config.s3_ttl_s
+        self._fresh_versions: dict[str, _FreshVersion] = {}
+        """By path, oldest first. Recording each revalidation in the cluster would cost a write."""
 
     async def handle_request(self, request: S3Request) -> None:
         """Serve a read of the bucket, and refuse everything else."""
@@ -119,10 +129,23 @@ class BucketMirror(OriginClient):
         if not {".", ".."}.isdisjoint(re.split(r"[/\\]", request.key)):
             raise make_not_implemented_error("a key with '.' or '..' on a mirrored bucket")
         path = f"/{quote(request.path)}"
+        fresh = self._fresh_versions.get(path)
+        if fresh is not None and trio.current_time() < fresh.expires_at:
+            try:
+                await self._send_object(request, path, fresh.version)
+                return
+            except (NotFound, PreconditionFailed, S3Error):
+                # The origin or the client may know of a later version.
+                self._fresh_versions.pop(path, None)
+                if request.exchange.response_started:
+                    raise
+                request.exchange.response_headers.pop("content-range", None)  # From a 416.
         data = await self._responses.revalidate(
             ("s3", self.address, path), partial(self._head, path)
         )
-        version = decode_json(data, _ObjectVersion)
+        await self._send_object(request, path, decode_json(data, _ObjectVersion))
+
+    async def _send_object(self, request: S3Request, path: str, version: _ObjectVersion) -> None:
         info = PathInfo(
             request.path, version.modified_at, version.size, version.etag, version.metadata
         )
@@ -164,7 +187,15 @@ class BucketMirror(OriginClient):
             modified_at = int(parsedate_to_datetime(headers.get("last-modified", "")).timestamp())
         metadata = dict(sorted(select_stored_headers(headers).items()))
         version = _ObjectVersion(size, etag, modified_at, metadata, _select_checksum(headers))
+        self._remember(path, version)
         return msgspec.json.encode(version)
+
+    def _remember(self, path: str, version: _ObjectVersion) -> None:
+        versions = self._fresh_versions
+        versions.pop(path, None)
+        versions[path] = _FreshVersion(version, trio.current_time() + self._ttl_s)
+        if len(versions) > MAX_FRESH_VERSIONS:
+            del versions[next(iter(versions))]
 
     async def _list_objects(self, request: S3Request) -> None:
         prefix = f"{self.bucket}/{request.query.get('prefix', '')}"

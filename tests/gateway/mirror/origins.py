@@ -205,6 +205,7 @@ def test_bucket_sends_each_object_once_when_five_nodes_sync(
         settings = {
             "gateway.listen": "127.0.0.1:0",
             "gateway.s3_origins": f"http://{proxy.host}/data",
+            "gateway.s3_ttl_s": 0,
         }
         gateways = list(map(GatewayClient, stack.enter_context(cluster(NODES, settings))))
 

@@ -8,12 +8,15 @@ import zlib
 from base64 import b64encode
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from urllib.parse import parse_qsl, quote
 
 import pytest
 
+from gossipcache.gateway.mirror.names import build_mirror_name
 from gossipcache.gateway.s3.sigv4 import parse_sigv4
 from gossipcache.httpd.exchange import HttpRequest
+from gossipcache.node.commands.single_flight import build_claim_name
 from gossipcache.testing import cluster
 from tests.fakes.origin import FakeOrigin, OriginRequest, OriginResponse
 from tests.gateway.conftest import (
@@ -55,6 +58,8 @@ class FakeBucket(FakeOrigin):
         if request.path not in self.objects:
             return OriginResponse(404)
         data, headers = self.objects[request.path]
+        if request.headers.get("if-match", headers["etag"]) != headers["etag"]:
+            return OriginResponse(412)
         return OriginResponse(200, data, dict(headers), is_file=True)
 
 
@@ -75,6 +80,7 @@ def gateways(
         "listen": "127.0.0.1:0",
         "tokens": str(tokens),
         "s3_origins": f"{bucket.address}/data",
+        "s3_ttl_s": 0,
     }
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("AWS_ACCESS_KEY_ID", "node")
@@ -105,6 +111,43 @@ def test_mirror_fetches_each_version_once_and_serves_last_when_origin_is_down(
     monkeypatch.setattr(bucket, "is_down", True)
     assert send(gateways[0], "data/%C3%A9%20a%2Bb").body == data
     assert send(gateways[0], "data/uncached").status == 503
+
+
+@pytest.mark.slow
+def test_mirror_revalidates_within_ttl_only_when_object_is_known_to_have_changed(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setenv("AWS_ACCESS_KEY_ID", "node")
+    monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", SECRET_KEY)
+    with FakeBucket() as bucket:
+        settings = {"gateway.listen": "127.0.0.1:0", "gateway.s3_origins": f"{bucket.address}/data"}
+        with cluster(1, settings) as (node,):
+            get = partial(GatewayClient(node), "GET", "/s3/data/key")
+            bucket.put("key", b"old")
+            assert GatewayClient(node)("HEAD", "/s3/data/key").status == 200
+            bucket.put("key", b"cached")
+            assert get().body == b"cached", "the origin no longer has the version that we knew"
+            bucket.put("key", b"newest", {"etag": '"newest"'})
+            bucket.log.clear()
+            assert (get().body, bucket.log) == (b"cached", [])
+            assert get(headers={"If-Match": '"newest"'}).body == b"newest"
+
+
+def test_mirror_writes_no_claim_when_object_is_small(
+    bucket: FakeBucket, gateways: list[GatewayClient], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    bucket.put("small", b"data", {"etag": '"small"'})
+    name = build_mirror_name(("s3-file", bucket.address, "/data/small", '"small"', "4"))
+    route, is_claimed = bucket.route, []
+
+    def look_for_claim(request: OriginRequest) -> OriginResponse:
+        is_claimed.append(gateways[0].node.exists(build_claim_name(name).cid))
+        return route(request)
+
+    monkeypatch.setattr(bucket, "route", look_for_claim)
+    assert send(gateways[0], "data/small").body == b"data"
+    assert gateways[1].node.exists(name.cid)
+    assert is_claimed == [False, False]
 
 
 def test_mirror_forgets_object_when_origin_has_deleted_it(
