@@ -37,6 +37,7 @@ from gossipcache.gateway.objects import ObjectStore
 from gossipcache.httpd.connection import Headers
 from gossipcache.httpd.exchange import Exchange, HttpRequest, status_for_error
 from gossipcache.model.config import GatewayConfig
+from gossipcache.node.commands.import_ import Importer
 from gossipcache.node.commands.single_flight import SingleFlight
 from gossipcache.node.content.availability import AvailabilityChecker
 from gossipcache.node.content.indexes import IndexService
@@ -62,6 +63,7 @@ class FrontendContext:
     clock: ClusterClock
     availability: AvailabilityChecker
     indexes: IndexService
+    importer: Importer
     single_flight: SingleFlight
     spools: SpoolRegistry
     access: AccessPolicy

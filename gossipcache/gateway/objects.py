@@ -184,6 +184,13 @@ class ObjectStore:
         except TaskNotFound:
             return None
 
+    def find_private(self, query: TaskQuery) -> SignedManifest | None:
+        """Return the manifest of the content that `Importer.import_private` has stored."""
+        for reference in self._catalog.get_references(derive_task_id(query.cid, query.tag)):
+            if reference.state == "private":
+                return reference.signed
+        return None
+
     async def find_many(self, cids: Iterable[str]) -> list[SignedManifest]:
         """Return the manifests of the untagged tasks that the token may see, in one round trip."""
         task_ids = [

@@ -73,6 +73,7 @@ class Gateway:
             clock=services.records.clock,
             availability=services.availability,
             indexes=services.indexes,
+            importer=services.importer,
             single_flight=services.single_flight,
             spools=services.spools,
             access=self._access,

@@ -1,7 +1,7 @@
 """Fetch each file from its origin once for the cluster.
 
 A *fetch* is a single-flight job that finds a usable copy of a file, or else imports one. On an
-untrusted member it can only find one, so anything else is passed through from the origin.
+untrusted member, the import makes a private copy.
 """
 
 from __future__ import annotations
@@ -15,11 +15,9 @@ from gossipcache.errors import Conflict, GossipcacheError, NoSpace
 from gossipcache.gateway.frontend import FrontendContext
 from gossipcache.gateway.mirror.files import FileVerifier, MirroredFile
 from gossipcache.gateway.mirror.metrics import ByteSource, MirrorMetrics, OriginKind
-from gossipcache.gateway.mirror.names import MirrorKey, find_entry
-from gossipcache.gateway.objects import CACHE_TTL_S
+from gossipcache.gateway.mirror.names import MirrorKey, find_entry, store_entry
 from gossipcache.node.content.indexes import select_blob
 from gossipcache.protocol.manifest import SignedManifest
-from gossipcache.requests import ImportRequest
 from gossipcache.system.concurrency import Future, SharedJobs
 from gossipcache.system.filesystem import Buffer
 
@@ -100,7 +98,6 @@ class FileFetcher:
             return None if signed is None else FetchResult(signed, "peer")
 
         async def create() -> FetchResult:
-            self._context.members.check_write_permission(file.name, None, "create")
             return FetchResult(await self._import(file), "origin")
 
         if file.is_spooled or self._claims_small_files:
@@ -129,12 +126,9 @@ class FileFetcher:
                     await verifier.update(chunk)
                     yield chunk  # noqa: ASYNC119 (no cancel scope)
 
-        request = ImportRequest(
-            None, file.name.cid, "", CACHE_TTL_S, replace=True, no_wait=True, retention="cache"
-        )
         spool_key = file.task_id if file.is_spooled else None
         async with aclosing(iter_verified()) as chunks:
-            await self._context.objects.put(request, chunks, spool_key=spool_key)
+            await store_entry(self._context, file.key, chunks, spool_key=spool_key)
         signed = await find_entry(self._context, file.key)
         if signed is None:
             raise Conflict("the cached file has been deleted")

@@ -1,22 +1,28 @@
 """The names of mirrored content.
 
 They are internal, so clients reach them only through a mirror, which first checks their access.
-Only trusted members may write them, and the gateways of all members read them.
+Only trusted members may write them, and the gateways of all members read them. An untrusted
+member keeps what it fetches itself as a private copy, of which no other node learns.
 """
 
 from __future__ import annotations
 
 import hashlib
+from collections.abc import AsyncIterator
 
 import msgspec
+from msgspec.structs import replace
 
 from gossipcache.errors import TimedOut
 from gossipcache.gateway.frontend import FrontendContext
-from gossipcache.model.ids import INTERNAL_PREFIX
+from gossipcache.gateway.objects import CACHE_TTL_S
+from gossipcache.model.ids import INTERNAL_PREFIX, TaskId
 from gossipcache.protocol.manifest import SignedManifest
-from gossipcache.requests import TaskQuery
+from gossipcache.requests import ImportRequest, Metadata, TaskQuery
+from gossipcache.system.filesystem import Buffer
 
 MIRROR_PREFIX = f"{INTERNAL_PREFIX}mirror/"
+PRIVATE_TAG = "private"
 
 MirrorKey = tuple[str, ...]
 """Identifies a file or a response. Only its hash is stored, so it may contain a secret."""
@@ -27,12 +33,36 @@ def build_mirror_name(key: MirrorKey) -> TaskQuery:
 
 
 async def find_entry(context: FrontendContext, key: MirrorKey) -> SignedManifest | None:
-    """Return what a trusted member has published for `key`."""
+    """Return what a trusted member has published for `key`, or our private copy if not older."""
+    name = build_mirror_name(key)
+    private = context.objects.find_private(replace(name, tag=PRIVATE_TAG))
     try:
-        signed = await context.objects.find(build_mirror_name(key))
+        shared = await context.objects.find(name)
     except TimedOut:
-        return None  # A mirror works without a quorum.
+        return private  # A mirror works without a quorum.
     # A recovery may have demoted the publisher since.
-    if signed is None or not context.members.is_trusted(signed.publisher):
-        return None
-    return signed
+    if shared is None or not context.members.is_trusted(shared.publisher):
+        return private
+    if private is None or shared.manifest.created_at > private.manifest.created_at:
+        return shared
+    return private
+
+
+async def store_entry(
+    context: FrontendContext,
+    key: MirrorKey,
+    content: bytes | AsyncIterator[Buffer],
+    *,
+    metadata: Metadata = (),
+    spool_key: TaskId | None = None,
+) -> None:
+    """Publish `content` for `key`, or keep a private copy if this node is not trusted."""
+    cid = build_mirror_name(key).cid
+    request = ImportRequest(
+        None, cid, "", CACHE_TTL_S, replace=True, no_wait=True, retention="cache", metadata=metadata
+    )
+    if context.trust.is_trusted(context.members.node_id):
+        await context.objects.put(request, content, spool_key=spool_key)
+    else:
+        request = replace(request, tag=PRIVATE_TAG)
+        await context.importer.import_private(request, content, spool_key=spool_key)

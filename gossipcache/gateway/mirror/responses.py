@@ -14,14 +14,13 @@ import trio
 
 from gossipcache.errors import Busy, GossipcacheError, NodeUnreachable, NotFound, NotPermitted
 from gossipcache.gateway.frontend import FrontendContext
-from gossipcache.gateway.mirror.names import MirrorKey, build_mirror_name, find_entry
+from gossipcache.gateway.mirror.names import MirrorKey, find_entry, store_entry
 from gossipcache.gateway.mirror.origin import MAX_DOCUMENT_BYTES
-from gossipcache.gateway.objects import CACHE_TTL_S, MAX_RESPONSE_DELAY_S
+from gossipcache.gateway.objects import MAX_RESPONSE_DELAY_S
 from gossipcache.httpd.exchange import parse_uint
 from gossipcache.node.content.indexes import select_blob
 from gossipcache.node.warnings import warn
 from gossipcache.protocol.manifest import SignedManifest
-from gossipcache.requests import ImportRequest
 
 RECEIVED_AT_KEY = "received-at"
 """The metadata key for the cluster time at which a response was received, in milliseconds."""
@@ -113,17 +112,9 @@ class ResponseCache:
 
     async def store(self, key: MirrorKey, response: bytes) -> None:
         """Cache a response for all gateways, if possible."""
-        request = ImportRequest(
-            None,
-            build_mirror_name(key).cid,
-            "",
-            CACHE_TTL_S,
-            replace=True,
-            retention="cache",
-            metadata=((RECEIVED_AT_KEY, str(int(self._get_cluster_time() * 1000))),),
-        )
-        with suppress(GossipcacheError):  # For example, this node is not trusted.
-            await self._context.objects.put(request, response)
+        metadata = ((RECEIVED_AT_KEY, str(int(self._get_cluster_time() * 1000))),)
+        with suppress(GossipcacheError):  # For example, the disk is full.
+            await store_entry(self._context, key, response, metadata=metadata)
 
     async def renew(self, key: MirrorKey, signed: SignedManifest) -> None:
         """Reset the age of a cached response."""

@@ -131,6 +131,18 @@ class Importer:
             "replication continues in the background; run 'gossipcache ls --all' to check on it",
         )
 
+    async def import_private(
+        self,
+        request: ImportRequest,
+        content: bytes | AsyncIterator[Buffer],
+        *,
+        spool_key: TaskId | None = None,
+    ) -> None:
+        """Keep a file under a name that only this node knows. It needs no write permission."""
+        source = BytesFile(content) if isinstance(content, bytes) else content
+        async with self._ingest(request, source, ProgressTracker(), spool_key) as staged:
+            await self.publisher.store_private(self._prepare(request, *staged))
+
     def _report_links(self, result: ImportResult, ingested: IngestResult) -> ImportResult:
         """Say how much of a directory is stored as a copy. The store may have replaced links."""
         blob = self.store.catalog.find_blob(ingested.info.blob_id)

@@ -9,7 +9,7 @@ blobs first within each:
     superseded  No name has the blob as its current content.
     incomplete  No download is fetching the missing pieces.
     spare       Other machines confirm the wanted number of copies (see `confirmations`).
-    cache       The retention is "cache", and one other copy exists.
+    cache       The retention is "cache", and one other copy exists or ours is private.
     last cache  The retention is "cache".
 
 A blob whose files are hard-linked to an output stays, because removing it would free nothing.
@@ -452,6 +452,8 @@ class _Eviction:
     ) -> _Removal | None:
         if self._must_stay(reference):
             return None
+        if reference.state == "private":
+            return _Removal("cache") if eviction_class >= _Class.CACHE else None
         if not reference.is_current:
             return _Removal("superseded")
         if blob.state == "suspect":  # It may be an intact last copy.

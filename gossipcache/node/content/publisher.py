@@ -200,6 +200,22 @@ class Publisher:
         self._provisional_dots: dict[TaskId, Dot] = {}
         """Our last provisional write of each task. On disk, an old image could reuse its branch."""
 
+    def complete_manifest(self, item: Publication, live: SignedManifest | None) -> Manifest:
+        """Fill in the generation, the times and the copies of a write that replaces `live`."""
+        records, template = self.records, item.manifest
+        now_s = records.clock.upper_bound()
+        manifest = replace(
+            template,
+            generation=records.next_version(item.read.version),
+            created_at=int(now_s),
+            expires_at=template.expires_at if item.ttl_s is None else int(now_s + item.ttl_s),
+            copies=item.copies or max(template.copies, live.manifest.copies if live else 1),
+        )
+        if item.replaced_base and (live is None or live.blob_id != item.replaced_base):
+            # The base may have been deleted, and a patch would reveal most of it.
+            manifest = replace(manifest, patches=())
+        return manifest
+
     def stamp_manifest(self, item: Publication, generation: int) -> None:
         """Place the manifest of `item` after all writes that its record and this node know of."""
         me, record, manifest = self.members.node_id, item.read.record or NO_RECORD, item.manifest
@@ -291,6 +307,23 @@ class Publisher:
             batch = [item for item in publications if first[item.task_id] is item]
             publications = [item for item in publications if first[item.task_id] is not item]
             await _PublishBatch(self, batch, tracker).run()
+
+    async def store_private(self, item: Publication) -> None:
+        """Store new content in place of a name's earlier private copy, and write no record."""
+        assert isinstance(item.content, NewBlob)
+        item.read = Degraded(None)
+        signed = sign_manifest(self.complete_manifest(item, None), self.identity)
+        reference = Reference.create(signed, "private", 0)
+        async with self.get_lock(item.task_id):
+            errors = await self.env.workers.run(
+                partial(self.store.commit, [reference], [item.content])
+            )
+            if errors:
+                raise errors[0]
+            await self.reconciler.update(
+                [item.task_id],
+                lambda old: reference if old.blob_id == reference.blob_id else "superseded",
+            )
 
     async def complete_copies(
         self, publications: Sequence[Publication], tracker: ProgressTracker
@@ -438,7 +471,7 @@ class _PublishBatch:
         for item in self._active:
             with _record_failure([item]):
                 item.replaced = live = publisher.records.get_live_manifest(item.read.record)
-                item.manifest = self._complete_manifest(item, live)
+                item.manifest = publisher.complete_manifest(item, live)
                 if not item.is_forged:
                     is_plain = isinstance(item.condition, IfAbsentOrSame)
                     if live and is_plain and _is_disputed(live.manifest, item.manifest):
@@ -491,21 +524,6 @@ class _PublishBatch:
     def _may_be_provisional(self, item: Publication) -> bool:
         """Return whether a write may be provisional. Only a holder of its content can replay it."""
         return item.may_be_provisional and self._has_content(item)
-
-    def _complete_manifest(self, item: Publication, live: SignedManifest | None) -> Manifest:
-        records, template = self._publisher.records, item.manifest
-        now_s = records.clock.upper_bound()
-        manifest = replace(
-            template,
-            generation=records.next_version(item.read.version),
-            created_at=int(now_s),
-            expires_at=template.expires_at if item.ttl_s is None else int(now_s + item.ttl_s),
-            copies=item.copies or max(template.copies, live.manifest.copies if live else 1),
-        )
-        if item.replaced_base and (live is None or live.blob_id != item.replaced_base):
-            # The base may have been deleted, and a patch would reveal most of it.
-            manifest = replace(manifest, patches=())
-        return manifest
 
     # Step 2
 

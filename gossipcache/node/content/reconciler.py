@@ -493,7 +493,7 @@ class Reconciler:
         references = sorted(self._catalog.get_references(task_id), key=_rank_for_announcement)
         blobs = (self._catalog.find_blob(item.blob_id) for item in references)
         blob = next(blobs, None)
-        if blob is None:
+        if blob is None or references[0].state == "private":
             return None
         complete = (other.blob_id for other in blobs if other and other.state == "complete")
         piece_count = blob.info.piece_count

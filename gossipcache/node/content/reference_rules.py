@@ -117,6 +117,10 @@ def _apply_first_rule(old: Reference, facts: _Facts) -> _Outcome:
     return _supersede_until_idle(old, facts)
 
 
+def _keep_private(old: Reference, _facts: _Facts) -> _Outcome | None:
+    return _Outcome(old) if old.state == "private" else None
+
+
 def _replay_unconfirmed(old: Reference, facts: _Facts) -> _Outcome | None:
     if old.blob_id not in facts.unconfirmed:
         return None
@@ -190,6 +194,7 @@ def _supersede_until_idle(old: Reference, facts: _Facts) -> _Outcome:
 
 
 _RULES = (
+    _keep_private,
     _replay_unconfirmed,
     _keep_attached_previous,
     _make_current,

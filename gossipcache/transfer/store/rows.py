@@ -37,10 +37,11 @@ complete  Every piece is durable.
 suspect   The file may have been modified. No piece counts until the blob is verified again.
 """
 
-ReferenceState = Literal["unpublished", "current", "previous", "superseded", "patch"]
+ReferenceState = Literal["unpublished", "current", "previous", "superseded", "patch", "private"]
 """The role of a blob in its task's record, as of the last reconciliation.
 
 A patch is not a version of the task. It stays only while a version lists it (`Manifest.patches`).
+A private copy has no record. It is never announced, and stays until it expires or is evicted.
 """
 
 RemovalReason = Literal[

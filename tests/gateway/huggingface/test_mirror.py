@@ -320,13 +320,64 @@ def test_mirror_ends_response_when_live_claimant_never_fetches(
 
 
 @pytest.mark.slow
-def test_mirror_caches_only_what_trusted_member_fetches(
+def test_mirror_shares_only_what_trusted_member_fetches(
     run_mirror: ScenarioRunner,
 ) -> None:
     async def test(scenario: MirrorScenario) -> None:
         for gateway in (ATTACKER, SCHEDULER, PEER):
             assert await scenario.download(gateway, "model.bin") == FILES["model.bin"]
         assert scenario.origin.requests == {"lab/model": 2, "model.bin": 2}
+
+    run_mirror(test)
+
+
+@pytest.mark.slow
+def test_private_copy_is_served_only_by_its_peer_when_origin_is_down(
+    run_mirror: ScenarioRunner,
+) -> None:
+    async def test(scenario: MirrorScenario) -> None:
+        world, target = scenario.cluster.world, "/lab/model/resolve/main/model.bin"
+        for _ in range(2):
+            assert await scenario.download(PEER, "model.bin", "main") == FILES["model.bin"]
+        assert scenario.origin.requests == {"lab/model": 1, "model.bin": 1}
+        scenario.origin.is_up = False
+        await world.stop(PEER)
+        await world.start(PEER)
+        services = world.node(PEER).services
+        await services.reconciler.apply_and_replay(services.catalog.list_task_ids())
+        assert await scenario.download(PEER, "model.bin", "main") == FILES["model.bin"]
+        for node in (SCHEDULER, ATTACKER):
+            assert (await scenario.request(node, target)).status == 503
+
+    run_mirror(test)
+
+
+@pytest.mark.slow
+def test_private_copy_is_evicted_when_space_is_needed(run_mirror: ScenarioRunner) -> None:
+    async def test(scenario: MirrorScenario) -> None:
+        size = len(FILES["model.bin"])
+        await scenario.download(PEER, "model.bin")
+        store = scenario.cluster.world.node(PEER).services.store
+        store.set_quota(store.catalog.used_bytes + size // 2)
+        await scenario.put(PEER, bytes([1]) * size, "team/notes")
+        assert await scenario.download(PEER, "model.bin") == FILES["model.bin"]
+        assert scenario.origin.requests["model.bin"] > 1
+
+    run_mirror(test)
+
+
+@pytest.mark.slow
+def test_peer_follows_branch_when_trusted_member_has_seen_later_commit(
+    run_mirror: ScenarioRunner,
+) -> None:
+    async def test(scenario: MirrorScenario) -> None:
+        await scenario.download(PEER, "model.py", "main")
+        scenario.origin.head = "c1" * 20
+        await trio.sleep(ORIGIN_AGE_S + 1)
+        await scenario.download(SCHEDULER, "model.py", "main")
+        scenario.origin.is_up = False
+        response = await scenario.request(PEER, "/api/models/lab/model")
+        assert json.loads(response.data)["sha"] == scenario.origin.head
 
     run_mirror(test)
 
@@ -365,10 +416,8 @@ def test_mirror_follows_branch_when_clock_of_scheduler_is_ahead(run_mirror: Scen
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("gateway", "lookups"), [(SCHEDULER, 2), (OTHER_SCHEDULER, 2), (PEER, 3)])
-def test_mirror_follows_branch_on_every_gateway(
-    run_mirror: ScenarioRunner, gateway: str, lookups: int
-) -> None:
+@pytest.mark.parametrize("gateway", [SCHEDULER, OTHER_SCHEDULER, PEER])
+def test_mirror_follows_branch_on_every_gateway(run_mirror: ScenarioRunner, gateway: str) -> None:
     async def test(scenario: MirrorScenario) -> None:
         await scenario.download(SCHEDULER, "model.py", "main")
         scenario.origin.head = "c1" * 20
@@ -376,7 +425,7 @@ def test_mirror_follows_branch_on_every_gateway(
         for _ in range(2):
             response = await scenario.request(gateway, "/api/models/lab/model")
             assert json.loads(response.data)["sha"] == scenario.origin.head
-        assert scenario.origin.requests["lab/model"] == lookups
+        assert scenario.origin.requests["lab/model"] == 2
 
     run_mirror(test)
 
