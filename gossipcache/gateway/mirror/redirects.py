@@ -17,20 +17,19 @@ _NAT64_NETWORK = IPv6Network("64:ff9b::/96")
 
 
 async def check_redirect(origin: httpx2.URL, target: httpx2.URL, setting: str) -> None:
-    """Raise `NotPermitted` if `target` uses plain HTTP or is in a private network (SSRF).
+    """Raise `NotPermitted` if `target` drops TLS or is in a private network (SSRF).
 
     An origin that is itself private may redirect to other private servers.
     """
-    if target.host == origin.host and target.scheme in ("https", origin.scheme):
-        return
-    is_allowed = target.scheme == "https" and (
-        all(await _classify_addresses(target.host))
+    is_allowed = target.scheme in ("https", origin.scheme) and (
+        target.host == origin.host
+        or all(await _classify_addresses(target.host))
         or not any(await _classify_addresses(origin.host))
     )
     if not is_allowed:
         raise NotPermitted(
             f"cannot follow a redirect from {origin} to {target.scheme}://{target.host}: "
-            "only public HTTPS servers are allowed",
+            "it is less secure than the origin, or in a private network",
             f"check {setting}",
         )
 

@@ -192,17 +192,13 @@ def test_origin_ca_can_be_set_with_ssl_cert_file(
 
 
 @pytest.mark.slow
-def test_redirect_to_other_local_server_is_refused(hub: FakeHub) -> None:
+def test_redirect_to_other_host_is_followed_when_origin_uses_plain_http(hub: FakeHub) -> None:
     path = f"/me/model/resolve/{COMMIT}/config.json"
     with cluster(nodes=1, settings=settings(hub)) as (node,):
         gateway = GatewayClient(node)
         hub.redirect_to = hub.address.replace("127.0.0.1", "localhost")
-        answer = gateway("GET", path)
-        assert answer.status == 403
-        assert "http://localhost" in answer.headers["x-error-message"]
-        assert not any(request.query == "redirected" for request in hub.log)
-        hub.redirect_to = hub.address
         assert gateway("GET", path).body == FILES["config.json"]
+        assert any(request.query == "redirected" for request in hub.log)
 
 
 @pytest.mark.parametrize(
@@ -221,7 +217,11 @@ def test_redirect_to_other_local_server_is_refused(hub: FakeHub) -> None:
         ("https://1.1.1.1", "https://[2002:a00:1::]/file", False),
         ("https://10.0.0.1", "https://10.0.0.2/file", True),
         ("http://10.0.0.1", "http://10.0.0.1:9000/file", True),
-        ("http://10.0.0.1", "http://10.0.0.2/file", False),
+        ("http://10.0.0.1", "http://10.0.0.2/file", True),
+        ("https://10.0.0.1", "http://10.0.0.2/file", False),
+        ("http://1.1.1.1", "http://8.8.8.8/file", True),
+        ("http://1.1.1.1", "http://10.0.0.2/file", False),
+        ("http://1.1.1.1", "http://169.254.169.254/file", False),
     ],
 )
 async def test_public_origin_cannot_redirect_to_private_address(
