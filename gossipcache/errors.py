@@ -250,6 +250,13 @@ class Busy(GossipcacheError):
     default_hint = "try again in a moment"
 
 
+class RateLimited(Busy):
+    """The origin of a mirror has received too many requests."""
+
+    code = "rate_limited"
+    retry_after_s = 10
+
+
 class NotReady(GossipcacheError):
     """The record is temporarily unavailable because its replicas are recovering or disagree."""
 

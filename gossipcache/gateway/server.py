@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 
 import trio
 
-from gossipcache.errors import GossipcacheError
+from gossipcache.errors import GossipcacheError, RateLimited
 from gossipcache.gateway.auth import AccessPolicy, Token, current_token
 from gossipcache.gateway.frontend import Frontend, FrontendContext
 from gossipcache.gateway.huggingface.api import HubFrontend
@@ -117,6 +117,8 @@ class Gateway:
             # The client sees only a short body.
             _log.warning("a response was aborted: %s", error.message)
             raise trio.BrokenResourceError("the response has already started")
+        if isinstance(error, RateLimited):
+            exchange.response_headers["retry-after"] = str(error.retry_after_s)
         error = self._name_offline_machines(error)
         await self._select_frontend(exchange.request).send_error(exchange, error)
 

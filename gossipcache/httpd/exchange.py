@@ -40,6 +40,7 @@ _STATUS_BY_ERROR_CODE = {
     "conflict": 409,
     "condition": 412,
     "integrity": 422,
+    "rate_limited": 429,
     "timeout": 504,
     "no_space": 507,
     "interrupted": 503,

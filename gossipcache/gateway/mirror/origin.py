@@ -15,9 +15,9 @@ from typing import TYPE_CHECKING, TypeVar
 import msgspec
 import trio
 
-from gossipcache.errors import Busy, GossipcacheError, NodeUnreachable, UsageError
+from gossipcache.errors import GossipcacheError, NodeUnreachable, RateLimited, UsageError
 from gossipcache.gateway.mirror.redirects import check_redirect
-from gossipcache.httpd.exchange import decode_json
+from gossipcache.httpd.exchange import decode_json, parse_uint
 
 if TYPE_CHECKING:
     import httpx2
@@ -28,6 +28,7 @@ REQUEST_TIMEOUT_S = 120.0
 """The limit for the headers of a response, for a document, and for all pages of one."""
 MIN_BYTES_PER_READ_TIMEOUT = 32 * 1024
 MAX_REDIRECTS = 10
+MAX_RETRY_AFTER_S = 3600
 MAX_DOWNLOAD_ATTEMPTS = 5
 """A download fails after this many consecutive attempts that each yield less than one chunk."""
 INITIAL_BACKOFF_S = 1.0
@@ -39,6 +40,12 @@ NO_HEADERS: Mapping[str, str] = MappingProxyType({})
 INSTALL_HINT = "run `pip install '.[origins]'` in the source directory"
 
 T = TypeVar("T")
+
+
+class RequestBlocked(NodeUnreachable):
+    """A 403 response that lacks the origin's own explanation, so a proxy has probably sent it."""
+
+    default_hint = "try again later, or check your proxy"
 
 
 class OriginAuth:
@@ -69,7 +76,7 @@ class StaticAuth(OriginAuth):
 class OriginClient(ABC):
     """A connection pool for the server at `address`, which the setting `setting` names.
 
-    Every request raises `NodeUnreachable` or `Busy` if the origin is down or overloaded.
+    Every request raises `NodeUnreachable` or `RateLimited` if the origin is down or overloaded.
     """
 
     max_document_bytes = MAX_DOCUMENT_BYTES
@@ -224,7 +231,7 @@ class OriginClient(ABC):
         """Yield the bytes `[start, stop)` of a file of `size` bytes, resuming after errors.
 
         A failure to connect is not retried until some data has arrived, because another node may
-        have better connectivity.
+        have better connectivity. Neither is a rate limit, which the client should learn of.
         """
         import httpx2
 
@@ -245,12 +252,12 @@ class OriginClient(ABC):
                 if offset == stop:
                     return
                 raise self.make_invalid_response_error("the body is too short")
-            except (Busy, NodeUnreachable) as error:
+            except (NodeUnreachable, RateLimited) as error:
                 attempts = 1 if offset >= before + CHUNK_BYTES else attempts + 1
                 is_down = isinstance(error.__cause__, httpx2.ConnectError | httpx2.ConnectTimeout)
                 if attempts == MAX_DOWNLOAD_ATTEMPTS or offset == stop:
                     raise
-                if is_down and offset == start:
+                if offset == start and (is_down or isinstance(error, RateLimited | RequestBlocked)):
                     raise
                 # Back off for longer once giving up would discard received data.
                 await trio.sleep(INITIAL_BACKOFF_S * (2 ** (attempts - 1) if offset > start else 1))
@@ -286,7 +293,12 @@ class OriginClient(ABC):
         status = response.status_code
         message = f"cannot fetch {path} from {self.address}: status {status}"
         if status == 429:
-            return Busy(message)
+            error = RateLimited(message)
+            # The Hub sends only a header such as `RateLimit: "api";r=0;t=55`.
+            reset = response.headers.get("ratelimit", "").rpartition("t=")[2]
+            delay_s = parse_uint(response.headers.get("retry-after", reset))
+            error.retry_after_s = min(delay_s or error.retry_after_s, MAX_RETRY_AFTER_S)
+            return error
         if response.is_client_error and status != 408:
             return self.translate_rejection(response, message)
         return NodeUnreachable(message, f"try again later, or check {self._setting}")

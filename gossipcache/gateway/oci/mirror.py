@@ -6,6 +6,7 @@ See the "Token Authentication Specification" of the CNCF Distribution project fo
 from __future__ import annotations
 
 import hashlib
+import math
 import re
 from base64 import b64encode
 from functools import partial
@@ -15,10 +16,17 @@ from urllib.parse import urlencode
 import msgspec
 import trio
 
-from gossipcache.errors import GossipcacheError, NotFound, NotPermitted, UsageError
+from gossipcache.errors import (
+    GossipcacheError,
+    IntegrityError,
+    NodeUnreachable,
+    NotFound,
+    NotPermitted,
+    UsageError,
+)
 from gossipcache.gateway.frontend import FrontendContext
 from gossipcache.gateway.mirror.files import MirroredFile, OriginChecksum
-from gossipcache.gateway.mirror.origin import OriginClient, StaticAuth
+from gossipcache.gateway.mirror.origin import OriginClient, RequestBlocked, StaticAuth
 from gossipcache.gateway.mirror.responses import ResponseCache
 from gossipcache.gateway.mirror.sender import FileSender
 from gossipcache.gateway.objects import DEFAULT_CONTENT_TYPE
@@ -30,8 +38,6 @@ if TYPE_CHECKING:
 
 DOCKER_HUB = "docker.io"
 DOCKER_HUB_ADDRESS = "https://registry-1.docker.io"
-DIGEST_CACHE_TTL_S = 60.0
-"""The size of a blob cannot change, but the registry may have misreported it."""
 MAX_CACHED_TOKENS = 1024
 ACCEPT_HEADERS = {
     # The same for all clients, so that a tag has one digest in the cache.
@@ -100,11 +106,9 @@ class RegistryMirror(OriginClient):
         """Respond to GET or HEAD for a digest or a tag of the repository `name`."""
         name = self._expand_name(name)
         prefix = ("oci", self.address, name, kind)
-        data = await self._responses.revalidate(
-            (*prefix, reference),
-            partial(self._describe, name, kind, reference),
-            max_age_s=DIGEST_CACHE_TTL_S if ":" in reference else 0.0,
-        )
+        describe = partial(self._describe, name, kind, reference)
+        revalidate = partial(self._responses.revalidate, (*prefix, reference), describe)
+        data = await revalidate(max_age_s=math.inf if ":" in reference else 0.0)
         found = decode_json(data, _Description)
         if reference != found.digest and not await self._responses.find((*prefix, found.digest)):
             await self._responses.store((*prefix, found.digest), data)  # For when it is down.
@@ -117,7 +121,11 @@ class RegistryMirror(OriginClient):
             partial(self.iter_range, path, self._get_auth(name), ACCEPT_HEADERS, found.size),
         )
         headers = [("content-type", found.media_type), ("docker-content-digest", found.digest)]
-        await self._files.send(exchange, file, headers)
+        try:
+            await self._files.send(exchange, file, headers)
+        except (IntegrityError, NodeUnreachable):
+            await revalidate()  # The registry may have misreported the size.
+            raise
 
     async def list_tags(self, name: str) -> list[str]:
         """Return the tags of a repository, sorted."""
@@ -130,6 +138,8 @@ class RegistryMirror(OriginClient):
         return [item for page in pages for item in page.manifests or ()]
 
     def translate_rejection(self, response: httpx2.Response, message: str) -> GossipcacheError:
+        if response.status_code == 403 and "json" not in response.headers.get("content-type", ""):
+            return RequestBlocked(message)
         if response.status_code in (401, 403):
             return RegistryDenied(message, "check the name, and the login in gateway.oci_auth_file")
         return NotFound(message, "check the name")

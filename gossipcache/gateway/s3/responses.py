@@ -88,6 +88,6 @@ def format_error(error: GossipcacheError) -> tuple[int, str]:
             status, name = 400, "BadDigest"
         case UsageError():
             name = "InvalidRequest"
-        case _ if status == 503:
+        case _ if status in (429, 503):
             name = "ServiceUnavailable"
     return status, format_fields(Code=name, Message=error)

@@ -102,7 +102,7 @@ def test_restricted_file_is_withheld_when_origin_refuses_unconventionally(
     assert get(gateways[0], path, "hf_former").status == 200
     hub.tokens.remove("hf_former")
     monkeypatch.setattr(hub, "denial", denial)
-    assert get(gateways[0], path, "hf_former").status in (403, 503)
+    assert get(gateways[0], path, "hf_former").status in (403, 429, 503)
 
 
 @pytest.mark.slow

@@ -7,6 +7,8 @@ import os
 from base64 import b64encode
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from http.client import IncompleteRead
 from urllib.parse import parse_qsl
 
 import pytest
@@ -30,6 +32,7 @@ class FakeRegistry(FakeOrigin):
         self.token = "first"
         self.realm = f"{self.address}/token"
         self.sends_digest = True
+        self.rejection: OriginResponse | None = None
 
     @property
     def host(self) -> str:
@@ -43,6 +46,8 @@ class FakeRegistry(FakeOrigin):
         return manifest, layer
 
     def route(self, request: OriginRequest) -> OriginResponse:
+        if self.rejection is not None:
+            return self.rejection
         authorization = request.headers.get("authorization")
         if request.path == "/token":
             scope = {"service": "fake", "scope": "repository:team/app:pull"}
@@ -136,6 +141,42 @@ def test_mirror_rejects_manifest_when_digest_does_not_match(
     assert (
         gateways[0]("GET", build_path(registry, f"manifests/{digest_of(b'genuine')}")).status == 502
     )
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("status", "uncached_status"), [(403, 503), (429, 429)])
+def test_mirror_serves_cached_image_when_registry_is_blocked_or_rate_limited(
+    registry: FakeRegistry,
+    gateways: list[GatewayClient],
+    monkeypatch: pytest.MonkeyPatch,
+    status: int,
+    uncached_status: int,
+) -> None:
+    manifest, _ = registry.push("kept")
+    assert gateways[0]("GET", build_path(registry, "manifests/kept")).body == manifest
+    monkeypatch.setattr(registry, "rejection", OriginResponse(status, b"", {"retry-after": "77"}))
+    registry.log.clear()
+    by_digest = build_path(registry, f"manifests/{digest_of(manifest)}")
+    assert gateways[1]("GET", by_digest).body == manifest
+    assert not registry.log
+    assert gateways[1]("GET", build_path(registry, "manifests/kept")).body == manifest
+    response = gateways[1]("GET", build_path(registry, "manifests/uncached"))
+    assert response.status == uncached_status
+    assert response.headers.get("retry-after") == ("77" if status == 429 else None)
+
+
+@pytest.mark.slow
+def test_mirror_recovers_when_registry_has_misreported_size(
+    registry: FakeRegistry, gateways: list[GatewayClient]
+) -> None:
+    digest = digest_of(b"the real content")
+    path = build_path(registry, f"blobs/{digest}")
+    registry.content[digest] = b"<html>Log in to the network</html>"
+    assert gateways[0]("HEAD", path).status == 200
+    registry.content[digest] = b"the real content"
+    with suppress(IncompleteRead):
+        gateways[0]("GET", path)
+    assert gateways[0]("GET", path).body == b"the real content"
 
 
 def test_mirror_lists_all_pages_of_tags(
