@@ -37,7 +37,6 @@ CHUNK_TIMEOUT_S = 0.05
 """A slow download yields smaller chunks, at this interval."""
 MAX_DOCUMENT_BYTES = 64 * 2**20
 NO_HEADERS: Mapping[str, str] = MappingProxyType({})
-INSTALL_HINT = "run `pip install '.[origins]'` in the source directory"
 
 T = TypeVar("T")
 
@@ -89,12 +88,8 @@ class OriginClient(ABC):
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Keep the pool open until cancelled. Raises `UsageError` if it cannot be created."""
-        try:
-            import httpx2  # Optional, and slow to import.
-        except ImportError as error:
-            raise UsageError(
-                f"cannot use {self._setting}: httpx2 is not installed", INSTALL_HINT
-            ) from error
+        import httpx2  # Slow to import, and only a node with a mirror needs it.
+
         try:
             self._client = httpx2.AsyncClient(
                 timeout=httpx2.Timeout(READ_TIMEOUT_S, connect=CONNECT_TIMEOUT_S),

@@ -26,7 +26,7 @@ from gossipcache.errors import (
 from gossipcache.gateway.auth import current_token
 from gossipcache.gateway.frontend import FrontendContext
 from gossipcache.gateway.mirror.files import MirroredFile, OriginChecksum
-from gossipcache.gateway.mirror.origin import INSTALL_HINT, OriginAuth, OriginClient
+from gossipcache.gateway.mirror.origin import OriginAuth, OriginClient
 from gossipcache.gateway.mirror.responses import ResponseCache
 from gossipcache.gateway.mirror.sender import FileSender
 from gossipcache.gateway.objects import SANDBOX_HEADER, check_name
@@ -238,7 +238,8 @@ class _AwsAuth(OriginAuth):
             import botocore.session  # Optional, and slow to import.
         except ImportError as error:
             raise UsageError(
-                "cannot use gateway.s3_origins: botocore is not installed", INSTALL_HINT
+                "cannot use gateway.s3_origins: botocore is not installed",
+                "run `pip install '.[s3]'` in the source directory",
             ) from error
         self._address = address
         self._session = botocore.session.Session({"region": _REGION_SOURCES})
