@@ -99,7 +99,7 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
         return [entries[name] if detail else name for name in sorted(entries)]
 
     def info(self, path: str, **_options: Any) -> dict[str, Any]:
-        """Return the size, type and digest of `path`, or raise `FileNotFoundError`."""
+        """Return the size, type, digest and ETag of `path`, or raise `FileNotFoundError`."""
         path = self._strip_protocol(path)
         name, tag = _split_tag(path)
         directory = {"name": path, "size": 0, "type": "directory"}
@@ -562,7 +562,8 @@ def _to_open_mode(mode: str) -> str:
 
 
 def _build_file_info(path: str, task: StatResult, size: int) -> dict[str, Any]:
-    info = {"name": path, "size": size, "type": "file"}
+    # `datasets` keys its cache by the ETag. A file in a directory has that of the directory.
+    info = {"name": path, "size": size, "type": "file", "ETag": task.digest}
     return info | {"digest": task.digest} if task.kind != "tree" else info
 
 

@@ -72,6 +72,19 @@ def test_write_replaces_content_unless_exclusive(files: Any) -> None:
     assert files.cat_file("x") == b"new"
 
 
+@pytest.mark.parametrize("name", ["set", "set/a"])
+def test_info_etag_changes_when_entry_is_replaced(
+    files: Any, node: LocalNode, tmp_path: Path, name: str
+) -> None:
+    etags = []
+    for text in ("old", "new"):
+        (tmp_path / "set").mkdir(exist_ok=True)
+        (tmp_path / "set" / "a").write_text(text)
+        node.import_file(tmp_path / name, name, replace=True)
+        etags.append(files.info("set/a")["ETag"])
+    assert etags[0] != etags[1]
+
+
 def test_open_and_info_succeed_when_entry_is_replaced_concurrently(
     files: Any, node: LocalNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
