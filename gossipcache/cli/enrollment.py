@@ -296,8 +296,11 @@ def _restart_as_member(
             `DEFAULT_PORT`, or any free port if that is taken.
         advertise: The address to announce instead of this machine's own.
     """
+    from gossipcache.home.settings import check_extras
+
     home = options.home
     settings = read_settings(home, {"advertise": advertise})
+    check_extras(settings)
     default_address: Address | None = None
     if listen is None and settings.origin("listen") == "default":
         default_address = Address(

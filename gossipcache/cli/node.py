@@ -201,9 +201,11 @@ def restart_command(options: GlobalOptions, /, **flags: object) -> None:
     restarted from its terminal or service manager instead.
     """
     from gossipcache.client.autostart import read_settings
+    from gossipcache.home.settings import check_extras
 
     home, overrides = options.home, _flags_to_settings(flags)
-    read_settings(home, overrides)  # Reject an invalid flag before stopping the node.
+    settings = read_settings(home, overrides)  # Reject invalid settings before stopping the node.
+    check_extras(settings)
     with stop_for_restart(options):
         _start_node(options, overrides)
 

@@ -12,6 +12,7 @@ import re
 import tomllib
 from collections.abc import Iterator, Mapping
 from dataclasses import asdict, dataclass, fields, is_dataclass
+from importlib.util import find_spec
 from pathlib import PurePath
 from typing import Any, Literal
 
@@ -188,13 +189,22 @@ class Settings:
         return section(**{field.name: self[f"{name}.{field.name}"] for field in fields(section)})
 
 
+def check_extras(settings: Settings) -> None:
+    """Raise `UsageError` if a setting needs an optional package that is not installed."""
+    if settings["gateway.s3_origins"] and find_spec("botocore") is None:
+        raise UsageError(
+            "cannot use gateway.s3_origins: botocore is not installed",
+            "run `pip install '.[s3]'` in the source directory",
+        )
+
+
 def check_network_settings(settings: Settings, *, in_cluster: bool) -> None:
     """Reject network settings that are insecure or cannot work.
 
     Raises:
         NotPermitted: If the node would use a non-loopback address without authentication, or
             would send secrets unencrypted.
-        UsageError: If it would join nodes that cannot connect back to it.
+        UsageError: If it would join nodes that cannot connect back to it, or lacks an extra.
     """
     addresses = [settings["listen"], settings["advertise"], *settings["join"]]
     exposed = [address for address in addresses if address is not None and not address.is_loopback]
@@ -214,6 +224,7 @@ def check_network_settings(settings: Settings, *, in_cluster: bool) -> None:
             f"add --listen with this machine's address, such as --listen 0.0.0.0:{remote[0].port}",
         )
     _check_gateway_settings(settings)
+    check_extras(settings)
 
 
 def _check_gateway_settings(settings: Settings) -> None:

@@ -284,3 +284,12 @@ def test_settings_module_imports_no_heavy_packages() -> None:
         [sys.executable, "-c", code], capture_output=True, text=True, check=True
     )
     assert not {"trio", "msgspec", "nacl", "cbor2", "click"} & set(loaded.stdout.split())
+
+
+def test_s3_origins_are_refused_when_botocore_is_missing(monkeypatch: pytest.MonkeyPatch) -> None:
+    settings = load('[gateway]\ns3_origins = ["https://s3.example.com/bucket"]')
+    check_network_settings(settings, in_cluster=False)
+    monkeypatch.setitem(sys.modules, "botocore", None)
+    check_network_settings(load(), in_cluster=False)
+    with pytest.raises(UsageError):
+        check_network_settings(settings, in_cluster=False)

@@ -234,13 +234,8 @@ class _AwsAuth(OriginAuth):
     """Signs requests with botocore, which also finds and refreshes the node's credentials."""
 
     def __init__(self, address: str) -> None:
-        try:
-            import botocore.session  # Optional, and slow to import.
-        except ImportError as error:
-            raise UsageError(
-                "cannot use gateway.s3_origins: botocore is not installed",
-                "run `pip install '.[s3]'` in the source directory",
-            ) from error
+        import botocore.session  # Optional, and slow to import.
+
         self._address = address
         self._session = botocore.session.Session({"region": _REGION_SOURCES})
         self._limiter = trio.CapacityLimiter(1)
