@@ -76,7 +76,7 @@ $(VENV)/.installed-clients: $(VENV)/.installed-dev
 		"boto3==$$($(BIN)/python -c 'import botocore; print(botocore.__version__)')"
 	! command -v micromamba || micromamba create --quiet --yes --prefix $(VENV)/clients \
 		--channel conda-forge awscli bazel=7 buildah ccache minio-client podman rclone restic \
-		seaweedfs skopeo
+		s5cmd seaweedfs skopeo
 	touch $@
 
 # Test the console in a real browser and update its screenshots. On Debian: apt install chromium

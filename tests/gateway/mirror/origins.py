@@ -1,22 +1,26 @@
 """Mirror a real registry and a real S3 server on five nodes, for real clients.
 
+Fake ones stand in for origins that are slow or fail.
+
 Run them with `make clients`. They are skipped if the programs are not installed.
 """
 
 from __future__ import annotations
 
+import io
 import json
 import os
 import shutil
 import socket
 import socketserver
 import subprocess
+import tarfile
 import threading
 import time
 from base64 import b64encode, urlsafe_b64encode
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from pathlib import Path
 from typing import Any
 from urllib.parse import parse_qsl
@@ -31,11 +35,16 @@ from tests.e2e.cluster import wait_until
 from tests.fakes.origin import FakeOrigin, OriginRequest, OriginResponse
 from tests.gateway.clients import ctr, layout, run  # noqa: F401
 from tests.gateway.conftest import GatewayClient
+from tests.gateway.oci.test_api import IMAGE, digest_of
+from tests.gateway.oci.test_mirror import FakeRegistry
+from tests.gateway.s3.test_mirror import SECRET_KEY, FakeBucket
 from tests.gateway.test_tls import create_certificate
 
 NODES = 5
 MAX_OVERHEAD_BYTES = 200_000
 """For the headers of all requests."""
+SLOW_RESPONSE_S = 27.0
+"""Just below the mirror's read timeout."""
 
 
 class CountingProxy(socketserver.ThreadingTCPServer):
@@ -224,3 +233,106 @@ def test_bucket_sends_each_object_once_when_five_nodes_sync(
         sync(gateways[0])
         upstream.close()
         sync(gateways[1])
+
+
+def inject_fault(origin: FakeOrigin, fault: str, patch: pytest.MonkeyPatch) -> None:
+    """Make the downloads of large files misbehave, once the gateway has sent its headers."""
+    route = origin.route
+
+    def route_badly(request: OriginRequest) -> OriginResponse:
+        response = route(request)
+        if request.method != "GET" or len(response.body) < 2**20:
+            return response
+        time.sleep(SLOW_RESPONSE_S if fault == "slow" else 2)
+        if fault == "corrupt":
+            response.body = bytes(len(response.body))
+        if fault == "refusing":
+            return OriginResponse(404)
+        if fault == "flaky" and not origin.downloads[request.path]:
+            return OriginResponse(503)
+        return response
+
+    patch.setattr(origin, "route", route_badly)
+    if fault == "flaky":
+        patch.setattr(origin, "disconnect_after_bytes", 3 * 2**19)
+
+
+def push_image(registry: FakeRegistry, layer_count: int) -> None:
+    def add(data: bytes, kind: str) -> dict[str, object]:
+        registry.content[digest_of(data)] = data
+        media_type = f"application/vnd.oci.image.{kind}"
+        return {"mediaType": media_type, "digest": digest_of(data), "size": len(data)}
+
+    layers = []
+    for number in range(layer_count):
+        archive, member = io.BytesIO(), tarfile.TarInfo(str(number))
+        member.size = 2 * 2**20
+        with tarfile.open(fileobj=archive, mode="w") as tar:
+            tar.addfile(member, io.BytesIO(os.urandom(member.size)))
+        layers.append(add(archive.getvalue(), "layer.v1.tar"))
+    rootfs = {"type": "layers", "diff_ids": [layer["digest"] for layer in layers]}
+    config = add(json.dumps({"os": "linux", "rootfs": rootfs}).encode(), "config.v1+json")
+    manifest = {"schemaVersion": 2, "mediaType": IMAGE, "config": config, "layers": layers}
+    data = registry.content["v1"] = json.dumps(manifest).encode()
+    add(data, "manifest.v1+json")
+
+
+on_each_fault = pytest.mark.parametrize(
+    ("fault", "succeeds"),
+    [("slow", True), ("flaky", True), ("refusing", False), ("corrupt", False)],
+)
+
+
+@on_each_fault
+def test_containerd_pulls_twelve_layers_or_fails_when_registry_misbehaves(
+    ctr: tuple[str | Path, ...],  # noqa: F811
+    tmp_path: Path,
+    fault: str,
+    succeeds: bool,
+) -> None:
+    with ExitStack() as stack:
+        registry = stack.enter_context(FakeRegistry())
+        registry.token = ""
+        push_image(registry, 12)
+        settings = {"gateway.listen": "127.0.0.1:0", "gateway.oci_origins": registry.address}
+        one, two = map(GatewayClient, stack.enter_context(cluster(2, settings)))
+
+        def pull(gateway: GatewayClient) -> None:
+            name = f"{gateway.address}/{registry.host.replace(':', '_')}/team/app:v1"
+            run(*ctr, "pull", "--snapshotter", "native", "--plain-http", name)
+
+        with pytest.MonkeyPatch.context() as patch:
+            inject_fault(registry, fault, patch)
+            with nullcontext() if succeeds else pytest.raises(AssertionError):
+                pull(one)
+        pull(two)
+
+
+@on_each_fault
+def test_s5cmd_copies_objects_or_fails_when_bucket_misbehaves(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fault: str, succeeds: bool
+) -> None:
+    monkeypatch.setenv("AWS_ACCESS_KEY_ID", "node")
+    monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", SECRET_KEY)
+    files = {str(number): os.urandom(2 * 2**20) for number in range(12)}
+    with ExitStack() as stack:
+        bucket = stack.enter_context(FakeBucket())
+        for name, data in files.items():
+            bucket.put(name, data)
+        settings = {"gateway.listen": "127.0.0.1:0", "gateway.s3_origins": f"{bucket.address}/data"}
+        gateways = list(map(GatewayClient, stack.enter_context(cluster(2, settings))))
+
+        def copy(gateway: GatewayClient) -> None:
+            target, script = tmp_path / gateway.node.home.name, tmp_path / gateway.address
+            script.write_text("".join(f"cp s3://data/{name} {target}/\n" for name in files))
+            endpoint = f"http://{gateway.address}"
+            with nullcontext() if succeeds else pytest.raises(AssertionError):
+                run("s5cmd", "--endpoint-url", endpoint, "--retry-count", "2", "run", script)
+            copied = {path.name: path.read_bytes() for path in target.glob("*")}
+            assert copied == (files if succeeds else {})
+
+        inject_fault(bucket, fault, monkeypatch)
+        with ThreadPoolExecutor(2) as pool:
+            list(pool.map(copy, gateways))
+        if fault == "slow":
+            assert set(bucket.downloads.values()) == {1}
