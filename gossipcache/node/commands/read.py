@@ -219,6 +219,8 @@ class TaskReader:
         # We verify whole leaves, so a smaller read leaves data over that the next one may want.
         leaf_size = self._manifest.leaf_size
         is_small = stop - start < min(leaf_size, self._manifest.size)
+        if self._download is not None:
+            self._download.want_pieces(self._find_whole_pieces(start, stop))
         while start < stop:
             if not 0 <= start - self._buffer_offset < len(self._buffer):
                 await self._wait_for_data(start, stop)
@@ -229,6 +231,12 @@ class TaskReader:
             chunk = self._buffer[start - self._buffer_offset : stop - self._buffer_offset]
             start += len(chunk)
             yield chunk
+
+    def _find_whole_pieces(self, start: int, stop: int) -> range:
+        """Return the pieces that lie entirely within a range of bytes."""
+        size = self._manifest.piece_size
+        first = -(-start // size)
+        return range(first, max(first, stop // size))
 
     async def _buffer_cached_leaf(self, leaf: int) -> None:
         """Buffer one leaf, which is read and verified only if it is not in the read cache."""

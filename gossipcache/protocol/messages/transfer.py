@@ -92,6 +92,14 @@ class Have(Message, frozen=True, kw_only=True, tag="have"):
     bits: Annotated[bytes, Meta(min_length=1, max_length=MAX_HAVE_BYTES)]
 
 
+class Want(Have, frozen=True, kw_only=True, tag="want"):
+    """A slice of the bitmap of the pieces that a child needs, which adds to all earlier slices.
+
+    A child that needs only part of the blob sends this message to a super-seeding parent, on the
+    `follow` channel. From then on, the parent advertises no other pieces.
+    """
+
+
 class DigestPageRequest(Message, frozen=True, kw_only=True, tag="get_pages"):
     """A child's request for `count` pages of one digest tree level, starting at page `first`."""
 
@@ -149,6 +157,7 @@ PieceMessage = (
     | OpenBlobResponse
     | BlobRefused
     | Have
+    | Want
     | DigestPageRequest
     | DigestPageResponse
     | PieceRequest

@@ -24,6 +24,7 @@ from gossipcache.protocol.messages.transfer import (
     PieceQueued,
     PieceRefused,
     PieceRequest,
+    Want,
 )
 from gossipcache.system.concurrency import leaf_exceptions
 from gossipcache.transfer.download.events import (
@@ -96,6 +97,7 @@ class _BufferedChannel:
         self.channel = channel
         self._flush_needed = trio.Event()
         self._pending_have = 0
+        self._pending_want = 0
         """Bitmap of the pieces to include in the next `Have` message."""
 
     def send_or_queue(self, message: Message) -> None:
@@ -111,12 +113,19 @@ class _BufferedChannel:
         self._pending_have |= pieces
         self._flush_needed.set()
 
+    def queue_want(self, pieces: int) -> None:
+        self._pending_want |= pieces
+        self._flush_needed.set()
+
     async def flush_loop(self, piece_count: int) -> None:
         """Send queued messages until cancelled."""
         while True:
             await self._flush_needed.wait()
             self._flush_needed = trio.Event()
             have, self._pending_have = self._pending_have, 0
+            want, self._pending_want = self._pending_want, 0
+            for message in make_have_messages(want, piece_count):
+                await self.channel.send(Want(first=message.first, bits=message.bits))
             for message in make_have_messages(have, piece_count):
                 await self.channel.send(message)
             await self.channel.flush()
@@ -207,6 +216,9 @@ class ParentConnection:
     def send_have(self, pieces: int) -> None:
         """Tell the parent not to suggest the pieces in the bitmap `pieces`."""
         self._channels[0].queue_have(pieces)
+
+    def send_want(self, pieces: int) -> None:
+        self._channels[0].queue_want(pieces)
 
     async def _run_channels(self, connections: int, parent_index: int) -> None:
         async with trio.open_nursery() as nursery:

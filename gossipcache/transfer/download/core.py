@@ -10,6 +10,8 @@ caller must apply in order. Times are in seconds on the monotonic clock.
   slower ones.
 - *Super-seeding*: a seed suggests a few pieces at a time. We request other pieces from it only when
   no other parent is delivering.
+- *Streaming*: the piece that a reader seeks to is requested at once, from the fastest parent. The
+  pieces that follow come through the swarm, or else every reader would fetch them from the seed.
 - *Coalescing*: on a fast link, one request covers several consecutive pieces, because each request
   costs both nodes a fixed amount of time on the event loop.
 """
@@ -54,6 +56,7 @@ from gossipcache.transfer.download.events import (
     RequestQueued,
     RequestRejected,
     SendHave,
+    SendWant,
     StoreReady,
     SuperSeedingAnnounced,
 )
@@ -77,6 +80,12 @@ SEED_SUGGESTION_TIMEOUT_S = 0.5
 """How long to wait, with no parent delivering, before requesting unsuggested pieces from a seed.
 
 This must be several times the interval at which partial parents batch their `Have` messages.
+"""
+OVERDUE_CHECK_PIECES = 32
+"""A reader stops waiting for the swarm once its piece is overtaken by one to two times this many.
+
+That is how many pieces a seed has suggested at a time. A timeout would instead make the readers of
+a slow seed request duplicates, and so slow it down further.
 """
 COALESCED_REQUEST_S = 0.25
 """A request covers as many pieces as its connection is expected to deliver in this time."""
@@ -175,6 +184,8 @@ class ParentState:
     """The number of requests in flight on each open connection."""
     requests: dict[int, InFlightRequest] = field(default_factory=dict)
     """Requests in flight by ID, oldest first."""
+    reported_wanted: int = 0
+    """The pieces of all `SendWant` effects so far."""
     is_stalled: bool = False
     """Whether the parent has exceeded the stall timeout."""
     is_late: bool = False
@@ -323,9 +334,11 @@ class DownloadCore:
         self._may_request_unsuggested = False
         """Whether we may request pieces that a super-seeding parent has not suggested."""
         self._stall_detector = StallDetector(config.no_progress_timeout_s, now)
-        self._fetch_all = True
-        """False if only priority pieces are to be fetched."""
-        self._may_seek = False
+        self._demand = DemandChanged(0)
+        self._received_count = 0
+        self._blocked_at_last_check = 0
+        self._overdue_pieces = 0
+        """Pieces that readers were blocked on at two consecutive checks."""
         self._is_opening_store = False
         self._is_store_ready = False
         self._finished = False
@@ -368,6 +381,7 @@ class DownloadCore:
                 self._is_opening_store = True
             case StoreReady(present):
                 self._picker.mark_present(present)
+                self._apply_demand()
                 self._stall_detector.record_progress(now)
                 self._is_store_ready, self._is_opening_store = True, False
             case ParentsAssigned(nodes, cross_zone_plan):
@@ -410,10 +424,11 @@ class DownloadCore:
                     self._banned.add(node)
             case BufferBudgetChanged(pieces):
                 self._budget = pieces
-            case DemandChanged(pieces, fetch_all, may_seek):
-                self._picker.priority, self._fetch_all, self._may_seek = pieces, fetch_all, may_seek
+            case DemandChanged():
+                self._demand = event
+                self._apply_demand()
                 for parent in parents.values():
-                    if parent.requested_pieces & pieces:
+                    if parent.requested_pieces & self._picker.priority:
                         effects += self._preempt_requests(parent)
         return effects + self._plan_next_effects(now)
 
@@ -428,7 +443,7 @@ class DownloadCore:
             deadlines += [self._backoffs[node].until for node in waiting if node in self._backoffs]
         if self._throttled_until is not None:
             deadlines.append(self._throttled_until)
-        elif self._has_buffer_budget() and self._fetch_all:
+        elif self._has_buffer_budget() and self._picker.wanted:
             deadlines += [
                 at
                 for parent in self._iter_idle_parents()
@@ -458,7 +473,8 @@ class DownloadCore:
         self._throttled_until = None
         if self._is_store_ready:
             effects += self._request_priority_pieces(now)
-        if self._is_store_ready and self._fetch_all:
+        if self._is_store_ready and self._picker.wanted:
+            effects += self._send_want_to_seeds()
             effects += self._request_pieces(now)
             effects += self._request_unsuggested_pieces(now)
             effects += self._request_endgame_pieces(now)
@@ -682,6 +698,7 @@ class DownloadCore:
         self._backoffs.pop(parent.node, None)
         self._faults.pop(parent.node, None)
         self._picker.mark_present(range_to_bitmap(request.indexes))
+        self._check_overdue_pieces()
         record = RecordPiece(parent.node, request.index, elapsed_s, request.count)
         return [record, *map(self._cancel_request, self._find_duplicate_requests(request))]
 
@@ -749,7 +766,7 @@ class DownloadCore:
 
     def _coalesce(self, parent: ParentState, index: int) -> int:
         """Pick the pieces to request along with `index`, and return their total number."""
-        if self._may_seek or self._limiter.is_limited or not parent.throughput.is_measured:
+        if self._demand.may_seek or self._limiter.is_limited or not parent.throughput.is_measured:
             return 1
         connection_rate = (parent.throughput.rate or 0.0) / len(parent.slots)
         count = min(
@@ -764,6 +781,27 @@ class DownloadCore:
         return 1 + self._picker.pick_following(parent.node, index, count - 1, requested)
 
     # Priority pieces, which a reader is blocked on
+
+    @property
+    def _blocked_pieces(self) -> int:
+        """The bitmap of the first piece of each range that readers have prioritized."""
+        return self._demand.pieces & ~(self._demand.pieces << 1)
+
+    def _apply_demand(self) -> None:
+        """Decide which of the readers' pieces can wait for the swarm."""
+        demand, picker = self._demand, self._picker
+        picker.wanted = picker.all_pieces if demand.fetch_all else demand.wanted
+        picker.readahead = demand.pieces
+        # A reader has not read sequentially if the piece before its own is missing.
+        sought = self._blocked_pieces & (picker.missing << 1 | 1)
+        picker.priority = demand.pieces & (sought | self._overdue_pieces | ~picker.wanted)
+
+    def _check_overdue_pieces(self) -> None:
+        self._received_count += 1
+        if self._received_count % OVERDUE_CHECK_PIECES == 0:
+            self._overdue_pieces = self._blocked_pieces & self._blocked_at_last_check
+            self._blocked_at_last_check = self._blocked_pieces
+            self._apply_demand()
 
     def _request_priority_pieces(self, now: float) -> list[Effect]:
         """Request each priority piece from the parent that should deliver it soonest.
@@ -851,7 +889,7 @@ class DownloadCore:
 
     def _update_suggestion_timeout(self, seeds: list[ParentState], now: float) -> None:
         serving = [parent for parent in self._parents.values() if parent.is_serving]
-        if serving or not (self._picker.unrequested and seeds):
+        if serving or not (self._picker.unrequested & self._picker.wanted and seeds):
             self._idle_since = None
         elif self._idle_since is None:
             self._idle_since = now
@@ -859,6 +897,15 @@ class DownloadCore:
             self._may_request_unsuggested = False
         elif self._idle_since is not None and now >= self._idle_since + self._suggestion_timeout_s:
             self._may_request_unsuggested = True
+
+    def _send_want_to_seeds(self) -> Iterator[SendWant]:
+        for parent in self._parents.values():
+            if self._demand.fetch_all and not parent.reported_wanted:
+                continue  # That is what a seed assumes.
+            pieces = self._picker.wanted & ~parent.reported_wanted
+            if pieces and parent.slots and self._picker.is_super_seeding(parent.node):
+                parent.reported_wanted |= pieces
+                yield SendWant(parent.node, pieces)
 
     def _send_have_to_seeds(self) -> Iterator[SendHave]:
         """Tell seeds which pieces we obtained elsewhere, so that they suggest different ones.
@@ -918,8 +965,8 @@ class DownloadCore:
     @property
     def _is_stall_check_suspended(self) -> bool:
         """Whether stall checks are paused because this node is busy or needs no pieces."""
-        wants_any = self._fetch_all or self._picker.priority & self._picker.missing
-        return self._is_opening_store or not wants_any
+        needed = (self._picker.wanted | self._picker.priority) & self._picker.missing
+        return self._is_opening_store or not (needed or self._demand.fetch_all)
 
     @property
     def _next_stall_check_at(self) -> float:

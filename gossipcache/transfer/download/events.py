@@ -128,6 +128,8 @@ class DemandChanged(Struct, frozen=True):
     """Whether to fetch the remaining pieces as well."""
     may_seek: bool = False
     """Whether a reader may soon need other pieces, which long requests would delay."""
+    wanted: int = 0
+    """The pieces that readers will need, which are fetched even without `fetch_all`."""
 
 
 class RateLimitChanged(Struct, frozen=True):
@@ -205,6 +207,13 @@ class SendHave(Struct, frozen=True):
     pieces: int
 
 
+class SendWant(Struct, frozen=True):
+    """Tell a parent to suggest only `pieces` and those of earlier `SendWant` effects."""
+
+    parent: NodeId
+    pieces: int
+
+
 class DiagnoseStall(Struct, frozen=True):
     """Diagnose why the download has stalled. If `timed_out` is set, also abort it."""
 
@@ -222,6 +231,7 @@ Effect = (
     | CancelPieceRequest
     | DropParent
     | SendHave
+    | SendWant
     | DiagnoseStall
     | FinishDownload
 )

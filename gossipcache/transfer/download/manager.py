@@ -23,6 +23,7 @@ from gossipcache.protocol.bitmap import PieceSet, range_to_bitmap
 from gossipcache.protocol.swarm import NO_CROSS_ZONE_PLAN, PieceReport
 from gossipcache.system.concurrency import BackgroundTasks, unwrap_single_error
 from gossipcache.system.filesystem import DiskFile
+from gossipcache.transfer.download.events import DemandChanged
 from gossipcache.transfer.download.progress import (
     DownloadProgress,
     DownloadProgressCallback,
@@ -63,6 +64,8 @@ class DownloadHandle:
         """Whether the blob and this caller's reference are in the store."""
         self.priority_pieces = 0
         """The bitmap of the pieces that this caller is blocked on."""
+        self.wanted_pieces = 0
+        """The bitmap of the pieces that this caller will need."""
         self._on_demand_changed = on_demand_changed
         self._piece_count = piece_count
         self._on_progress = on_progress
@@ -87,6 +90,11 @@ class DownloadHandle:
         if needed != self.priority_pieces:
             self.priority_pieces = needed
             self._on_demand_changed()
+
+    def want_pieces(self, pieces: range) -> None:
+        """Fetch `pieces` through the swarm, in any order, for as long as the handle is open."""
+        self.wanted_pieces |= range_to_bitmap(pieces)
+        self._on_demand_changed()
 
     def fetch_remaining(self) -> None:
         """Ask for the whole blob, like `fetch_all` in `DownloadManager.join`."""
@@ -269,16 +277,18 @@ class _SharedDownload:
 
     def update_demand(self) -> None:
         """Combine the piece demands of all callers. Without callers, `fetch_all` is unchanged."""
-        pieces, fetch_all = 0, self._demand.fetch_all and not self._callers
+        pieces = wanted = 0
+        fetch_all = self._demand.current.fetch_all and not self._callers
         for caller in self._callers:
             pieces |= caller.handle.priority_pieces
+            wanted |= caller.handle.wanted_pieces
             fetch_all |= caller.handle.fetch_all
         if self._waiters and self._first.into is None:
             fetch_all = True
         may_seek = any(caller.handle.may_seek for caller in self._callers) or not self._callers
         is_sole_caller = len(self._callers) == 1 and not self._waiters
         self._demand.output_device = self._callers[0].output_device if is_sole_caller else None
-        self._demand.update(pieces, fetch_all=fetch_all, may_seek=may_seek)
+        self._demand.update(DemandChanged(pieces, fetch_all, may_seek, wanted))
 
     def _on_progress(self, progress: DownloadProgress) -> None:
         self._progress = progress
@@ -432,7 +442,7 @@ class DownloadManager:
             compute_digest: See `PieceDemand`. Ignored if the download is running.
             reclaim_space: Likewise.
             fetch_all: If false, this caller needs only the pieces that it passes to
-                `DownloadHandle.prioritize_pieces`.
+                `DownloadHandle.prioritize_pieces` or `DownloadHandle.want_pieces`.
             linger_s: How long to keep downloading if this caller is the last to leave.
             source: A parent to use instead of asking the task's schedulers.
             into: A file to write instead of the store. Such a download is not shared.

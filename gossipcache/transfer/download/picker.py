@@ -42,8 +42,12 @@ class PiecePicker:
         self.missing = self.all_pieces
         self.unrequested = self.missing
         """Missing pieces that no parent is expected to deliver."""
+        self.wanted = self.all_pieces
+        """The pieces that `pick` chooses from."""
+        self.readahead = 0
+        """Pieces that readers need next, which are picked first and in order."""
         self.priority = 0
-        """Pieces that readers are blocked on. Some may have arrived already."""
+        """Pieces that cannot wait for the swarm. Some may have arrived already."""
         self._hedgeable = 0
         """Pieces in `unrequested` that still have a slow request in flight."""
         self._parent_pieces: dict[NodeId, int] = {}
@@ -99,8 +103,8 @@ class PiecePicker:
 
     @property
     def untried_pieces(self) -> int:
-        """The bitmap of the missing pieces that have no request in flight."""
-        return self.unrequested & ~self._hedgeable
+        """The bitmap of the missing, wanted pieces that have no request in flight."""
+        return self.unrequested & self.wanted & ~self._hedgeable
 
     def is_partial_parent(self, parent: NodeId) -> bool:
         """Return whether `parent` has advertised only some of the pieces."""
@@ -115,7 +119,7 @@ class PiecePicker:
         if parent in self._super_seeds or not self.is_partial_parent(parent):
             return False
         levels = self._get_rarity_levels()
-        known = levels[0] & self.unrequested if levels else 0
+        known = levels[0] & self.unrequested & self.wanted if levels else 0
         return known.bit_count() < SCARCITY_THRESHOLD_PER_PARENT * len(self._parent_pieces)
 
     def pick(self, parent: NodeId, exclude: int = 0) -> int | None:
@@ -185,7 +189,7 @@ class PiecePicker:
         suggestions are still useful or there is nothing new to report.
         """
         suggested, known = self._parent_pieces[parent], self._super_seeds[parent]
-        useful = suggested & self.unrequested
+        useful = suggested & self.unrequested & self.wanted
         if useful.bit_count() > 1 or not suggested & ~self.unrequested & ~known:
             return 0
         new_pieces = self.all_pieces & ~self.unrequested & ~known
@@ -213,6 +217,7 @@ class PiecePicker:
         self.unrequested &= ~pieces
 
     def _pick_from(self, parent: NodeId, candidates: int) -> int | None:
+        candidates &= self.wanted
         candidates = candidates & ~self._hedgeable or candidates
         if not candidates:
             return None
@@ -227,6 +232,8 @@ class PiecePicker:
         return pieces
 
     def _choose_rarest(self, candidates: int) -> int:
+        if candidates & self.readahead:
+            return find_first_piece(candidates & self.readahead)
         levels = self._get_rarity_levels()
         if not levels:
             return find_first_piece(candidates)

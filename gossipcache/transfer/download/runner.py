@@ -46,6 +46,7 @@ from gossipcache.transfer.download.events import (
     RateLimitChanged,
     RecordPiece,
     SendHave,
+    SendWant,
     StoreReady,
 )
 from gossipcache.transfer.download.progress import (
@@ -114,12 +115,7 @@ class PieceDemand:
         self.compute_digest = compute_digest
         self.reclaim_space = reclaim_space
         self.patch_sources = patch_sources
-        self.priority_pieces = 0
-        """The bitmap of the pieces to fetch first."""
-        self.fetch_all = True
-        """Whether to fetch the remaining pieces as well."""
-        self.may_seek = False
-        """See `DemandChanged`."""
+        self.current = DemandChanged(0)
         self.output_device: int | None = None
         """Set if the only caller is an export to this device; see `Store.finish_download`."""
         self.present_pieces: int | None = None
@@ -128,10 +124,10 @@ class PieceDemand:
         """Set as soon as the download fails. It raises the error once it has saved its pieces."""
         self._changed = trio.Event()
 
-    def update(self, pieces: int, *, fetch_all: bool, may_seek: bool = True) -> None:
-        """Set the attributes of the same names, and wake the download if any has changed."""
-        if (pieces, fetch_all, may_seek) != (self.priority_pieces, self.fetch_all, self.may_seek):
-            self.priority_pieces, self.fetch_all, self.may_seek = pieces, fetch_all, may_seek
+    def update(self, demand: DemandChanged) -> None:
+        """Replace `current`, and wake the download if it has changed."""
+        if demand != self.current:
+            self.current = demand
             self._changed.set()
             self._changed = trio.Event()
 
@@ -452,10 +448,10 @@ class _DownloadRunner:
             await self._demand.wait_for_change()
 
     def _dispatch_demand(self) -> None:
-        pieces, fetch_all = self._demand.priority_pieces, self._demand.fetch_all
-        if fetch_all and self._is_copying:  # Avoid fetching pieces that we may be able to copy.
-            fetch_all = False
-        self._dispatch_event(DemandChanged(pieces, fetch_all, self._demand.may_seek))
+        demand = self._demand.current
+        if demand.fetch_all and self._is_copying:  # Avoid fetching what we may be able to copy.
+            demand = DemandChanged(demand.pieces, fetch_all=False)
+        self._dispatch_event(demand)
 
     async def _open_store_and_deduplicate(self) -> None:
         """Wait for the digest tree, open the store, and copy any local duplicates."""
@@ -537,8 +533,9 @@ class _DownloadRunner:
                 # We write so fast that the final sync would otherwise take as long again.
                 self._writer.file.enable_write_behind()
             while missing := self._missing_pieces:
-                wanted = self._demand.priority_pieces & missing
-                if not (wanted or self._demand.fetch_all):
+                demand = self._demand.current
+                wanted = demand.pieces & missing or demand.wanted & missing
+                if not (wanted or demand.fetch_all):
                     await self._demand.wait_for_change()
                     continue
                 index = find_first_piece(wanted or missing)
@@ -574,7 +571,7 @@ class _DownloadRunner:
             piece, offset = dedup.read_piece(index), index * self._blob.piece_size
             return piece is not None and self._writer.write_leaves(offset, piece)
 
-        while not self._demand.fetch_all:
+        while not self._demand.current.fetch_all:
             await self._demand.wait_for_change()
         for index in dedup.copyable_pieces:
             is_copied = not self._has_piece(index) and await self._workers.run(copy)
@@ -653,6 +650,8 @@ class _DownloadRunner:
                 self._connections[parent].cancel_request(slot, request_id)
             case SendHave(parent, pieces):
                 self._connections[parent].send_have(pieces)
+            case SendWant(parent, pieces):
+                self._connections[parent].send_want(pieces)
             case DropParent(parent, fault):
                 self._disconnect_from_parent(parent, fault)
             case DiagnoseStall(timed_out):

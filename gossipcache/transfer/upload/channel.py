@@ -28,6 +28,7 @@ from gossipcache.protocol.messages.transfer import (
     PieceQueued,
     PieceRefused,
     PieceRequest,
+    Want,
 )
 from gossipcache.system.env import WorkerPool
 from gossipcache.system.filesystem import DiskFile
@@ -64,6 +65,10 @@ class SuperSeedingCoordinator:
         """Record that `child` is getting the bitmap `pieces` from other parents."""
         if self.core.record_have(child, pieces):
             self._wake(child)
+
+    def record_want(self, child: NodeId, pieces: int) -> None:
+        self.core.record_want(child, pieces)
+        self._wake(child)
 
     async def wait_until_suggestion_due(self, child: NodeId) -> None:
         """Wait until `child` has used up its suggestions, or for `HAVE_MESSAGE_INTERVAL_S`."""
@@ -192,9 +197,11 @@ class UploadSession:
                 cancelled = self._requests.pop(request_id, None)
                 if cancelled:
                     self._finish_request(cancelled, is_lost=False)
-            case Have() as have:
-                pieces = decode_have(have, self._blob.info.piece_count)
-                if self._seeder is not None:
+            case Have():
+                pieces = decode_have(message, self._blob.info.piece_count)
+                if self._seeder is not None and isinstance(message, Want):
+                    self._seeder.record_want(self._child, pieces)
+                elif self._seeder is not None:
                     self._seeder.record_have(self._child, pieces)
             case DigestPageRequest(level=level, first=first, count=count):
                 self._queue_page_request(level, range(first, first + count))

@@ -49,6 +49,8 @@ class _ChildSuggestions:
     requested: int = 0
     fetched_elsewhere: int = 0
     """Pieces that the child has or is getting from other parents."""
+    unwanted: int = 0
+    """Pieces that the child has not asked for, if it has asked for any."""
     open_requests: int = 0
     recent_requests: deque[tuple[int, int]] = field(
         default_factory=lambda: deque(maxlen=MAX_RECENT_REQUESTS)
@@ -61,11 +63,12 @@ class _ChildSuggestions:
 
     @property
     def known_pieces(self) -> int:
-        return self.suggested | self.fetched_elsewhere
+        return self.suggested | self.fetched_elsewhere | self.unwanted
 
     @property
     def needs_suggestion(self) -> bool:
-        return (self.suggested & ~self.requested & ~self.fetched_elsewhere).bit_count() <= 1
+        unused = self.suggested & ~(self.requested | self.fetched_elsewhere | self.unwanted)
+        return unused.bit_count() <= 1
 
 
 class SuperSeeder:
@@ -136,7 +139,8 @@ class SuperSeeder:
 
     def has_suggested_all(self, child: NodeId) -> bool:
         """Return whether there is nothing left to suggest to `child`."""
-        return child not in self._children or self._children[child].known_pieces == self._all_pieces
+        state = self._children.get(child)
+        return state is None or state.suggested | state.fetched_elsewhere == self._all_pieces
 
     def record_request(self, child: NodeId, index: int) -> bool:
         """Record a request for piece `index`. Return whether `child` needs a new suggestion."""
@@ -145,6 +149,11 @@ class SuperSeeder:
         state = self._children.get(child)
         if state is None:
             return False
+        if not state.suggested >> index & 1:
+            # A reader has moved here, and will probably need the following pieces.
+            state.start = index
+            if self.has_sole_child:
+                state.requested |= state.suggested  # Do not wait until these are used up.
         state.requested |= 1 << index
         state.recent_requests.append((index, self._finished_requests))
         state.open_requests += 1
@@ -157,6 +166,16 @@ class SuperSeeder:
             return False
         state.fetched_elsewhere |= pieces & self._all_pieces
         return state.needs_suggestion
+
+    def record_want(self, child: NodeId, pieces: int) -> None:
+        """Add to the pieces that may be suggested to `child`. The first call excludes the rest."""
+        state = self._children.get(child)
+        if state is None:
+            return
+        if not state.unwanted:
+            state.unwanted = self._all_pieces
+            self._unsuggested |= state.suggested & self._unsent & ~pieces
+        state.unwanted &= ~pieces
 
     def finish_request(self, child: NodeId, lost: int | None = None) -> None:
         """Record that a request was served, was cancelled, or failed.

@@ -26,6 +26,7 @@ from gossipcache.protocol.messages.transfer import (
 )
 from gossipcache.requests import LimitsChange
 from gossipcache.transfer.download import runner
+from gossipcache.transfer.download.events import DemandChanged
 from gossipcache.transfer.download.progress import DownloadProgress, Stall
 from gossipcache.transfer.download.runner import PieceDemand
 from gossipcache.transfer.upload import server
@@ -188,7 +189,7 @@ async def test_piece_both_fetched_and_copied_is_counted_once(
 ) -> None:
     child.harness.import_bytes(CONTENT[: 20 * PIECE], tag="old")
     parent, demand = make_holder(board, "a", LinkFaults(piece_s=1.0)), PieceDemand()
-    demand.update(1 << 3, fetch_all=True)
+    demand.update(DemandChanged(1 << 3, fetch_all=True))
     outcome = await child.download(SIGNED, FakeSwarm(parent.node_id), demand)
     assert child.metrics.value("pieces_received") == 1
     assert (outcome.resumed_bytes, sum(outcome.bytes_by_source.values())) == (20 * PIECE, 1)
@@ -199,14 +200,14 @@ async def test_local_copying_is_deferred_until_fetch_all(
 ) -> None:
     child.harness.import_bytes(CONTENT[: 20 * PIECE], tag="old")
     swarm, demand = FakeSwarm(make_holder(board, "a").node_id), PieceDemand()
-    demand.update(1 << 3, fetch_all=False)
+    demand.update(DemandChanged(1 << 3, fetch_all=False))
     progress: list[DownloadProgress] = []
     demand.on_progress = progress.append
     async with trio.open_nursery() as nursery:
         nursery.start_soon(child.download, SIGNED, swarm, demand)
         await trio.sleep(5)
         assert child.downloader.live_pieces.get_bitmap(BLOB) == 1 << 3
-        demand.update(0, fetch_all=True)
+        demand.update(DemandChanged(0, fetch_all=True))
     assert is_complete(child)
     assert progress[-1].done_bytes == len(CONTENT)
     assert sum(progress[-1].bytes_by_source.values()) == len(CONTENT) - 19 * PIECE
