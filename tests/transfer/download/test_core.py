@@ -47,6 +47,7 @@ from gossipcache.transfer.download.events import (
     RequestQueued,
     RequestRejected,
     SendHave,
+    SendWant,
     StoreReady,
     SuperSeedingAnnounced,
 )
@@ -883,6 +884,20 @@ def test_priority_piece_is_requested_from_super_seeder_without_suggestion() -> N
     core = core_with_super_seeder()
     assert requested_pieces(core.handle_event(DemandChanged(1 << 7), 0.0)) == [7]
     assert requested_pieces(core.handle_event(DemandChanged(0), 0.0)) == []
+
+
+def test_sequential_reader_waits_for_suggestion_of_super_seeder() -> None:
+    core = core_with_super_seeder()
+    assert requested_pieces(core.handle_event(DemandChanged(0b11 << 5), 0.0)) == [5]
+    core.handle_event(PieceReceived(1), 0.1)
+    assert requested_pieces(core.handle_event(DemandChanged(0b11 << 6), 0.1)) == []
+    assert requested_pieces(core.handle_event(ParentHasPieces(A, 1 << 6), 0.1)) == [6]
+
+
+def test_range_reader_asks_super_seeder_only_for_its_range() -> None:
+    core, demand = core_with_super_seeder(), DemandChanged(0, fetch_all=False, wanted=0b1100)
+    assert core.handle_event(demand, 0.0) == [SendWant(A, 0b1100)]
+    assert requested_pieces(core.handle_event(ParentHasPieces(A, 0b0111), 0.0)) == [2]
 
 
 def test_priority_piece_preempts_pending_requests_on_slow_link() -> None:

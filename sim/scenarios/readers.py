@@ -1,0 +1,113 @@
+"""Read one file as a stream on many nodes, and compare that with exporting it."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from functools import partial
+from itertools import pairwise
+
+import trio
+
+from gossipcache.model.config import TransferConfig
+from gossipcache.requests import TaskQuery
+from sim.cluster.client import SimNode
+from sim.cluster.cluster import SimCluster
+from sim.harness.scenario import ScenarioContext, scenario
+from sim.scenarios.broadcast import (
+    EXPORT_TIMEOUT_S,
+    GIGABIT_LINK,
+    PIECE_BYTES,
+    PIECE_COUNT,
+    SCHEDULER_COUNT,
+    SEED_NODE,
+    WARMUP_S,
+)
+
+SIZE = PIECE_COUNT * PIECE_BYTES
+MAX_SEED_COPIES = 1.2
+MAX_DURATION_RATIO = 1.25
+MAX_FIRST_BYTE_S = 0.5
+"""The seed sends the first piece to eight children, which pass it on to the others."""
+MAX_WAIT_RATIO = 0.3
+"""The longest that one read may wait, as a fraction of the duration of an export."""
+
+
+@dataclass
+class _Waits:
+    """The longest times that any reader has waited."""
+
+    first_byte_s: float = 0.0
+    later_byte_s: float = 0.0
+
+
+@scenario("readers", nodes=17, light=True, profile=GIGABIT_LINK)
+async def streams_use_swarm(ctx: ScenarioContext) -> None:
+    """Stream 1 GiB on every node; that must cost the seed and the readers no more than exports."""
+    await _compare_with_exports(ctx, prefetch=True)
+
+
+@scenario("readers-range", nodes=17, light=True, profile=GIGABIT_LINK)
+async def ranges_use_swarm(ctx: ScenarioContext) -> None:
+    """Stream the second half of 2 GiB on every node, as for one file of a directory."""
+    await _compare_with_exports(ctx, prefetch=False)
+
+
+async def _start_cluster(ctx: ScenarioContext) -> list[str]:
+    """Start the nodes, and return the names of all but the seed."""
+    await ctx.cluster.add_converged_nodes(
+        ctx.nodes,
+        schedulers=min(SCHEDULER_COUNT, ctx.nodes),
+        transfer=TransferConfig(leaf_size_bytes=PIECE_BYTES),
+    )
+    await trio.sleep(WARMUP_S)
+    return [name for name in ctx.cluster.machines if name != SEED_NODE]
+
+
+async def _compare_with_exports(ctx: ScenarioContext, *, prefetch: bool) -> None:
+    cluster, readers = ctx.cluster, await _start_cluster(ctx)
+    start = 0 if prefetch else SIZE - PIECE_BYTES
+    await cluster.import_content(SEED_NODE, "exported", SIZE)
+    await cluster.import_content(SEED_NODE, "streamed", start + SIZE)
+    await trio.sleep(WARMUP_S)
+
+    started_at = cluster.clock.now
+    async with trio.open_nursery() as nursery:
+        for name in readers:
+            nursery.start_soon(
+                partial(cluster.export, name, "exported", timeout_s=EXPORT_TIMEOUT_S)
+            )
+    export_s = cluster.clock.now - started_at
+    export_bytes = _count_sent_bytes(cluster)
+    await trio.sleep(WARMUP_S)
+
+    waits, started_at = _Waits(), cluster.clock.now
+    stream = partial(_stream, start=start, prefetch=prefetch, waits=waits)
+    async with trio.open_nursery() as nursery:
+        for name in readers:
+            nursery.start_soon(cluster.run_on_node, name, stream)
+    stream_s = cluster.clock.now - started_at
+    copies = (_count_sent_bytes(cluster) - export_bytes) / SIZE
+    _check_limit(cluster, "copies sent by the seed", copies, MAX_SEED_COPIES)
+    _check_limit(cluster, "ratio to export", stream_s / export_s, MAX_DURATION_RATIO)
+    _check_limit(cluster, "first byte s", waits.first_byte_s, MAX_FIRST_BYTE_S)
+    _check_limit(cluster, "longest wait s", waits.later_byte_s, MAX_WAIT_RATIO * export_s)
+
+
+async def _stream(node: SimNode, *, start: int, prefetch: bool, waits: _Waits) -> None:
+    started_at = trio.current_time()
+    query = TaskQuery("streamed")
+    async with node.open_reader(query, prefetch=prefetch, timeout_s=EXPORT_TIMEOUT_S) as reader:
+        times = [trio.current_time() async for _ in reader.iter_chunks(start)]
+    waits.first_byte_s = max(waits.first_byte_s, times[0] - started_at)
+    for earlier, later in pairwise(times):
+        waits.later_byte_s = max(waits.later_byte_s, later - earlier)
+
+
+def _count_sent_bytes(cluster: SimCluster) -> float:
+    return cluster.node(SEED_NODE).metrics.value("piece_sent_bytes")
+
+
+def _check_limit(cluster: SimCluster, metric: str, value: float, limit: float) -> None:
+    cluster.metrics[metric] = round(value, 3)
+    if value > limit:
+        cluster.report_violation(f"{metric} is {value:.2f}, which exceeds {limit:.2f}")
