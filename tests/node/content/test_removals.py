@@ -47,6 +47,7 @@ def test_only_known_callers_remove_tasks() -> None:
         "node.content.fetcher:verify_digest",
         "node.content.maintenance:pin",
         "node.content.migration:migrate_local_tasks",
+        "node.content.publisher:store_private",  # It replaces a mirror's cached copy.
         "node.content.reconciler:apply",
         "node.content.reconciler:update",
     }
