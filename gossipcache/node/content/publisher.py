@@ -204,12 +204,15 @@ class Publisher:
         """Fill in the generation, the times and the copies of a write that replaces `live`."""
         records, template = self.records, item.manifest
         now_s = records.clock.upper_bound()
+        # Unless the caller names a number, a write keeps the copies of what it replaces.
+        inherited_copies = live.manifest.copies if live else 1
+        default_copies = max(template.copies, inherited_copies)
         manifest = replace(
             template,
             generation=records.next_version(item.read.version),
             created_at=int(now_s),
             expires_at=template.expires_at if item.ttl_s is None else int(now_s + item.ttl_s),
-            copies=item.copies or max(template.copies, live.manifest.copies if live else 1),
+            copies=item.copies or default_copies,
         )
         if item.replaced_base and (live is None or live.blob_id != item.replaced_base):
             # The base may have been deleted, and a patch would reveal most of it.

@@ -889,7 +889,7 @@ class DownloadCore:
 
     def _update_suggestion_timeout(self, seeds: list[ParentState], now: float) -> None:
         serving = [parent for parent in self._parents.values() if parent.is_serving]
-        if serving or not (self._picker.unrequested & self._picker.wanted and seeds):
+        if serving or not (self._picker.pickable_pieces and seeds):
             self._idle_since = None
         elif self._idle_since is None:
             self._idle_since = now

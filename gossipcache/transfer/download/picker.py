@@ -102,9 +102,14 @@ class PiecePicker:
         )
 
     @property
+    def pickable_pieces(self) -> int:
+        """The bitmap of the wanted pieces that no parent is expected to deliver."""
+        return self.unrequested & self.wanted
+
+    @property
     def untried_pieces(self) -> int:
         """The bitmap of the missing, wanted pieces that have no request in flight."""
-        return self.unrequested & self.wanted & ~self._hedgeable
+        return self.pickable_pieces & ~self._hedgeable
 
     def is_partial_parent(self, parent: NodeId) -> bool:
         """Return whether `parent` has advertised only some of the pieces."""
@@ -119,7 +124,7 @@ class PiecePicker:
         if parent in self._super_seeds or not self.is_partial_parent(parent):
             return False
         levels = self._get_rarity_levels()
-        known = levels[0] & self.unrequested & self.wanted if levels else 0
+        known = levels[0] & self.pickable_pieces if levels else 0
         return known.bit_count() < SCARCITY_THRESHOLD_PER_PARENT * len(self._parent_pieces)
 
     def pick(self, parent: NodeId, exclude: int = 0) -> int | None:
@@ -189,7 +194,7 @@ class PiecePicker:
         suggestions are still useful or there is nothing new to report.
         """
         suggested, known = self._parent_pieces[parent], self._super_seeds[parent]
-        useful = suggested & self.unrequested & self.wanted
+        useful = suggested & self.pickable_pieces
         if useful.bit_count() > 1 or not suggested & ~self.unrequested & ~known:
             return 0
         new_pieces = self.all_pieces & ~self.unrequested & ~known

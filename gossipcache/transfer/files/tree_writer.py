@@ -117,6 +117,11 @@ class _Part:
         return not (self.is_streamed or self.is_stored)
 
     @property
+    def is_mergeable(self) -> bool:
+        """False for a shared segment and for a passed file, which are each added as a whole."""
+        return self.shared is None and self.file is None
+
+    @property
     def size(self) -> int:
         return self.stop - self.start
 
@@ -232,8 +237,7 @@ class _TreeWriter:
             elif entry.path in self._passed:
                 part.file = self._passed[entry.path]
                 part.is_linked = self._link(start, part.file)
-            # A shared segment and a passed file each need a part of their own.
-            may_merge = not (part.shared or part.file or last.shared or last.file)
+            may_merge = last.is_mergeable and part.is_mergeable
             is_contiguous = last.stop == start and last.base_shift == part.base_shift
             if may_merge and is_contiguous:
                 last.stop = part.stop
