@@ -422,6 +422,7 @@ class NodeServices:
             catalog,
             replayer,
             reconciler,
+            fetcher,
             publisher,
         )
         self.indexes = indexes = IndexService(

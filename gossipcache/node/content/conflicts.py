@@ -28,6 +28,7 @@ from gossipcache.model.ids import (
 )
 from gossipcache.model.timeouts import RPC_TIMEOUT_S
 from gossipcache.net.interface import Peer, RpcTransport
+from gossipcache.node.content.fetcher import Fetcher
 from gossipcache.node.content.publisher import PUBLISH_TIMEOUT_S, Publication, Publisher
 from gossipcache.node.content.reconciler import Reconciler
 from gossipcache.node.content.replay import Replayer
@@ -64,6 +65,7 @@ class ConflictKeeper:
     catalog: Catalog
     replayer: Replayer
     reconciler: Reconciler
+    fetcher: Fetcher
     publisher: Publisher
 
     def __post_init__(self) -> None:
@@ -108,6 +110,8 @@ class ConflictKeeper:
             await self.reconciler.supersede(reference)
             return
         if self.trust.may_write(self.members.node_id, old.cid, signed.publisher):
+            if old.is_content_addressed:  # We are about to sign the digest.
+                await self.fetcher.verify_digest(signed)
             is_copied = await self._copy_if_concurrent(signed, pin=reference.is_pinned)
         else:
             is_copied = await self._request_copy(signed)

@@ -9,8 +9,9 @@ from msgspec.structs import replace
 
 from gossipcache.auth.trust import LOOPBACK_CLUSTER
 from gossipcache.dht.records.client import RecordClient
+from gossipcache.errors import IntegrityError
 from gossipcache.model.ids import TaskId
-from gossipcache.protocol.manifest import sign_manifest
+from gossipcache.protocol.manifest import Manifest, sign_manifest
 from gossipcache.protocol.signing import Identity
 from gossipcache.protocol.versions import draw_branch
 from gossipcache.system.env import Env
@@ -38,6 +39,15 @@ async def migrate_local_tasks(
         return []
     generation, branch = records.next_version(), draw_branch(env.entropy)
 
+    def is_name_genuine(manifest: Manifest) -> bool:
+        """Hash the content of a digest name, because range reads will rely on our signature."""
+        if manifest.is_content_addressed:
+            try:
+                store.verify_digest(manifest)
+            except (IntegrityError, OSError):
+                return False
+        return True
+
     def migrate(reference: Reference) -> Reference | RemovalReason:
         old, blob = reference.signed, catalog.get_blob(reference.blob_id)
         if not reference.is_current:
@@ -45,7 +55,8 @@ async def migrate_local_tasks(
         if blob.state == "partial" and not blob.has_lost_pieces:
             return "incomplete"  # No member of this cluster can continue the download.
         is_unclustered = old.manifest.cluster_id == LOOPBACK_CLUSTER.cluster_id
-        if blob.is_complete and (is_unclustered or old.publisher == identity.node_id):
+        is_ours = is_unclustered or old.publisher == identity.node_id
+        if blob.is_complete and is_ours and is_name_genuine(old.manifest):
             manifest = replace(
                 old.manifest,
                 cluster_id=cluster_id,

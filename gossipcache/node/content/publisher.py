@@ -487,12 +487,31 @@ class _PublishBatch:
                 if live is not None and item.is_redundant:
                     item.goal = CopyGoal(live, item.manifest.copies)
                 else:
+                    self._check_digest_name(item)
                     publisher.stamp_manifest(item, item.manifest.generation)
                     validate_manifest(item.manifest)
                     unsigned[item] = item.manifest
         manifests = sign_manifests(list(unsigned.values()), publisher.identity)
         for item, signed in zip(unsigned, manifests, strict=True):
             item.goal = CopyGoal(signed, item.manifest.copies)
+
+    def _check_digest_name(self, item: Publication) -> None:
+        """Refuse to sign a digest name unless this node or a trusted one has hashed the content.
+
+        Range reads rely on such a signature, instead of downloading and hashing the whole file.
+        """
+        publisher, source, manifest = self._publisher, item.content, item.manifest
+        if isinstance(source, NewBlob) or not manifest.is_content_addressed:
+            return
+        if source.manifest.cid == manifest.cid and publisher.members.is_trusted(source.publisher):
+            return
+        blob = publisher.catalog.find_blob(source.blob_id)
+        if blob is None or manifest.digest not in blob.digests:
+            raise IntegrityError(
+                f"cannot publish {manifest.cid}: {publisher.members.get_name(source.publisher)}"
+                " only claims that the content has this digest",
+                "import the file again",
+            )
 
     def _take_over_if_needed(self, item: Publication, live: SignedManifest) -> None:
         """Sign the content that the name has as our own, and keep its guarantees."""

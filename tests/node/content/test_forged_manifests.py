@@ -8,9 +8,12 @@ from typing import Any
 
 import pytest
 import trio
+from msgspec.structs import replace
 
+from gossipcache.auth.trust import LOOPBACK_CLUSTER
 from gossipcache.errors import IntegrityError, NodeUnreachable, NotPermitted
-from gossipcache.protocol.manifest import SignedManifest
+from gossipcache.node.content.migration import migrate_local_tasks
+from gossipcache.protocol.manifest import SignedManifest, sign_manifest
 from gossipcache.protocol.messages.records import (
     RecordChange,
     WriteRecordsRequest,
@@ -20,12 +23,13 @@ from gossipcache.protocol.messages.replication import ReplicateRequest, Replicat
 from gossipcache.protocol.messages.transfer import InlineContentEntry
 from gossipcache.requests import CopyRequest, ImportRequest, TaskQuery
 from gossipcache.system.filesystem import BytesFile
+from gossipcache.transfer.store.rows import Reference
 from gossipcache.transfer.store.store import NewBlob
 from sim.cluster.machine import SimMachine
 from tests.fakes.env import START_S
 from tests.fakes.manifests import build_digest_tree, make_reference, manifest_for
 from tests.node.content.helpers import get_current, request_copy
-from tests.node.harness import PIECE_BYTES, SimCluster, read_content, run_in_cluster
+from tests.node.harness import PIECE_BYTES, SimCluster, claim_digest, read_content, run_in_cluster
 from tests.security.scenario import AttackScenario, run_scenario
 from tests.security.test_malicious_members import start_with_attacker
 
@@ -195,6 +199,80 @@ def test_copy_does_not_replace_genuine_content_when_source_only_claims_its_diges
         assert await read_content(world, PEER, CID) == CONTENT
 
     run_with_peers(test)
+
+
+async def assert_range_is_refused(world: SimCluster, name: str) -> None:
+    async with world.node(name).open_reader(TaskQuery(CID), prefetch=False) as reader:
+        with pytest.raises(IntegrityError):
+            await reader.read(0, 1)
+
+
+def test_rollback_is_refused_when_previous_version_only_claims_its_digest() -> None:
+    async def test(world: SimCluster) -> None:
+        with pytest.MonkeyPatch.context() as patch:
+            claim_digest(patch, CID)
+            await world.import_content("n1", CID, 0, content=OTHER_CONTENT)
+        # An honest node never names a previous version of a digest.
+        services = world.node("n1").services
+        first = get_current(world, "n1", CID).signed
+        manifest = replace(
+            first.manifest,
+            generation=services.records.next_version(),
+            context=(first.dot,),
+            previous=first.dot,
+        )
+        second = sign_manifest(manifest, world.machines["n1"].identity)
+        await services.records.replay(second, 5.0, previous=first)
+        with pytest.raises(IntegrityError):
+            await world.run_on_node("n0", lambda node: node.rollback(TaskQuery(CID)))
+        await assert_range_is_refused(world, "n0")
+
+    run_in_cluster(test, nodes=1, peers=1, prefixes=["own/"])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("content", [OTHER_CONTENT, CONTENT], ids=["forged", "genuine"])
+def test_trusted_holder_signs_conflict_copy_only_when_content_has_digest(content: bytes) -> None:
+    async def test(world: SimCluster) -> None:
+        with pytest.MonkeyPatch.context() as patch:
+            claim_digest(patch, CID)
+            await world.import_content("n1", CID, 0, content=CONTENT.upper())
+        services, leaf_size = world.node("n0").services, PIECE_BYTES
+        head = get_current(world, "n1", CID).signed.manifest
+        loser = forge_manifest(
+            world.machines["n1"],
+            content,
+            leaf_size=leaf_size,
+            generation=head.generation - 1,
+            branch=2**40,
+        )
+        blob = NewBlob(loser.manifest.blob, build_digest_tree(content, leaf_size), content)
+        await services.fetcher.store_references([Reference.create(loser, "current", 0)], [blob])
+        services.reconciler.schedule([loser.task_id])
+        await trio.sleep(30)
+        assert bool(services.conflicts.list_recent()) == (content == CONTENT)
+
+    run_in_cluster(test, nodes=1, peers=1, prefixes=["own/"])
+
+
+@pytest.mark.parametrize("content", [OTHER_CONTENT, CONTENT], ids=["forged", "genuine"])
+def test_migration_signs_digest_name_only_when_content_has_digest(content: bytes) -> None:
+    async def test(world: SimCluster) -> None:
+        services = world.node("n0").services
+        old = manifest_for(content, cid=CID, digest=CID, cluster_id=LOOPBACK_CLUSTER.cluster_id)
+        tree = build_digest_tree(content, old.manifest.leaf_size)
+        services.store.commit([make_reference(old)], [NewBlob(old.manifest.blob, tree, content)])
+        migrated = await migrate_local_tasks(
+            services.env,
+            services.identity,
+            services.cluster.cluster_id,
+            services.store,
+            services.catalog,
+            services.records,
+        )
+        assert bool(migrated) == (content == CONTENT)
+
+    run_in_cluster(test, nodes=1)
 
 
 def test_read_rejects_small_content_that_lacks_digest_in_its_name() -> None:
