@@ -57,6 +57,9 @@ class TaskFile(io.RawIOBase):
 
     Once the window is at its limit and the node has all content, one request streams the rest of
     the file. Only then is a connection held between reads, and the node may close it at any time.
+
+    The node may serve a range of a `sha256:` name without checking that digest. Unless the request
+    is sparse, reading every byte in order checks it before the last bytes are returned.
     """
 
     def __init__(self, find_node: Callable[[], ControlClient], request: ContentRequest) -> None:
@@ -77,6 +80,10 @@ class TaskFile(io.RawIOBase):
             self._fill_readahead_window(only_if_cached=True)
         else:
             self._request_range(lambda _part: None, OFFSET_PAST_END, OFFSET_PAST_END + 1)
+        is_digest_name = request.task.cid.startswith("sha256:")
+        self._needs_digest = is_digest_name and not (request.sparse or self._is_cached)
+        self._prefix_bytes = 0
+        """How much has been read from the start of the file, without a gap."""
 
     def close(self) -> None:
         """Close the file, and its connection to the node if it has one."""
@@ -172,8 +179,18 @@ class TaskFile(io.RawIOBase):
         return self._advance_offset(filled)
 
     def _advance_offset(self, count: int) -> int:
-        self._offset += count
+        stop = self._offset + count
+        if self._needs_digest and self._offset <= self._prefix_bytes < stop:
+            if stop == self._size:
+                self._verify_digest()
+            self._prefix_bytes = stop
+        self._offset = stop
         return count
+
+    def _verify_digest(self) -> None:
+        """Request one byte with the digest pinned, which makes the node check the whole file."""
+        task = replace(self._request.task, digest=self._request.task.cid)
+        read_range(self._find_node(), replace(self._request, task=task), lambda _part: None, 0, 1)
 
     def _fill_readahead_window(self, *, only_if_cached: bool = False) -> None:
         buffer = io.BytesIO()

@@ -136,7 +136,8 @@ class PathResolver:
             yield info, None
             return
         async with self.open(path) as (info, reader):
-            if is_digest_cid(path):
+            is_range = request.method == "GET" and "range" in request.headers
+            if is_digest_cid(path) and not is_range:  # The reader decides what a range needs.
                 await self._objects.verify(reader)
             yield info, reader
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import hashlib
 import io
 import os
 import time
@@ -20,8 +21,10 @@ from gossipcache import AsyncCache, Cache
 from gossipcache.client.file import MAX_READAHEAD_BYTES, WRITE_BUFFER_BYTES
 from gossipcache.errors import IntegrityError, Interrupted, NoSpace, UsageError
 from gossipcache.home.directory import Home
+from gossipcache.node.commands.read import TaskReader
 from gossipcache.requests import ImportRequest
 from tests.embedded import EmbeddedDaemon
+from tests.node.harness import claim_digest
 
 LARGE = bytes(WRITE_BUFFER_BYTES)
 STREAM_START = 2 * MAX_READAHEAD_BYTES
@@ -219,3 +222,25 @@ def test_reader_continues_in_parent_and_child_after_fork(
             os._exit(0 if is_intact else 1)
     assert os.waitpid(child, 0)[1] == 0
     assert read_rest(streaming) == expected
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_genuine", [True, False])
+def test_reader_checks_digest_name_when_every_byte_is_read_in_order(
+    daemon: EmbeddedDaemon, monkeypatch: pytest.MonkeyPatch, is_genuine: bool
+) -> None:
+    data = os.urandom(4 * 2**20)
+    cid = f"sha256:{hashlib.sha256(data if is_genuine else b'').hexdigest()}"
+    claim_digest(monkeypatch, cid)
+    peer, path = daemon.add_peer(), daemon.home.path / "source"
+    path.write_bytes(data)
+    daemon.cache.import_file(path, cid)
+    # The node itself would check a file that is complete by the time of a request.
+    monkeypatch.setattr(TaskReader, "is_cached", False)
+    with peer.cache.open(cid) as file:
+        assert file.read(2**20) == data[: 2**20]
+        if is_genuine:
+            assert file.read() == data[2**20 :]
+        else:
+            with pytest.raises(IntegrityError):
+                file.read()

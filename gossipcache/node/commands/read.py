@@ -58,6 +58,9 @@ class TaskReader:
     not served until then. A complete file from a scheduler, which is trusted, is streamed, and only
     its last chunk is withheld. In a directory, the same applies to each file separately.
 
+    A trusted member signs a `sha256:` name only after hashing the content. A range of such a file
+    is therefore served at once, unless the query pins the digest.
+
     Attributes:
         signed: The manifest that the name resolved to.
         tracker: The progress of the blob's download.
@@ -72,6 +75,8 @@ class TaskReader:
         self._factory = factory
         self._manifest = signed.manifest
         self._needs_digest = requires_digest(query, signed)
+        is_vouched_for = factory.members.is_trusted(signed.publisher) and query.digest is None
+        self._must_verify_ranges = not is_vouched_for or signed.manifest.kind == "tree"
         self._was_current = False
         self._started_at: float | None = started_at
         """The Trio time of the request, until the first byte has been returned."""
@@ -183,7 +188,10 @@ class TaskReader:
         return [(self._archive_member or TaskByteRange(0, self.size)).subrange(start, stop)]
 
     def _can_stream(self, part: TaskByteRange) -> bool:
-        return part.file is None and self._factory.members.is_trusted(self.signed.publisher)
+        if part.file is None:
+            return self._factory.members.is_trusted(self.signed.publisher)
+        # Clients take a range of a cached file as verified, and the check needs no download.
+        return not (self._must_verify_ranges or self.is_cached)
 
     async def _verify_enclosing_file(self, part: TaskByteRange) -> None:
         file = part.file or part
@@ -317,7 +325,7 @@ class TaskReader:
             self._factory.fetcher.open_blob(
                 reference,
                 tracker=self.tracker,
-                needs_digest=self._needs_digest,
+                needs_digest=self._needs_digest and (prefetch or self._must_verify_ranges),
                 fetch_all=prefetch,
                 linger_s=DOWNLOAD_LINGER_S,
             )

@@ -130,12 +130,12 @@ class Fetcher:
             if needs_eviction and not manifest.segments:
                 await self.evictor.evict_for(reference.size, is_wanted=is_wanted)
             scheme = manifest.digest.partition(":")[0]
-            hashes = (needs_digest or manifest.is_content_addressed) and scheme != "tree"
+            will_verify = needs_digest or (fetch_all and manifest.is_content_addressed)
             async with self.downloads.join(
                 reference,
                 on_progress=on_progress,
                 on_stall=self.stalls.on_source_stall if source else self.stalls.on_stall,
-                compute_digest=scheme if hashes else None,
+                compute_digest=scheme if will_verify and scheme != "tree" else None,
                 reclaim_space=reclaim_space if needs_eviction else None,
                 fetch_all=fetch_all,
                 linger_s=linger_s,

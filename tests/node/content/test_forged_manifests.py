@@ -29,7 +29,14 @@ from sim.cluster.machine import SimMachine
 from tests.fakes.env import START_S
 from tests.fakes.manifests import build_digest_tree, make_reference, manifest_for
 from tests.node.content.helpers import get_current, request_copy
-from tests.node.harness import PIECE_BYTES, SimCluster, claim_digest, read_content, run_in_cluster
+from tests.node.harness import (
+    PIECE_BYTES,
+    SimCluster,
+    claim_digest,
+    count_received_bytes,
+    read_content,
+    run_in_cluster,
+)
 from tests.security.scenario import AttackScenario, run_scenario
 from tests.security.test_malicious_members import start_with_attacker
 
@@ -205,6 +212,34 @@ async def assert_range_is_refused(world: SimCluster, name: str) -> None:
     async with world.node(name).open_reader(TaskQuery(CID), prefetch=False) as reader:
         with pytest.raises(IntegrityError):
             await reader.read(0, 1)
+
+
+def test_range_read_fetches_one_piece_when_trusted_member_published_digest() -> None:
+    async def test(world: SimCluster) -> None:
+        await world.import_content("n0", CID, 0, content=CONTENT)
+        async with world.node("n1").open_reader(TaskQuery(CID), prefetch=False) as reader:
+            assert await reader.read(1, 10) == CONTENT[1:11]
+        assert count_received_bytes(world) <= PIECE_BYTES
+
+    run_in_cluster(test, nodes=1, peers=1)
+
+
+@pytest.mark.parametrize(
+    ("digest", "count"), [(CID, 1), (None, len(CONTENT))], ids=["pinned range", "whole file"]
+)
+def test_read_checks_digest_although_publisher_is_trusted(
+    monkeypatch: pytest.MonkeyPatch, digest: str | None, count: int
+) -> None:
+    claim_digest(monkeypatch, CID)
+
+    async def test(world: SimCluster) -> None:
+        await world.import_content("n0", CID, 0, content=CONTENT.upper())
+        query = TaskQuery(CID, digest=digest)
+        async with world.node("n1").open_reader(query, prefetch=False) as reader:
+            with pytest.raises(IntegrityError):
+                await reader.read(0, count)
+
+    run_in_cluster(test, nodes=1, peers=1)
 
 
 def test_rollback_is_refused_when_previous_version_only_claims_its_digest() -> None:
