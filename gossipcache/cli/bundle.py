@@ -27,8 +27,8 @@ BUNDLED_ENDPOINTS = ("status", "members", "ring", "cluster", "limits", "followed
 """The control API endpoints under `/v1/` whose responses are included."""
 MIN_SECRET_LENGTH = 8
 
-_SECRET_PATTERN = re.compile(r"\bg[cs]1-[a-z2-7]+|(?<=://)[^/@\s\"]+(?=@)")
-"""Matches invite tokens, transfer codes and credentials in URLs."""
+_SECRET_PATTERN = re.compile(r"\bg[cs]1-[a-z2-7]+|\bhf_\w{30,}|(?<=://)[^/@\s\"]+(?=@)")
+"""Matches invite tokens, transfer codes, Hub tokens and credentials in URLs."""
 
 
 def write_bundle(home: Home, target: Path, checks: object) -> None:

@@ -122,6 +122,9 @@ class GatewayConfig:
     """How many trusted machines store each uploaded object. With 2, any one of them may fail."""
     hub_origin: HttpOrigin | None = None
     """The upstream Hugging Face Hub from which to download models that are not cached."""
+    hub_token_file: AbsolutePath | None = None
+    """A file with a Hub token, which raises the rate limit for clients that send none. It is used
+    only for public repositories."""
     oci_origins: RegistryList = ()
     """The container registries to mirror, such as `docker.io` or `http://registry.example:5000`."""
     oci_auth_file: AbsolutePath | None = None

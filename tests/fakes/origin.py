@@ -17,6 +17,7 @@ from gossipcache.gateway.huggingface.commits import compute_git_blob_id
 
 COMMIT = "c0" * 20
 HUB_TOKEN = "hf_authorized"
+EXPIRED_HUB_TOKEN = "hf_expired"
 
 
 @dataclass
@@ -102,6 +103,10 @@ class _Handler(BaseHTTPRequestHandler):
 
     do_HEAD = do_GET  # noqa: N815
 
+    def do_POST(self) -> None:
+        self.rfile.read(int(self.headers["content-length"]))
+        self.do_GET()
+
     def _send_file(self, response: OriginResponse) -> None:
         origin, data = self.server, response.body
         if origin.redirect_to and not self.path.endswith("?redirected"):
@@ -127,7 +132,7 @@ class _Handler(BaseHTTPRequestHandler):
 
     def _send(self, response: OriginResponse) -> None:
         self._send_head(response)
-        if self.command == "GET":
+        if self.command != "HEAD":
             self.wfile.write(response.body)
 
     def _send_head(self, response: OriginResponse) -> None:
@@ -150,15 +155,25 @@ class FakeHub(FakeOrigin):
         """The tokens that may read the restricted repositories."""
         self.gated = {"gated"}
         self.denial = OriginResponse(401, headers={"x-error-code": "GatedRepo"})
+        self.rejection: OriginResponse | None = None
+        """The response to every request."""
+        self.limits_anonymous = False
+        self.reports_visibility = True
 
     def route(self, request: OriginRequest) -> OriginResponse:
         token = request.headers.get("authorization", "").removeprefix("Bearer ")
+        if self.rejection is not None:
+            return self.rejection
+        if self.limits_anonymous and not token:
+            return OriginResponse(429, headers={"ratelimit": '"api";r=0;t=55'})
+        if token == EXPIRED_HUB_TOKEN:
+            return OriginResponse(401)
         match request.path.removeprefix("/api/models").split("/")[1:]:
             case "me", "private", *_ if token not in self.tokens:
                 return OriginResponse(401, headers={"x-error-code": "RepoNotFound"})
-            case "me", "model" | "gated" | "private" as name, action, _, *rest:
+            case "me", "model" | "gated" | "private" as name, action, *rest:
                 may_read = name not in self.gated or token in self.tokens
-                response = self._serve(name, action, "/".join(rest), may_read=may_read)
+                response = self._serve(name, action, "/".join(rest[1:]), may_read=may_read)
                 response.headers["set-cookie"] = f"session={token}; Path=/"
                 return response
         return OriginResponse(404, headers={"x-error-code": "RepoNotFound"})
@@ -167,13 +182,37 @@ class FakeHub(FakeOrigin):
         if action == "revision":
             about = {"sha": COMMIT, "pipeline_tag": "x", "downloads": len(self.log)}
             flags = {"gated": name in self.gated and "manual", "private": name == "private"}
-            return OriginResponse(body=json.dumps(about | flags).encode())
-        if action == "tree":
+            about["siblings"] = [{"rfilename": path} for path in self.files]
+            if self.reports_visibility:
+                about |= flags
+            return OriginResponse(body=json.dumps(about).encode())
+        if action == "refs":
+            refs = {
+                kind: [{"name": ref, "ref": f"refs/{prefix}/{ref}", "targetCommit": COMMIT}]
+                for kind, prefix, ref in (("branches", "heads", "main"), ("tags", "tags", "v1"))
+            }
+            return OriginResponse(body=json.dumps(refs | {"converts": []}).encode())
+        if action == "commits":
+            details = {
+                "title": "",
+                "message": "",
+                "date": "2024-01-01T00:00:00.000Z",
+                "authors": [],
+            }
+            history = [{"id": commit_id, **details} for commit_id in (COMMIT, "b0" * 20)]
+            return OriginResponse(body=json.dumps(history).encode())
+        if action in ("tree", "paths-info"):
             entries = [_describe_hub_file(*item, may_read=may_read) for item in self.files.items()]
             return OriginResponse(body=json.dumps(entries).encode())
         if not may_read and path != "README.md":
             return replace(self.denial, headers=dict(self.denial.headers))
-        return OriginResponse(body=self.files[path], is_file=True)
+        if path not in self.files:
+            return OriginResponse(404, headers={"x-error-code": "EntryNotFound"})
+        data = self.files[path]
+        etag = hashlib.sha256(data).hexdigest() if len(data) > 2**20 else compute_git_blob_id(data)
+        return OriginResponse(
+            200, data, {"etag": f'"{etag}"', "x-repo-commit": COMMIT}, is_file=True
+        )
 
 
 def _describe_hub_file(path: str, data: bytes, *, may_read: bool) -> dict[str, object]:

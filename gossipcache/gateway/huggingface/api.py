@@ -9,9 +9,9 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
-from itertools import accumulate
+from itertools import accumulate, chain
 from typing import Any, Literal, NamedTuple, TypeVar
-from urllib.parse import parse_qsl, quote
+from urllib.parse import parse_qsl, quote, urlencode
 
 import msgspec
 import trio
@@ -30,6 +30,7 @@ from gossipcache.gateway.huggingface.commits import (
     decode_commit,
     derive_commit_id,
     is_commit_id,
+    validate_repo_path,
 )
 from gossipcache.gateway.huggingface.mirror import HubMirror, hub_token
 from gossipcache.gateway.huggingface.upstream import UpstreamHub
@@ -60,6 +61,7 @@ _COMBINED_TOKEN_PATTERN = re.compile(r"(?:(.*):)?(hf_[\w.-]+)", re.ASCII)
 """`GATEWAY_TOKEN:HUB_TOKEN` or a Hub token alone, because clients can send only one token."""
 
 T = TypeVar("T")
+_Refs = dict[str, list[dict[str, Any]]]
 
 
 class _Revision(NamedTuple):
@@ -80,11 +82,11 @@ class HubFrontend(Frontend):
         self._commits: dict[bytes, Commit] = {}
         """LRU cache of decoded commits, by manifest hash."""
         address = context.config.hub_origin
-        origin = None
+        self._origin = None
         if address is not None:
-            origin = UpstreamHub(address)
-            self.origins.append(origin)
-        self._mirror = HubMirror(context, origin, self._read_commit)
+            self._origin = UpstreamHub(address, context.config.hub_token_file)
+            self.origins.append(self._origin)
+        self._mirror = HubMirror(context, self._origin, self._read_commit)
         self._offload_lock = trio.Lock()
 
     def get_required_permission(self, request: HttpRequest) -> Permission:
@@ -125,6 +127,11 @@ class HubFrontend(Frontend):
         """
         check_name(repository.path)  # Mirrored revisions have internal names.
         revision, path = rest[0] if rest else MAIN_BRANCH, "/".join(rest[1:])
+        if _asks_for_uncached_details(exchange.request, action):
+            origin = await self._find_origin(repository, revision)
+            if origin is not None:
+                await _forward_request(exchange, origin, repository, action, revision, path)
+                return
         match exchange.request.method, action:
             case "GET" | "HEAD", "resolve":
                 await self._send_file(exchange, repository, revision, path)
@@ -188,6 +195,13 @@ class HubFrontend(Frontend):
             f"no such repository: {repository.path}",
             _format_import_hint(repository.path),
         )
+
+    async def _find_origin(self, repository: Repository, revision: str) -> UpstreamHub | None:
+        """Return the upstream, unless an imported directory answers for the revision."""
+        directory = await self._find_directory(repository, revision)
+        if directory is not None or await self._is_imported(repository):
+            return None
+        return self._origin
 
     async def _is_imported(self, repository: Repository) -> bool:
         return await self._mirror.find_imported(repository, MAIN_BRANCH) is not None
@@ -340,6 +354,12 @@ class HubFrontend(Frontend):
                 ) from error
             paths = [text for name, text in form if name == "paths"]
             query = _PathsInfoRequest(paths, _parse_bool_param(dict(form).get("expand")))
+        origin = await self._find_origin(repository, revision) if query.expand else None
+        if origin is not None:
+            endpoint = f"paths-info/{quote(revision, safe='')}"
+            entries = await origin.post_api(repository, endpoint, hub_token.get(), query)
+            await _respond_json(exchange, entries)
+            return
         commit = await self._resolve_commit(repository, revision)
 
         def build_body() -> list[dict[str, Any]]:
@@ -353,17 +373,63 @@ class HubFrontend(Frontend):
         await self._respond_json_in_thread(exchange, commit, build_body)
 
     async def _send_branches(self, exchange: Exchange, repository: Repository) -> None:
-        """List `main` and each imported tag. All are branches, because an import can move them."""
-        commit_ids = {MAIN_BRANCH: (await self._resolve_commit(repository, MAIN_BRANCH)).id}
-        for tag in await self._list_tags(repository):
-            directory = await self._mirror.find_imported(repository, tag)
+        """List the upstream's refs, and each import as a branch, because it can be moved."""
+        refs: _Refs = {"branches": [], "tags": [], "converts": [], "pullRequests": []}
+        origin = await self._find_origin(repository, MAIN_BRANCH)
+        if origin is None:
+            await self._resolve_commit(repository, MAIN_BRANCH)  # The repository must exist.
+        else:
+            endpoint = f"refs?{urlencode(exchange.request.query_items)}"
+            refs, *_ = await origin.read_api(repository, endpoint, hub_token.get(), _Refs)
+        branches = {branch.get("name"): branch for branch in refs.get("branches", ())}
+        for name in (MAIN_BRANCH, *await self._list_tags(repository)):
+            directory = await self._mirror.find_imported(repository, name)
             if directory is not None:
-                commit_ids[tag] = derive_commit_id(directory.manifest.digest)
-        branches = [
-            {"name": name, "ref": f"refs/heads/{name}", "targetCommit": commit_id}
-            for name, commit_id in sorted(commit_ids.items())
-        ]
-        await _respond_json(exchange, {"branches": branches, "tags": [], "converts": []})
+                commit_id = derive_commit_id(directory.manifest.digest)
+                branches[name] = {
+                    "name": name,
+                    "ref": f"refs/heads/{name}",
+                    "targetCommit": commit_id,
+                }
+        await _respond_json(exchange, refs | {"branches": list(branches.values())})
+
+
+# Forwarding
+
+
+def _asks_for_uncached_details(request: HttpRequest, action: str) -> bool:
+    """Return whether a request asks for more than we cache of a commit, such as its history."""
+    match request.method, action:
+        case "GET", "commits":
+            return True
+        case "GET", "tree":
+            return _parse_bool_param(request.query.get("expand"))
+        case "GET", "revision":
+            return bool(request.query.keys() & {"expand", "expand[]", "securityStatus"})
+    return False
+
+
+async def _forward_request(
+    exchange: Exchange,
+    origin: UpstreamHub,
+    repository: Repository,
+    action: str,
+    revision: str,
+    path: str,
+) -> None:
+    """Send the upstream's answer to the caller's own token, with all pages of a list joined."""
+    endpoint = f"{action}/{quote(revision, safe='')}"
+    if path:
+        validate_repo_path(path)  # With "..", the request would reach other repositories.
+        endpoint += f"/{quote(path)}"
+    endpoint += f"?{urlencode(exchange.request.query_items)}"
+    body: object
+    if action == "revision":
+        body, *_ = await origin.read_api(repository, endpoint, hub_token.get(), dict[str, Any])
+    else:
+        pages = await origin.read_api(repository, endpoint, hub_token.get(), list[Any])
+        body = list(chain.from_iterable(pages))
+    await _respond_json(exchange, body)
 
 
 # Request bodies

@@ -82,7 +82,7 @@ class Commit(msgspec.Struct, frozen=True):
     """A snapshot of a repository."""
 
     files: dict[str, RepoFile]
-    """Keyed and sorted by path."""
+    """Keyed and sorted by path. The mirror caches them separately from the other fields."""
     id: str
     """The upstream Git commit id. The id of an imported directory is derived from its digest."""
     date: str = ""
@@ -91,6 +91,8 @@ class Commit(msgspec.Struct, frozen=True):
     """Additional repository metadata from the upstream Hub."""
     is_restricted: bool = False
     """Whether the upstream repository is gated or private."""
+    is_large: bool = False
+    """Whether listing the upstream's commit takes more than one request."""
 
     @property
     def largest_path(self) -> str:

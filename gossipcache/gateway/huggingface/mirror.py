@@ -5,12 +5,14 @@ gateway therefore accepts a revision only from the upstream Hub, or if this node
 published it. Files may come from any node, because each is verified against the listing.
 
 A gated or private repository is *restricted*: the upstream decides on each request whether the
-caller may read it. All other content is fetched anonymously.
+caller may read it. Only the caller's own token is used for it. For other content, the caller's
+token or else the node's raises the upstream's rate limit.
 """
 
 from __future__ import annotations
 
 import hashlib
+import math
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from contextvars import ContextVar
@@ -18,12 +20,14 @@ from functools import partial
 
 import msgspec
 import trio
+from msgspec.structs import replace
 
 from gossipcache.errors import GossipcacheError, NodeUnreachable, NotFound
 from gossipcache.gateway.frontend import FrontendContext
 from gossipcache.gateway.huggingface.commits import (
     Commit,
     HubAccessDenied,
+    HubNotFound,
     RepoFile,
     Repository,
     create_git_blob_hasher,
@@ -45,6 +49,8 @@ CONFIRMED = b"true"
 
 hub_token: ContextVar[str] = ContextVar("hub_token", default="")
 """The Hub token of the request that is being handled, or empty."""
+
+_CommitFetch = Callable[[], Awaitable[Commit]]
 
 
 class HubMirror:
@@ -126,87 +132,95 @@ class HubMirror:
     async def resolve(self, repository: Repository, revision: str, path: str) -> Commit | None:
         """Return a revision of the upstream, or None if no upstream is configured.
 
-        `path` is the file that the caller is about to read, if any. Raises `HubNotFound` or
-        `HubAccessDenied` if the upstream does.
+        `path` is the file that the caller is about to read, if any. The other files may then be
+        missing. Raises `HubNotFound` or `HubAccessDenied` if the upstream does.
         """
         origin = self._origin
         if origin is None:
             return None
         token = hub_token.get()
         key = build_revision_key(repository, revision)
-        cached = await self._find_revision(key)
-        if cached is None:
-
-            async def find() -> Commit | None:
-                cached = await self._find_revision(key)
-                return None if cached is None else cached[0]
-
-            fetch = partial(self._fetch_revision, origin, repository, revision, token)
-            job = partial(
-                self._context.single_flight.run_once,
-                build_mirror_name(key),
-                find,
-                fetch,
-            )
-            commit = await self._lookups.start((*key, token), job).wait()
-        else:
-            commit, signed = cached
-            is_stale = self._responses.get_age_s(signed) > REVISION_CACHE_TTL_S
-            if is_stale and revision != commit.id and not self._responses.is_origin_slow:
-                refresh = partial(self._refresh, origin, repository, revision, token, *cached)
-                with trio.move_on_after(MAX_RESPONSE_DELAY_S), suppress(GossipcacheError):
-                    commit = await self._refreshes.start((*key, token), refresh).wait()
+        fetch = partial(self._fetch_revision, origin, repository, revision, token)
+        commit = await self._fetch_once(key, token, fetch)
+        may_refresh = revision != commit.id and not self._responses.is_origin_slow
+        if may_refresh and await self._find(key, REVISION_CACHE_TTL_S) is None:
+            refresh = partial(self._refresh, key, commit, fetch)
+            with trio.move_on_after(MAX_RESPONSE_DELAY_S), suppress(GossipcacheError):
+                commit = await self._refreshes.start((*key, token), refresh).wait()
+        commit = await self._add_files(origin, repository, commit, path, token)
         if commit.is_restricted:
             path = path if path in commit.files else commit.largest_path
             await self._authorize(origin, repository, commit, path, token)
         return commit
 
-    async def _find_revision(self, key: MirrorKey) -> tuple[Commit, SignedManifest] | None:
+    async def _find(self, key: MirrorKey, max_age_s: float = math.inf) -> Commit | None:
         signed = await self._responses.find(key)
-        if signed is not None:
+        if signed is not None and self._responses.get_age_s(signed) <= max_age_s:
             with suppress(NodeUnreachable, NotFound):  # It has been evicted.
-                return await self._read_commit(signed), signed
+                return await self._read_commit(signed)
         return None
+
+    async def _store(self, key: MirrorKey, commit: Commit) -> Commit:
+        await self._responses.store(key, msgspec.json.encode(commit))
+        return commit
+
+    async def _fetch_once(self, key: MirrorKey, token: str, fetch: _CommitFetch) -> Commit:
+        """Return what is cached for `key`. If nothing is, one gateway of the cluster fetches it."""
+        find = partial(self._find, key)
+
+        async def create() -> Commit:
+            return await self._store(key, await fetch())
+
+        job = partial(self._context.single_flight.run_once, build_mirror_name(key), find, create)
+        return await find() or await self._lookups.start((*key, token), job).wait()
 
     async def _fetch_revision(
         self, origin: UpstreamHub, repository: Repository, revision: str, token: str
     ) -> Commit:
+        """Ask the upstream about a revision, and cache the answer under its commit id."""
         commit = await origin.fetch_commit(repository, revision, token)
-        await self._store_revision(repository, revision, commit)
+        key = build_revision_key(repository, commit.id)
+        known = await self._find(key)
+        if known is not None and known.is_restricted == commit.is_restricted:
+            commit = known  # Fields such as the download count change all the time.
+        elif known is None or known.is_restricted:  # A public commit stays public.
+            await self._store(key, commit)
+        if not commit.is_large:
+            # Otherwise an outage could leave a branch at a commit whose files we do not know.
+            await self._add_files(origin, repository, commit, "", token)
         return commit
 
-    async def _store_revision(self, repository: Repository, revision: str, commit: Commit) -> None:
-        document = msgspec.json.encode(commit)
-        for name in dict.fromkeys((commit.id, revision)):
-            await self._responses.store(build_revision_key(repository, name), document)
-
-    async def _refresh(
-        self,
-        origin: UpstreamHub,
-        repository: Repository,
-        revision: str,
-        token: str,
-        known: Commit,
-        signed: SignedManifest,
-    ) -> Commit:
+    async def _refresh(self, key: MirrorKey, known: Commit, fetch: _CommitFetch) -> Commit:
         """Check the upstream for a newer commit on a branch."""
-        renew = partial(self._responses.renew, build_revision_key(repository, revision), signed)
         # Renewing first keeps other gateways from querying too. But a caller without access must
         # not postpone the refresh for those who have it.
         if not known.is_restricted:
-            await renew()
+            await self._store(key, known)
         try:
-            commit = await origin.fetch_commit(repository, revision, token)
+            commit = await fetch()
         except HubAccessDenied:
             if known.is_restricted:
                 raise
-            commit = msgspec.structs.replace(known, is_restricted=True)
-        # Compare only these, because fields such as the download count change all the time.
-        if (commit.id, commit.is_restricted) != (known.id, known.is_restricted):
-            await self._store_revision(repository, revision, commit)
-        elif known.is_restricted:
-            await renew()
-        return commit
+            commit = replace(known, is_restricted=True)
+        return await self._store(key, commit)
+
+    async def _add_files(
+        self, origin: UpstreamHub, repository: Repository, commit: Commit, path: str, token: str
+    ) -> Commit:
+        """Return a commit with its files, or with only `path` if listing all would be costly."""
+        key = ("hub-listing", repository.path, commit.id)
+        if not commit.is_large:
+            path = ""
+
+        async def fetch() -> Commit:
+            # A commit that was once public has no secret file names, so any token is safe.
+            selected = token if commit.is_restricted else await origin.select_token(token)
+            if path:
+                return await origin.describe_file(repository, commit, path, selected)
+            return await origin.list_files(repository, commit, selected)
+
+        listing = await self._find((*key, "")) or await self._fetch_once((*key, path), token, fetch)
+        return replace(commit, files=listing.files)
 
     async def _authorize(
         self, origin: UpstreamHub, repository: Repository, commit: Commit, path: str, token: str
@@ -236,7 +250,8 @@ class HubMirror:
         """Send a file of a commit that `resolve` has returned for that path."""
         file, origin = commit.files[path], self._origin
         assert origin is not None
-        token = hub_token.get() if commit.is_restricted else ""
+        token = hub_token.get()
+        iter_file = origin.iter_file if commit.is_restricted else origin.iter_public_file
         create_hasher = (
             hashlib.sha256 if file.digest else partial(create_git_blob_hasher, file.size)
         )
@@ -245,16 +260,16 @@ class HubMirror:
             file.size,
             f'"{file.etag}"',
             OriginChecksum(create_hasher, bytes.fromhex(file.etag)),
-            partial(origin.iter_file, repository, commit, path, token),
+            partial(iter_file, repository, commit, path, token),
         )
         try:
             await self._files.send(exchange, mirrored, headers)
-        except HubAccessDenied:
-            if commit.is_restricted or exchange.response_started or not hub_token.get():
+        except (HubAccessDenied, HubNotFound):
+            if commit.is_restricted or exchange.response_started or not token:
                 raise
-            # It has been gated since we cached the commit, which is never refreshed.
-            commit = msgspec.structs.replace(commit, is_restricted=True)
-            await self._authorize(origin, repository, commit, path, hub_token.get())
+            # It has been restricted since we cached the commit, which stays public.
+            commit = replace(commit, is_restricted=True)
+            await self._authorize(origin, repository, commit, path, token)
             await self.send_file(exchange, repository, commit, path, headers)
 
 

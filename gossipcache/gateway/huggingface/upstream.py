@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import AsyncGenerator
-from typing import TYPE_CHECKING, Annotated, Any, get_args
+from contextlib import aclosing, suppress
+from typing import TYPE_CHECKING, Annotated, Any, TypeVar, get_args
 from urllib.parse import quote
 
 import msgspec
+import trio
 
-from gossipcache.errors import GossipcacheError, NotPermitted
+from gossipcache.errors import GossipcacheError, NotFound, NotPermitted, RateLimited, UsageError
 from gossipcache.gateway.huggingface.commits import (
     MAIN_BRANCH,
     Commit,
@@ -21,14 +24,19 @@ from gossipcache.gateway.huggingface.commits import (
     is_commit_id,
     validate_repo_path,
 )
-from gossipcache.gateway.mirror.origin import ANONYMOUS, OriginAuth, OriginClient, StaticAuth
+from gossipcache.gateway.mirror.origin import OriginClient, RequestBlocked, StaticAuth
+from gossipcache.httpd.exchange import parse_uint
 from gossipcache.model.ids import is_hex_digest
 
 if TYPE_CHECKING:
     import httpx2
 
+UPSTREAM_PAGE_SIZE = 1000
+"""The number of entries in each page of the Hub's listings."""
 _OMITTED_METADATA_FIELDS = frozenset(("siblings", "spaces", "widgetData"))
 """Large metadata fields that are not needed to load a model."""
+
+T = TypeVar("T")
 
 
 class _LfsInfo(msgspec.Struct):
@@ -43,16 +51,41 @@ class _TreeEntry(msgspec.Struct):
     lfs: _LfsInfo | None = None
 
 
-class UpstreamHub(OriginClient):
-    """A client for the Hub at `address`. A `token` is the caller's Hub token, or empty."""
+class _HubAuth(StaticAuth):
+    """A Hub token, or none. One that has expired must not keep us from public repositories."""
 
-    def __init__(self, address: str) -> None:
+    def __init__(self, token: str) -> None:
+        super().__init__(token and f"Bearer {token}")
+
+    async def accept_challenge(self, response: httpx2.Response) -> bool:
+        had_token = bool(self.authorization)
+        self.authorization = ""
+        return had_token
+
+
+class UpstreamHub(OriginClient):
+    """A client for the Hub at `address`. A `token` is a Hub token, or empty."""
+
+    def __init__(self, address: str, token_file: str | None = None) -> None:
         super().__init__(address, "gateway.hub_origin")
+        self._token_file = token_file
+        self._anonymous_retry_at = -math.inf
+
+    async def select_token(self, token: str) -> str:
+        """Return the caller's token, or else the node's, for a request about public content."""
+        if token or self._token_file is None:
+            return token
+        try:
+            return (await trio.Path(self._token_file).read_text("latin-1")).strip()
+        except OSError as error:
+            raise UsageError(
+                f"cannot read gateway.hub_token_file: {error}", "create it with 'hf auth login'"
+            ) from error
 
     async def has_repository(self, repository: Repository, token: str) -> bool:
         """Return whether the upstream has a repository with this name that the caller can see."""
         try:
-            await self._fetch_info(repository, MAIN_BRANCH, token)
+            await self.fetch_commit(repository, MAIN_BRANCH, token)
         except HubNotFound as error:
             return error.hub_error_code != "RepoNotFound"
         except HubAccessDenied:
@@ -60,18 +93,24 @@ class UpstreamHub(OriginClient):
         return True
 
     async def fetch_commit(self, repository: Repository, revision: str, token: str) -> Commit:
-        """Fetch the commit that a revision points to.
+        """Fetch the commit that a revision points to, without its files, as the caller sees it.
 
         Raises `HubNotFound` if it does not exist, and `HubAccessDenied` if it is gated.
         """
-        about, is_restricted = await self._fetch_info(repository, revision, token)
-        commit_id = str(about.get("sha"))
-        if not is_commit_id(commit_id):
-            raise self.make_invalid_response_error("invalid commit id")
-        path = f"{_build_api_path(repository)}/tree/{commit_id}?recursive=true"
-        auth = _build_auth(token if is_restricted else "")
+        selected = await self.select_token(token)
+        if selected != token:
+            # Even an error could reveal a private repository, so only a public answer counts.
+            with suppress(NotFound, NotPermitted):
+                commit = await self._fetch_info(repository, revision, selected)
+                if not commit.is_restricted:
+                    return commit
+        return await self._fetch_info(repository, revision, token)
+
+    async def list_files(self, repository: Repository, commit: Commit, token: str) -> Commit:
+        """Return a commit with all of its files."""
+        endpoint = f"tree/{commit.id}?recursive=true"
         files: dict[str, RepoFile] = {}
-        for page in await self.read_json_pages(path, auth, list[_TreeEntry]):
+        for page in await self.read_api(repository, endpoint, token, list[_TreeEntry]):
             for entry in page:
                 if entry.type == "file":
                     validate_repo_path(entry.path)
@@ -79,18 +118,45 @@ class UpstreamHub(OriginClient):
                     if entry.lfs is not None:
                         digest, blob = f"sha256:{entry.lfs.oid}", ""
                     files[entry.path] = RepoFile(entry.size, digest, blob)
-        commit = Commit(
-            dict(sorted(files.items())),
-            date=str(about.get("lastModified") or ""),
-            id=commit_id,
-            about={name: about[name] for name in about.keys() - _OMITTED_METADATA_FIELDS},
-            is_restricted=is_restricted,
-        )
-        if is_restricted:  # Without access, the listing has asterisks instead of hashes.
+        commit = msgspec.structs.replace(commit, files=dict(sorted(files.items())))
+        if commit.is_restricted:  # Without access, the listing has asterisks instead of hashes.
             await self.check_access(repository, commit, commit.largest_path, token)
         if not all(file.blob or is_hex_digest(file.etag) for file in files.values()):
             raise self.make_invalid_response_error("invalid hash of a file")
         return commit
+
+    async def describe_file(
+        self, repository: Repository, commit: Commit, path: str, token: str
+    ) -> Commit:
+        """Return a commit with only the file at `path`, or raise `HubNotFound`."""
+        validate_repo_path(path)  # With "..", the token would reach other repositories.
+        url = _build_file_path(repository, commit.id, path)
+        async with self.open("HEAD", url, _HubAuth(token), stay_on_origin=True) as response:
+            headers = response.headers
+        # A redirect to the storage of an LFS file describes that file in headers of its own.
+        etag = headers.get("x-linked-etag", headers.get("etag", "")).removeprefix("W/").strip('"')
+        size = parse_uint(headers.get("x-linked-size", headers.get("content-length")))
+        is_hash = is_hex_digest(etag) or is_commit_id(etag)
+        if size is None or not is_hash or headers.get("x-repo-commit") != commit.id:
+            raise self.make_invalid_response_error(f"it does not describe {url}")
+        file = RepoFile(size, f"sha256:{etag}") if is_hex_digest(etag) else RepoFile(size, "", etag)
+        return Commit({path: file}, commit.id)
+
+    async def read_api(
+        self, repository: Repository, endpoint: str, token: str, kind: type[T]
+    ) -> list[T]:
+        """Fetch the pages of an endpoint of a repository."""
+        path = f"{_build_api_path(repository)}/{endpoint}"
+        return await self.read_json_pages(path, _HubAuth(token), kind)
+
+    async def post_api(
+        self, repository: Repository, endpoint: str, token: str, query: object
+    ) -> object:
+        """Send a JSON query to an endpoint of a repository, and return the decoded response."""
+        path = f"{_build_api_path(repository)}/{endpoint}"
+        headers, content = {"content-type": "application/json"}, msgspec.json.encode(query)
+        data, _ = await self.read(path, _HubAuth(token), headers, content=content)
+        return self.decode_json(data, object)
 
     async def check_access(
         self, repository: Repository, commit: Commit, path: str, token: str
@@ -98,12 +164,15 @@ class UpstreamHub(OriginClient):
         """Raise `NotPermitted` or `HubNotFound` unless the caller may download a file."""
         url, file = _build_file_path(repository, commit.id, path), commit.files.get(path)
         try:
-            async with self.open("HEAD", url, _build_auth(token), stay_on_origin=True) as response:
+            async with self.open("HEAD", url, _HubAuth(token), stay_on_origin=True) as response:
                 headers = response.headers
         except HubNotFound as error:
             if file is None and error.hub_error_code == "EntryNotFound":
                 return
             raise
+        except RequestBlocked as error:
+            # In an outage the caller would keep its access, but this may be how it is revoked.
+            raise HubAccessDenied(error.message, error.hint) from error
         # A proxy may refuse by redirecting to a login page, so the response must describe the file.
         has_size = file is not None and headers.get("content-length") == str(file.size)
         if headers.get("x-repo-commit") != commit.id and not (response.is_success and has_size):
@@ -117,41 +186,90 @@ class UpstreamHub(OriginClient):
     ) -> AsyncGenerator[bytes, None]:
         """Yield the bytes `[start, stop)` of a file."""
         url = _build_file_path(repository, commit.id, path)
-        return self.iter_range(url, _build_auth(token), {}, commit.files[path].size, start, stop)
+        return self.iter_range(url, _HubAuth(token), {}, commit.files[path].size, start, stop)
+
+    async def iter_public_file(
+        self, repository: Repository, commit: Commit, path: str, token: str, start: int, stop: int
+    ) -> AsyncGenerator[bytes, None]:
+        """Yield the bytes `[start, stop)` of a file that everyone will be allowed to read.
+
+        The repository may have been restricted since its commit was cached. An anonymous download
+        proves that it has not. A token costs a request to check that, so it is the second choice.
+
+        Raises `HubAccessDenied` or `HubNotFound` if the repository is no longer public.
+        """
+        selected = await self.select_token(token)
+        if not selected or trio.current_time() >= self._anonymous_retry_at:
+            try:
+                anonymous = self.iter_file(repository, commit, path, "", start, stop)
+                async with aclosing(anonymous) as chunks:
+                    async for chunk in chunks:
+                        start += len(chunk)
+                        yield chunk  # noqa: ASYNC119 (no cancel scope)
+                return
+            except RateLimited as error:
+                self._anonymous_retry_at = trio.current_time() + error.retry_after_s
+                if not selected:
+                    raise
+            except HubNotFound:  # Some Hubs require a token for everything.
+                if not selected:
+                    raise
+        if not await self._is_public(repository, commit, selected):
+            if token:
+                raise HubAccessDenied(f"cannot fetch {path}: {repository.path} is no longer public")
+            selected = ""
+        authenticated = self.iter_file(repository, commit, path, selected, start, stop)
+        async with aclosing(authenticated) as chunks:
+            async for chunk in chunks:
+                yield chunk  # noqa: ASYNC119 (no cancel scope)
+
+    async def _is_public(self, repository: Repository, commit: Commit, token: str) -> bool:
+        # Otherwise the response would name every file.
+        endpoint = f"revision/{commit.id}?expand=gated&expand=private"
+        try:
+            about, *_ = await self.read_api(repository, endpoint, token, dict[str, Any])
+        except (NotFound, NotPermitted):
+            return False
+        return _is_reported_public(about)
 
     def translate_rejection(self, response: httpx2.Response, message: str) -> GossipcacheError:
         status, code = response.status_code, response.headers.get("x-error-code", "")
         reason = response.headers.get("x-error-message")
         if reason:
             message = f"{message}: {reason}"
-        if code == "GatedRepo" or status == 403:
+        if code == "GatedRepo":
             return HubAccessDenied(message, "request access, and set HF_TOKEN to your Hub token")
+        if status == 403 and not (code or reason):
+            return RequestBlocked(message)
         if status in (401, 404):
             known = {str(each): each for each in get_args(HubErrorCode)}
             hint = "check the name; if the repository is private, set HF_TOKEN to your Hub token"
             return HubNotFound(known.get(code, "RepoNotFound"), message, hint)
         return NotPermitted(message, "check gateway.hub_origin")
 
-    async def _fetch_info(
-        self, repository: Repository, revision: str, token: str
-    ) -> tuple[dict[str, Any], bool]:
-        """Return a revision's metadata, and whether the repository is gated or private.
+    async def _fetch_info(self, repository: Repository, revision: str, token: str) -> Commit:
+        endpoint = f"revision/{quote(revision, safe='')}"
+        about, *_ = await self.read_api(repository, endpoint, token, dict[str, Any])
+        commit_id = str(about.get("sha"))
+        if not is_commit_id(commit_id):
+            raise self.make_invalid_response_error("invalid commit id")
+        is_restricted = bool(about.get("gated") or about.get("private"))
+        if token:
+            # The token may be why we got an answer, unless the upstream says otherwise.
+            is_restricted = not _is_reported_public(about)
+        siblings = about.get("siblings")
+        return Commit(
+            {},
+            commit_id,
+            date=str(about.get("lastModified") or ""),
+            about={name: about[name] for name in about.keys() - _OMITTED_METADATA_FIELDS},
+            is_restricted=is_restricted,
+            is_large=isinstance(siblings, list) and len(siblings) > UPSTREAM_PAGE_SIZE,
+        )
 
-        The first attempt is anonymous, so that nothing that needed a token can count as public.
-        """
-        path = f"{_build_api_path(repository)}/revision/{quote(revision, safe='')}"
-        try:
-            about, *_ = await self.read_json_pages(path, ANONYMOUS, dict[str, Any])
-            return about, bool(about.get("gated") or about.get("private"))
-        except (HubAccessDenied, HubNotFound):
-            if not token:
-                raise
-        about, *_ = await self.read_json_pages(path, _build_auth(token), dict[str, Any])
-        return about, True
 
-
-def _build_auth(token: str) -> OriginAuth:
-    return StaticAuth(token and f"Bearer {token}")
+def _is_reported_public(about: dict[str, Any]) -> bool:
+    return about.get("gated") is False and about.get("private") is False
 
 
 def _build_api_path(repository: Repository) -> str:

@@ -117,6 +117,7 @@ class OriginClient(ABC):
         auth: OriginAuth,
         headers: Mapping[str, str] = NO_HEADERS,
         *,
+        content: bytes = b"",
         stay_on_origin: bool = False,
     ) -> AsyncIterator[httpx2.Response]:
         """Send a request, follow its redirects, and provide the successful response.
@@ -136,7 +137,8 @@ class OriginClient(ABC):
             for _ in range(MAX_REDIRECTS):
                 await check_redirect(httpx2.URL(self.address), url, self._setting)
                 hop_auth = auth if _is_same_server(url, first) else ANONYMOUS
-                async with aclosing(await self._send(method, url, hop_auth, headers)) as response:
+                response = await self._send(method, url, hop_auth, headers, content)
+                async with aclosing(response):
                     if response.has_redirect_location:
                         url = url.join(response.headers["location"])
                         if not stay_on_origin or _is_same_server(url, first):
@@ -150,7 +152,12 @@ class OriginClient(ABC):
         raise NodeUnreachable(f"cannot fetch {first.path} from {self.address}: too many redirects")
 
     async def _send(
-        self, method: str, url: httpx2.URL, auth: OriginAuth, headers: Mapping[str, str]
+        self,
+        method: str,
+        url: httpx2.URL,
+        auth: OriginAuth,
+        headers: Mapping[str, str],
+        content: bytes,
     ) -> httpx2.Response:
         import httpx2
 
@@ -162,6 +169,7 @@ class OriginClient(ABC):
                 method,
                 url.copy_with(userinfo=b""),
                 headers={"accept-encoding": "identity", "user-agent": "gossipcache", **headers},
+                content=content,
                 extensions={"timeout": self._client.timeout.as_dict()},
             )
             request.headers.update(await auth.build_headers(request))
@@ -175,11 +183,17 @@ class OriginClient(ABC):
             may_retry = False
 
     async def read(
-        self, path: str, auth: OriginAuth, headers: Mapping[str, str] = NO_HEADERS
+        self,
+        path: str,
+        auth: OriginAuth,
+        headers: Mapping[str, str] = NO_HEADERS,
+        *,
+        content: bytes = b"",
     ) -> tuple[bytes, httpx2.Response]:
-        """Fetch a document of at most `max_document_bytes`."""
+        """Fetch a document of at most `max_document_bytes`. With `content`, the method is POST."""
         data = bytearray()
-        async with self.open("GET", path, auth, headers) as response:
+        method = "POST" if content else "GET"
+        async with self.open(method, path, auth, headers, content=content) as response:
             with self._limit_duration():
                 async with aclosing(_iter_body(response)) as chunks:
                     async for chunk in chunks:

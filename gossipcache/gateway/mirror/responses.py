@@ -116,12 +116,6 @@ class ResponseCache:
         with suppress(GossipcacheError):  # For example, the disk is full.
             await store_entry(self._context, key, response, metadata=metadata)
 
-    async def renew(self, key: MirrorKey, signed: SignedManifest) -> None:
-        """Reset the age of a cached response."""
-        response = await self.read(signed)
-        if response:
-            await self.store(key, response)
-
     def get_age_s(self, signed: SignedManifest) -> float:
         """Return the time since a response was received."""
         return self._get_cluster_time() - _get_received_at(signed)

@@ -19,6 +19,7 @@ from gossipcache.errors import GossipcacheError, NodeUnreachable, NotPermitted
 from gossipcache.gateway.huggingface import api, mirror
 from gossipcache.gateway.huggingface.commits import (
     Commit,
+    HubAccessDenied,
     HubNotFound,
     RepoFile,
     Repository,
@@ -26,6 +27,7 @@ from gossipcache.gateway.huggingface.commits import (
 )
 from gossipcache.gateway.huggingface.mirror import build_file_key, build_revision_key
 from gossipcache.gateway.mirror.names import build_mirror_name
+from gossipcache.gateway.mirror.origin import RequestBlocked
 from gossipcache.gateway.mirror.sender import LAST_TIMEOUT_S, WHOLE_FILE_TIMEOUT_S
 from gossipcache.gateway.server import Gateway
 from gossipcache.httpd.connection import Headers
@@ -81,6 +83,8 @@ class FakeOrigin:
         self.is_up = True
         self.delay_s = 0.0
         self.head = COMMIT
+        self.listings = 0
+        self.error: GossipcacheError | None = None
         self.requests: Counter[str] = Counter()
 
     async def run(self, *, task_status: trio.TaskStatus[None]) -> None:
@@ -96,9 +100,27 @@ class FakeOrigin:
         await trio.sleep(self.delay_s)
         if revision not in ("main", "dev", COMMIT):
             raise HubNotFound("RevisionNotFound", "no such revision")
-        files = {path: describe(path) for path in FILES}
         about = {"downloads": self.requests.total()}
-        return Commit(files, id=self.head if revision == "main" else COMMIT, about=about)
+        commit_id = self.head if revision == "main" else COMMIT
+        return Commit({}, commit_id, about=about)
+
+    async def list_files(self, _repository: Repository, commit: Commit, _token: str) -> Commit:
+        self.listings += 1
+        return Commit({path: describe(path) for path in FILES}, commit.id)
+
+    async def read_api(self, *_arguments: object) -> list[object]:
+        return [{"branches": [{"name": "main", "targetCommit": self.head}]}]
+
+    async def check_access(self, *_arguments: object) -> None:
+        self._count("access")
+
+    async def select_token(self, token: str) -> str:
+        return token
+
+    def iter_public_file(
+        self, repository: Repository, commit: Commit, path: str, _token: str, start: int, stop: int
+    ) -> AsyncGenerator[bytes]:
+        return self.iter_file(repository, commit, path, "", start, stop)
 
     async def iter_file(
         self,
@@ -115,6 +137,8 @@ class FakeOrigin:
     def _count(self, what: str) -> None:
         if not self.is_up:
             raise NodeUnreachable("the origin is down")
+        if self.error is not None:
+            raise self.error
         self.requests[what] += 1
 
 
@@ -226,7 +250,7 @@ ScenarioRunner = Callable[[Callable[[MirrorScenario], Awaitable[None]]], None]
 @pytest.fixture
 def run_mirror(monkeypatch: pytest.MonkeyPatch) -> ScenarioRunner:
     origin = FakeOrigin()
-    monkeypatch.setattr(api, "UpstreamHub", lambda _address: origin)
+    monkeypatch.setattr(api, "UpstreamHub", lambda _address, _token_file: origin)
     monkeypatch.setattr(mirror, "REVISION_CACHE_TTL_S", ORIGIN_AGE_S)
 
     def run(test: Callable[[MirrorScenario], Awaitable[None]]) -> None:
@@ -439,7 +463,31 @@ def test_mirror_stores_nothing_new_when_branch_is_unchanged(run_mirror: Scenario
         await trio.sleep(ORIGIN_AGE_S + 1)
         await scenario.request(SCHEDULER, "/api/models/lab/model")
         assert scenario.origin.requests["lab/model"] == 2
+        assert scenario.origin.listings == 1
         assert {blob.blob_id for blob in catalog.iter_blobs() if blob.size} == before
+
+    run_mirror(test)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("error", "branch_status"),
+    [
+        (RequestBlocked("403"), 200),
+        (HubNotFound("RepoNotFound", "404"), 200),
+        (HubAccessDenied("403"), 403),
+    ],
+)
+def test_mirror_serves_cached_commit_whatever_origin_says_later(
+    run_mirror: ScenarioRunner, error: GossipcacheError, branch_status: int
+) -> None:
+    async def test(scenario: MirrorScenario) -> None:
+        await scenario.download(SCHEDULER, "model.py", "main")
+        await trio.sleep(ORIGIN_AGE_S + 1)
+        scenario.origin.error = error
+        response = await scenario.request(SCHEDULER, "/lab/model/resolve/main/model.py")
+        assert response.status == branch_status
+        assert await scenario.download(OTHER_SCHEDULER, "model.py") == FILES["model.py"]
 
     run_mirror(test)
 

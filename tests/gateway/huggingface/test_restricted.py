@@ -86,6 +86,7 @@ def test_restricted_file_is_served_to_earlier_callers_only_when_origin_is_down(
     [
         OriginResponse(302, headers={"location": "https://sso.example/login"}),
         OriginResponse(200, b"<html>Log in</html>"),
+        OriginResponse(403),
         OriginResponse(429),
         OriginResponse(451),
     ],

@@ -102,10 +102,34 @@ def test_download_fails_over_when_fetching_node_restarts(hub: FakeHub) -> None:
         assert get(gateways[1], path) == FILES["weights/0.bin"]
 
 
-def test_refs_of_uncached_model_come_from_origin(hub: FakeHub) -> None:
+def test_refs_and_history_come_from_origin(hub: FakeHub) -> None:
     with cluster(nodes=1, settings=settings(hub)) as (node,):
         refs = json.loads(get(GatewayClient(node), "/api/models/me/model/refs"))
         assert [each["name"] for each in refs["branches"]] == ["main"]
+        assert [each["name"] for each in refs["tags"]] == ["v1"]
+        assert len(json.loads(get(GatewayClient(node), "/api/models/me/model/commits/main"))) == 2
+        import_model(node, "me/model", {"config.json": b"own"}, "own")
+        refs = json.loads(get(GatewayClient(node), "/api/models/me/model/refs"))
+        assert [each["name"] for each in refs["branches"]] == ["main", "own"]
+        hub.is_down = True
+        assert GatewayClient(node)("GET", "/api/models/me/model/refs").status == 503
+
+
+@pytest.mark.slow
+def test_request_for_uncached_details_is_forwarded(hub: FakeHub) -> None:
+    with cluster(nodes=1, settings=settings(hub)) as (node,):
+        gateway, api = GatewayClient(node), "/api/models/me/model"
+        get(gateway, api)
+        hub.log.clear()
+        get(gateway, f"{api}?expand=inference")
+        get(gateway, f"{api}/tree/main/weights?expand=true")
+        assert gateway("POST", f"{api}/paths-info/main", b"paths=a&expand=True").status == 200
+        assert [(request.method, request.path, request.query) for request in hub.log] == [
+            ("GET", f"{api}/revision/main", "expand=inference"),
+            ("GET", f"{api}/tree/main/weights", "expand=true"),
+            ("POST", f"{api}/paths-info/main", ""),
+        ]
+        assert gateway("GET", f"{api}/tree/main/..%2F..%2Fother?expand=true").status == 400
 
 
 async def test_origin_reports_whether_it_has_repository(hub: FakeHub) -> None:
