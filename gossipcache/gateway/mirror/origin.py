@@ -262,12 +262,15 @@ class OriginClient(ABC):
                     return
                 raise self.make_invalid_response_error("the body is too short")
             except (NodeUnreachable, RateLimited) as error:
-                attempts = 1 if offset >= before + CHUNK_BYTES else attempts + 1
+                has_progressed = offset >= before + CHUNK_BYTES
+                attempts = 1 if has_progressed else attempts + 1
                 is_down = isinstance(error.__cause__, httpx2.ConnectError | httpx2.ConnectTimeout)
                 if attempts == MAX_DOWNLOAD_ATTEMPTS or offset == stop:
                     raise
                 if offset == start and (is_down or isinstance(error, RateLimited | RequestBlocked)):
                     raise
+                if has_progressed:
+                    continue
                 # Back off for longer once giving up would discard received data.
                 await trio.sleep(INITIAL_BACKOFF_S * (2 ** (attempts - 1) if offset > start else 1))
 
@@ -345,19 +348,25 @@ async def _iter_body(response: httpx2.Response) -> AsyncGenerator[bytes, None]:
     pending: list[bytes] = []
     size_bytes, flush_at = 0, 0.0
     recent_bytes, waited_s, waiting_since = 0, 0.0, trio.current_time()
-    async with aclosing(response.aiter_raw()) as parts:
-        async for part in parts:
-            pending.append(part)
-            size_bytes += len(part)
-            recent_bytes += len(part)
-            waited_s += trio.current_time() - waiting_since
-            if recent_bytes >= MIN_BYTES_PER_READ_TIMEOUT:
-                recent_bytes, waited_s = 0, 0.0
-            elif waited_s > READ_TIMEOUT_S:
-                raise httpx2.ReadTimeout("")
-            if size_bytes >= CHUNK_BYTES or trio.current_time() >= flush_at:
-                yield b"".join(pending)  # noqa: ASYNC119 (no cancel scope)
-                pending, size_bytes, flush_at = [], 0, trio.current_time() + CHUNK_TIMEOUT_S
-            waiting_since = trio.current_time()
+    failure = None
+    try:
+        async with aclosing(response.aiter_raw()) as parts:
+            async for part in parts:
+                pending.append(part)
+                size_bytes += len(part)
+                recent_bytes += len(part)
+                waited_s += trio.current_time() - waiting_since
+                if recent_bytes >= MIN_BYTES_PER_READ_TIMEOUT:
+                    recent_bytes, waited_s = 0, 0.0
+                elif waited_s > READ_TIMEOUT_S:
+                    raise httpx2.ReadTimeout("")
+                if size_bytes >= CHUNK_BYTES or trio.current_time() >= flush_at:
+                    yield b"".join(pending)  # noqa: ASYNC119 (no cancel scope)
+                    pending, size_bytes, flush_at = [], 0, trio.current_time() + CHUNK_TIMEOUT_S
+                waiting_since = trio.current_time()
+    except httpx2.RequestError as error:
+        failure = error  # What has arrived need not be fetched again.
     if pending:
         yield b"".join(pending)
+    if failure is not None:
+        raise failure

@@ -254,7 +254,7 @@ def inject_fault(origin: FakeOrigin, fault: str, patch: pytest.MonkeyPatch) -> N
 
     patch.setattr(origin, "route", route_badly)
     if fault == "flaky":
-        patch.setattr(origin, "disconnect_after_bytes", 3 * 2**19)
+        patch.setattr(origin, "disconnect_after_bytes", 2**20)
 
 
 def push_image(registry: FakeRegistry, layer_count: int) -> None:
