@@ -22,6 +22,7 @@ from typing import Any, Protocol, TypeVar
 from weakref import WeakKeyDictionary
 
 import trio
+from cachetools import LRUCache
 from msgspec.structs import replace
 
 from gossipcache.dht.records.acceptor import quorum_size
@@ -209,8 +210,8 @@ class RecordClient:
         self._schedulers: set[NodeId] = set()
         self._request_scopes = WeakKeyDictionary[trio.CancelScope, None]()
         """The scopes of the requests in progress. Unlike a set, this has a reproducible order."""
-        self._cache: dict[TaskId, ReachableRead] = {}
-        """Recently read records, oldest first."""
+        self._cache: LRUCache[TaskId, ReachableRead] = LRUCache(RECORD_CACHE_SIZE)
+        """Recently read records."""
         self.clock = ClusterClock(env.wall_time, trio.lowlevel.current_clock().current_time)
         """The cluster time, updated by every read."""
         self._watch_count = 0
@@ -392,8 +393,6 @@ class RecordClient:
         self._cache.pop(task_id, None)
         if read.record is not None:
             self._cache[task_id] = read
-        if len(self._cache) > RECORD_CACHE_SIZE:
-            del self._cache[next(iter(self._cache))]
 
     async def wait_for_update(self, task_id: TaskId, version: int) -> None:
         """Wait until the record may be newer than `version`, or for about `LONG_POLL_TIMEOUT_S`.

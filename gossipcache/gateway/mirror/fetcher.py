@@ -11,6 +11,8 @@ from contextlib import aclosing, asynccontextmanager
 from functools import partial
 from typing import NamedTuple
 
+from cachetools import LRUCache
+
 from gossipcache.errors import Conflict, GossipcacheError, NoSpace
 from gossipcache.gateway.frontend import FrontendContext
 from gossipcache.gateway.mirror.files import FileVerifier, MirroredFile
@@ -44,8 +46,7 @@ class FileFetcher:
         self._fetches = SharedJobs[MirrorKey, FetchResult](context.background, "a fetch")
         # A claim costs more than fetching a small file twice, unless the origin rations requests.
         self._claims_small_files = kind != "s3"
-        self._small_range_bytes: dict[MirrorKey, int] = {}
-        """The totals of the files that were read most recently, oldest first."""
+        self._small_range_bytes: LRUCache[MirrorKey, int] = LRUCache(MAX_COUNTED_FILES)
 
     @asynccontextmanager
     async def open_copy(
@@ -74,10 +75,8 @@ class FileFetcher:
         A client that reads the footers of many files must not make us fetch them all. But a file
         that is read in many small ranges has to be cached at some point.
         """
-        totals = self._small_range_bytes
-        total_bytes = totals[file.key] = totals.pop(file.key, 0) + size_bytes
-        if len(totals) > MAX_COUNTED_FILES:
-            del totals[next(iter(totals))]
+        total_bytes = self._small_range_bytes.get(file.key, 0) + size_bytes
+        self._small_range_bytes[file.key] = total_bytes
         limit_bytes = max(MAX_SMALL_RANGE_BYTES, file.size * MAX_PASSED_FRACTION)
         return total_bytes > limit_bytes or file.key in self._fetches
 

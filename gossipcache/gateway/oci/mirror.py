@@ -15,6 +15,7 @@ from urllib.parse import urlencode
 
 import msgspec
 import trio
+from cachetools import LRUCache
 
 from gossipcache.errors import (
     GossipcacheError,
@@ -97,8 +98,8 @@ class RegistryMirror(OriginClient):
         self._auth_file = context.config.oci_auth_file
         self._files = FileSender(context, "oci")
         self._responses = ResponseCache(context)
-        self._auths: dict[str, _RegistryAuth] = {}
-        """By repository, oldest first."""
+        self._auths: LRUCache[str, _RegistryAuth] = LRUCache(MAX_CACHED_TOKENS)
+        """By repository."""
 
     async def send(
         self, exchange: Exchange, name: str, kind: Literal["blobs", "manifests"], reference: str
@@ -196,10 +197,7 @@ class RegistryMirror(OriginClient):
         return f"library/{name}" if self.host == DOCKER_HUB and "/" not in name else name
 
     def _get_auth(self, name: str) -> _RegistryAuth:
-        auth = self._auths.setdefault(name, _RegistryAuth(self, name))
-        if len(self._auths) > MAX_CACHED_TOKENS:
-            del self._auths[next(iter(self._auths))]
-        return auth
+        return self._auths.setdefault(name, _RegistryAuth(self, name))
 
 
 class _RegistryAuth(StaticAuth):

@@ -8,11 +8,12 @@ from collections.abc import Mapping
 from contextlib import suppress
 from email.utils import parsedate_to_datetime
 from functools import partial
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING
 from urllib.parse import quote, urlencode
 
 import msgspec
 import trio
+from cachetools import TTLCache
 
 from gossipcache.errors import (
     GossipcacheError,
@@ -70,11 +71,6 @@ class _ObjectVersion(msgspec.Struct):
     """The header that names the algorithm, and the digest."""
 
 
-class _FreshVersion(NamedTuple):
-    version: _ObjectVersion
-    expires_at: float
-
-
 class BucketMirror(OriginClient):
     """The mirror of one entry of `gateway.s3_origins`."""
 
@@ -84,9 +80,10 @@ class BucketMirror(OriginClient):
         self._files = FileSender(context, "s3")
         self._responses = ResponseCache(context)
         self._auth = _AwsAuth(address)
-        self._ttl_s = context.config.s3_ttl_s
-        self._fresh_versions: dict[str, _FreshVersion] = {}
-        """By path, oldest first. Recording each revalidation in the cluster would cost a write."""
+        self._fresh_versions: TTLCache[str, _ObjectVersion] = TTLCache(
+            MAX_FRESH_VERSIONS, context.config.s3_ttl_s, trio.current_time
+        )
+        """By path. Recording each revalidation in the cluster would cost a write."""
 
     async def handle_request(self, request: S3Request) -> None:
         """Serve a read of the bucket, and refuse everything else."""
@@ -130,9 +127,9 @@ class BucketMirror(OriginClient):
             raise make_not_implemented_error("a key with '.' or '..' on a mirrored bucket")
         path = f"/{quote(request.path)}"
         fresh = self._fresh_versions.get(path)
-        if fresh is not None and trio.current_time() < fresh.expires_at:
+        if fresh is not None:
             try:
-                await self._send_object(request, path, fresh.version)
+                await self._send_object(request, path, fresh)
                 return
             except (NotFound, PreconditionFailed, S3Error):
                 # The origin or the client may know of a later version.
@@ -187,15 +184,8 @@ class BucketMirror(OriginClient):
             modified_at = int(parsedate_to_datetime(headers.get("last-modified", "")).timestamp())
         metadata = dict(sorted(select_stored_headers(headers).items()))
         version = _ObjectVersion(size, etag, modified_at, metadata, _select_checksum(headers))
-        self._remember(path, version)
+        self._fresh_versions[path] = version
         return msgspec.json.encode(version)
-
-    def _remember(self, path: str, version: _ObjectVersion) -> None:
-        versions = self._fresh_versions
-        versions.pop(path, None)
-        versions[path] = _FreshVersion(version, trio.current_time() + self._ttl_s)
-        if len(versions) > MAX_FRESH_VERSIONS:
-            del versions[next(iter(versions))]
 
     async def _list_objects(self, request: S3Request) -> None:
         prefix = f"{self.bucket}/{request.query.get('prefix', '')}"

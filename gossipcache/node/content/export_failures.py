@@ -5,14 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from gossipcache.errors import (
-    GossipcacheError,
-    normalize_error,
-)
+from cachetools import LRUCache
+
+from gossipcache.errors import GossipcacheError, normalize_error
 from gossipcache.model.ids import TaskId, derive_task_id
-from gossipcache.model.results import (
-    FailedExport,
-)
+from gossipcache.model.results import FailedExport
 from gossipcache.requests import TaskQuery
 from gossipcache.system.env import Env
 
@@ -20,11 +17,11 @@ MAX_RECORDED_EXPORT_FAILURES = 1000
 
 
 class ExportFailures:
-    """A bounded log of failed exports, which drops the oldest first."""
+    """A bounded log of failed exports, which drops the least recently used first."""
 
     def __init__(self, env: Env) -> None:
         self._env = env
-        self._failures: dict[TaskId, FailedExport] = {}
+        self._failures: LRUCache[TaskId, FailedExport] = LRUCache(MAX_RECORDED_EXPORT_FAILURES)
 
     def get(self, task_id: TaskId) -> FailedExport | None:
         return self._failures.get(task_id)
@@ -37,10 +34,7 @@ class ExportFailures:
             yield
         except (GossipcacheError, OSError) as error:
             typed = normalize_error(error)
-            failures.pop(task_id, None)
             at = int(self._env.wall_time())
             failures[task_id] = FailedExport(at, typed.code, typed.message, typed.hint)
-            while len(failures) > MAX_RECORDED_EXPORT_FAILURES:
-                del failures[next(iter(failures))]
             raise
         failures.pop(task_id, None)

@@ -16,6 +16,7 @@ from functools import partial
 from typing import TypeVar
 
 import trio
+from cachetools import LRUCache
 
 from gossipcache.dht.membership.service import MembershipService
 from gossipcache.dht.records.client import RecordClient
@@ -113,8 +114,10 @@ class Resolver:
     fetcher: Fetcher
 
     def __post_init__(self) -> None:
-        self._recent_versions: dict[tuple[TaskId, str], Reference] = {}
-        """The results of `resolve` by task and hex blob id, oldest first."""
+        self._recent_versions: LRUCache[tuple[TaskId, str], Reference] = LRUCache(
+            MAX_RECENT_VERSIONS
+        )
+        """The results of `resolve` by task and hex blob id."""
 
     async def resolve_many(
         self,
@@ -201,11 +204,7 @@ class Resolver:
 
         The record forgets it after two replaces, but the holders keep the blob for longer.
         """
-        recent, key = self._recent_versions, (reference.task_id, reference.blob_id.hex())
-        recent.pop(key, None)
-        recent[key] = reference
-        if len(recent) > MAX_RECENT_VERSIONS:
-            del recent[next(iter(recent))]
+        self._recent_versions[reference.task_id, reference.blob_id.hex()] = reference
 
     async def resolve_for_later_read(
         self, query: TaskQuery, *, local: bool = False, timeout_s: float | None = None

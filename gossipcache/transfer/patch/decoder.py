@@ -11,6 +11,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
 import numpy as np
+from cachetools import LRUCache
 
 from gossipcache.errors import IntegrityError
 from gossipcache.protocol.blob import BlobInfo
@@ -78,7 +79,7 @@ class _PatchDecoder:
         self._leaf_count = -(-size // target.leaf_size)
         self._remaining_decodes = MAX_DECODES_PER_LEAF * target.leaf_count
         self._remaining_record_bytes = MAX_DECODES_PER_LEAF * self._file_size
-        self._cache: dict[int, ByteArray] = {}
+        self._cache: LRUCache[int, ByteArray] = LRUCache(CACHED_LEAVES)
         table_end = locate_seek_entry(self._leaf_count, self._leaf_count)
         if magic != MAGIC or table_end > self._file_size:
             raise ValueError("bad header")
@@ -98,13 +99,11 @@ class _PatchDecoder:
         return len(buffer)
 
     def _get_leaf(self, leaf: int, length: int) -> ByteArray:
-        data = self._cache.pop(leaf, None)
+        data = self._cache.get(leaf)
         if data is None:
             data = np.empty(length, np.uint8)
             self._decode_leaf(leaf, data)
-        self._cache[leaf] = data
-        if len(self._cache) > CACHED_LEAVES:
-            del self._cache[next(iter(self._cache))]
+            self._cache[leaf] = data
         return data
 
     def _decode_leaf(self, leaf: int, out: ByteArray) -> None:
