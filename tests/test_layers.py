@@ -80,7 +80,8 @@ ALLOWED_SYSTEM_APIS = {
     "gateway.huggingface.commits": {"datetime"},
     # An origin is on the internet and may redirect to hosts that need a DNS lookup.
     "gateway.mirror.redirects": {"socket", "trio.socket"},
-    # The logins for a real registry, which Kubernetes mounts through a symlink.
+    # The logins for a real registry or Hub, which Kubernetes mounts through a symlink.
+    "gateway.huggingface.upstream": {"trio.Path"},
     "gateway.oci.mirror": {"trio.Path"},
     # botocore may fetch credentials from the network, and cannot be cancelled.
     "gateway.s3.mirror": {"trio.to_thread"},
