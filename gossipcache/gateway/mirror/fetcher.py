@@ -60,13 +60,12 @@ class FileFetcher:
         ):
             yield chunks
 
-    def start_fetch(self, file: MirroredFile) -> Future[FetchResult]:
-        """Start or join the job that finds or imports a usable copy. It outlives the request.
+    def can_start_fetch(self, file: MirroredFile) -> bool:
+        """Return whether a file is being fetched, or there is room for another fetch."""
+        return file.key in self._fetches or len(self._fetches) < MAX_CONCURRENT_FETCHES
 
-        Raises `NoSpace` if too many are running.
-        """
-        if file.key not in self._fetches and len(self._fetches) >= MAX_CONCURRENT_FETCHES:
-            raise NoSpace("cannot cache the file: too many others are being fetched")
+    def start_fetch(self, file: MirroredFile) -> Future[FetchResult]:
+        """Start or join the job that finds or imports a usable copy. It outlives the request."""
         return self._fetches.start(file.key, partial(self._fetch, file))
 
     def count_small_range(self, file: MirroredFile, size_bytes: int) -> bool:

@@ -162,6 +162,9 @@ class _RangeCopier:
                 with suppress(Busy, NodeUnreachable):  # Another node may be able to fetch it.
                     await self._copy_from_origin()
                     return
+        if not self._fetcher.can_start_fetch(file):
+            await self._copy_from_origin()
+            return
         try:
             self._fetch = fetch = self._fetcher.start_fetch(file)
             if not await self._follow_spool(fetch.done, timeout_s):
