@@ -111,12 +111,15 @@ class PathResolver:
         self._objects = context.objects
 
     @asynccontextmanager
-    async def open(self, path: str) -> AsyncIterator[tuple[PathInfo, TaskReader]]:
+    async def open(
+        self, path: str, *, prefetch: bool = True
+    ) -> AsyncIterator[tuple[PathInfo, TaskReader]]:
         """Open a file, or raise `NotFound`. The attributes always match the reader's content."""
         async with AsyncExitStack() as stack:
             reader = None
             with suppress(TaskNotFound):
-                reader = await stack.enter_async_context(self._objects.open(TaskQuery(path)))
+                opening = self._objects.open(TaskQuery(path), prefetch=prefetch)
+                reader = await stack.enter_async_context(opening)
             if reader is not None and reader.signed.manifest.kind != "tree":
                 yield PathInfo.from_manifest(reader.signed), reader
                 return
@@ -135,8 +138,8 @@ class PathResolver:
                 await self._availability.check_not_evicted(info.signed)
             yield info, None
             return
-        async with self.open(path) as (info, reader):
-            is_range = request.method == "GET" and "range" in request.headers
+        is_range = request.method == "GET" and "range" in request.headers
+        async with self.open(path, prefetch=not is_range) as (info, reader):
             if is_digest_cid(path) and not is_range:  # The reader decides what a range needs.
                 await self._objects.verify(reader)
             yield info, reader

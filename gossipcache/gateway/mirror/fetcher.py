@@ -50,7 +50,7 @@ class FileFetcher:
 
     @asynccontextmanager
     async def open_copy(
-        self, signed: SignedManifest, start: int, stop: int, *, prefetch: bool = True
+        self, signed: SignedManifest, start: int, stop: int, *, prefetch: bool
     ) -> AsyncIterator[AsyncIterator[Buffer]]:
         """Open the bytes from `start` to `stop` of a cached file as a stream of chunks."""
         objects = self._context.objects

@@ -214,7 +214,9 @@ class _RangeCopier:
         return b"", "origin"
 
     async def _copy_from_store(self, signed: SignedManifest, source: ByteSource) -> None:
-        async with self._fetcher.open_copy(signed, self._offset, self._stop) as chunks:
+        is_whole = self._stop - self._start == self._file.size
+        copy = self._fetcher.open_copy(signed, self._offset, self._stop, prefetch=is_whole)
+        async with copy as chunks:
             async for chunk in chunks:
                 await self._send(chunk, source)
 

@@ -339,8 +339,9 @@ class RegistryFrontend(Frontend):
         digest = _parse_digest(text)
         headers = [("content-type", DEFAULT_CONTENT_TYPE), ("docker-content-digest", digest)]
         is_head = exchange.request.method == "HEAD"
+        is_range = "range" in exchange.request.headers
         try:
-            async with self.objects.open(TaskQuery(digest)) as reader:
+            async with self.objects.open(TaskQuery(digest), prefetch=not is_range) as reader:
                 if is_head:
                     # The client may skip its upload, so the blob must be genuine and must stay.
                     await self.objects.verify(reader)
