@@ -482,7 +482,8 @@ class Cache:
                 - `path`: A file within a directory entry, such as "data/part-1.parquet". If
                   omitted, a directory is read as a tar archive.
                 - `whole`: Whether to download the rest of the entry in the background (the
-                  default). If false, only the pieces (1 to 16 MiB) that you read are downloaded.
+                  default). If false, only the pieces that you read are downloaded. They have
+                  at most 4 MiB, or 16 MiB in an entry of 256 GiB or more.
 
         Raises:
             TaskNotFound: If the entry or `path` does not exist. Reads raise it if the entry is

@@ -21,8 +21,10 @@ MAX_PIECE_BYTES = 16 * 2**20
 MAX_LEAVES_PER_PIECE = 16
 MIN_PIECE_COUNT = 256
 """Pieces grow only while at least this many remain, so that a swarm has enough to exchange."""
-HUGE_BLOB_BYTES = 64 * 2**30
-"""Smaller blobs use at most half of `MAX_PIECE_BYTES`, so that a reader that seeks waits less."""
+USUAL_PIECE_BYTES = 4 * 2**20
+"""A range read downloads whole pieces, so they stop growing here unless the blob is huge."""
+HUGE_BLOB_BYTES = 256 * 2**30
+"""From this size on, pieces grow further, because each costs time in proportion to their number."""
 MIN_SEGMENT_LEAVES = 16
 """The size from which a directory is padded, and a file in it is large; see `files.layout`."""
 PATCH_LEAVES_PER_LEAF = 16
@@ -85,7 +87,7 @@ class BlobInfo(Struct, frozen=True, array_like=True, gc=False):
 @lru_cache(maxsize=256)
 def choose_piece_size(size: int, leaf_size: int) -> int:
     """Return the piece size of a blob, which is `leaf_size` times a power of two."""
-    limit = MAX_PIECE_BYTES if size >= HUGE_BLOB_BYTES else MAX_PIECE_BYTES // 2
+    limit = MAX_PIECE_BYTES if size >= HUGE_BLOB_BYTES else USUAL_PIECE_BYTES
     limit = min(limit, MAX_LEAVES_PER_PIECE * leaf_size, size // MIN_PIECE_COUNT)
     piece_size = leaf_size
     while 2 * piece_size <= limit:

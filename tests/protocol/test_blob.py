@@ -14,8 +14,9 @@ ROOT = bytes(32)
         (0, MIB),
         (512 * MIB - 1, MIB),
         (512 * MIB, 2 * MIB),
-        (64 * GIB - 1, 8 * MIB),
-        (64 * GIB, 16 * MIB),
+        (GIB, 4 * MIB),
+        (256 * GIB - 1, 4 * MIB),
+        (256 * GIB, 16 * MIB),
         (1024 * GIB, 16 * MIB),
     ],
 )
