@@ -15,6 +15,7 @@ import click
 
 import gossipcache
 from bench import delta, directories, everyday
+from bench.columns import measure_columns
 from bench.delta import MAX_RUNS, measure_delta
 from bench.delta_data import DATA_LAYOUT
 from bench.directories import measure_directories
@@ -51,6 +52,7 @@ BENCHMARKS: dict[str, Callable[[BenchmarkParams], Report]] = {
     "wan": measure_wan,
     "delta": measure_delta,
     "seek": measure_seek,
+    "columns": measure_columns,
     "watchers": measure_watchers,
     "s3": measure_s3,
     "large-store": measure_large_store,
@@ -72,7 +74,7 @@ NEEDS_NAMESPACES = {
     "long-partition",
 }
 PARTS = {"everyday": everyday.PARTS, "directories": directories.PARTS, "delta": delta.PARTS}
-DEFAULT_SIZES_MIB = {"one-to-twenty": 256, "gil": 8192, "delta": 96}
+DEFAULT_SIZES_MIB = {"one-to-twenty": 256, "gil": 8192, "delta": 96, "columns": 4096}
 _EPILOG = f"""\
 The layout of --data DIR is as follows. bench/rivals/train_weights.py writes the required paths, and
 optional pairs are generated if they are missing.
@@ -89,7 +91,7 @@ optional pairs are generated if they are missing.
     "--size-mib",
     type=int,
     help="File size, with which all inputs of everyday and directories scale.  "
-    "[default: 1024; 96 for delta; 256 for one-to-twenty; 8192 for gil]",
+    "[default: 1024; 96 for delta; 256 for one-to-twenty; 4096 for columns; 8192 for gil]",
 )
 @click.option("--tasks", default=100_000, show_default=True, help="Tasks for large-store.")
 @click.option(

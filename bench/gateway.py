@@ -93,7 +93,7 @@ def _write_small_file(path: Path) -> Path:
     return path
 
 
-def _get_gateway_address(node: LocalNode) -> str:
+def get_gateway_address(node: LocalNode) -> str:
     while (running := Home(node.home).read_running_node()) is None:
         time.sleep(0.05)  # The node records its addresses shortly after it becomes reachable.
     return parse_ready_line(running.ready)["gateway"]
@@ -101,7 +101,7 @@ def _get_gateway_address(node: LocalNode) -> str:
 
 def _run_curl(node: LocalNode, path: str, *options: str | Path) -> None:
     time_concurrent_commands(
-        [["curl", "-sSf", *map(str, options), f"http://{_get_gateway_address(node)}/{path}"]]
+        [["curl", "-sSf", *map(str, options), f"http://{get_gateway_address(node)}/{path}"]]
     )
 
 
@@ -112,7 +112,7 @@ def _run_cli(node: LocalNode, *args: str | Path) -> None:
 
 def _send_s3_requests(node: LocalNode, method: str, bodies: dict[str, bytes]) -> None:
     """Send one request per object from `CONCURRENT_CLIENTS` concurrent connections."""
-    address, thread_state = _get_gateway_address(node), local()
+    address, thread_state = get_gateway_address(node), local()
 
     def send(name: str) -> None:
         if not hasattr(thread_state, "connection"):

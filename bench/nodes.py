@@ -44,11 +44,16 @@ class NodeProcess:
 
     def wait_for_downloads(self) -> None:
         """Wait until the node has finished its downloads, including their background writes."""
-        command = ["curl", "--silent", "--unix-socket", CONTROL_SOCKET, "http://localhost/metrics"]
-        while not re.search(
-            rb"^gossipcache_downloads 0", subprocess.check_output(command, cwd=self.home), re.M
-        ):
+        while read_metric(self.home, "downloads"):
             time.sleep(POLL_INTERVAL_S)
+
+
+def read_metric(home: Path, name: str) -> float:
+    """Return a metric of a running node, summed over its labels."""
+    command = ["curl", "--silent", "--unix-socket", CONTROL_SOCKET, "http://localhost/metrics"]
+    metrics = subprocess.check_output(command, cwd=home, text=True)
+    values = re.findall(rf"^gossipcache_{name}(?:{{.*}})? (\S+)$", metrics, re.M)
+    return sum(map(float, values))
 
 
 def list_checkouts(baseline: Path | None) -> dict[str, Path]:
