@@ -65,6 +65,13 @@ class WrongType(UsageError, TypeError):
     default_hint = "see the method's documentation"
 
 
+class ScratchFileRequired(UsageError):
+    """The node can export a part of a directory only to a file that its client provides."""
+
+    code = "scratch_file_required"
+    default_hint = "repeat the request, and pass the descriptor of an empty file"
+
+
 class NotFound(GossipcacheError):
     """The requested file, node, path or other resource does not exist."""
 

@@ -796,7 +796,7 @@ class ContentRequest(Request[results.ContentResult], frozen=True):
 
     task: TaskQuery
     path: str | None = None
-    """The path of a single file within a directory."""
+    """A file or subdirectory of the directory `task`, even if another name hides it."""
     sparse: bool = False
     """Whether to download only the requested range, instead of prefetching the rest."""
     only_if_cached: bool = False

@@ -203,6 +203,7 @@ def stat_command(options: GlobalOptions, /, **fields: Any) -> None:
         "export models/weights.bin",
         "export model -t v2 weights.bin",
         "export model /srv/ --delete --dry-run",
+        "export model/config.json -",
         "export model --include '*.json'",
         "export dataset - | tar x",
     ),
@@ -217,6 +218,8 @@ def export_command(
     options: GlobalOptions, /, task: TaskQuery, target: str | None, **flags: Any
 ) -> None:
     """Download a file or directory from the cache.
+
+    NAME may continue with a path inside a directory, to download only that file or subdirectory.
 
     PATH defaults to the last component of NAME, in the current directory. If PATH ends with a
     slash, the file or directory is saved inside that directory, under the same default name.
@@ -590,6 +593,8 @@ def _format_stat_result(info: StatResult) -> list[str]:
         ("digest", info.digest),
         ("publisher", f"{publisher_name} ({publisher_id})" if publisher_name else publisher_id),
     ]
+    if info.path:
+        fields.insert(1, ("path", info.path))
     if info.expires_at is not None:
         fields.append(("expires", format_utc(info.expires_at)))
     for holder in info.holders:

@@ -40,7 +40,7 @@ from gossipcache.client.once import get_or_create, move_output
 from gossipcache.client.prefix_delete import plan_deletion, run_deletion
 from gossipcache.errors import TaskNotFound, UsageError, WrongType
 from gossipcache.home.directory import find_checkout_root, resolve_home
-from gossipcache.model.ids import encode_task_name
+from gossipcache.model.ids import derive_task_id, encode_task_name
 from gossipcache.model.path_filter import PathFilter, Patterns
 from gossipcache.model.results import (
     ClusterTasks,
@@ -318,9 +318,11 @@ class Cache:
             with suppress(OSError):  # The link already exists, or this user has no node.
                 self._home.checkouts_link_path.symlink_to(self._checkout_root)
         checkouts, look_up = CheckoutCache(self._checkout_root), partial(look_up_tasks, client)
-        return checkouts.get_or_create(
-            replace(task, digest=info.digest), info.size, write, look_up, timeout_s
-        )
+        key = replace(task, digest=info.digest)
+        if info.path:
+            # The same path may be a deleted name, whose checkouts are removed at once.
+            key = replace(key, tag=derive_task_id(cid, tag).hex())
+        return checkouts.get_or_create(key, info.size, write, look_up, timeout_s)
 
     def get_or_create(
         self,
@@ -401,8 +403,9 @@ class Cache:
         """Return the content of an entry, or a byte range of it.
 
         Args:
-            path: A file within a directory entry, such as "data/part-1". If omitted, a directory
-                is read as a tar archive.
+            cid: A name, or a path inside a directory, such as "dataset/part-1". A directory is read
+                as a tar archive.
+            path: A path inside the directory `cid`, even one that another name hides.
             offset: The position of the first byte to read.
             count: The maximum number of bytes to read. The node downloads only the pieces that
                 cover the range. Defaults to the rest of the content.
@@ -479,9 +482,8 @@ class Cache:
             **options: For writing, those of `import_file`: `ttl_s`, `copies`, `no_wait`, `pin` and
                 `if_digest`. For reading, `digest`, `publisher`, `version`, and:
 
-                - `path`: A file within a directory entry, such as "data/part-1.parquet". If
-                  omitted, a directory is read as a tar archive.
-                - `whole`: Whether to download the rest of the entry in the background (the
+                - `path`: See `read`, which also describes `cid`.
+                - `whole`: Whether to download the rest of the file in the background (the
                   default). If false, only the pieces that you read are downloaded. They have
                   at most 4 MiB, or 16 MiB in an entry of 256 GiB or more.
 
@@ -591,6 +593,7 @@ class Cache:
         """Download an entry to `path`. The output is verified and appears atomically.
 
         Args:
+            cid: A name, or a path inside a directory, such as "model/config.json".
             path: The destination. A string that ends with a slash means "inside this directory".
                 A directory is merged into an existing one file by file. Files that already have
                 the right content are not rewritten, and other files are named in a warning.

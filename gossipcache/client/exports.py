@@ -33,6 +33,7 @@ from gossipcache.errors import (
     IntegrityError,
     NoSpace,
     NotPermitted,
+    ScratchFileRequired,
     UsageError,
     from_os_error,
 )
@@ -257,7 +258,7 @@ def _fetch_and_write(
 
     with ExitStack() as stack:
         if not fetch.path_filter.has_patterns:  # A selection always needs a scratch file.
-            with suppress(NoSpace):
+            with suppress(NoSpace, ScratchFileRequired):
                 result, fds, wait_for_node = stack.enter_context(
                     client.open_fetch(fetch, on_progress)
                 )
@@ -539,7 +540,7 @@ def _fetch_to_file(
     The caller must close the returned descriptors.
     """
     if not request.path_filter.has_patterns:
-        with suppress(NoSpace):
+        with suppress(NoSpace, ScratchFileRequired):
             return client.fetch(request, on_progress)
     with open_scratch_file() as scratch:
         result, fds = client.fetch(request, on_progress, scratch.fileno())

@@ -1,7 +1,7 @@
 """An fsspec file system, for `gossipcache://NAME?tag=TAG` URLs in pandas, pyarrow, zarr and others.
 
-It is registered through an entry point in `pyproject.toml`. `gossipcache://dataset/part-1` is the
-task with that name or, failing that, the file `part-1` in the directory task `dataset`.
+It is registered through an entry point in `pyproject.toml`. The node decides whether
+`gossipcache://dataset/part-1` is a task, or the file `part-1` in the directory task `dataset`.
 """
 
 from __future__ import annotations
@@ -20,13 +20,13 @@ from fsspec.callbacks import DEFAULT_CALLBACK, Callback
 from fsspec.implementations.local import make_path_posix
 from fsspec.spec import AbstractFileSystem
 from fsspec.utils import other_paths, stringify_path
+from msgspec.structs import replace
 
 from gossipcache.client.cache import Cache
 from gossipcache.client.file import TaskWriter
 from gossipcache.client.http import warning_handler
 from gossipcache.client.prefix_delete import require_complete
 from gossipcache.errors import Conflict, NoSpace, NotPermitted, TaskNotFound
-from gossipcache.model.ids import MAX_CID_BYTES
 from gossipcache.model.results import ClusterTask, ImportResult, StatResult
 
 if TYPE_CHECKING:
@@ -36,10 +36,9 @@ BUFFER_BYTES = 2**20
 
 
 class _CopyStep(NamedTuple):
-    """A task, or the file `member` in it, and the name and tag that it is copied to."""
+    """A task, or a file in it, and the name and tag that it is copied to."""
 
     task: StatResult
-    member: str
     target: tuple[str, str]
 
 
@@ -68,8 +67,6 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
         self._whole = whole
         # fsspec passes the value of $FSSPEC_GOSSIPCACHE_COPIES as a string.
         self._copies = None if copies is None else int(copies)
-        self._known_directories: set[tuple[str, str]] = set()
-        """The (cid, tag) of the directory tasks seen so far, which `_resolve_path` tries early."""
 
     @classmethod
     def _strip_protocol(cls, path: Any) -> Any:
@@ -81,40 +78,40 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
         """List the children of `path`, which is a directory task or a prefix of task names."""
         path = self._strip_protocol(path)
         base, tag = _split_tag(path)
-        sizes: dict[str, int] = {}
-        with suppress(FileNotFoundError):
-            task, member = self._resolve_path(base, tag)
-            sizes = self._get_file_sizes(task, member)
-            if "" in sizes:
-                return [_build_file_info(path, task, sizes[""]) if detail else path]
-        sizes = sizes | self._get_task_sizes_under(base, tag)
-        if not sizes and base:
-            raise FileNotFoundError(path)
+        parent = f"{path}/" if path else ""
         entries: dict[str, dict[str, Any]] = {}
-        for name, size in sizes.items():
-            first, slash, _ = name.partition("/")
-            full = f"{path}/{first}" if path else first
-            kind = "directory" if slash else "file"
-            entries.setdefault(full, {"name": full, "size": 0 if slash else size, "type": kind})
-        return [entries[name] if detail else name for name in sorted(entries)]
+        is_directory = not base
+        with suppress(FileNotFoundError):
+            task = self._stat(base, tag)
+            if task.kind != "tree":
+                return [_build_info(path, task) if detail else path]
+            is_directory = True
+            with _translate_errors(path):
+                files = self._cache.files(base, tag)
+            for file in files:
+                child, slash, _ = file.path.partition("/")
+                member = replace(task, path=child, size=file.size, kind="tree" if slash else "file")
+                entries[child] = _build_info(parent + child, member)
+        for name, listed in self._list_tasks_under(base, tag).items():
+            child, slash, _ = name.partition("/")
+            if slash:
+                entries.setdefault(child, _build_prefix_info(parent + child))
+            else:
+                entries[child] = _build_info(parent + child, listed)
+        if not entries and not is_directory:
+            raise FileNotFoundError(path)
+        return [entries[child] if detail else parent + child for child in sorted(entries)]
 
     def info(self, path: str, **_options: Any) -> dict[str, Any]:
-        """Return the size, type, digest and ETag of `path`, or raise `FileNotFoundError`."""
+        """Return the size, type, digest, ETag and mtime of `path`, or raise `FileNotFoundError`."""
         path = self._strip_protocol(path)
         name, tag = _split_tag(path)
-        directory = {"name": path, "size": 0, "type": "directory"}
         try:
-            task, member = self._resolve_path(name, tag)
+            return _build_info(path, self._stat(name, tag))
         except FileNotFoundError:
-            if name and not self._get_task_sizes_under(name, tag):
+            if name and not self._list_tasks_under(name, tag):
                 raise
-            return directory
-        sizes = self._get_file_sizes(task, member)
-        if "" in sizes:
-            return _build_file_info(path, task, sizes[""])
-        if member and not sizes and not self._get_task_sizes_under(name, tag):
-            raise FileNotFoundError(path)
-        return directory | {"digest": task.digest}
+            return _build_prefix_info(path)
 
     def exists(self, path: str, **_options: Any) -> bool:
         """Return whether `path` exists. Unlike the base class, raise if we cannot find out."""
@@ -123,15 +120,6 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
         except FileNotFoundError:
             return False
         return True
-
-    def ukey(self, path: str) -> str:
-        """Return a key for fsspec's file cache that changes whenever the containing task does."""
-        name, tag = _split_tag(self._strip_protocol(path))
-        try:
-            task, member = self._resolve_path(name, tag)
-        except FileNotFoundError:
-            return str(self.info(path))
-        return f"{task.digest}/{member}"
 
     def cat_file(
         self, path: str, start: int | None = None, end: int | None = None, **_options: Any
@@ -144,11 +132,13 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
                 file.seek(start)
                 return file.read(max(0, end - start))
         name, tag = _split_tag(self._strip_protocol(path))
-        task, member = self._resolve_file(name, tag)
+        task = self._stat_file(name, tag)
         first = start or 0
         count = None if end is None else max(0, end - first)
         with _translate_errors(path):
-            return self._cache.read(task.cid, tag, path=member or None, offset=first, count=count)
+            return self._cache.read(
+                task.cid, tag, path=task.path or None, offset=first, count=count
+            )
 
     def pipe_file(self, path: str, value: bytes, mode: str = "overwrite", **options: Any) -> None:
         """Write `value` to `path`. Of concurrent calls with `mode="create"`, only one succeeds."""
@@ -220,15 +210,15 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
         on_error = on_error or ("ignore" if recursive else "raise")
         ignored = () if on_error == "raise" else (FileNotFoundError,)
         paths = self._pair_paths(path1, path2, recursive, maxdepth, self.isdir)
-        for task, member, (name, tag) in self._plan_copy(
+        for task, (name, tag) in self._plan_copy(
             *paths, keep_directories=recursive and maxdepth is None, ignored=ignored
         ):
             with suppress(*ignored), _translate_errors(task.cid):
-                if not member:
+                if not task.path:
                     self._cache.copy(task.cid, name, task.tag, to_tag=tag, replace=True)
                     continue
                 with (
-                    self.open(_join_tag(f"{task.cid}/{member}", task.tag)) as file,
+                    self.open(_join_tag(f"{task.cid}/{task.path}", task.tag)) as file,
                     self.open(_join_tag(name, tag), "wb") as copy,
                 ):
                     shutil.copyfileobj(file, copy, BUFFER_BYTES)
@@ -259,14 +249,14 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
             paths = self._pair_paths(source, target, is_recursive, maxdepth, self.isdir)
             steps += self._plan_copy(*paths, keep_directories=maxdepth is None)
         in_use = {(step.task.cid, step.task.tag) for step in steps}
-        for task, member, target in steps:
-            if member:
-                raise _make_member_error("move", f"{task.cid}/{member}")
+        for task, target in steps:
+            if task.path:
+                raise _make_member_error("move", f"{task.cid}/{task.path}")
             if target in in_use:
                 message = "cannot move onto another of the moved files"
                 raise OSError(errno.EINVAL, message, _join_tag(*target))
             in_use.add(target)
-        for task, _, (name, tag) in steps:
+        for task, (name, tag) in steps:
             with _translate_errors(task.cid):
                 self._cache.move(task.cid, name, task.tag, to_tag=tag, replace=True)
 
@@ -321,20 +311,18 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
         for source, target in zip(sources, targets, strict=True):
             old, new = (_split_tag(self._strip_protocol(path)) for path in (source, target))
             try:
-                task, member = self._resolve_path(*old)
+                task = self._stat(*old)
             except FileNotFoundError:
                 with suppress(*ignored):
                     self.info(source)  # Raises unless it is a prefix of other names.
                 continue
             if old == new or (task.cid, task.tag) in covered:
                 continue
-            if member and self.isdir(source):
-                continue
-            if not member and task.kind == "tree":
-                if not keep_directories or self.exists(target):
+            if task.kind == "tree":
+                if task.path or not keep_directories or self.exists(target):
                     continue
                 covered.add(old)
-            steps.append(_CopyStep(task, member, new))
+            steps.append(_CopyStep(task, new))
         return steps
 
     def mkdir(self, path: str, create_parents: bool = True, **_options: Any) -> None:
@@ -445,76 +433,35 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
             )
         if mode != "rb":
             raise NotImplementedError(f"invalid mode: {mode!r}\nhint: use 'rb', 'wb' or 'xb'")
-        task, member = self._resolve_file(name, tag)
+        task = self._stat_file(name, tag)
         with _translate_errors(path):
-            file = self._cache.open(task.cid, tag=tag, path=member or None, whole=self._whole)
+            file = self._cache.open(task.cid, tag=tag, path=task.path or None, whole=self._whole)
         file.size = file.seek(0, os.SEEK_END)  # type: ignore[attr-defined]  # fsspec reads it
         file.seek(0)
         return file
 
-    def _resolve_file(self, name: str, tag: str) -> tuple[StatResult, str]:
-        """Resolve a path for reading, and reject a directory, which the node would send as tar."""
-        task, member = self._resolve_path(name, tag)
-        if task.kind == "tree" and not member:
+    def _stat_file(self, name: str, tag: str) -> StatResult:
+        """Call `_stat`, and reject a directory, which the node would send as tar."""
+        task = self._stat(name, tag)
+        if task.kind == "tree":
             raise IsADirectoryError(errno.EISDIR, os.strerror(errno.EISDIR), name)
-        return task, member
+        return task
 
-    def _resolve_path(self, name: str, tag: str) -> tuple[StatResult, str]:
-        """Split `name` into a task and the path within it, or raise `FileNotFoundError`."""
-        parts = name.split("/")
-        cuts = sorted(
-            range(len(parts) - 1, 0, -1),
-            key=lambda cut: ("/".join(parts[:cut]), tag) not in self._known_directories,
-        )
-        cause = None
-        # The full name goes first, because a task takes precedence over a file in a directory task.
-        for cut in (len(parts), *cuts):
-            cid, member = "/".join(parts[:cut]), "/".join(parts[cut:])
-            if not cid or len(cid.encode()) > MAX_CID_BYTES:
-                continue
-            try:
-                task = self._cache.stat(cid, tag)
-            except TaskNotFound as error:
-                if not member:
-                    cause = error
-                continue
-            if task.kind == "tree":
-                self._known_directories.add((cid, tag))
-                return task, member
-            if not member:
-                return task, member
-        path = _join_tag(name, tag)
-        raise FileNotFoundError(errno.ENOENT, str(cause or os.strerror(errno.ENOENT)), path)
-
-    def _get_file_sizes(self, task: StatResult, member: str) -> dict[str, int]:
-        """Return the sizes of the files under `member`, by relative path.
-
-        If `member` is itself a file, its key is the empty string.
-        """
-        if task.kind != "tree":
-            return {"": task.size}
-        files = self._cache.files(task.cid, task.tag)
-        start = f"{member}/" if member else ""
-        return {
-            file.path[len(start) :]: file.size
-            for file in files
-            if file.path == member or file.path.startswith(start)
-        }
+    def _stat(self, name: str, tag: str) -> StatResult:
+        """Describe a task or a path inside one, or raise `FileNotFoundError`."""
+        if not name:
+            raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), name)
+        with _translate_errors(_join_tag(name, tag)):
+            return self._cache.stat(name, tag)
 
     def _list_tasks(self, prefix: str) -> tuple[ClusterTask, ...]:
         return require_complete(self._cache.list_all(prefix), prefix)
 
-    def _get_task_sizes_under(self, name: str, tag: str) -> dict[str, int]:
-        """Return the sizes of the tasks whose names start with `name/`, by relative name.
-
-        The name of a directory task ends with a slash.
-        """
+    def _list_tasks_under(self, name: str, tag: str) -> dict[str, ClusterTask]:
+        """Return the tasks whose names start with `name/`, by relative name."""
         prefix = f"{name}/" if name else ""
-        return {
-            task.cid.removeprefix(prefix) + ("/" if task.kind == "tree" else ""): task.size
-            for task in self._list_tasks(prefix)
-            if task.tag == tag
-        }
+        tasks = self._list_tasks(prefix)
+        return {task.cid.removeprefix(prefix): task for task in tasks if task.tag == tag}
 
 
 class _FileWriter(TaskWriter):
@@ -561,10 +508,18 @@ def _to_open_mode(mode: str) -> str:
     return "xb" if mode == "create" else "wb"
 
 
-def _build_file_info(path: str, task: StatResult, size: int) -> dict[str, Any]:
-    # `datasets` keys its cache by the ETag. A file in a directory has that of the directory.
-    info = {"name": path, "size": size, "type": "file", "ETag": task.digest}
-    return info | {"digest": task.digest} if task.kind != "tree" else info
+def _build_info(path: str, task: StatResult | ClusterTask) -> dict[str, Any]:
+    # `datasets` keys its cache by the ETag. A path in a directory has that of the directory.
+    info = {"name": path, "size": task.size, "type": "file"}
+    if task.kind == "tree":
+        info = _build_prefix_info(path)
+    info |= {"ETag": task.digest, "mtime": task.created_at}
+    is_inner_path = isinstance(task, StatResult) and task.path
+    return info if is_inner_path else info | {"digest": task.digest}
+
+
+def _build_prefix_info(path: str) -> dict[str, Any]:
+    return {"name": path, "size": 0, "type": "directory"}
 
 
 @contextmanager
@@ -577,7 +532,7 @@ def _translate_errors(path: str) -> Iterator[None]:
     try:
         yield
     except TaskNotFound as error:
-        raise FileNotFoundError(errno.ENOENT, error.message, path) from error
+        raise FileNotFoundError(errno.ENOENT, str(error), path) from error
     except NotPermitted as error:
         raise PermissionError(errno.EACCES, str(error), path) from error
     except NoSpace as error:

@@ -43,6 +43,8 @@ from gossipcache.model.results import ProgressCallback
 from gossipcache.node.commands.export import ExportHandle
 from gossipcache.node.commands.import_ import StreamWithFiles
 from gossipcache.node.commands.read import TaskReader
+from gossipcache.node.content.indexes import select_blob
+from gossipcache.node.content.resolver import get_inner_path
 from gossipcache.node.node import Node
 from gossipcache.requests import MAX_BATCH_ENTRIES, MAX_SMALL_IMPORT_BYTES, Request
 from gossipcache.system.concurrency import run_with_background
@@ -161,10 +163,19 @@ def _is_listed(task: results.ClusterTask | results.LocalTask) -> bool:
 
 async def resolve_task(call: ApiCall, request: requests.ResolveRequest) -> results.ResolveResult:
     signed = await call.node.resolve(request.task, local=request.local, timeout_s=request.timeout_s)
-    manifest = signed.manifest
-    kind = "tree" if manifest.kind == "tree" else "file"
+    manifest, path = signed.manifest, get_inner_path(request.task, signed)
+    size, kind = manifest.size, "tree" if manifest.kind == "tree" else "file"
+    if path:
+        async with call.node.open_reader(
+            select_blob(signed),
+            path=path,
+            prefetch=False,
+            may_evict=False,
+            timeout_s=request.timeout_s,
+        ) as reader:
+            size, kind = reader.content_size, reader.kind
     return results.ResolveResult(
-        manifest.size, manifest.digest, kind, manifest.generation, signed.blob_id.hex()
+        size, manifest.digest, kind, manifest.generation, signed.blob_id.hex(), path
     )
 
 
@@ -494,6 +505,8 @@ async def _send_framed_content(exchange: Exchange, reader: TaskReader, *, size_o
         digest=reader.digest,
         version=reader.signed.manifest.generation,
         blob_id=reader.signed.blob_id.hex(),
+        cid=reader.signed.manifest.cid,
+        path=reader.path,
         kind=reader.kind,
         is_cached=reader.is_cached,
         sources=sources,

@@ -176,13 +176,20 @@ class ObjectStore:
         check_name(digest)
         return await self._sweeper.delete_member(digest)
 
-    async def find(self, query: TaskQuery) -> SignedManifest | None:
-        """Return a task's manifest, or None if there is none. No content is fetched."""
+    async def find(self, query: TaskQuery, *, is_path: bool = False) -> SignedManifest | None:
+        """Return a task's manifest, or None if there is none. No content is fetched.
+
+        With `is_path`, this may be the manifest of a directory that encloses the path.
+        """
         _check_name_or_digest(query.cid)
         try:
-            return await self._node.resolve(query)
+            return await self._node.resolve(query, directories=is_permitted if is_path else None)
         except TaskNotFound:
             return None
+
+    async def find_directory(self, path: str) -> TaskQuery | None:
+        """Return the directory that encloses `path`, if the token may see it."""
+        return await self._node.find_directory(TaskQuery(path), is_permitted)
 
     def find_private(self, query: TaskQuery) -> SignedManifest | None:
         """Return the manifest of the content that `Importer.import_private` has stored."""
@@ -234,14 +241,27 @@ class ObjectStore:
 
     @asynccontextmanager
     async def open(
-        self, query: TaskQuery, path: str | None = None, *, prefetch: bool = True
+        self,
+        query: TaskQuery,
+        path: str | None = None,
+        *,
+        prefetch: bool = True,
+        is_path: bool = False,
     ) -> AsyncIterator[TaskReader]:
-        """Open a task, or the file `path` in a directory without downloading its other files."""
+        """Open a task, or the file `path` in a directory without downloading its other files.
+
+        With `is_path`, the query itself may be a path inside a directory.
+        """
         _check_name_or_digest(query.cid)
         try:
             async with (
                 self._probe_holders(query) as probe,
-                self._node.open_reader(query, path=path, prefetch=prefetch and not path) as reader,
+                self._node.open_reader(
+                    query,
+                    path=path,
+                    directories=is_permitted if is_path else None,
+                    prefetch=prefetch and not path,
+                ) as reader,
             ):
                 probe.cancel()
                 yield reader

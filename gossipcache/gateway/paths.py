@@ -1,13 +1,13 @@
 """Present the cluster's names as a tree of files, for the WebDAV and S3 front ends.
 
-A path is the cid of an untagged task or, failing that, a file in the longest matching directory.
+The node resolves a path to an untagged task, or to a file inside one.
 """
 
 from __future__ import annotations
 
 from bisect import bisect
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Mapping
-from contextlib import AsyncExitStack, aclosing, asynccontextmanager, suppress
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping
+from contextlib import aclosing, asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from email.utils import formatdate, mktime_tz, parsedate_tz
 from operator import attrgetter
@@ -30,6 +30,7 @@ from gossipcache.model.ids import INTERNAL_PREFIX
 from gossipcache.model.results import ClusterTask, DirectoryFile
 from gossipcache.model.units import clamp_timestamp
 from gossipcache.node.commands.read import TaskReader
+from gossipcache.node.content.resolver import get_inner_path
 from gossipcache.protocol.manifest import (
     MAX_METADATA_BYTES,
     Manifest,
@@ -115,16 +116,8 @@ class PathResolver:
         self, path: str, *, prefetch: bool = True
     ) -> AsyncIterator[tuple[PathInfo, TaskReader]]:
         """Open a file, or raise `NotFound`. The attributes always match the reader's content."""
-        async with AsyncExitStack() as stack:
-            reader = None
-            with suppress(TaskNotFound):
-                opening = self._objects.open(TaskQuery(path), prefetch=prefetch)
-                reader = await stack.enter_async_context(opening)
-            if reader is not None and reader.signed.manifest.kind != "tree":
-                yield PathInfo.from_manifest(reader.signed), reader
-                return
-        async with self._open_directory_file(path) as found:
-            yield found
+        async with self._objects.open(TaskQuery(path), prefetch=prefetch, is_path=True) as reader:
+            yield _describe_file(path, reader), reader
 
     @asynccontextmanager
     async def open_for_request(
@@ -159,37 +152,21 @@ class PathResolver:
 
     async def stat(self, path: str) -> PathInfo:
         """Return a file's attributes without fetching it, or raise `NotFound`."""
-        signed = await self._objects.find(TaskQuery(path))
+        query = TaskQuery(path)
+        signed = await self._objects.find(query, is_path=True)
         if signed is not None and signed.manifest.kind != "tree":
             return PathInfo.from_manifest(signed)
-        async with self._open_directory_file(path) as (info, _):
-            return info
+        if signed is None or signed.manifest.cid == path:
+            raise _make_not_found_error(path)
+        directory = TaskQuery(signed.manifest.cid)
+        async with self._objects.open(directory, get_inner_path(query, signed)) as reader:
+            return _describe_file(path, reader)
 
     async def find(self, path: str) -> PathInfo | None:
         """Return a file's attributes, or None if there is no such file."""
         with suppress(NotFound):
             return await self.stat(path)
         return None
-
-    @asynccontextmanager
-    async def _open_directory_file(self, path: str) -> AsyncIterator[tuple[PathInfo, TaskReader]]:
-        cid = await self._find_enclosing_directory(path)
-        if cid is None:
-            raise NotFound(f"no such file: {path!r}", "check the path")
-        relative_path = path[len(cid) + 1 :]
-        async with self._objects.open(TaskQuery(cid), relative_path) as reader:
-            file = DirectoryFile(relative_path, reader.size, reader.digest)
-            yield PathInfo.from_directory_file(reader.signed.manifest, file), reader
-
-    async def _find_enclosing_directory(self, path: str) -> str | None:
-        ancestors = [path[:end] for end, char in enumerate(path) if char == "/"]
-        directories = await self._find_directories(ancestors)
-        return directories[-1].cid if directories else None
-
-    async def _find_directories(self, cids: Iterable[str]) -> list[Manifest]:
-        """Return the manifests of those `cids` that name a directory, in one round trip."""
-        found = await self._objects.find_many(cids)
-        return [signed.manifest for signed in found if signed.manifest.kind == "tree"]
 
     async def evaluate_preconditions(self, headers: Mapping[str, str], path: str) -> WriteCondition:
         """Evaluate the conditional headers of a write, and return the condition that enforces them.
@@ -221,12 +198,12 @@ class PathResolver:
             raise PreconditionFailed(f"cannot delete {path!r}: it has changed")
         if digest is None and await self._objects.delete(request):
             return True
-        with suppress(NotFound):
-            async with self._open_directory_file(path) as (_, reader):
-                raise NotPermitted(
-                    f"cannot delete {path!r}: it is part of an imported directory",
-                    f"delete or replace {reader.signed.manifest.cid!r} as a whole",
-                )
+        directory = await self._objects.find_directory(path)
+        if directory is not None and await self.find(path) is not None:
+            raise NotPermitted(
+                f"cannot delete {path!r}: it is part of an imported directory",
+                f"delete or replace {directory.cid!r} as a whole",
+            )
         return False
 
     async def has_entries(self, prefix: str) -> bool:
@@ -259,6 +236,7 @@ class PathResolver:
         while True:
             tasks, cursor = await self._objects.list_page(prefix, cursor)
             listed = [PathInfo.from_task(task) for task in tasks if _is_listed(task)]
+            pending = _drop_hidden_files(pending, listed)
             # The sort is stable, so a task shadows a directory's file with the same path.
             pending = sorted([*listed, *pending], key=_get_path)
             end = len(pending) if cursor is None else bisect(pending, cursor[0], key=_get_path)
@@ -279,19 +257,44 @@ class PathResolver:
         ends = [end for end in range(len(prefix), len(after) + 1) if after[end : end + 1] < "/"]
         cids = [after[:end] for end in ends if after.startswith(prefix)]
         entries = [
-            PathInfo(f"{directory.cid}/", directory.created_at)
-            for directory in await self._find_directories(cids)
+            PathInfo(f"{signed.manifest.cid}/", signed.manifest.created_at)
+            for signed in await self._objects.find_many(cids)
+            if signed.manifest.kind == "tree"
         ]
-        cid = await self._find_enclosing_directory(prefix)
-        if cid is not None:
+        # The last component of the prefix is incomplete, so any other can stand in for it.
+        directory = await self._objects.find_directory(
+            f"{prefix.rpartition('/')[0]}/{MAX_CODE_POINT}"
+        )
+        if directory is not None:
+            cid = directory.cid
             with suppress(TaskNotFound):
-                async with self._objects.open(TaskQuery(cid), prefetch=False) as reader:
+                async with self._objects.open(directory, prefetch=False) as reader:
                     entries += [
                         PathInfo.from_directory_file(reader.signed.manifest, file)
                         for file in await reader.list_files()
                         if f"{cid}/{file.path}".startswith(prefix) and _is_valid_utf8(file.path)
                     ]
         return entries
+
+
+def _drop_hidden_files(entries: list[PathInfo], listed: list[PathInfo]) -> list[PathInfo]:
+    """Return `entries` without the files at or below the name of a directory in `listed`."""
+    prefixes = tuple(info.path for info in listed if info.is_directory)
+    return [info for info in entries if not f"{info.path}/".startswith(prefixes)]
+
+
+def _describe_file(path: str, reader: TaskReader) -> PathInfo:
+    """Return the attributes of an open file. Raises `NotFound` for a directory."""
+    if reader.kind == "tree":
+        raise _make_not_found_error(path)
+    if not reader.path:
+        return PathInfo.from_manifest(reader.signed)
+    file = DirectoryFile(reader.path, reader.size, reader.digest)
+    return PathInfo.from_directory_file(reader.signed.manifest, file)
+
+
+def _make_not_found_error(path: str) -> NotFound:
+    return NotFound(f"no such file: {path!r}", "check the path")
 
 
 def build_metadata(headers: Mapping[str, str]) -> Metadata:

@@ -94,6 +94,19 @@ def encode_task_name(cid: str, tag: str) -> tuple[bytes, bytes]:
     return name
 
 
+def list_parent_names(path: str) -> list[str]:
+    """Return the names of the directories that could contain `path`, longest first.
+
+    No path inside a directory has a component that is empty, `.` or `..`.
+    """
+    names: list[str] = []
+    while True:
+        path, _, component = path.rpartition("/")
+        if not path or component in ("", ".", ".."):
+            return names
+        names.append(path)
+
+
 def format_task_name(cid: str, tag: str) -> str:
     """Format a cid and tag for a message, for example `'model' (tag v1)`."""
     return f"{cid!r}" + (f" (tag {tag})" if tag else "")

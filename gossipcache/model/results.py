@@ -173,6 +173,10 @@ class StatResult(Struct, frozen=True):
     """Node names of the publisher and the replicas, keyed by id. Ambiguous names are omitted."""
     version: int = 0
     """The version of the content, as `history` lists it."""
+    created_at: int = 0
+    """When the entry was published, as a Unix timestamp."""
+    path: str = ""
+    """A path inside the directory `cid`. If it is set, `size` and `kind` describe that path."""
 
 
 class ResolveResult(Struct, frozen=True):
@@ -184,6 +188,8 @@ class ResolveResult(Struct, frozen=True):
     """`tree` if it is exported as a directory, and otherwise `file`."""
     version: int
     blob_id: str
+    path: str = ""
+    """A path inside a directory. If it is set, `size` and `kind` describe that path."""
 
 
 class DownloadSource(Struct, frozen=True):
@@ -250,6 +256,9 @@ class ContentResult(Struct, frozen=True):
     digest: str
     version: int
     blob_id: str
+    cid: str
+    path: str
+    """The file or subdirectory that was read from the directory `cid`, if any."""
     kind: str
     is_cached: bool
     sources: tuple[DownloadSource, ...]

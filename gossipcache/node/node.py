@@ -30,7 +30,6 @@ from gossipcache.model.results import (
 )
 from gossipcache.net.tls import TlsSecurity
 from gossipcache.node.commands import export, import_
-from gossipcache.node.commands.export_selection import export_selection
 from gossipcache.node.commands.follow import SubscriptionManager
 from gossipcache.node.progress import run_with_progress
 from gossipcache.node.warnings import collect_warnings
@@ -170,12 +169,13 @@ class Node:
     import_bytes = _delegate_timed("import", lambda services: services.importer.import_bytes)
     rollback = _delegate_timed("rollback", lambda services: services.copier.rollback)
     delete = _delegate_timed("delete", lambda services: services.deleter.delete)
-    stat = _delegate_timed("stat", lambda services: services.inspector.stat)
+    stat = _delegate_timed("stat", lambda services: services.inspector.stat_path)
     history = _delegate_timed("history", lambda services: services.inspector.history)
     list_cluster_tasks = _delegate_timed(
         "list", lambda services: services.inspector.list_cluster_tasks
     )
     resolve = _delegate(lambda services: services.resolver.resolve_for_later_read)
+    find_directory = _delegate(lambda services: services.resolver.find_directory)
     create_once = _delegate(lambda services: services.once.create_once)
     open_reader = _delegate(lambda services: services.readers.open_reader)
     wait_for_version = _delegate(lambda services: services.inspector.wait_for_version)
@@ -245,17 +245,7 @@ class Node:
         If the store has no space, the content is written to `fallback_file` instead.
         """
         services = self.services
-        if request.path_filter.has_patterns:
-            work = partial(
-                export_selection,
-                services.env,
-                services.members,
-                services.readers,
-                request,
-                fallback_file,
-            )
-        else:
-            work = partial(services.exporter.open_export, request, fallback_file)
+        work = partial(services.exporter.open_export, request, fallback_file)
         with (
             time_command(self.metrics, "export"),
             services.export_failures.record(request.task),

@@ -510,7 +510,7 @@ class NodeServices:
             env, metrics, members, export_failures, store, catalog, evictor, fetcher, resolver
         )
         self.exporter = Exporter(
-            env, members, records, store, catalog, batcher, inline, fetcher, resolver
+            env, members, records, store, catalog, batcher, inline, fetcher, resolver, self.readers
         )
         self.inspector = inspector = Inspector(
             env,
@@ -523,6 +523,7 @@ class NodeServices:
             catalog,
             availability,
             resolver,
+            self.readers,
         )
         self.once = OnceRunner(
             membership, members, catalog, availability, resolver, single_flight, inspector

@@ -85,10 +85,18 @@ def test_info_etag_changes_when_entry_is_replaced(
     assert etags[0] != etags[1]
 
 
-def test_open_and_info_succeed_when_entry_is_replaced_concurrently(
+def test_ls_agrees_with_info(tree: Any, node: LocalNode) -> None:
+    for path in ("d", "d/set"):
+        assert tree.ls(path) == [tree.info(name) for name in tree.ls(path, detail=False)]
+    published_at = {task.cid: task.created_at for task in node.list_all().tasks}
+    assert tree.info("d/a")["mtime"] == published_at["d/a"]
+    assert tree.info("d/set/c")["mtime"] == published_at["d/set"]
+
+
+def test_open_and_ls_succeed_when_entry_is_replaced_concurrently(
     files: Any, node: LocalNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    find = files._resolve_path
+    find = files._stat
 
     def write(text: str) -> None:
         (tmp_path / "a").write_text(text)
@@ -100,10 +108,11 @@ def test_open_and_info_succeed_when_entry_is_replaced_concurrently(
         return found
 
     write("old")
-    monkeypatch.setattr(files, "_resolve_path", resolve_then_replace)
+    monkeypatch.setattr(files, "_stat", resolve_then_replace)
     assert files.open("set/a").read() == b"newest"
     write("old")
-    assert files.info("set/a")["size"] == 6
+    (listed,) = files.ls("set")
+    assert listed["size"] == 6
 
 
 def test_open_file_keeps_version_when_entry_is_replaced(files: Any) -> None:
@@ -164,7 +173,7 @@ def test_slashes_in_names_form_directories(files: Any) -> None:
         files.pipe_file(name, b"123")
     assert files.ls("", detail=False) == ["data", "data.txt"]
     assert files.ls("data/") == [
-        {"name": "data/a", "size": 3, "type": "file"},
+        files.info("data/a"),
         {"name": "data/sub", "size": 0, "type": "directory"},
     ]
     assert files.glob("data/*/b") == ["data/sub/b"]

@@ -16,14 +16,16 @@ import trio
 from msgspec.structs import replace
 
 from gossipcache.dht.records.client import RecordClient
-from gossipcache.errors import IntegrityError, NoSpace, TimedOut
+from gossipcache.errors import IntegrityError, NoSpace, ScratchFileRequired, TimedOut
 from gossipcache.model.ids import NodeId, derive_task_id
 from gossipcache.model.results import FetchResult
 from gossipcache.model.units import format_size
+from gossipcache.node.commands.export_selection import export_selection
+from gossipcache.node.commands.read import ReaderFactory
 from gossipcache.node.content.batcher import Batcher
 from gossipcache.node.content.fetcher import Fetcher, requires_digest
 from gossipcache.node.content.inline_fetch import InlineContent, InlineFetcher
-from gossipcache.node.content.resolver import Resolver
+from gossipcache.node.content.resolver import Resolver, allow_any_directory, get_inner_path
 from gossipcache.node.members import Members
 from gossipcache.node.progress import ProgressTracker, run_cancellable_in_thread
 from gossipcache.protocol.manifest import Manifest, SignedManifest
@@ -69,6 +71,7 @@ class Exporter:
     inline: InlineFetcher
     fetcher: Fetcher
     resolver: Resolver
+    readers: ReaderFactory
 
     async def open_export(
         self, request: FetchRequest, fallback_file: DiskFile | None, tracker: ProgressTracker
@@ -76,11 +79,14 @@ class Exporter:
         """Fetch a task if necessary, and open it.
 
         `fallback_file` is an empty file that receives the content if the store has no space for it.
-        Raises `TaskNotFound`, `NodeUnreachable`, `IntegrityError`, `NoSpace` or `TimedOut`.
+        A part of a directory always needs it, and raises `ScratchFileRequired` otherwise.
+        Raises `NotFound`, `NodeUnreachable`, `IntegrityError`, `NoSpace` or `TimedOut`.
         """
 
         async def export(reference: Reference, inline: InlineContent | None) -> ExportHandle:
             signed = reference.signed
+            if request.path_filter.has_patterns or get_inner_path(query, signed):
+                return await self._export_part(request, signed, fallback_file, tracker)
             if inline is not None and not request.link:
                 return ExportHandle(BytesFile(inline.data), self._describe_inline(signed, inline))
             try:
@@ -94,7 +100,11 @@ class Exporter:
         query, timeout_s = request.task, request.timeout_s
         with trio.move_on_after(timeout_s or math.inf):
             return await self.resolver.read_with_failover(
-                query, export, local=request.local, timeout_s=timeout_s
+                query,
+                export,
+                local=request.local,
+                timeout_s=timeout_s,
+                directories=allow_any_directory,
             )
         cause = f" while waiting for {tracker.waits_for}" if tracker.waits_for else ""
         has_pieces = self.catalog.find_current(derive_task_id(query.cid, query.tag))
@@ -102,6 +112,25 @@ class Exporter:
             f"cannot export {query.cid!r}: timed out after {timeout_s:g} s{cause}",
             "try again to resume the download" if has_pieces else None,
         )
+
+    async def _export_part(
+        self,
+        request: FetchRequest,
+        signed: SignedManifest,
+        file: DiskFile | None,
+        tracker: ProgressTracker,
+    ) -> ExportHandle:
+        if file is None:
+            raise ScratchFileRequired(f"cannot export {request.task.cid!r}: no file was passed")
+        async with self.readers.open_reader(
+            replace(request.task, cid=signed.manifest.cid, blob_id=signed.blob_id.hex()),
+            path=get_inner_path(request.task, signed),
+            prefetch=False,
+            may_evict=False,
+            local=request.local,
+        ) as reader:
+            result = await export_selection(self.env, self.members, reader, request, file, tracker)
+        return ExportHandle(file, result)
 
     async def export_inline(self, requests: Sequence[FetchRequest]) -> dict[int, InlineExport]:
         """Return the content of small files, by position.

@@ -1,7 +1,7 @@
-"""Export some files of a directory, downloading only the pieces that contain them.
+"""Export a part of a directory, downloading only the pieces that contain it.
 
-The selected files are written to a file of the client as a directory of their own, which the client
-unpacks like any other. They cannot be served from the store, because the blob stays incomplete.
+The part is written to a file of the client, as a file or directory of its own, which the client
+unpacks like any other. It cannot be served from the store, because the blob stays incomplete.
 """
 
 from __future__ import annotations
@@ -10,11 +10,10 @@ from collections.abc import Sequence
 from contextlib import aclosing
 from functools import partial
 
-from gossipcache.errors import NotFound, UsageError
+from gossipcache.errors import NotFound
 from gossipcache.model.path_filter import PathFilter
 from gossipcache.model.results import FetchResult
-from gossipcache.node.commands.export import ExportHandle
-from gossipcache.node.commands.read import ReaderFactory, TaskReader
+from gossipcache.node.commands.read import TaskReader
 from gossipcache.node.content.availability import format_name_arguments
 from gossipcache.node.members import Members
 from gossipcache.node.progress import ProgressTracker
@@ -29,45 +28,45 @@ WRITE_BUFFER_BYTES = 4 * 2**20
 async def export_selection(
     env: Env,
     members: Members,
-    readers: ReaderFactory,
+    reader: TaskReader,
     request: FetchRequest,
-    file: DiskFile | None,
+    file: DiskFile,
     tracker: ProgressTracker,
-) -> ExportHandle:
-    """Write the files that `request` selects to the empty `file`.
+) -> FetchResult:
+    """Write the files of `reader` that `request` selects to `file`.
 
-    Raises `NotFound` if no file matches, and otherwise the errors of `open_export`.
+    Raises `NotFound` if no file matches.
     """
-    if file is None:
-        raise UsageError("cannot select files: no file descriptor was passed to write them to")
-    query, run = request.task, env.workers.run
-    async with readers.open_reader(
-        query, prefetch=False, may_evict=False, local=request.local, timeout_s=request.timeout_s
-    ) as reader:
-        manifest = reader.signed.manifest
-        request.path_filter.check_applicable(repr(query.cid), is_directory=reader.kind == "tree")
-        listing = await run(partial(_select_entries, reader.entries, request.path_filter))
-        if not listing.entries:
-            raise NotFound(
-                f"cannot select files in {query.cid!r}: no file matches",
-                f"run 'gossipcache ls {format_name_arguments(query)} --files' to list them",
-            )
+    query, path_filter, run = request.task, request.path_filter, env.workers.run
+    manifest, single_file = reader.signed.manifest, reader.file_entry
+    path_filter.check_applicable(repr(query.cid), is_directory=reader.kind == "tree")
+    if single_file is not None:
+        listing, header = Listing(2, (single_file,)), b""
+    else:
+        listing = await run(partial(_select_entries, reader.entries, path_filter))
         header = await run(partial(encode_listing, listing))
-        await run(partial(file.write_at, 0, header))
-        tracker.start_phase("export", listing.content_size)
-        await _copy_files(env, reader, listing, file, len(header), tracker)
+    if path_filter.has_patterns and not listing.entries:
+        raise NotFound(
+            f"cannot select files in {query.cid!r}: no file matches",
+            f"run 'gossipcache ls {format_name_arguments(query)} --files' to list them",
+        )
+    await run(partial(file.truncate, 0))  # An earlier version of the task may have been started.
+    await run(partial(file.write_at, 0, header))
+    tracker.start_phase("export", listing.content_size)
+    await _copy_files(env, reader, listing, file, len(header), tracker)
     size, sources = len(header) + listing.content_size, reader.tracker.bytes_by_source
-    result = FetchResult(
+    return FetchResult(
         size=size,
         resumed_bytes=max(0, size - sources.total()),
         digest=manifest.digest,
         sources=members.describe_download_sources(sources),
         listing_size=len(header),
+        executable=single_file is not None and single_file.executable,
+        mtime_ns=None if single_file is None else single_file.mtime_ns,
         version=manifest.generation,
         blob_id=reader.signed.blob_id.hex(),
         network_bytes=sources.total(),
     )
-    return ExportHandle(file, result)
 
 
 def _select_entries(entries: Sequence[TreeEntry], path_filter: PathFilter) -> Listing:
@@ -85,7 +84,7 @@ async def _copy_files(
 ) -> None:
     buffer = bytearray()
     for entry in listing.files():
-        reader.select_file(decode_path(entry.path))
+        await reader.select(decode_path(entry.path))
         async with aclosing(reader.iter_chunks()) as chunks:
             async for chunk in chunks:
                 buffer += chunk

@@ -23,11 +23,17 @@ from gossipcache.errors import (
 from gossipcache.model.ids import format_task_name
 from gossipcache.model.results import DirectoryFile, DownloadSource
 from gossipcache.node.commands.read_cache import ReadCache
+from gossipcache.node.content.availability import format_name_arguments
 from gossipcache.node.content.evictor import Evictor
 from gossipcache.node.content.export_failures import ExportFailures
 from gossipcache.node.content.fetcher import Fetcher, requires_digest
 from gossipcache.node.content.inline_fetch import InlineContent
-from gossipcache.node.content.resolver import Resolver
+from gossipcache.node.content.resolver import (
+    DirectoryFilter,
+    Resolver,
+    allow_any_directory,
+    get_inner_path,
+)
 from gossipcache.node.members import Members
 from gossipcache.node.progress import MIN_REPORTED_STALL_S, ProgressTracker
 from gossipcache.protocol.manifest import SignedManifest
@@ -36,7 +42,7 @@ from gossipcache.system.env import Env
 from gossipcache.system.filesystem import Buffer, DiskFile, decode_path
 from gossipcache.system.metrics import Metrics
 from gossipcache.transfer.download.manager import DOWNLOAD_LINGER_S, DownloadHandle
-from gossipcache.transfer.files.listing import FileEntry, TreeEntry, verify_listing
+from gossipcache.transfer.files.listing import FileEntry, SymlinkEntry, TreeEntry, verify_listing
 from gossipcache.transfer.files.tar import TaskByteRange, VirtualTar
 from gossipcache.transfer.merkle import DigestTree
 from gossipcache.transfer.store.catalog import Catalog
@@ -63,6 +69,8 @@ class TaskReader:
 
     Attributes:
         signed: The manifest that the name resolved to.
+        path: The selected file or subdirectory of a directory, or "".
+        file_entry: The selected file's entry in the listing.
         tracker: The progress of the blob's download.
     """
 
@@ -72,6 +80,8 @@ class TaskReader:
         self, factory: ReaderFactory, query: TaskQuery, signed: SignedManifest, started_at: float
     ) -> None:
         self.signed = signed
+        self.path = ""
+        self.file_entry: FileEntry | None = None
         self._factory = factory
         self._manifest = signed.manifest
         self._needs_digest = requires_digest(query, signed)
@@ -118,6 +128,13 @@ class TaskReader:
         return self._manifest.size if self._archive is None else self._archive.size
 
     @property
+    def content_size(self) -> int:
+        """The size of the file, or the total size of the files in a directory."""
+        if self.kind == "file":
+            return self.size
+        return sum(entry.size for entry in self.entries if isinstance(entry, FileEntry))
+
+    @property
     def is_cached(self) -> bool:
         """Whether the entire content is in the local store."""
         return self._download is None or self._download.has_all_pieces
@@ -136,9 +153,9 @@ class TaskReader:
     async def get_download_sources(self) -> tuple[DownloadSource, ...]:
         """Return the nodes that served the content. Call this after the read completes.
 
-        The result is empty for cached content, and for a single file read from a directory.
+        The result is empty for cached content, and for a part of a directory.
         """
-        if self._download is None or self._archive_member is not None:
+        if self._download is None or self.path:
             return ()
         result = await self._download.wait_written()
         return self._factory.members.describe_download_sources(result.bytes_by_source)
@@ -364,14 +381,31 @@ class TaskReader:
     def _build_archive(self, data: bytes) -> VirtualTar:
         return VirtualTar(verify_listing(data, self._manifest), len(data), self._manifest.leaf_size)
 
-    def select_file(self, path: str) -> None:
-        """Restrict the reader to one file of a directory. Raises `NotFound`."""
-        self._archive_member = self._archive.find_file(path) if self._archive else None
-        if self._archive_member is None:
+    async def select(self, path: str) -> None:
+        """Restrict the reader to one file or subdirectory of a directory. Raises `NotFound`."""
+        assert self._archive is not None
+        self.path = path
+        found = self._archive.find_file(path)
+        if found is not None:
+            self.file_entry, self._archive_member = found
+            return
+        archive = await self._factory.env.workers.run(
+            partial(self._archive.find_subdirectory, path)
+        )
+        if archive is None:
+            cid, tag = self._manifest.cid, self._manifest.tag
+            arguments = format_name_arguments(TaskQuery(cid, tag))
             raise NotFound(
-                f"cannot find {path!r} in the directory {self._manifest.cid!r}",
-                "use a path relative to the directory, such as 'data/part-1.parquet'",
+                f"cannot find {path!r} in the directory {format_task_name(cid, tag)}",
+                f"run 'gossipcache ls {arguments} --files' to list its files",
             )
+        self._archive = archive
+
+    def prefetch_selected_file(self) -> None:
+        """Download all of the selected file, if there is one, without waiting for it."""
+        file, size = self._archive_member, self._manifest.piece_size
+        if self._download is not None and file is not None:
+            self._download.want_pieces(range(file.offset // size, -(-file.end // size)))
 
     async def discard_read_data(self) -> None:
         """Declare that nothing before the last byte that was returned will be read again."""
@@ -429,8 +463,9 @@ def _list_files(archive: VirtualTar) -> tuple[DirectoryFile, ...]:
     files: list[DirectoryFile] = []
     for entry in archive.entries:
         path = decode_path(entry.path)
-        file = entry if isinstance(entry, FileEntry) else archive.find_file(path)
-        if file is not None and file.digest is not None:
+        found = archive.find_file(path) if isinstance(entry, SymlinkEntry) else None
+        file = entry if found is None else found[0]
+        if isinstance(file, FileEntry):
             files.append(DirectoryFile(path, file.size, f"blake3:{file.digest.hex()}"))
     return tuple(files)
 
@@ -460,6 +495,7 @@ class ReaderFactory:
         query: TaskQuery,
         *,
         path: str | None = None,
+        directories: DirectoryFilter | None = allow_any_directory,
         prefetch: bool = True,
         may_evict: bool = True,
         local: bool = False,
@@ -467,8 +503,11 @@ class ReaderFactory:
     ) -> AsyncIterator[TaskReader]:
         """Open a task for reading, downloading missing pieces into the store as needed.
 
-        `path` selects a single file in a directory. With `prefetch`, pieces that are not read are
-        downloaded too. The store reserves space for a whole directory, so without `may_evict`, one
+        `path` selects a file or subdirectory of the directory that `query` names. Without it, the
+        query itself may be a path in one of `directories`. With `prefetch`, the rest of the task,
+        or of a selected file, is downloaded too.
+
+        The store reserves space for a whole directory, so without `may_evict`, one
         that does not fit bypasses it, and other downloads of it wait for the block. `timeout_s`
         covers the whole block. Raises the same errors as `export`.
         """
@@ -481,20 +520,25 @@ class ReaderFactory:
 
         async def open_version(reference: Reference, inline: InlineContent | None) -> TaskReader:
             signed = reference.signed
+            inner_path = path or get_inner_path(query, signed)
             if (
                 signed.manifest.kind == "tree"
                 and not inline
                 and await should_bypass_store(reference)
             ):
                 reader: TaskReader = _UncachedReader(self, query, signed, started_at)
-            elif path is None or signed.manifest.kind == "tree":
+            elif not inner_path or signed.manifest.kind == "tree":
                 reader = TaskReader(self, query, signed, started_at)
             else:
                 raise UsageError(
                     f"cannot read {path!r}: {query.cid!r} is not a directory", "omit the path"
                 )
             async with AsyncExitStack() as attempt:
-                await reader.open(attempt, reference, inline, prefetch)
+                await reader.open(attempt, reference, inline, prefetch and not inner_path)
+                if inner_path:
+                    await reader.select(inner_path)
+                if prefetch:
+                    reader.prefetch_selected_file()
                 stack.push_async_exit(attempt.pop_all())
             return reader
 
@@ -502,10 +546,12 @@ class ReaderFactory:
             with trio.move_on_after(timeout_s or math.inf) as scope:
                 async with AsyncExitStack() as stack:
                     reader = await self.resolver.read_with_failover(
-                        query, open_version, local=local, timeout_s=timeout_s
+                        query,
+                        open_version,
+                        local=local,
+                        timeout_s=timeout_s,
+                        directories=None if path else directories,
                     )
-                    if path is not None:
-                        reader.select_file(path)
                     yield reader
             if scope.cancelled_caught:
                 raise TimedOut(f"cannot read {query.cid!r}: timed out after {timeout_s:g} s")

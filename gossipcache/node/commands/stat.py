@@ -9,11 +9,12 @@ from dataclasses import dataclass
 from typing import Literal, TypeVar
 
 import trio
+from msgspec.structs import replace
 
 from gossipcache.dht.membership.service import MembershipService
 from gossipcache.dht.records.client import RecordClient
 from gossipcache.dht.records.task_record import TaskRecord
-from gossipcache.errors import GossipcacheError, NodeUnreachable, TimedOut
+from gossipcache.errors import GossipcacheError, NodeUnreachable, TaskNotFound, TimedOut
 from gossipcache.model.ids import NodeId, TaskId, derive_task_id
 from gossipcache.model.results import (
     ChangeEvent,
@@ -40,6 +41,7 @@ from gossipcache.model.timeouts import (
 )
 from gossipcache.model.warnings import NO_QUORUM_WARNING
 from gossipcache.net.interface import RpcTransport
+from gossipcache.node.commands.read import ReaderFactory
 from gossipcache.node.content.availability import (
     ANNOUNCE_DELAY_S,
     AvailabilityChecker,
@@ -93,10 +95,41 @@ class Inspector:
     catalog: Catalog
     availability: AvailabilityChecker
     resolver: Resolver
+    readers: ReaderFactory
 
     def __post_init__(self) -> None:
         self._version_polls: dict[TaskId, trio.Event] = {}
         """Long polls for a new version that are in flight. The event is set when the poll ends."""
+
+    async def stat_path(
+        self, query: TaskQuery, *, local: bool = False, timeout_s: float = STAT_TIMEOUT_S
+    ) -> StatResult:
+        """Describe a task like `stat`, or else a path inside a directory."""
+        try:
+            return await self.stat(query, local=local, timeout_s=timeout_s)
+        except TaskNotFound:
+            directory = await self.resolver.find_directory(query, local=local, timeout_s=timeout_s)
+            if directory is None:
+                raise
+        result = await self.stat(directory, local=local, timeout_s=timeout_s)
+        async with self.readers.open_reader(
+            directory,
+            path=query.cid.removeprefix(f"{directory.cid}/"),
+            prefetch=False,
+            may_evict=False,
+            local=local,
+            timeout_s=timeout_s,
+        ) as reader:
+            manifest = reader.signed.manifest  # The directory may have been replaced meanwhile.
+            return replace(
+                result,
+                path=reader.path,
+                kind=reader.kind,
+                size=reader.content_size,
+                digest=manifest.digest,
+                version=manifest.generation,
+                created_at=manifest.created_at,
+            )
 
     async def stat(
         self, query: TaskQuery, *, local: bool = False, timeout_s: float = STAT_TIMEOUT_S
@@ -255,6 +288,7 @@ class Inspector:
             size=manifest.reported_size,
             digest=manifest.digest,
             version=manifest.generation,
+            created_at=manifest.created_at,
             piece_size=manifest.piece_size,
             pieces=manifest.piece_count,
             kind=manifest.kind,

@@ -3,6 +3,9 @@
 A name is resolved once, and `fetcher` then gets that blob. Only small content is fetched here,
 because asking for it along with the record saves a round trip.
 
+A path that is not a name may lie inside a directory. `Resolver.find_directory` decides which one,
+for every interface; see docs/reference/names.md.
+
 Resolving a name also reconciles it, and so may change its local references or replay a write.
 """
 
@@ -17,6 +20,7 @@ from typing import TypeVar
 
 import trio
 from cachetools import LRUCache
+from msgspec.structs import replace
 
 from gossipcache.dht.membership.service import MembershipService
 from gossipcache.dht.records.client import RecordClient
@@ -39,7 +43,7 @@ from gossipcache.errors import (
     TaskNotFound,
 )
 from gossipcache.model.config import RecordConfig
-from gossipcache.model.ids import TaskId, derive_task_id
+from gossipcache.model.ids import TaskId, derive_task_id, list_parent_names
 from gossipcache.model.timeouts import LOOKUP_TIMEOUT_S, RPC_RETRY_INTERVAL_S
 from gossipcache.model.warnings import NO_QUORUM_WARNING
 from gossipcache.node.content.availability import (
@@ -73,6 +77,18 @@ INLINE_WAIT_S = 0.5
 MAX_RECENT_VERSIONS = 1024
 
 R = TypeVar("R")
+
+DirectoryFilter = Callable[[str], bool]
+"""Returns whether a path may resolve to the directory with a given name."""
+
+
+def allow_any_directory(_name: str) -> bool:
+    return True
+
+
+def get_inner_path(query: TaskQuery, signed: SignedManifest) -> str:
+    """Return the path of `query` in the directory that it resolved to, or "" if it is a name."""
+    return query.cid[len(signed.manifest.cid) + 1 :]
 
 
 @dataclass(slots=True)
@@ -165,9 +181,11 @@ class Resolver:
         local: bool = False,
         fetch_inline: bool = False,
         timeout_s: float = LOOKUP_TIMEOUT_S,
+        directories: DirectoryFilter | None = None,
     ) -> tuple[Reference, InlineContent | None]:
         """Resolve one name like `resolve_many`, in a batch with concurrent calls.
 
+        With `directories`, a path that is not a name resolves to the directory that encloses it.
         Raises `TaskNotFound` or `TimedOut`.
         """
         resolve_batch = partial(
@@ -181,6 +199,16 @@ class Resolver:
         is_cached = self.catalog.find_current(derive_task_id(query.cid, query.tag)) is not None
         key = ("resolve", local, fetch_inline, timeout_s, is_cached)
         found = await self.batcher.submit(key, resolve_batch, query)
+        if found.reference is None and directories is not None:
+            # After a timeout, it is worth asking again only if we have such a directory.
+            is_local = local or isinstance(found.read, Unreachable)
+            directory = await self.find_directory(
+                query, directories, local=is_local, timeout_s=timeout_s
+            )
+            if directory is not None:
+                return await self.resolve(
+                    directory, local=local, fetch_inline=fetch_inline, timeout_s=timeout_s
+                )
         if not local and found.reference is None and _is_unknown(found.read):
             await self.resolve_record(query, timeout_s)
             found = await self.batcher.submit(key, resolve_batch, query)
@@ -199,6 +227,42 @@ class Resolver:
         self._remember(found.reference)
         return found.reference, found.inline
 
+    async def find_directory(
+        self,
+        query: TaskQuery,
+        directories: DirectoryFilter = allow_any_directory,
+        *,
+        local: bool = False,
+        timeout_s: float = LOOKUP_TIMEOUT_S,
+    ) -> TaskQuery | None:
+        """Return `query` for the longest directory that encloses its path, in one round trip.
+
+        Return None if there is no such directory, or if the path is a name itself. With `local`,
+        also return None if we have none of the candidates. Raises `TimedOut`.
+        """
+        parents = list(filter(directories, list_parent_names(query.cid)))
+        is_cached = any(self.find_local(TaskQuery(name, query.tag)) for name in parents)
+        if not parents or (local and not is_cached):
+            return None
+        if local:
+            timeout_s = min(timeout_s, self.config.request_timeout_s)
+        # Neither `local` nor a constraint such as the digest may change what a path means. But a
+        # read that has begun stays with its blob.
+        names = [query.cid, *parents]
+        queries = [TaskQuery(name, query.tag, blob_id=query.blob_id) for name in names]
+        resolutions = await self.resolve_many(queries, timeout_s=timeout_s)
+        if resolutions[0].reference is not None:
+            return None
+        for item in resolutions:
+            if item.reference is None or item.reference.signed.manifest.kind != "tree":
+                continue
+            if any(other.is_stale for other in resolutions):
+                _accept_stale_read(query, is_unknown=False)
+            return replace(query, cid=item.query.cid)
+        if not local and any(isinstance(item.read, Unreachable) for item in resolutions):
+            raise make_quorum_timeout_error()
+        return None
+
     def _remember(self, reference: Reference) -> None:
         """Keep a version for a read that continues with `blob_id`, even if it is not stored yet.
 
@@ -207,11 +271,18 @@ class Resolver:
         self._recent_versions[reference.task_id, reference.blob_id.hex()] = reference
 
     async def resolve_for_later_read(
-        self, query: TaskQuery, *, local: bool = False, timeout_s: float | None = None
+        self,
+        query: TaskQuery,
+        *,
+        local: bool = False,
+        timeout_s: float | None = None,
+        directories: DirectoryFilter | None = allow_any_directory,
     ) -> SignedManifest:
         """Resolve a name, and return the manifest with whose `blob_id` a read can continue."""
         timeout_s = min(LOOKUP_TIMEOUT_S, timeout_s or math.inf)
-        reference, _ = await self.resolve(query, local=local, timeout_s=timeout_s)
+        reference, _ = await self.resolve(
+            query, local=local, timeout_s=timeout_s, directories=directories
+        )
         return reference.signed
 
     async def resolve_record(self, query: TaskQuery, timeout_s: float) -> ReachableRead:
@@ -401,13 +472,16 @@ class Resolver:
         *,
         local: bool,
         timeout_s: float | None,
+        directories: DirectoryFilter | None = None,
     ) -> R:
         """Resolve `query` and call `read`, which must deliver nothing if it fails.
 
         If the blob turns out to be unavailable and the name has moved on, this starts over.
         """
         lookup_timeout_s = min(LOOKUP_TIMEOUT_S, timeout_s or math.inf)
-        lookup = partial(self.resolve, query, local=local, timeout_s=lookup_timeout_s)
+        lookup = partial(
+            self.resolve, query, local=local, timeout_s=lookup_timeout_s, directories=directories
+        )
         reference, inline = await lookup(fetch_inline=True)
         while True:
             try:

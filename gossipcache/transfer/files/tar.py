@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import tarfile
 from array import array
-from bisect import bisect_right
+from bisect import bisect_left, bisect_right
 from collections.abc import Iterator
 from dataclasses import dataclass
 from posixpath import normpath
+
+from msgspec.structs import replace
 
 from gossipcache.system.filesystem import decode_path, encode_path
 from gossipcache.transfer.files.listing import (
@@ -62,6 +64,11 @@ class VirtualTar:
         for entry in self.entries:
             has_data = isinstance(entry, FileEntry)
             self._content_offsets.append(next(offsets) if has_data else 0)
+        self.verified_file_offsets: set[int] = set()
+        """The content offsets of the files that have been checked against their digests."""
+        self._lay_out_headers()
+
+    def _lay_out_headers(self) -> None:
         is_link = [isinstance(entry, SymlinkEntry) for entry in self.entries]
         self._order = array("L", sorted(range(len(is_link)), key=is_link.__getitem__))
         """The index in `entries` of each member of the archive."""
@@ -73,36 +80,58 @@ class VirtualTar:
             self._header_offsets.append(at)
             size = entry.size if isinstance(entry, FileEntry) else 0
             at += _compute_header_size(entry) + size + -size % tarfile.BLOCKSIZE
-        self.verified_file_offsets: set[int] = set()
-        """The content offsets of the files that have been checked against their digests."""
         self._end = at
         self.size = at + 2 * tarfile.BLOCKSIZE
         self.size += -self.size % tarfile.RECORDSIZE
 
-    def find_file(self, path: str) -> TaskByteRange | None:
-        """Return the range of the file at `path`, or None if not found.
+    def find_file(self, path: str) -> tuple[FileEntry, TaskByteRange] | None:
+        """Return the file at `path` and its range, or None if not found.
 
         Symlinks are followed, unless they may leave the tree.
         """
+        parts = self._follow_symlinks(path)
+        index = bisect_right(self.entries, parts, key=_split_path) - 1
+        entry = self.entries[index] if index >= 0 else None
+        if not isinstance(entry, FileEntry) or _split_path(entry) != parts:
+            return None
+        return entry, TaskByteRange(self._content_offsets[index], entry.size, entry.digest)
+
+    def find_subdirectory(self, path: str) -> VirtualTar | None:
+        """Return the archive of the directory at `path`, following symlinks like `find_file`."""
+        parts = self._follow_symlinks(path)
+        if parts == [b"."]:
+            return self
+
+        def get_leading_parts(entry: TreeEntry) -> list[bytes]:
+            return _split_path(entry)[: len(parts)]
+
+        start = bisect_left(self.entries, parts, key=get_leading_parts)
+        stop = bisect_right(self.entries, parts, key=get_leading_parts)
+        if start == stop:
+            return None
+        first = self.entries[start]
+        if _split_path(first) == parts:
+            if not isinstance(first, DirectoryEntry):
+                return None
+            start = stop  # Only an empty directory has an entry of its own.
+        return _SubdirectoryTar(self, b"/".join(parts) + b"/", slice(start, stop))
+
+    def _follow_symlinks(self, path: str) -> list[bytes]:
+        """Return the components of `path`, once the symlinks within the tree are resolved."""
         parts = normpath(encode_path(path)).split(b"/")
         for _ in range(MAX_SYMLINK_HOPS):
             # Entries are sorted and never nested, so only the nearest preceding entry can be a
             # prefix of this path.
             index = bisect_right(self.entries, parts, key=_split_path) - 1
-            if index < 0:
-                return None
-            entry = self.entries[index]
-            entry_parts = _split_path(entry)
-            rest = parts[len(entry_parts) :]
-            if parts[: len(entry_parts)] != entry_parts:
-                return None
-            if isinstance(entry, SymlinkEntry) and entry.is_contained:
-                parts = normpath(b"/".join([*entry_parts[:-1], entry.target, *rest])).split(b"/")
-            elif isinstance(entry, FileEntry) and not rest:
-                return TaskByteRange(self._content_offsets[index], entry.size, entry.digest)
-            else:
-                return None
-        return None
+            entry = self.entries[index] if index >= 0 else None
+            if not isinstance(entry, SymlinkEntry) or not entry.is_contained:
+                break
+            link_parts = _split_path(entry)
+            if parts[: len(link_parts)] != link_parts:
+                break
+            rest = parts[len(link_parts) :]
+            parts = normpath(b"/".join([*link_parts[:-1], entry.target, *rest])).split(b"/")
+        return parts
 
     def iter_range(self, start: int, stop: int) -> Iterator[bytes | TaskByteRange]:
         """Yield the slice `[start:stop]` of the archive as literal bytes and content ranges."""
@@ -131,6 +160,25 @@ class VirtualTar:
                 yield at, TaskByteRange(self._content_offsets[index], entry.size, entry.digest)
                 yield at + entry.size, bytes(-entry.size % tarfile.BLOCKSIZE)
         yield self._end, bytes(self.size - self._end)
+
+
+class _SubdirectoryTar(VirtualTar):
+    """The entries of `parent` whose paths start with `prefix`, which is removed."""
+
+    def __init__(self, parent: VirtualTar, prefix: bytes, indexes: slice) -> None:
+        self._parent = parent
+        self._prefix = decode_path(prefix)
+        self.entries = tuple(
+            replace(entry, path=entry.path.removeprefix(prefix))
+            for entry in parent.entries[indexes]
+        )
+        self._content_offsets = parent._content_offsets[indexes]
+        self.verified_file_offsets = parent.verified_file_offsets
+        self._lay_out_headers()
+
+    def find_file(self, path: str) -> tuple[FileEntry, TaskByteRange] | None:
+        # A symlink may lead to another part of the parent.
+        return self._parent.find_file(self._prefix + path)
 
 
 def _split_path(entry: TreeEntry) -> list[bytes]:

@@ -17,7 +17,6 @@ from gossipcache.model.results import BatchItemResult, ExportResult
 from gossipcache.net.interface import Peer
 from gossipcache.node.commands import export_selection
 from gossipcache.node.node import Node
-from gossipcache.node.progress import ProgressTracker
 from gossipcache.protocol.messages.transfer import (
     MAX_INLINE_CONTENT_BYTES,
     InlineContentEntry,
@@ -463,16 +462,7 @@ def test_selection_bypasses_store_when_directory_does_not_fit(
     async def export(node: Node) -> None:
         request = FetchRequest(TaskQuery("model"), path_filter=PathFilter(("*.keep",), ()))
         with closing(node.services.env.disk.open(DATA_DIR / "selection", "create")) as file:
-            result = (
-                await export_selection.export_selection(
-                    node.services.env,
-                    node.services.members,
-                    node.services.readers,
-                    request,
-                    file,
-                    ProgressTracker(),
-                )
-            ).result
+            result = (await node.open_export(request, file)).result
             assert (
                 file.read_at(result.listing_size, result.size) == files["b.keep"] + files["d.keep"]
             )

@@ -490,7 +490,9 @@ def test_find_file_resolves_paths_and_symlinks() -> None:
     entries += [SymlinkEntry(*link) for link in links.items()]
     archive = VirtualTar(build_listing(entries), listing_size=100, leaf_size=0)
     for path in ("data/v1/part", "./data//v1/part", "latest/part", "one"):
-        assert archive.find_file(path) == TaskByteRange(100, 7, bytes(32))
+        found = archive.find_file(path)
+        assert found is not None
+        assert found[1] == TaskByteRange(100, 7, bytes(32))
     for path in ("", ".", "/data/v1/part", "../data", "data", "data/v1/part/x", "empty", "loop"):
         assert archive.find_file(path) is None
 
