@@ -244,3 +244,14 @@ def test_reader_checks_digest_name_when_every_byte_is_read_in_order(
         else:
             with pytest.raises(IntegrityError):
                 file.read()
+
+
+@pytest.mark.slow
+def test_sparse_reader_reads_everything_when_file_exceeds_quota(daemon: EmbeddedDaemon) -> None:
+    data, quota_bytes = os.urandom(8 * 2**20), 3 * 2**20
+    peer = daemon.add_peer()
+    peer.node.services.store.set_quota(quota_bytes)
+    daemon.put("x", data)
+    with peer.cache.open("x", whole=False) as file:
+        assert b"".join(iter(lambda: file.read(2**20), b"")) == data
+    assert 0 < peer.node.services.catalog.used_bytes <= quota_bytes

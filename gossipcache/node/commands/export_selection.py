@@ -93,5 +93,4 @@ async def _copy_files(
                 if len(buffer) >= WRITE_BUFFER_BYTES:
                     await env.workers.run(partial(file.write_at, offset, buffer))
                     offset, buffer = offset + len(buffer), bytearray()
-                    await reader.discard_read_data()
     await env.workers.run(partial(file.write_at, offset, buffer))

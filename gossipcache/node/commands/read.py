@@ -16,6 +16,7 @@ from gossipcache.errors import (
     Conflict,
     IntegrityError,
     NodeUnreachable,
+    NoSpace,
     NotFound,
     TimedOut,
     UsageError,
@@ -67,14 +68,16 @@ class TaskReader:
     A trusted member signs a `sha256:` name only after hashing the content. A range of such a file
     is therefore served at once, unless the query pins the digest.
 
+    If the store has no room for what is read, the reader *bypasses* it. It then downloads into a
+    sparse temporary file, which keeps only the data around the read position. Other downloads of
+    the blob wait until the reader is closed.
+
     Attributes:
         signed: The manifest that the name resolved to.
         path: The selected file or subdirectory of a directory, or "".
         file_entry: The selected file's entry in the listing.
         tracker: The progress of the blob's download.
     """
-
-    _verifies_leaves = True
 
     def __init__(
         self, factory: ReaderFactory, query: TaskQuery, signed: SignedManifest, started_at: float
@@ -87,11 +90,16 @@ class TaskReader:
         self._needs_digest = requires_digest(query, signed)
         is_vouched_for = factory.members.is_trusted(signed.publisher) and query.digest is None
         self._must_verify_ranges = not is_vouched_for or signed.manifest.kind == "tree"
-        self._was_current = False
         self._started_at: float | None = started_at
         """The Trio time of the request, until the first byte has been returned."""
         self.tracker = ProgressTracker("export", signed.manifest.size)
         self._download: DownloadHandle | None = None
+        self._download_stack = AsyncExitStack()
+        self._reference: Reference
+        self._scratch: DiskFile | None = None
+        """The temporary file, if the reader bypasses the store."""
+        self._discarded_bytes = 0
+        """How much of the start of `_scratch` has been freed."""
         self._archive: VirtualTar | None = None
         self._archive_member: TaskByteRange | None = None
         """The selected file, when reading a single file from a directory."""
@@ -137,6 +145,8 @@ class TaskReader:
     @property
     def is_cached(self) -> bool:
         """Whether the entire content is in the local store."""
+        if self._scratch is not None:
+            return False
         return self._download is None or self._download.has_all_pieces
 
     @property
@@ -157,6 +167,8 @@ class TaskReader:
         """
         if self._download is None or self.path:
             return ()
+        if self._scratch is not None:
+            return self._factory.members.describe_download_sources(self.tracker.bytes_by_source)
         result = await self._download.wait_written()
         return self._factory.members.describe_download_sources(result.bytes_by_source)
 
@@ -165,7 +177,10 @@ class TaskReader:
 
         Raises `IntegrityError` if it does not match the digest in its cid or in the query.
         """
-        if self._download is not None:
+        if self._scratch is not None:
+            if self._needs_digest:
+                raise NoSpace(f"cannot verify {self._manifest.digest}: the cache is full")
+        elif self._download is not None:
             self._download.fetch_remaining()
             await self._download.wait_written()
         if self._needs_digest:
@@ -244,18 +259,30 @@ class TaskReader:
         # We verify whole leaves, so a smaller read leaves data over that the next one may want.
         leaf_size = self._manifest.leaf_size
         is_small = stop - start < min(leaf_size, self._manifest.size)
-        if self._download is not None:
-            self._download.want_pieces(self._find_whole_pieces(start, stop))
+        self._want_pieces(self._find_whole_pieces(start, stop))
+        # Only a stored file can be checked against its digest.
+        may_bypass = not (self._needs_digest and stop - start == self._manifest.size)
         while start < stop:
             if not 0 <= start - self._buffer_offset < len(self._buffer):
-                await self._wait_for_data(start, stop)
-                if is_small:
+                try:
+                    await self._wait_for_data(start, stop)
+                except NoSpace:
+                    if self._scratch is not None or not may_bypass:
+                        raise
+                    await self._bypass_store()
+                    continue
+                if is_small and self._scratch is None:
                     await self._buffer_cached_leaf(start // leaf_size)
                 else:
                     await self._buffer_leaves(start, stop)
             chunk = self._buffer[start - self._buffer_offset : stop - self._buffer_offset]
             start += len(chunk)
             yield chunk
+
+    def _want_pieces(self, pieces: range) -> None:
+        # The temporary file is outside the quota, so it must not get far ahead of the reader.
+        if self._download is not None and self._scratch is None:
+            self._download.want_pieces(pieces)
 
     def _find_whole_pieces(self, start: int, stop: int) -> range:
         """Return the pieces that lie entirely within a range of bytes."""
@@ -270,8 +297,7 @@ class TaskReader:
         if data is None:
             read = partial(self._read_leaves, range(leaf, leaf + 1))
             data = await self._factory.env.workers.run(read)
-            if self._verifies_leaves:
-                cache.add_leaf(blob_id, leaf, data)
+            cache.add_leaf(blob_id, leaf, data)
         self._buffer, self._buffer_offset = memoryview(data), leaf * self._manifest.leaf_size
 
     async def _buffer_leaves(self, start: int, stop: int) -> None:
@@ -287,6 +313,8 @@ class TaskReader:
         self._buffer, self._buffer_offset = memoryview(data), leaves.start * leaf_size
 
     async def _wait_for_data(self, offset: int, stop: int) -> None:
+        if offset < self._discarded_bytes:
+            await self._bypass_store()
         if self._download is not None:
             size, stop = self._manifest.piece_size, min(stop, offset + READAHEAD_BYTES)
             self._download.prioritize_pieces(range(offset // size, -(-stop // size)))
@@ -295,7 +323,7 @@ class TaskReader:
             except NodeUnreachable as error:
                 catalog = self._factory.catalog
                 stored = catalog.find_reference(self.signed.task_id, self.signed.blob_id)
-                if self._was_current and stored is not None and not stored.is_current:
+                if self._reference.is_current and stored is not None and not stored.is_current:
                     name = format_task_name(self._manifest.cid, self._manifest.tag)
                     raise Conflict(
                         f"cannot finish reading {name}: it was replaced, and no online node has"
@@ -305,8 +333,15 @@ class TaskReader:
                 raise
 
     def _read_leaves(self, leaves: range) -> bytes:
-        file, tree = self._open_content()
-        return read_leaves(file, self._manifest.blob, tree, leaves)
+        if self._scratch is None:
+            file, tree = self._open_content()
+            return read_leaves(file, self._manifest.blob, tree, leaves)
+        size = self._manifest.leaf_size
+        if leaves.start * size > self._discarded_bytes:
+            self._discarded_bytes = leaves.start * size
+            self._scratch.punch_hole(0, self._discarded_bytes)
+        # The download has verified these leaves, and nothing else can open the file.
+        return self._scratch.read_at(leaves.start * size, len(leaves) * size)
 
     def _open_content(self) -> tuple[DiskFile, DigestTree]:
         store, blob_id = self._factory.store, self.signed.blob_id
@@ -332,30 +367,39 @@ class TaskReader:
         reference: Reference,
         inline: InlineContent | None,
         prefetch: bool,
+        bypass_store: bool,
     ) -> None:
         """Protect the blob and join its download until `stack` is closed."""
-        self._was_current = reference.is_current
+        self._reference = reference
         if inline is not None:
             self._buffer, self._needs_digest = memoryview(inline.data), False
             return
-        self._download = await stack.enter_async_context(
-            self._factory.fetcher.open_blob(
-                reference,
-                tracker=self.tracker,
-                needs_digest=self._needs_digest and (prefetch or self._must_verify_ranges),
-                fetch_all=prefetch,
-                linger_s=DOWNLOAD_LINGER_S,
-            )
-        )
-        stack.push_async_callback(self._close)
+        stack.push_async_exit(self._download_stack)
         stack.callback(self._factory.read_cache.release_buffer, self)
+        if bypass_store:
+            await self._bypass_store()
+        else:
+            self._download = await self._download_stack.enter_async_context(
+                self._factory.fetcher.open_blob(
+                    reference,
+                    tracker=self.tracker,
+                    needs_digest=self._needs_digest and (prefetch or self._must_verify_ranges),
+                    fetch_all=prefetch,
+                    linger_s=DOWNLOAD_LINGER_S,
+                )
+            )
+            self._download_stack.push_async_callback(self._close)
         if self._download is None:
             await self._factory.env.workers.run(self._open_content)
         else:
             # Until our caller sees this version, another can still take its place. But a longer
             # wait would keep the caller from reporting a stall.
             with trio.move_on_after(MIN_REPORTED_STALL_S):
-                await self._download.wait_started()
+                try:
+                    await self._download.wait_started()
+                except NoSpace:
+                    if prefetch:  # Otherwise, the first read bypasses the store.
+                        raise
         blob = self._factory.catalog.find_blob(reference.blob_id)
         if blob is not None and self._manifest.digest in blob.digests:
             self._needs_digest = False
@@ -363,6 +407,19 @@ class TaskReader:
             self._archive = await self._load_archive(self._manifest.listing_size)
         elif self._download is None or not self.size:
             await self.wait_complete()
+
+    async def _bypass_store(self) -> None:
+        """Leave the current download, and start one into a new temporary file."""
+        factory, stack = self._factory, self._download_stack
+        await stack.aclose()
+        staging = factory.store.stage()
+        stack.push_async_callback(self._run_cleanup, staging.discard)
+        scratch = await factory.env.workers.run(partial(staging.create, self._manifest.size, ()))
+        stack.push_async_callback(self._run_cleanup, scratch.close)
+        self._download = await stack.enter_async_context(
+            factory.fetcher.open_uncached(self._reference, scratch, self.tracker, fetch_all=False)
+        )
+        self._scratch, self._discarded_bytes = scratch, 0
 
     async def _load_archive(self, size: int) -> VirtualTar:
         """Parse the listing. It is cached, because clients read an archive in many requests."""
@@ -404,59 +461,18 @@ class TaskReader:
     def prefetch_selected_file(self) -> None:
         """Download all of the selected file, if there is one, without waiting for it."""
         file, size = self._archive_member, self._manifest.piece_size
-        if self._download is not None and file is not None:
-            self._download.want_pieces(range(file.offset // size, -(-file.end // size)))
-
-    async def discard_read_data(self) -> None:
-        """Declare that nothing before the last byte that was returned will be read again."""
+        if file is not None:
+            self._want_pieces(range(file.offset // size, -(-file.end // size)))
 
     async def _close(self) -> None:
         if self._tree is not None and self._tree.leaf_count > 1:
             self._factory.read_cache.add_tree(self.signed.blob_id, self._tree)
         if self._file is not None:
-            with trio.CancelScope(shield=True):
-                await self._factory.env.workers.run(self._file.close)
+            await self._run_cleanup(self._file.close)
 
-
-class _UncachedReader(TaskReader):
-    """A reader of a directory that downloads into a sparse temporary file instead of the store."""
-
-    _verifies_leaves = False
-    _scratch: DiskFile
-
-    async def open(
-        self,
-        stack: AsyncExitStack,
-        reference: Reference,
-        inline: InlineContent | None,
-        prefetch: bool,
-    ) -> None:
-        factory, staging = self._factory, self._factory.store.stage()
-        run = factory.env.workers.run
-
-        async def clean_up(work: Callable[[], None]) -> None:
-            with trio.CancelScope(shield=True):
-                await run(work)
-
-        stack.callback(self._factory.read_cache.release_buffer, self)
-        stack.push_async_callback(clean_up, staging.discard)
-        self._scratch = await run(partial(staging.create, reference.size, ()))
-        stack.push_async_callback(clean_up, self._scratch.close)
-        self._download = await stack.enter_async_context(
-            factory.fetcher.open_uncached(reference, self._scratch, self.tracker, fetch_all=False)
-        )
-        with trio.move_on_after(MIN_REPORTED_STALL_S):
-            await self._download.wait_started()
-        self._archive = await self._load_archive(self._manifest.listing_size)
-
-    def _read_leaves(self, leaves: range) -> bytes:
-        # The download has verified these, and the listing and each file have their own digests.
-        size = self._manifest.leaf_size
-        return self._scratch.read_at(leaves.start * size, len(leaves) * size)
-
-    async def discard_read_data(self) -> None:
-        if (stop := self._buffer_offset) > 0:
-            await self._factory.env.workers.run(partial(self._scratch.punch_hole, 0, stop))
+    async def _run_cleanup(self, work: Callable[[], None]) -> None:
+        with trio.CancelScope(shield=True):
+            await self._factory.env.workers.run(work)
 
 
 def _list_files(archive: VirtualTar) -> tuple[DirectoryFile, ...]:
@@ -507,8 +523,7 @@ class ReaderFactory:
         query itself may be a path in one of `directories`. With `prefetch`, the rest of the task,
         or of a selected file, is downloaded too.
 
-        The store reserves space for a whole directory, so without `may_evict`, one
-        that does not fit bypasses it, and other downloads of it wait for the block. `timeout_s`
+        Without `may_evict`, a new task that does not fit as a whole bypasses the store. `timeout_s`
         covers the whole block. Raises the same errors as `export`.
         """
         started_at = trio.current_time()
@@ -521,20 +536,15 @@ class ReaderFactory:
         async def open_version(reference: Reference, inline: InlineContent | None) -> TaskReader:
             signed = reference.signed
             inner_path = path or get_inner_path(query, signed)
-            if (
-                signed.manifest.kind == "tree"
-                and not inline
-                and await should_bypass_store(reference)
-            ):
-                reader: TaskReader = _UncachedReader(self, query, signed, started_at)
-            elif not inner_path or signed.manifest.kind == "tree":
-                reader = TaskReader(self, query, signed, started_at)
-            else:
+            if inner_path and signed.manifest.kind != "tree":
                 raise UsageError(
                     f"cannot read {path!r}: {query.cid!r} is not a directory", "omit the path"
                 )
+            reader = TaskReader(self, query, signed, started_at)
+            bypass_store = not inline and await should_bypass_store(reference)
             async with AsyncExitStack() as attempt:
-                await reader.open(attempt, reference, inline, prefetch and not inner_path)
+                fetch_all = prefetch and not inner_path
+                await reader.open(attempt, reference, inline, fetch_all, bypass_store)
                 if inner_path:
                     await reader.select(inner_path)
                 if prefetch:

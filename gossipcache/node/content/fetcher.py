@@ -86,7 +86,8 @@ class Fetcher:
 
         `needs_digest` hashes the content as it arrives, for `verify_digest`. With `needs_sync`, a
         blob counts as complete only if it is durable. Without `may_evict`, only free space is used.
-        `check_space` runs in a worker after the eviction, and may refuse a new download.
+        `check_space` runs in a worker after the eviction, and may refuse a new download. Without
+        `fetch_all`, space is freed and reserved only as pieces are requested.
         For the other options, see `evict_for` and `DownloadManager.join`.
         """
         catalog, blob_id = self.catalog, reference.blob_id
@@ -118,7 +119,8 @@ class Fetcher:
                 tracker=tracker,
             )
             manifest = reference.signed.manifest
-            needs_eviction = may_evict and catalog.find_blob(blob_id) is None
+            stored = catalog.find_blob(blob_id)
+            needs_eviction = may_evict and fetch_all and stored is None
 
             async def reclaim_space(tree: DigestTree) -> None:
                 # Only the digest tree tells which of the segments we have, and where the holes are.
@@ -129,6 +131,8 @@ class Fetcher:
 
             if needs_eviction and not manifest.segments:
                 await self.evictor.evict_for(reference.size, is_wanted=is_wanted)
+            elif may_evict and fetch_all and stored and stored.unreserved_bytes:
+                await self.evictor.evict_for(stored.unreserved_bytes, is_wanted=is_wanted)
             scheme = manifest.digest.partition(":")[0]
             will_verify = needs_digest or (fetch_all and manifest.is_content_addressed)
             async with self.downloads.join(
@@ -137,6 +141,7 @@ class Fetcher:
                 on_stall=self.stalls.on_source_stall if source else self.stalls.on_stall,
                 compute_digest=scheme if will_verify and scheme != "tree" else None,
                 reclaim_space=reclaim_space if needs_eviction else None,
+                evict_for_pieces=None if fetch_all else self.evictor.evict_for,
                 fetch_all=fetch_all,
                 linger_s=linger_s,
                 source=source,

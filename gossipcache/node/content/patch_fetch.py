@@ -108,7 +108,9 @@ class PatchFetcher:
             for blob_id in (route.base, *(item.blob_id for item in route.patches)):
                 held.enter_context(store.protect(blob_id))
             needed_bytes = patch_bytes = sum(item.manifest.size for item in missing)
-            needed_bytes += 0 if self.catalog.find_blob(reference.blob_id) else route.unshared_bytes
+            if fetch_all:
+                blob = self.catalog.find_blob(reference.blob_id)
+                needed_bytes += blob.unreserved_bytes if blob else route.unshared_bytes
             if may_evict:
                 await self.evictor.evict_for(needed_bytes)
             if not await self.env.workers.run(partial(store.quota.can_store, needed_bytes)):

@@ -372,8 +372,10 @@ class ReplicationQueue:
         try:
             with trio.move_on_after(job.time_slice_s) as time_slice:
                 may_evict = self._may_evict_for(job)
-                if not may_evict and self.catalog.find_blob(reference.blob_id) is None:
-                    await self._check_free_space(reference.size)
+                blob = self.catalog.find_blob(reference.blob_id)
+                needed_bytes = reference.size if blob is None else blob.unreserved_bytes
+                if needed_bytes and not may_evict:
+                    await self._check_free_space(needed_bytes)
                 source = job.requester if reference.is_pending else None
                 is_wanted = job.mode != "push"
                 fetch = partial(

@@ -36,6 +36,7 @@ from gossipcache.transfer.download.runner import (
     Downloader,
     PieceDemand,
     SessionFactory,
+    SpaceEvictor,
     SpaceReclaimer,
 )
 from gossipcache.transfer.store.rows import Reference
@@ -421,6 +422,7 @@ class DownloadManager:
         on_stall: StallCallback = abort_on_timeout,
         compute_digest: str | None = None,
         reclaim_space: SpaceReclaimer | None = None,
+        evict_for_pieces: SpaceEvictor | None = None,
         fetch_all: bool = True,
         linger_s: float = 0.0,
         source: NodeId | None = None,
@@ -441,6 +443,7 @@ class DownloadManager:
             on_stall: Likewise.
             compute_digest: See `PieceDemand`. Ignored if the download is running.
             reclaim_space: Likewise.
+            evict_for_pieces: Likewise.
             fetch_all: If false, this caller needs only the pieces that it passes to
                 `DownloadHandle.prioritize_pieces` or `DownloadHandle.want_pieces`.
             linger_s: How long to keep downloading if this caller is the last to leave.
@@ -458,7 +461,10 @@ class DownloadManager:
         )
         caller = _Caller(handle, reference, source, into, output_device, on_stall)
         demand = PieceDemand(
-            compute_digest=compute_digest, reclaim_space=reclaim_space, patch_sources=patch_sources
+            compute_digest=compute_digest,
+            reclaim_space=reclaim_space,
+            evict_for_pieces=evict_for_pieces,
+            patch_sources=patch_sources,
         )
         with self._downloader.store.protect(reference.blob_id):
             shared = await self._get_or_start_download(caller, demand)

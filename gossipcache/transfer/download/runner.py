@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import math
 from collections.abc import Awaitable, Callable, Collection, Mapping
-from contextlib import AbstractAsyncContextManager, AsyncExitStack, ExitStack
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, ExitStack, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import TYPE_CHECKING
 
 import trio
 
-from gossipcache.errors import GossipcacheError, IntegrityError
+from gossipcache.errors import GossipcacheError, IntegrityError, NoSpace
 from gossipcache.model.config import TransferConfig
 from gossipcache.model.ids import BlobId, NodeId
 from gossipcache.net.interface import RpcTransport
@@ -81,6 +81,7 @@ SessionFactory = Callable[
 ]
 """Opens the source of a download's parents, given the pieces that it already has."""
 SpaceReclaimer = Callable[[DigestTree], Awaitable[None]]
+SpaceEvictor = Callable[[int], Awaitable[None]]
 
 
 class PieceDemand:
@@ -95,6 +96,8 @@ class PieceDemand:
         compute_digest: "sha256" or "blake3", to hash the content as it arrives. The store remembers
             the result, so that `Store.verify_digest` need not read the blob again.
         reclaim_space: Awaited with the digest tree, before the blob is created in the store.
+        evict_for_pieces: If given, space is reserved only as callers request pieces, and this is
+            awaited with the size of each reservation. Otherwise the whole blob is reserved at once.
         patch_sources: The bytes of patches that each node has sent for this download. They are
             included in its progress and result.
     """
@@ -107,6 +110,7 @@ class PieceDemand:
         on_stall: StallCallback = abort_on_timeout,
         compute_digest: str | None = None,
         reclaim_space: SpaceReclaimer | None = None,
+        evict_for_pieces: SpaceEvictor | None = None,
         patch_sources: Mapping[NodeId, int] = {},
     ) -> None:
         self.on_progress = on_progress
@@ -114,6 +118,7 @@ class PieceDemand:
         self.on_stall = on_stall
         self.compute_digest = compute_digest
         self.reclaim_space = reclaim_space
+        self.evict_for_pieces = evict_for_pieces
         self.patch_sources = patch_sources
         self.current = DemandChanged(0)
         self.output_device: int | None = None
@@ -356,6 +361,9 @@ class _DownloadRunner:
         self._is_cached = into is None
         self._live_pieces = downloader.live_pieces if self._is_cached else LivePieces()
         self._connections: dict[NodeId, ParentConnection] = {}
+        self._resumed_pieces = 0
+        self._initial_unreserved_bytes = 0
+        """`Blob.unreserved_bytes` when the store was opened."""
         self._is_copying = False
         """Whether pieces are still being copied from other local blobs."""
         self._timer_scope = trio.CancelScope()
@@ -444,8 +452,34 @@ class _DownloadRunner:
 
     async def _watch_demand(self) -> None:
         while True:
+            await self._reserve_space()
             self._dispatch_demand()
             await self._demand.wait_for_change()
+
+    async def _reserve_space(self) -> None:
+        """Return once the store, if it is open, has room for the current demand."""
+        evict, blob_id = self._demand.evict_for_pieces, self._signed.blob_id
+        while evict is not None and self._initial_unreserved_bytes:
+            demand, needed = self._demand.current, self._missing_pieces
+            if not demand.fetch_all:
+                needed &= demand.pieces | demand.wanted
+            unreserved_bytes = self._count_unreserved_bytes(needed)
+            blob = self._downloader.catalog.get_blob(blob_id)
+            if blob.unreserved_bytes <= unreserved_bytes:
+                return
+            await evict(blob.unreserved_bytes - unreserved_bytes)
+            await self._set_unreserved_bytes(unreserved_bytes)
+
+    def _count_unreserved_bytes(self, needed: int) -> int:
+        """Return the space that the blob can do without, if it gets the missing pieces `needed`."""
+        new_pieces = (self._present_pieces | needed) & ~self._resumed_pieces
+        return max(
+            0, self._initial_unreserved_bytes - new_pieces.bit_count() * self._blob.piece_size
+        )
+
+    async def _set_unreserved_bytes(self, size_bytes: int) -> None:
+        store, blob_id = self._downloader.store, self._signed.blob_id
+        await self._workers.run(partial(store.set_unreserved_bytes, blob_id, size_bytes))
 
     def _dispatch_demand(self) -> None:
         demand = self._demand.current
@@ -466,7 +500,8 @@ class _DownloadRunner:
         if self._missing_pieces and self._blob.leaf_count > 1:
             dedup = await self._workers.run(self._find_local_duplicates)
             self._is_copying = bool(dedup.copyable_pieces)
-            self._dispatch_demand()
+        await self._reserve_space()
+        self._dispatch_demand()
         self._dispatch_event(StoreReady(self._present_pieces))
         if self._is_copying:
             await self._copy_local_duplicates(dedup)
@@ -475,8 +510,15 @@ class _DownloadRunner:
         if self._demand.reclaim_space is not None:
             await self._demand.reclaim_space(self._digest_tree.tree)
         resumed = await self._writer.open(
-            self._digest_tree.tree, self._reference, self._demand.compute_digest
+            self._digest_tree.tree,
+            self._reference,
+            self._demand.compute_digest,
+            is_sparse=self._demand.evict_for_pieces is not None,
         )
+        if self._demand.evict_for_pieces is not None:
+            blob = self._downloader.catalog.get_blob(self._signed.blob_id)
+            self._resumed_pieces = resumed.bits
+            self._initial_unreserved_bytes = blob.unreserved_bytes
         self._stats.record_resumed(resumed)
         self._live_pieces.register(self._signed.blob_id, resumed)
         self._notify_progress()
@@ -533,6 +575,7 @@ class _DownloadRunner:
                 # We write so fast that the final sync would otherwise take as long again.
                 self._writer.file.enable_write_behind()
             while missing := self._missing_pieces:
+                await self._reserve_space()
                 demand = self._demand.current
                 wanted = demand.pieces & missing or demand.wanted & missing
                 if not (wanted or demand.fetch_all):
@@ -573,6 +616,7 @@ class _DownloadRunner:
 
         while not self._demand.current.fetch_all:
             await self._demand.wait_for_change()
+        await self._reserve_space()
         for index in dedup.copyable_pieces:
             is_copied = not self._has_piece(index) and await self._workers.run(copy)
             if is_copied and not self._has_piece(index):
@@ -582,6 +626,7 @@ class _DownloadRunner:
                 self._notify_progress()
                 self._dispatch_event(StoreReady(1 << index))
         self._is_copying = False
+        await self._reserve_space()
         self._dispatch_demand()
 
     # Driving the core
@@ -777,5 +822,8 @@ class _DownloadRunner:
     async def _close(self) -> None:
         try:
             await self._writer.close(failed=self._error is not None)
+            if self._initial_unreserved_bytes:  # Release the space of the pieces that never came.
+                with suppress(NoSpace):
+                    await self._set_unreserved_bytes(self._count_unreserved_bytes(0))
         finally:
             self._live_pieces.unregister(self._signed.blob_id)

@@ -118,15 +118,22 @@ class PieceWriter:
             return None
 
     async def open(
-        self, tree: DigestTree, reference: Reference, compute_digest: str | None = None
+        self,
+        tree: DigestTree,
+        reference: Reference,
+        compute_digest: str | None = None,
+        *,
+        is_sparse: bool = False,
     ) -> PieceSet:
         """Create or resume the partial blob, and return the pieces that are already present.
 
-        See `PieceDemand` for `compute_digest`. Errors from `Store.begin_download` propagate.
+        See `PieceDemand` for `compute_digest`, and `Store.begin_download` for `is_sparse` and for
+        the errors.
         """
         self._tree = tree
         if self._into is None:
-            await self._workers.run(partial(self._store.begin_download, reference, tree))
+            begin = partial(self._store.begin_download, reference, tree, is_sparse=is_sparse)
+            await self._workers.run(begin)
         return await self._workers.run(lambda: self._open_destination(compute_digest))
 
     def _open_destination(self, compute_digest: str | None) -> PieceSet:

@@ -222,7 +222,7 @@ class Catalog:
         """Return the space that removing `blob` would free, or has freed."""
         is_kept = self.is_shared if self.find_blob(blob.blob_id) else self.is_stored
         own = {item.file_number: item.charged_bytes for item in blob.segments if not is_kept(item)}
-        return blob.disk_bytes + sum(own.values())
+        return blob.charged_bytes + sum(own.values())
 
     def is_deleted(self, reference: Reference) -> bool:
         """Return whether the manifest of `reference` is known to be deleted."""
@@ -423,7 +423,7 @@ class WritableCatalog(Catalog):
 
     def _track_blob(self, key: bytes, old: Blob | None, new: Blob | None) -> None:
         blob_id = BlobId(key[1:])
-        self._used_bytes += (new.disk_bytes if new else 0) - (old.disk_bytes if old else 0)
+        self._used_bytes += (new.charged_bytes if new else 0) - (old.charged_bytes if old else 0)
         # Insert the journal's own key object, because an equal copy would cost 80 bytes.
         is_referenced = self._referrers.setdefault(key, None) is not None
         if new is None and not is_referenced:

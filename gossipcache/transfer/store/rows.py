@@ -139,10 +139,17 @@ class Blob(Struct, frozen=True, kw_only=True, array_like=True, gc=False):
     has_lost_pieces: bool = False
     """Whether the blob is partial because pieces were found to be corrupt."""
     segments: tuple[Segment, ...] = ()
+    unreserved_bytes: int = 0
+    """The part of `disk_bytes` and `segments` that is not charged, because nobody has read it."""
 
     @property
     def size(self) -> int:
         return self.info.size
+
+    @property
+    def charged_bytes(self) -> int:
+        """What the blob adds to the charges of its segments. It may be negative."""
+        return self.disk_bytes - self.unreserved_bytes
 
     @property
     def base_size(self) -> int:

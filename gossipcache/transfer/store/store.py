@@ -130,12 +130,14 @@ class Store:
 
     def _measure_unallocated(self) -> int:
         blobs = filter(None, map(self._catalog.find_blob, list(self._catalog.incomplete_blobs)))
-        files = []
+        total_bytes = 0
         for blob in blobs:
             if blob.state == "partial":
-                files.append((blob.disk_bytes, self.files.stat(blob)))
+                files = [(blob.disk_bytes, self.files.stat(blob))]
                 files += [(s.disk_bytes, self.files.stat_segment(s)) for s in blob.segments]
-        return sum(max(0, charged - stat.allocated_bytes) for charged, stat in files if stat)
+                holes = (max(0, size - stat.allocated_bytes) for size, stat in files if stat)
+                total_bytes += max(0, sum(holes) - blob.unreserved_bytes)
+        return total_bytes
 
     def find_exported_blobs(self) -> None:
         """Update `Catalog.exported_blobs` and `SpaceQuota.exported_bytes`.
@@ -533,9 +535,13 @@ class Store:
             for extent in manifest.segments
         ]
 
-    def begin_download(self, reference: Reference, tree: DigestTree) -> Blob:
+    def begin_download(
+        self, reference: Reference, tree: DigestTree, *, is_sparse: bool = False
+    ) -> Blob:
         """Add a reference, and create its blob or prepare the partial one for more pieces.
 
+        This reserves space for the whole blob. With `is_sparse`, it reserves none, and the caller
+        uses `set_unreserved_bytes` before it writes.
         Raises `NoSpace`, or `TaskNotFound` if the reference's manifest was deleted.
         """
         info, blob_id = reference.signed.manifest.blob, reference.blob_id
@@ -543,12 +549,25 @@ class Store:
             raise IntegrityError("the digest tree does not match the manifest")
         blob = None
         if self._catalog.find_blob(blob_id) is None:
-            blob = self._create_partial(reference, tree)
+            blob = self._create_partial(reference, tree, is_sparse)
         if blob is None:
             self._prepare_resume(reference, tree)
+            if not is_sparse:
+                self.set_unreserved_bytes(blob_id, 0)
             is_complete = self._catalog.has_complete_blob(blob_id)
             self._add_reference(reference, {}, "required" if is_complete else "lazy")
         return self._catalog.get_blob(blob_id)
+
+    def set_unreserved_bytes(self, blob_id: BlobId, size_bytes: int) -> None:
+        """Charge a blob for all of its space but `size_bytes`, or raise `NoSpace`."""
+        with self._lock, ExitStack() as stack:
+            blob = self._catalog.get_blob(blob_id)
+            extra_bytes = blob.unreserved_bytes - size_bytes
+            if extra_bytes > 0:
+                self.quota.reserve(extra_bytes)
+                stack.callback(self.quota.release, extra_bytes)
+            if extra_bytes and not blob.is_complete:
+                self._update_blob(blob, "lazy", unreserved_bytes=size_bytes)
 
     def _add_reference(
         self, reference: Reference, rows: Mapping[BlobId, Blob], durability: Durability
@@ -559,7 +578,9 @@ class Store:
                 raise error
             self._insert_rows(rows, [reference], {}, durability)
 
-    def _create_partial(self, reference: Reference, tree: DigestTree) -> Blob | None:
+    def _create_partial(
+        self, reference: Reference, tree: DigestTree, is_sparse: bool
+    ) -> Blob | None:
         """Create an empty blob, or return None if an import has stored it in the meantime."""
         manifest, staging = reference.signed.manifest, self.stage()
         info = manifest.blob
@@ -567,13 +588,16 @@ class Store:
             stack.callback(staging.discard)
             segments = self._find_segments(manifest, tree, stack)
             disk_bytes = _count_base_bytes(info, tree, segments)
-            staging.reserve(disk_bytes + _count_new_bytes(segments))
+            total_bytes = disk_bytes + _count_new_bytes(segments)
+            if not is_sparse:
+                staging.reserve(total_bytes)
             staging.create(info.size, segments).close()
             shared = find_covered_pieces(info, [item for item in segments if item.file_number])
             blob = replace(
                 self._create_row(info, Location(staging.number), disk_bytes),
                 checkpoint=shared.to_bytes() if shared.count else b"",
                 segments=staging.segments,
+                unreserved_bytes=total_bytes if is_sparse else 0,
             )
             self.sidecars.create([(blob, tree, [reference])])
             with self._lock:
@@ -606,14 +630,14 @@ class Store:
         )
         # A rebuilt catalog charges only for the pieces that have been written.
         extra_bytes = max(0, _count_base_bytes(blob.info, tree, segments) - blob.disk_bytes)
-        if not extra_bytes and segments == blob.segments:
-            return
-        with ExitStack() as stack:
-            if extra_bytes:
-                self.quota.reserve(extra_bytes)
-                stack.callback(self.quota.release, extra_bytes)
-            disk_bytes = blob.disk_bytes + extra_bytes
-            self._update_blob(blob, "lazy", disk_bytes=disk_bytes, segments=segments)
+        if extra_bytes or segments != blob.segments:
+            self._update_blob(
+                blob,
+                "lazy",
+                disk_bytes=blob.disk_bytes + extra_bytes,
+                unreserved_bytes=blob.unreserved_bytes + extra_bytes,
+                segments=segments,
+            )
 
     def _rewrite(self, old: Blob, tree: DigestTree, *, may_borrow: bool = True) -> None:
         """Move a blob to a new, private, durable file, keeping the pieces that are intact.
@@ -650,6 +674,7 @@ class Store:
                 has_lost_pieces=not have.complete and has_lost_pieces,
                 is_borrowed=any(item.is_borrowed for item in segments),
                 segments=tuple(map(self.segments.freeze, staging.segments)),
+                unreserved_bytes=0 if have.complete else old.unreserved_bytes,
             )
             self.sidecars.create([(blob, tree, ())])
             self.files.sync([blob])
@@ -724,6 +749,7 @@ class Store:
                     state="written",
                     digests=known,
                     has_lost_pieces=False,
+                    unreserved_bytes=0,
                     link=LinkStamp.from_stat(stat) if is_detached else blob.link,
                     segments=segments,
                 )
@@ -854,7 +880,12 @@ class Store:
             if not is_synced:
                 self.unsynced[blob.blob_id] = None
             state = "complete" if is_synced else "written"
-            return {"state": state, "checkpoint": b"", "has_lost_pieces": False}
+            return {
+                "state": state,
+                "checkpoint": b"",
+                "has_lost_pieces": False,
+                "unreserved_bytes": 0,
+            }
         if blob.state == "partial" and not corrupt:
             return {}
         durable = _get_claimed_pieces(blob) if is_synced else blob.durable
