@@ -226,7 +226,7 @@ class PiecePicker:
         candidates = candidates & ~self._hedgeable or candidates
         if not candidates:
             return None
-        return self.mark_requested(parent, self._choose_rarest(candidates))
+        return self.mark_requested(parent, self._choose_readahead_or_rarest(candidates))
 
     def _get_pieces_of_other_parents(self, parents: Collection[NodeId]) -> int:
         """Return the pieces held by any parent that is not in `parents`."""
@@ -236,7 +236,7 @@ class PiecePicker:
                 pieces |= held
         return pieces
 
-    def _choose_rarest(self, candidates: int) -> int:
+    def _choose_readahead_or_rarest(self, candidates: int) -> int:
         if candidates & self.readahead:
             return find_first_piece(candidates & self.readahead)
         levels = self._get_rarity_levels()
