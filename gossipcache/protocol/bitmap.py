@@ -11,9 +11,8 @@ from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass
 
 from gossipcache.errors import ProtocolError
-from gossipcache.protocol.messages.schedule import MAX_PIECE_RUNS, PieceRun
+from gossipcache.protocol.messages.schedule import MAX_PIECE_RUNS, STRIPE_COUNT, PieceRun
 from gossipcache.protocol.messages.transfer import MAX_HAVE_BYTES, Have
-from gossipcache.protocol.swarm import STRIPE_COUNT
 
 _RUN_OF_ONES = re.compile("1+")
 

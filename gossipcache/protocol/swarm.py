@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from gossipcache.model.ids import NodeId
+from gossipcache.protocol.messages.schedule import PieceNeed
 
 
 @dataclass(frozen=True, slots=True)
@@ -18,10 +19,6 @@ class PieceReport:
     size_bytes: int
     elapsed_s: float
     failures: int
-
-
-STRIPE_COUNT = 8
-"""Cross-zone downloads are split into stripes. Piece `i` belongs to stripe `i % STRIPE_COUNT`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,6 +55,9 @@ class ParentSource(Protocol):
 
     def report_pieces(self, have: Collection[int], reports: tuple[PieceReport, ...]) -> None:
         """Report the pieces received since the last call. Reports are sent in batches."""
+
+    def report_need(self, need: PieceNeed) -> None:
+        """Report which pieces the download needs now. Repeating a report costs nothing."""
 
     def report_failure(self, parent: NodeId, reason: str) -> None:
         """Request a replacement for `parent`, which sent bad data, refused or disconnected."""

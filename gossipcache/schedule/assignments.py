@@ -1,8 +1,8 @@
 """Assign parents to children and track the load on each parent (sans-I/O).
 
-A candidate's *coverage* is the fraction of the child's missing pieces that it can serve. Each
-assignment considers a random sample of about `MAX_CANDIDATES` nodes, so that the cost of scoring
-does not grow with the swarm.
+A candidate's *coverage* is the fraction of the child's needed pieces that it can serve. An idle
+child needs none, so it has no parents and holds no slots. Each assignment considers a random sample
+of about `MAX_CANDIDATES` nodes, so that the cost of scoring does not grow with the swarm.
 """
 
 from __future__ import annotations
@@ -34,8 +34,6 @@ FREE_SLOT_TIMEOUT_S = 2.0
 
 STRAGGLER_EXTRA_PARENTS = 3
 """Additional parents for a child that lags far behind the rest of the swarm."""
-PUBLISHER_FALLBACK_DELAY_S = 10.0
-"""How long a child may go without progress before the publisher is added as a parent."""
 MAX_CROSS_ZONE_PARENTS = 3
 """The maximum number of parents that a stripe fetcher may have in other zones."""
 CROSS_ZONE_PARTIAL_WEIGHT = 0.5
@@ -97,17 +95,16 @@ class ParentAssigner:
         chosen = choose(
             same_zone, MAX_PARENTS_PER_CHILD + self._count_extra_parents(child, swarm, now)
         )
-        chosen = tuple(dict.fromkeys((*chosen, *self._choose_fallback_publisher(child, now))))
-        remote_parents = (
-            self._choose_cross_zone_parents(child, swarm, stripes, other_zones, now)
-            if stripes
-            else ()
-        )
+        if stripes:
+            chosen += self._choose_cross_zone_parents(child, swarm, stripes, other_zones, now)
+        if child.need.is_blocked:
+            chosen += self._choose_complete_holder(child, chosen, now)
+        remote_parents = [node for node in chosen if self._cluster.zone_of(node) != child.zone]
         cross_zone = CrossZonePlan(tuple(sorted(remote_parents)), stripes)
-        has_same_parents = {*chosen, *remote_parents} == set(child.parents)
+        has_same_parents = set(chosen) == set(child.parents)
         changed = child.version == 0 or not has_same_parents or cross_zone != child.cross_zone
         if changed:
-            self.set_parents(child, (*chosen, *remote_parents))
+            self.set_parents(child, chosen)
             child.last_received_at = {
                 parent: child.last_received_at.get(parent, now) for parent in child.parents
             }
@@ -150,19 +147,25 @@ class ParentAssigner:
         is_straggler = child.have.bit_count() < compute_straggler_threshold(counts)
         return STRAGGLER_EXTRA_PARENTS if is_straggler else 0
 
-    def _choose_fallback_publisher(self, child: ChildSession, now: float) -> tuple[NodeId, ...]:
-        """Return the publisher as an additional parent if the child has stalled.
+    def _choose_complete_holder(
+        self, child: ChildSession, chosen: tuple[NodeId, ...], now: float
+    ) -> tuple[NodeId, ...]:
+        """Return a complete holder to add to the `chosen` parents, even one without a free slot."""
 
-        If many nodes falsely claim to have the content, random sampling may never find a real
-        holder.
-        """
-        if now < child.last_progress_at + PUBLISHER_FALLBACK_DELAY_S:
-            return ()
-        publisher = child.publisher
-        holders = self._holder_table.iter_holders(child.task_id, child.blob_id)
-        has_blob = any(node_id == publisher and held.complete for node_id, held in holders)
-        is_usable = has_blob and not child.has_banned(publisher, now)
-        return (publisher,) if is_usable and publisher != child.node_id else ()
+        def rank(holder: NodeId) -> tuple[bool, bool, int]:
+            free_slots = self.count_free_slots(holder)
+            # Any number of nodes may falsely claim to have the content, so try its publisher first.
+            is_free_publisher = holder == child.publisher and free_slots > 0
+            return holder in child.parents, is_free_publisher, free_slots
+
+        holders = [
+            holder
+            for holder, held in self._list_holders(child)
+            if held.complete
+            and holder not in (*chosen, child.node_id)
+            and not child.has_banned(holder, now)
+        ]
+        return (max(holders, key=rank),) if holders else ()
 
     def _choose_cross_zone_parents(
         self,
@@ -234,17 +237,18 @@ class ParentAssigner:
         other_zones: dict[NodeId, float],
         now: float,
     ) -> tuple[ChildSession, ...]:
-        """Make `child` a stripe fetcher, unless its zone has a usable complete holder.
+        """Make `child` a stripe fetcher, unless it is idle or its zone has a usable holder.
 
         Returns the fetchers that lost stripes to it.
         """
         key = child.swarm_key, child.zone
-        if any(
+        has_local_holder = any(
             coverage == 1.0
             and self.count_free_slots(parent) > 0
             and not child.is_starved_by(parent, now)
             for parent, coverage in same_zone.items()
-        ):
+        )
+        if has_local_holder or not child.needed_pieces:
             zone_stripes = self._zone_stripes.get(key)
             if zone_stripes is not None:
                 zone_stripes.remove(child)
@@ -257,13 +261,12 @@ class ParentAssigner:
         self, child: ChildSession, swarm: TaskSwarm, now: float
     ) -> dict[NodeId, float]:
         """Sample the nodes that have pieces the child needs, and return the coverage of each."""
-        missing = child.missing_pieces
-        missing_count = missing.bit_count()
-        if not missing_count:
+        needed = child.needed_pieces
+        if not needed:
             return {}
         coverage = self._estimate_holder_coverage(child)
         for other in self._sample_uploaders(child, swarm):
-            fraction = (other.have & missing).bit_count() / missing_count
+            fraction = (other.have & needed).bit_count() / needed.bit_count()
             announced = coverage.get(other.node_id, 0.0)
             coverage[other.node_id] = 1.0 if announced == 1.0 else fraction
         coverage.pop(child.node_id, None)
@@ -356,11 +359,11 @@ def _compute_stripe_coverage(
     The child gets all other pieces from its own zone. Parents without a session keep their
     estimate, because we do not know which pieces they have.
     """
-    missing = child.missing_pieces & stripes_to_bitmap(stripes, child.piece_count)
+    needed = child.needed_pieces & stripes_to_bitmap(stripes, child.piece_count)
     coverage = dict(other_zones)
     for parent, fraction in other_zones.items():
         uploader = swarm.uploaders.get(parent)
         if fraction < 1.0 and uploader is not None:
-            part = (uploader.have & missing).bit_count() / max(1, missing.bit_count())
+            part = (uploader.have & needed).bit_count() / max(1, needed.bit_count())
             coverage[parent] = CROSS_ZONE_PARTIAL_WEIGHT * part
     return coverage

@@ -34,6 +34,7 @@ from gossipcache.protocol.messages.schedule import (
     HeartbeatResponse,
     HoldersRequest,
     HoldersResponse,
+    PieceNeed,
     SampleKind,
     SampleTasksRequest,
     SampleTasksResponse,
@@ -487,6 +488,10 @@ class SchedulerSession:
 
     def report_pieces(self, have: Collection[int], reports: tuple[PieceReport, ...]) -> None:
         self._state.report_pieces(have, reports)
+        self._wakeup.notify()
+
+    def report_need(self, need: PieceNeed) -> None:
+        self._state.report_need(need)
         self._wakeup.notify()
 
     def report_failure(self, parent: NodeId, reason: str) -> None:

@@ -45,7 +45,7 @@ class ParentCandidate:
 
     node_id: NodeId
     coverage: float
-    """The fraction of the child's missing pieces that this node can serve."""
+    """The fraction of the child's needed pieces that this node can serve."""
     child_count: int = 0
     """How many other children it is serving."""
     rate_bytes_s: float | None = None
@@ -86,7 +86,7 @@ def choose_parents(
 ) -> tuple[NodeId, ...]:
     """Return up to `max_parents` parents for `child`, best first.
 
-    Only nodes that have pieces the child is missing are eligible. This rules out useless cycles but
+    Only nodes that have pieces that the child needs are eligible. This rules out useless cycles but
     lets two partial nodes exchange pieces. Slow nodes are excluded unless they are the only
     complete ones.
 

@@ -2,8 +2,8 @@
 
 Candidate parents are the holders in the `HolderTable` and other children that already have pieces.
 A *reassignment* recomputes a child's parents and pushes the result if it has changed. This happens
-when the child registers, when it loses a parent, shortly after a new uploader appears, and
-otherwise every `REASSIGN_INTERVAL_S`.
+when the child registers, when it loses a parent or is blocked, shortly after a new uploader
+appears, and otherwise every `REASSIGN_INTERVAL_S`.
 """
 
 from __future__ import annotations
@@ -270,6 +270,7 @@ class Scheduler:
             session=message.session,
             piece_count=message.piece_count,
             have=runs_to_bitmap(message.have, message.piece_count),
+            need=message.need,
             expires_at=now + HEARTBEAT_TIMEOUT_S,
             registered_at=now if previous is None else previous.registered_at,
             last_progress_at=now,
@@ -308,7 +309,9 @@ class Scheduler:
                 self._assigner.scores.record_failure(parent, sender, now)
         for failure in message.failed:
             self._ban_failed_parent(child, NodeId(failure.parent), now)
-        if any(NodeId(failure.parent) in child.parents for failure in message.failed):
+        child.need = message.need
+        has_lost_parent = any(failure.parent in child.parents for failure in message.failed)
+        if has_lost_parent or child.need.is_blocked or not child.parents:
             self._assign_parents(child, now)
         had_none = not child.have
         before = child.have

@@ -28,6 +28,7 @@ from gossipcache.protocol.messages.schedule import (
     LeaveTask,
     ParentFailure,
     ParentReport,
+    PieceNeed,
     RegisterPeerRequest,
     ReportPiecesRequest,
     SessionResponse,
@@ -87,6 +88,7 @@ class SessionState:
         self._rng = rng
         self._have = indexes_to_bitmap(have, self._piece_count)
         self._unreported_pieces = 0
+        self._need = PieceNeed()
         self._reports: dict[NodeId, ParentReport] = {}
         self._failed_parents: dict[NodeId, ParentFailure] = {}
         self._replica: NodeId | None = None
@@ -123,6 +125,13 @@ class SessionState:
         for report in reports:
             self._merge_report(report)
         self._has_updates = True
+
+    def report_need(self, need: PieceNeed) -> None:
+        """Queue `need` for the next report, which is immediate if the child has become blocked."""
+        if need.is_blocked and not self._need.is_blocked:
+            self._is_urgent = True
+        if need != self._need:
+            self._need, self._has_updates = need, True
 
     def report_failure(self, parent: NodeId, reason: str) -> None:
         """Queue an immediate report that `parent` failed, to request a replacement."""
@@ -264,6 +273,7 @@ class SessionState:
             piece_count=self._piece_count,
             have=have,
             parents=parents[:MAX_PARENTS_PER_MESSAGE],
+            need=self._need,
         )
         timeout_s = RPC_TIMEOUT_S if replica in self._backoffs else FIRST_ATTEMPT_TIMEOUT_S
         return SendSessionRequest(replica, message, timeout_s)
@@ -278,6 +288,7 @@ class SessionState:
             have=have,
             reports=tuple(self._reports.values())[:MAX_PARENT_REPORTS],
             failed=tuple(self._failed_parents.values())[:MAX_PARENTS_PER_MESSAGE],
+            need=self._need,
         )
         self._reports.clear()
         self._has_updates = self._is_urgent = False

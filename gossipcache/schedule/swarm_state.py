@@ -8,8 +8,9 @@ from typing import Protocol
 
 from gossipcache.errors import NotReady
 from gossipcache.model.ids import BlobId, NodeId, TaskId
-from gossipcache.protocol.bitmap import full_bitmap
+from gossipcache.protocol.bitmap import full_bitmap, range_to_bitmap
 from gossipcache.protocol.manifest import SignedManifest, SignedTombstone
+from gossipcache.protocol.messages.schedule import PieceNeed
 from gossipcache.protocol.swarm import NO_CROSS_ZONE_PLAN, CrossZonePlan
 
 MAX_BANS_PER_CHILD = 64
@@ -125,6 +126,7 @@ class ChildSession:
     registered_at: float = float("-inf")
     last_progress_at: float = float("-inf")
     """When the child last reported a new piece."""
+    need: PieceNeed = field(default_factory=PieceNeed)
     zone: str = ""
     previous_parents: tuple[NodeId, ...] = ()
     """The parents that the child had before it failed over to this replica."""
@@ -148,8 +150,14 @@ class ChildSession:
 
     @property
     def missing_pieces(self) -> int:
-        """Bitmap of the pieces that the child still needs."""
+        """Bitmap of the pieces that the child does not have."""
         return ~self.have & full_bitmap(self.piece_count)
+
+    @property
+    def needed_pieces(self) -> int:
+        """Bitmap of the missing pieces that the child needs now, which is 0 if it is idle."""
+        pieces = range(self.piece_count)[self.need.start : self.need.stop]
+        return ~self.have & range_to_bitmap(pieces) if pieces else 0
 
     def is_starved_by(self, parent: NodeId, now: float) -> bool:
         """Return whether `parent` has delivered nothing for `STARVATION_TIMEOUT_S`."""

@@ -15,7 +15,7 @@ from collections import Counter
 from typing import NamedTuple
 
 from gossipcache.protocol.bitmap import stripes_to_bitmap
-from gossipcache.protocol.swarm import STRIPE_COUNT
+from gossipcache.protocol.messages.schedule import STRIPE_COUNT
 from gossipcache.schedule.outliers import compute_slow_threshold
 from gossipcache.schedule.swarm_state import STARVATION_TIMEOUT_S, ChildSession
 

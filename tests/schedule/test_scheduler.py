@@ -11,6 +11,7 @@ from gossipcache.model.ids import NodeId
 from gossipcache.protocol.bitmap import bitmap_to_runs, indexes_to_bitmap
 from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.protocol.messages.schedule import (
+    STRIPE_COUNT,
     AnnouncedTask,
     AnnounceResponse,
     CopiesRequest,
@@ -20,13 +21,13 @@ from gossipcache.protocol.messages.schedule import (
     LeaveTask,
     ParentFailure,
     ParentReport,
+    PieceNeed,
     ReportPiecesRequest,
     SampleKind,
     SampleTasksRequest,
     SessionResponse,
 )
 from gossipcache.protocol.signing import Identity
-from gossipcache.protocol.swarm import STRIPE_COUNT
 from gossipcache.schedule import holder_table
 from gossipcache.schedule import scheduler as scheduler_module
 from gossipcache.schedule.announced_set import AnnouncedSet
@@ -36,7 +37,6 @@ from gossipcache.schedule.assignments import (
     MAX_CHILDREN_PER_PARENT,
     MAX_CROSS_ZONE_PARENTS,
     MAX_PARENTS_PER_CHILD,
-    PUBLISHER_FALLBACK_DELAY_S,
     STRAGGLER_EXTRA_PARENTS,
 )
 from gossipcache.schedule.holder_table import (
@@ -68,6 +68,8 @@ NEXT_TASK = make_signed_manifest("a", pieces=5, generation=2)
 LARGE_TASK = make_signed_manifest("large", pieces=64)
 SEED, OTHER_SEED = identity(2), identity(3)
 CHILDREN = [identity(10 + number) for number in range(8)]
+IDLE = PieceNeed(0, 0)
+BLOCKED_ON_LAST_PIECE = PieceNeed(7, 8, is_blocked=True)
 
 
 @pytest.fixture
@@ -481,33 +483,59 @@ class TestStalledParents:
             advance(replica, 10.0)
 
 
-class TestPublisherFallback:
-    """The publisher is one of more holders than a single review samples."""
+class TestReaders:
+    def test_idle_child_holds_no_slot(self, replica: SchedulerHarness) -> None:
+        for child in CHILDREN:
+            replica.register(child, TASK)
+            send_report(replica, child, need=IDLE)
+        advance(replica, REASSIGN_INTERVAL_S)
+        assert count_free_slots(replica) == MAX_CHILDREN_PER_PARENT
 
-    @pytest.fixture
-    def crowded(self, replica: SchedulerHarness) -> SchedulerHarness:
-        for number in range(3 * MAX_CANDIDATES):
-            replica.announce(identity(400 + number), make_entry(TASK))
-        replica.announce(PUBLISHER, make_entry(TASK))
-        return replica
+    def test_idle_child_gets_parents_when_it_reads_again(self, replica: SchedulerHarness) -> None:
+        assert replica.register(CHILDREN[0], TASK, need=IDLE).parents == ()
+        assert send_report(replica, CHILDREN[0], need=PieceNeed(2, 4)).parents == (SEED.node_id,)
 
-    def test_stalled_child_gets_publisher_as_extra_parent(self, crowded: SchedulerHarness) -> None:
-        child = CHILDREN[0]
-        others = crowded.register(child, TASK).parents
-        advance(crowded, PUBLISHER_FALLBACK_DELAY_S - 1)
-        assert send_report(crowded, child).parents == others
-        advance(crowded, 1.0)
-        assert send_report(crowded, child).parents == (*others, PUBLISHER.node_id)
-        failure = ParentFailure(PUBLISHER.node_id, "digest mismatch")
-        assert PUBLISHER.node_id not in send_report(crowded, child, failed=(failure,)).parents
+    def test_idle_child_releases_its_stripes(self, replica: SchedulerHarness) -> None:
+        replica.zones = {SEED.node_id: "elsewhere"}
+        assert replica.register(CHILDREN[0], TASK).shares
+        send_report(replica, CHILDREN[0], need=IDLE)
+        advance(replica, REASSIGN_INTERVAL_S)
+        assert replica.register(CHILDREN[1], TASK).shares == 0b1111_1111
 
-    def test_publisher_is_not_assigned_to_itself(self, crowded: SchedulerHarness) -> None:
-        crowded.register(PUBLISHER, TASK)
-        advance(crowded, PUBLISHER_FALLBACK_DELAY_S + 1)
-        assert PUBLISHER.node_id not in send_report(crowded, PUBLISHER).parents
+    @pytest.mark.parametrize("need", [PieceNeed(5, 2), PieceNeed(8, 100)])
+    def test_child_is_idle_when_its_range_has_no_piece(
+        self, replica: SchedulerHarness, need: PieceNeed
+    ) -> None:
+        assert replica.register(CHILDREN[0], TASK, need=need).parents == ()
 
-    def test_lookup_lists_publisher_first(self, crowded: SchedulerHarness) -> None:
-        assert list_holders(crowded)[0] == (PUBLISHER.node_id, 8)
+    def test_reader_gets_only_partial_holders_of_its_range(self, replica: SchedulerHarness) -> None:
+        replica.dead.add(SEED.node_id)
+        for child in CHILDREN[:-1]:
+            replica.register(child, TASK, *range(7), need=IDLE)
+        replica.register(CHILDREN[-1], TASK, 7, need=IDLE)
+        response = replica.register(identity(300), TASK, need=BLOCKED_ON_LAST_PIECE)
+        assert response.parents == (CHILDREN[-1].node_id,)
+
+    def test_blocked_reader_gets_full_holder_until_it_is_unblocked(
+        self, replica: SchedulerHarness
+    ) -> None:
+        reader = identity(300)
+        for child in CHILDREN:
+            replica.register(child, TASK, 0)
+        assert SEED.node_id not in replica.register(reader, TASK).parents
+        assert SEED.node_id in send_report(replica, reader, need=BLOCKED_ON_LAST_PIECE).parents
+        send_report(replica, reader, 7, need=IDLE)
+        advance(replica, REASSIGN_INTERVAL_S)
+        assert send_report(replica, reader, need=IDLE).parents == ()
+
+    def test_blocked_reader_does_not_get_failed_holder(self, replica: SchedulerHarness) -> None:
+        replica.register(CHILDREN[0], TASK)
+        failed = (ParentFailure(SEED.node_id, "digest mismatch"),)
+        response = send_report(replica, CHILDREN[0], failed=failed, need=BLOCKED_ON_LAST_PIECE)
+        assert response.parents == ()
+
+    def test_blocked_reader_is_not_its_own_parent(self, replica: SchedulerHarness) -> None:
+        assert replica.register(SEED, TASK, need=BLOCKED_ON_LAST_PIECE).parents == ()
 
 
 class TestZones:

@@ -11,6 +11,7 @@ from gossipcache.model.ids import NodeId
 from gossipcache.model.timeouts import RPC_TIMEOUT_S
 from gossipcache.protocol.messages.schedule import (
     AssignParents,
+    PieceNeed,
     PieceRun,
     RegisterPeerRequest,
     ReportPiecesRequest,
@@ -96,6 +97,27 @@ def test_parent_failure_is_reported_immediately() -> None:
     assert request is not None
     assert isinstance(request.message, ReportPiecesRequest)
     assert [item.parent for item in request.message.failed] == [SEED]
+
+
+@pytest.mark.parametrize(("is_blocked", "due"), [(False, MIN_REPORT_INTERVAL_S), (True, 0.0)])
+def test_need_is_reported_immediately_only_when_blocked(is_blocked: bool, due: float) -> None:
+    harness, need = SessionHarness(), PieceNeed(2, 4, is_blocked)
+    state = harness.register()
+    state.report_need(need)
+    assert state.next_timeout() == due
+    assert harness.expect_request(due).message.need == need
+    state.on_response(SessionResponse(status="assigned", version=1), due)
+    state.report_need(need)
+    assert state.next_timeout() == due + HEARTBEAT_INTERVAL_S
+
+
+def test_need_is_sent_to_next_replica() -> None:
+    harness, idle = SessionHarness(), PieceNeed(0, 0)
+    harness.register().report_need(idle)
+    harness.dead.add(OWNER)
+    harness.state.on_ring_changed()
+    request = harness.expect_request(1.0)
+    assert (request.replica, request.message.need) == (SECOND, idle)
 
 
 def test_first_piece_is_reported_immediately() -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from gossipcache.protocol.swarm import STRIPE_COUNT
+from gossipcache.protocol.messages.schedule import STRIPE_COUNT
 from gossipcache.schedule.swarm_state import STARVATION_TIMEOUT_S, ChildSession
 from gossipcache.schedule.zone_stripes import STRIPE_GRACE_PERIOD_S, ZoneStripes
 from tests.schedule.fixtures import make_child_session

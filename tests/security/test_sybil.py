@@ -5,9 +5,8 @@ from __future__ import annotations
 import pytest
 import trio
 
-from gossipcache.protocol.messages.schedule import ReportPiecesRequest
+from gossipcache.protocol.messages.schedule import PieceNeed
 from gossipcache.schedule import holder_table
-from gossipcache.schedule.assignments import PUBLISHER_FALLBACK_DELAY_S
 from tests.fakes.identities import identity
 from tests.fakes.manifests import make_signed_manifest
 from tests.node.content.helpers import delete_local, get_current
@@ -52,15 +51,8 @@ def test_fake_holders_do_not_hide_publisher() -> None:
     named = replica.scheduler.find_holders(task.task_id).holders
     assert named[0].node_id == publisher.node_id
     child = identity(2)
-    replica.register(child, task)
-    replica.now = PUBLISHER_FALLBACK_DELAY_S
-    replica.scheduler.handle_timeout(replica.now)
-    told = ReportPiecesRequest(
-        task_id=task.task_id, blob_id=task.blob_id, session=1, have=(), reports=(), failed=()
-    )
-    assert (
-        publisher.node_id in replica.scheduler.on_report(told, child.node_id, replica.now).parents
-    )
+    stalled = PieceNeed(is_blocked=True)
+    assert publisher.node_id in replica.register(child, task, need=stalled).parents
 
 
 def test_announcement_flood_leaves_capacity_for_others(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -13,6 +13,7 @@ from gossipcache.errors import TaskNotFound
 from gossipcache.model.config import TransferConfig
 from gossipcache.model.ids import NodeId
 from gossipcache.protocol.manifest import SignedManifest
+from gossipcache.protocol.messages.schedule import PieceNeed
 from gossipcache.protocol.signing import Identity
 from gossipcache.protocol.swarm import NO_CROSS_ZONE_PLAN, CrossZonePlan, ParentSource, PieceReport
 from gossipcache.system.metrics import Metrics
@@ -106,6 +107,9 @@ class FakeSwarm:
     def report_pieces(self, have: Collection[int], reports: tuple[PieceReport, ...]) -> None:
         self.reported.extend(have)
         self.reports.extend(reports)
+
+    def report_need(self, need: PieceNeed) -> None:
+        pass
 
     def report_failure(self, parent: NodeId, reason: str) -> None:
         self.failures.append((parent, reason))

@@ -53,7 +53,6 @@ from gossipcache.protocol.manifest import (
 )
 from gossipcache.protocol.messages.transfer import PieceIndex
 from gossipcache.protocol.signing import Signed
-from gossipcache.protocol.swarm import STRIPE_COUNT
 
 ANNOUNCEMENT_DOMAIN = b"gossipcache/announcement/1"
 MAX_TASKS_PER_MESSAGE = 800
@@ -228,6 +227,8 @@ MAX_PIECE_RUNS = 4096
 """The maximum number of piece runs per message. A child sends the rest in its next report."""
 MAX_PARENTS_PER_MESSAGE = 32
 MAX_PARENT_REPORTS = 64
+STRIPE_COUNT = 8
+"""Cross-zone downloads are split into stripes. Piece `i` belongs to stripe `i % STRIPE_COUNT`."""
 
 SessionNumber = Annotated[int, Meta(ge=1, le=2**63 - 1)]
 
@@ -237,6 +238,15 @@ class PieceRun(CompactRecord, frozen=True):
 
     first: PieceIndex
     count: Annotated[int, Meta(ge=1, le=MAX_PIECES)]
+
+
+class PieceNeed(CompactRecord, frozen=True):
+    """The range of pieces that a download needs parents for. It is empty while readers are idle."""
+
+    start: PieceCount = 0
+    stop: PieceCount = MAX_PIECES
+    is_blocked: bool = False
+    """Whether the download waits for a piece that none of its parents delivers."""
 
 
 class ParentReport(CompactRecord, frozen=True):
@@ -269,13 +279,14 @@ class RegisterPeerRequest(Message, frozen=True, kw_only=True, tag="register_peer
     generation: Generation
     """The generation of the child's manifest, which shows whether a tombstone applies to it."""
     publisher: NodeIdBytes
-    """The signer of that manifest, which is the parent of last resort."""
+    """The signer of that manifest, which may have the blob before any holder announces it."""
     session: SessionNumber
     """A number chosen by the child. A new one replaces its previous session for the blob."""
     piece_count: PieceCount
     have: PieceRuns
     parents: ParentIds
     """The child's current parents, which the replica keeps unless it knows better ones."""
+    need: PieceNeed = PieceNeed()
 
 
 class ReportPiecesRequest(Message, frozen=True, kw_only=True, tag="report_pieces"):
@@ -291,6 +302,7 @@ class ReportPiecesRequest(Message, frozen=True, kw_only=True, tag="report_pieces
     """The pieces received since the last report."""
     reports: Annotated[tuple[ParentReport, ...], Meta(max_length=MAX_PARENT_REPORTS)]
     failed: Annotated[tuple[ParentFailure, ...], Meta(max_length=MAX_PARENTS_PER_MESSAGE)]
+    need: PieceNeed = PieceNeed()
 
 
 class SessionResponse(Message, frozen=True, kw_only=True, tag="session_reply"):

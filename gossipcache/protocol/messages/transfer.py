@@ -96,7 +96,8 @@ class Want(Have, frozen=True, kw_only=True, tag="want"):
     """A slice of the bitmap of the pieces that a child needs, which adds to all earlier slices.
 
     A child that needs only part of the blob sends this message to a super-seeding parent, on the
-    `follow` channel. From then on, the parent advertises no other pieces.
+    `follow` channel. From then on, the parent advertises no other pieces. The first slice may be
+    all zeros, so that an idle reader keeps no pieces from being advertised to others.
     """
 
 

@@ -97,8 +97,8 @@ class _BufferedChannel:
         self.channel = channel
         self._flush_needed = trio.Event()
         self._pending_have = 0
-        self._pending_want = 0
         """Bitmap of the pieces to include in the next `Have` message."""
+        self._pending_want = 0
 
     def send_or_queue(self, message: Message) -> None:
         """Send a message immediately if possible, or else queue it.
@@ -114,6 +114,8 @@ class _BufferedChannel:
         self._flush_needed.set()
 
     def queue_want(self, pieces: int) -> None:
+        if not pieces:  # `flush_loop` skips empty slices.
+            self.send_or_queue(Want(first=0, bits=bytes(1)))
         self._pending_want |= pieces
         self._flush_needed.set()
 

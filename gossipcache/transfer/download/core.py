@@ -28,8 +28,9 @@ from operator import attrgetter, itemgetter
 from gossipcache.model.config import TransferConfig
 from gossipcache.model.ids import NodeId
 from gossipcache.model.timeouts import PIECE_TIMEOUT_S
-from gossipcache.protocol.bitmap import range_to_bitmap
+from gossipcache.protocol.bitmap import find_first_piece, range_to_bitmap
 from gossipcache.protocol.blob import BlobInfo
+from gossipcache.protocol.messages.schedule import PieceNeed
 from gossipcache.protocol.messages.transfer import MAX_PIECES_PER_REQUEST
 from gossipcache.system.rate_limit import BandwidthLimiter, RateLimiter
 from gossipcache.transfer.download.events import (
@@ -184,8 +185,8 @@ class ParentState:
     """The number of requests in flight on each open connection."""
     requests: dict[int, InFlightRequest] = field(default_factory=dict)
     """Requests in flight by ID, oldest first."""
-    reported_wanted: int = 0
-    """The pieces of all `SendWant` effects so far."""
+    reported_wanted: int | None = None
+    """The pieces of all `SendWant` effects so far, or None before the first."""
     is_stalled: bool = False
     """Whether the parent has exceeded the stall timeout."""
     is_late: bool = False
@@ -356,6 +357,24 @@ class DownloadCore:
         """
         return self._stall_detector.stalled_since
 
+    @property
+    def has_blocked_reader(self) -> bool:
+        """Whether a reader waits for a priority piece that no working parent has."""
+        if not (self._is_store_ready and self._picker.priority & self._picker.unrequested):
+            return False
+        working = [parent.node for parent in self._parents.values() if not parent.is_stalled]
+        return all(self._picker.find_priority_piece(node) is None for node in working)
+
+    def describe_need(self, now: float) -> PieceNeed:
+        """Return what the scheduler should find parents for."""
+        # Until the store is ready we need the digest tree, which any holder has.
+        needed = self._needed_pieces if self._is_store_ready else self._picker.all_pieces
+        if not needed:
+            return PieceNeed(0, 0)
+        is_stalled = now >= self.stalled_since + PARENT_OPEN_TIMEOUT_S
+        is_blocked = is_stalled or self.has_blocked_reader
+        return PieceNeed(find_first_piece(needed), needed.bit_length(), is_blocked)
+
     def collect_faults(self, now: float) -> tuple[ParentFault, ...]:
         """Return the latest fault of each parent that has not delivered a piece since."""
         silent = {
@@ -473,8 +492,8 @@ class DownloadCore:
         self._throttled_until = None
         if self._is_store_ready:
             effects += self._request_priority_pieces(now)
-        if self._is_store_ready and self._picker.wanted:
             effects += self._send_want_to_seeds()
+        if self._is_store_ready and self._picker.wanted:
             effects += self._request_pieces(now)
             effects += self._request_unsuggested_pieces(now)
             effects += self._request_endgame_pieces(now)
@@ -491,13 +510,15 @@ class DownloadCore:
     def _connect_to_parents(self, now: float) -> list[Effect]:
         """Connect to the assigned parents.
 
-        Parents that are no longer assigned are dropped only if the limit would be exceeded.
+        Parents that are no longer assigned are dropped only if the limit would be exceeded, and
+        not while they are sending a priority piece.
         """
         if self._parents.keys() == set(self._assigned):
             return []
         effects: list[Effect] = []
         wanted = [node for node in self._assigned if self._may_connect_to(node, now)]
         former = [other for other in self._parents.values() if other.node not in self._assigned]
+        former = [other for other in former if not other.requested_pieces & self._picker.priority]
         surplus = len(self._parents) + len(wanted) - self._max_parents
         for parent in former[: max(0, surplus)]:
             effects += self._drop_parent(parent)
@@ -900,12 +921,13 @@ class DownloadCore:
 
     def _send_want_to_seeds(self) -> Iterator[SendWant]:
         for parent in self._parents.values():
-            if self._demand.fetch_all and not parent.reported_wanted:
+            if self._demand.fetch_all and parent.reported_wanted is None:
                 continue  # That is what a seed assumes.
-            pieces = self._picker.wanted & ~parent.reported_wanted
-            if pieces and parent.slots and self._picker.is_super_seeding(parent.node):
-                parent.reported_wanted |= pieces
-                yield SendWant(parent.node, pieces)
+            reported = parent.reported_wanted or 0
+            wanted = reported | self._picker.wanted
+            if wanted != parent.reported_wanted and self._picker.is_super_seeding(parent.node):
+                parent.reported_wanted = wanted
+                yield SendWant(parent.node, wanted & ~reported)
 
     def _send_have_to_seeds(self) -> Iterator[SendHave]:
         """Tell seeds which pieces we obtained elsewhere, so that they suggest different ones.
@@ -963,10 +985,13 @@ class DownloadCore:
     # Stall detection
 
     @property
+    def _needed_pieces(self) -> int:
+        return (self._picker.wanted | self._picker.priority) & self._picker.missing
+
+    @property
     def _is_stall_check_suspended(self) -> bool:
         """Whether stall checks are paused because this node is busy or needs no pieces."""
-        needed = (self._picker.wanted | self._picker.priority) & self._picker.missing
-        return self._is_opening_store or not (needed or self._demand.fetch_all)
+        return self._is_opening_store or not (self._needed_pieces or self._demand.fetch_all)
 
     @property
     def _next_stall_check_at(self) -> float:

@@ -20,6 +20,7 @@ import trio
 from gossipcache.errors import Interrupted, TaskNotFound
 from gossipcache.model.ids import BlobId, NodeId, TaskId
 from gossipcache.protocol.bitmap import PieceSet, range_to_bitmap
+from gossipcache.protocol.messages.schedule import PieceNeed
 from gossipcache.protocol.swarm import NO_CROSS_ZONE_PLAN, PieceReport
 from gossipcache.system.concurrency import BackgroundTasks, unwrap_single_error
 from gossipcache.system.filesystem import DiskFile
@@ -180,6 +181,9 @@ class _FixedParent:
         return (self._parent,)
 
     def report_pieces(self, have: Collection[int], reports: tuple[PieceReport, ...]) -> None:
+        pass
+
+    def report_need(self, need: PieceNeed) -> None:
         pass
 
     def report_failure(self, parent: NodeId, reason: str) -> None:

@@ -650,6 +650,8 @@ class _DownloadRunner:
                 return
             self._apply_effect(effect)
         self._timer_scope.deadline = self._next_timeout()
+        if self._core.has_blocked_reader:
+            self._report_need()
 
     def _next_timeout(self) -> float:
         deadline = self._core.next_timeout()
@@ -798,6 +800,10 @@ class _DownloadRunner:
         while True:
             await trio.sleep(PIECE_REPORT_INTERVAL_S)
             self._report_to_scheduler()
+            self._report_need()
+
+    def _report_need(self) -> None:
+        self._parent_source.report_need(self._core.describe_need(trio.current_time()))
 
     def _report_to_scheduler(self) -> None:
         reports = self._stats.pop_reports()

@@ -93,12 +93,19 @@ class SuperSeeder:
 
     @property
     def has_sole_child(self) -> bool:
-        """Whether there is only one child, which therefore cannot trade pieces.
+        """Whether there is only one active child, which therefore cannot trade pieces.
 
         This is false until the first pieces are sent, to give children that start together time to
         connect.
         """
-        return len(self._children) <= 1 and self._finished_requests >= SUGGESTION_BATCH_PIECES
+        return self._finished_requests >= SUGGESTION_BATCH_PIECES and self._count_active() <= 1
+
+    def _count_active(self) -> int:
+        return sum(map(self._is_active, self._children.values()))
+
+    def _is_active(self, state: _ChildSuggestions) -> bool:
+        """Return whether a child may want more pieces, which an idle reader does not."""
+        return not state.unwanted or state.unwanted | state.requested != self._all_pieces
 
     @property
     def is_idle(self) -> bool:
@@ -197,7 +204,7 @@ class SuperSeeder:
         assume that it does not need those pieces, and suggest others.
         """
         state = self._children.get(child)
-        if state is None:
+        if state is None or not self._is_active(state):
             return 0
         state.idle_polls = (
             0 if state.needs_suggestion or state.open_requests else state.idle_polls + 1
@@ -241,7 +248,7 @@ class SuperSeeder:
         # With few pieces per child, most of the blob is suggested at any time and about to be
         # requested, so suggesting those pieces again would upload all of them twice.
         is_crowded = (
-            2 * SUGGESTION_BATCH_PIECES * len(self._children) > self._all_pieces.bit_length()
+            2 * SUGGESTION_BATCH_PIECES * self._count_active() > self._all_pieces.bit_length()
         )
         if not (is_crowded or self._unsuggested & ~state.known_pieces):
             self._unsuggested |= self._unsent & ~state.known_pieces

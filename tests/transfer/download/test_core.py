@@ -9,6 +9,7 @@ from hypothesis import strategies as st
 from gossipcache.model.config import TransferConfig
 from gossipcache.model.ids import NodeId
 from gossipcache.model.timeouts import PIECE_TIMEOUT_S
+from gossipcache.protocol.messages.schedule import PieceNeed
 from gossipcache.protocol.swarm import CrossZonePlan
 from gossipcache.system.rate_limit import RateLimiter, TokenBucket
 from gossipcache.transfer.download.core import (
@@ -898,6 +899,44 @@ def test_range_reader_asks_super_seeder_only_for_its_range() -> None:
     core, demand = core_with_super_seeder(), DemandChanged(0, fetch_all=False, wanted=0b1100)
     assert core.handle_event(demand, 0.0) == [SendWant(A, 0b1100)]
     assert requested_pieces(core.handle_event(ParentHasPieces(A, 0b0111), 0.0)) == [2]
+
+
+def test_idle_reader_asks_super_seeder_for_nothing_until_it_reads() -> None:
+    core, idle = core_with_super_seeder(), DemandChanged(0, fetch_all=False)
+    assert core.handle_event(idle, 0.0) == [SendWant(A, 0)]
+    assert core.handle_event(idle, 0.0) == []
+    (effect,) = core.handle_event(DemandChanged(0), 0.0)
+    assert isinstance(effect, SendWant)
+    assert effect.pieces & 1
+
+
+def test_need_follows_reader() -> None:
+    core = SwarmSimulation(16, {}).core
+    core.handle_event(DemandChanged(0, fetch_all=False), 0.0)
+    assert core.describe_need(0.0) == PieceNeed(0, 16), "the digest tree is still missing"
+    core.handle_event(ParentsAssigned((A,)), 0.0)
+    core.handle_event(ChannelOpened(A, 0, 0.001), 0.0)
+    core.handle_event(StoreReady(0), 0.0)
+    assert core.describe_need(60.0) == PieceNeed(0, 0)
+    core.handle_event(DemandChanged(1 << 7, fetch_all=False), 60.0)
+    assert core.describe_need(60.0) == PieceNeed(7, 8, is_blocked=True)
+    core.handle_event(ParentHasPieces(A, 1 << 7), 60.0)
+    assert core.describe_need(60.0) == PieceNeed(7, 8)
+    core.handle_event(PieceReceived(1), 60.1)
+    assert core.describe_need(60.1) == PieceNeed(0, 0)
+
+
+def test_export_is_blocked_when_it_has_stalled() -> None:
+    core = core_with_super_seeder()
+    assert not core.describe_need(PARENT_OPEN_TIMEOUT_S - 1).is_blocked
+    assert core.describe_need(PARENT_OPEN_TIMEOUT_S).is_blocked
+
+
+def test_former_parent_is_dropped_only_after_priority_piece() -> None:
+    core = core_with_super_seeder()
+    core.handle_event(DemandChanged(1 << 7), 0.0)
+    assert DropParent(A, None) not in core.handle_event(ParentsAssigned((B, C, D, E, F)), 0.0)
+    assert DropParent(A, None) in core.handle_event(PieceReceived(1), 0.1)
 
 
 def test_priority_piece_preempts_pending_requests_on_slow_link() -> None:

@@ -228,3 +228,14 @@ def test_seeder_skips_ahead_when_child_already_has_its_suggestion() -> None:
     seeder.record_have(ANNE, late)
     after = seeder.next_suggestion(ANNE)
     assert after == 0b1111 << 6, "not with the pieces that come next"
+
+
+def test_idle_readers_take_no_pieces_from_active_child() -> None:
+    seeder = make_seeder(ANNE, BERT, CARL)
+    for reader in (BERT, CARL):
+        seeder.next_suggestion(reader)
+        seeder.record_want(reader, 0)
+        assert seeder.next_suggestion(reader) == 0
+    first = seeder.next_suggestion(ANNE)
+    serve_pieces(seeder, ANNE, first)
+    assert first | seeder.next_suggestion(ANNE) == EVERYTHING
