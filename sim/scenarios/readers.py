@@ -1,4 +1,4 @@
-"""Read one file as a stream on many nodes, and compare that with exporting it."""
+"""Read one file on many nodes at once, as a stream or in small ranges."""
 
 from __future__ import annotations
 
@@ -16,8 +16,10 @@ from sim.harness.scenario import ScenarioContext, scenario
 from sim.scenarios.broadcast import (
     EXPORT_TIMEOUT_S,
     GIGABIT_LINK,
+    LINK_BYTES_PER_S,
     PIECE_BYTES,
     PIECE_COUNT,
+    PIECE_WEIGHT,
     SCHEDULER_COUNT,
     SEED_NODE,
     WARMUP_S,
@@ -30,6 +32,13 @@ MAX_FIRST_BYTE_S = 0.5
 """The seed sends the first piece to eight children, which pass it on to the others."""
 MAX_WAIT_RATIO = 0.3
 """The longest that one read may wait, as a fraction of the duration of an export."""
+HOLDER_NODE = "n1"
+READER_INTERVAL_S = 0.1
+IDLE_S = 5.0
+"""How long the active reader waits for the others to fall idle."""
+PAUSE_S = 15.0
+"""The time between the two reads of an idle reader."""
+MAX_SEEK_S = 0.25
 
 
 @dataclass
@@ -50,6 +59,51 @@ async def streams_use_swarm(ctx: ScenarioContext) -> None:
 async def ranges_use_swarm(ctx: ScenarioContext) -> None:
     """Stream the second half of 2 GiB on every node, as for one file of a directory."""
     await _compare_with_exports(ctx, prefetch=False)
+
+
+@scenario("readers-idle", nodes=35, light=True, profile=GIGABIT_LINK)
+async def idle_readers_delay_nobody(ctx: ScenarioContext) -> None:
+    """Keep a file open on 32 nodes; one more must read it as fast as if it were alone.
+
+    The publisher has no copy, and each idle reader has one piece that no other reader needs.
+    """
+    cluster = ctx.cluster
+    _, *idle_readers, active_reader = await _start_cluster(ctx)
+    await cluster.import_content(SEED_NODE, "streamed", SIZE)
+    await cluster.export(HOLDER_NODE, "streamed", sync=True)
+    await trio.sleep(WARMUP_S)
+    await cluster.delete(SEED_NODE, "streamed", local=True, force=True)
+    await trio.sleep(WARMUP_S)
+
+    seeks_s: list[float] = []
+    waits, start = _Waits(), SIZE // 2
+    async with trio.open_nursery() as nursery:
+        for piece, name in enumerate(idle_readers):
+            read = partial(_read_and_idle, offset=piece * PIECE_BYTES, seeks_s=seeks_s)
+            nursery.start_soon(cluster.run_on_node, name, read)
+            await trio.sleep(READER_INTERVAL_S)
+        await trio.sleep(IDLE_S)
+        started_at = cluster.clock.now
+        stream = partial(_stream, start=start, prefetch=False, waits=waits)
+        await cluster.run_on_node(active_reader, stream)
+        stream_s = cluster.clock.now - started_at
+    link_s = (SIZE - start) * PIECE_WEIGHT / LINK_BYTES_PER_S
+    _check_limit(cluster, "longest seek of an idle reader s", max(seeks_s), MAX_SEEK_S)
+    _check_limit(cluster, "first byte s", waits.first_byte_s, MAX_SEEK_S)
+    _check_limit(cluster, "longest wait s", waits.later_byte_s, MAX_SEEK_S)
+    _check_limit(cluster, "ratio to the link", stream_s / link_s, MAX_DURATION_RATIO)
+
+
+async def _read_and_idle(node: SimNode, *, offset: int, seeks_s: list[float]) -> None:
+    """Read one byte, and another one after the active reader has finished."""
+    started_at = trio.current_time()
+    async with node.open_reader(TaskQuery("streamed"), prefetch=False) as reader:
+        await reader.read(offset, 1)
+        seeks_s.append(trio.current_time() - started_at)
+        await trio.sleep(PAUSE_S)
+        started_at = trio.current_time()
+        await reader.read(offset + SIZE // 4, 1)
+        seeks_s.append(trio.current_time() - started_at)
 
 
 async def _start_cluster(ctx: ScenarioContext) -> list[str]:

@@ -19,7 +19,7 @@ NODE_COUNT_OVERRIDES = {
     "long-partition": 5, "one-to-many": 5,
     # These need more nodes to exercise the behavior under test.
     "consul-5928-gossip-storm": 16, "foca-25-refutation-flood": 16,
-    "ringpop-143-perpetual-full-sync": 16, "broadcast-zone-dies": 18,
+    "ringpop-143-perpetual-full-sync": 16, "broadcast-zone-dies": 18, "readers-idle": 14,
 }  # fmt: skip
 
 BROADCAST_SCENARIOS = {
