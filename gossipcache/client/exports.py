@@ -257,18 +257,17 @@ def _fetch_and_write(
             raise _CorruptCopy from error
 
     with ExitStack() as stack:
-        if not fetch.path_filter.has_patterns:  # A selection always needs a scratch file.
-            with suppress(NoSpace, ScratchFileRequired):
-                result, fds, wait_for_node = stack.enter_context(
-                    client.open_fetch(fetch, on_progress)
-                )
+        try:
+            result, fds, wait_for_node = stack.enter_context(client.open_fetch(fetch, on_progress))
+        except NoSpace:
+            # An update may need less space. Measuring is slow, so the first attempt did not.
+            fetch = replace(fetch, existing_bytes=_measure_existing_bytes(request.path))
+        except ScratchFileRequired:
+            pass
         from gossipcache.system.disk import OsDisk
 
         disk, token = OsDisk(), os.urandom(8).hex()
         if not fds:  # Even if the store is full, the destination may be on another disk.
-            if not fetch.path_filter.has_patterns:
-                # An update may need less space. Measuring is slow, so the first attempt did not.
-                fetch = replace(fetch, existing_bytes=_measure_existing_bytes(request.path))
             near = PurePath(get_scratch_directory()) if request.dry_run else request.path
             file = stack.enter_context(open_scratch_file_near(disk, near, token))
             result, fds, wait_for_node = stack.enter_context(
@@ -539,9 +538,8 @@ def _fetch_to_file(
 
     The caller must close the returned descriptors.
     """
-    if not request.path_filter.has_patterns:
-        with suppress(NoSpace, ScratchFileRequired):
-            return client.fetch(request, on_progress)
+    with suppress(NoSpace, ScratchFileRequired):
+        return client.fetch(request, on_progress)
     with open_scratch_file() as scratch:
         result, fds = client.fetch(request, on_progress, scratch.fileno())
         return result, fds or [os.dup(scratch.fileno())]

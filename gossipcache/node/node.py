@@ -16,6 +16,7 @@ from gossipcache.errors import (
     IntegrityError,
     NodeUnreachable,
     NoSpace,
+    ScratchFileRequired,
     normalize_error,
 )
 from gossipcache.model.config import NodeConfig
@@ -328,6 +329,8 @@ def time_command(metrics: Metrics, command: str) -> Iterator[None]:
     started_at = trio.current_time()
     try:
         yield
+    except ScratchFileRequired:
+        raise  # This is no failure, because the client repeats the command.
     except (GossipcacheError, OSError) as error:
         record_command_metrics(metrics, command, started_at, normalize_error(error))
         raise

@@ -105,6 +105,10 @@ class Resolution:
     """The content, if it is small and has just been fetched."""
 
     @property
+    def is_directory(self) -> bool:
+        return self.reference is not None and self.reference.signed.manifest.kind == "tree"
+
+    @property
     def is_stale(self) -> bool:
         """Whether the outcome may be out of date, because no quorum has vouched for it."""
         if isinstance(self.read, Confirmed):
@@ -212,20 +216,24 @@ class Resolver:
         if not local and found.reference is None and _is_unknown(found.read):
             await self.resolve_record(query, timeout_s)
             found = await self.batcher.submit(key, resolve_batch, query)
-        if found.reference is None and local:
-            hint = "omit --local to fetch it from other nodes"
-            raise not_found_error(query, "it is not fully cached on this node", hint)
         if found.reference is None:
-            read = require_reachable(found.read or Unreachable())
-            if found.is_stale:
-                _accept_stale_read(query, is_unknown=_is_unknown(read))
-            raise await self.availability.explain_not_found(query, read)
+            raise await self._explain_miss(found, local=local)
         if query.consistent and isinstance(found.read, Unreachable):
             raise make_quorum_timeout_error()
         if found.is_stale:
             _accept_stale_read(query, is_unknown=False)
         self._remember(found.reference)
         return found.reference, found.inline
+
+    async def _explain_miss(self, found: Resolution, *, local: bool) -> GossipcacheError:
+        """Return the error for a query that selects nothing, or raise `TimedOut`."""
+        if local:
+            hint = "omit --local to fetch it from other nodes"
+            return not_found_error(found.query, "it is not fully cached on this node", hint)
+        read = require_reachable(found.read or Unreachable())
+        if found.is_stale:
+            _accept_stale_read(found.query, is_unknown=_is_unknown(read))
+        return await self.availability.explain_not_found(found.query, read)
 
     async def find_directory(
         self,
@@ -241,10 +249,11 @@ class Resolver:
         also return None if we have none of the candidates. Raises `TimedOut`.
         """
         parents = list(filter(directories, list_parent_names(query.cid)))
-        is_cached = any(self.find_local(TaskQuery(name, query.tag)) for name in parents)
-        if not parents or (local and not is_cached):
+        if not parents:
             return None
         if local:
+            if not any(self.find_local(TaskQuery(name, query.tag)) for name in parents):
+                return None
             timeout_s = min(timeout_s, self.config.request_timeout_s)
         # Neither `local` nor a constraint such as the digest may change what a path means. But a
         # read that has begun stays with its blob.
@@ -254,7 +263,7 @@ class Resolver:
         if resolutions[0].reference is not None:
             return None
         for item in resolutions:
-            if item.reference is None or item.reference.signed.manifest.kind != "tree":
+            if not item.is_directory:
                 continue
             if any(other.is_stale for other in resolutions):
                 _accept_stale_read(query, is_unknown=False)
