@@ -421,7 +421,7 @@ def test_single_file_can_be_read_from_directory(a: Node, b: Node, tmp_path: Path
         with cache.open(cid, path="latest") as file:
             assert file.read() == part.read_bytes()
         assert cache.open(cid, path="empty").read() == b""
-        for wrong in ("data", "part", "../part", "/data/part", ""):
+        for wrong in ("dat", "part", "../part", "/data/part", ""):
             with pytest.raises(TaskNotFound):
                 cache.open(cid, path=wrong)
         with pytest.raises(UsageError, match="not a directory"):

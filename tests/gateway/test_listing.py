@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from contextlib import aclosing
 from typing import cast
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -40,7 +40,8 @@ class ListingNode(Node):
         async def read_many(task_ids: list[TaskId]) -> dict[TaskId, Confirmed]:
             return dict.fromkeys(task_ids, Confirmed(None))
 
-        return cast(NodeServices, Mock(records=Mock(read_many=read_many)))
+        resolver = Mock(find_directory=AsyncMock(return_value=None))
+        return cast(NodeServices, Mock(records=Mock(read_many=read_many), resolver=resolver))
 
 
 def make_resolver(*cids: str, silent: tuple[str, ...] = ()) -> PathResolver:

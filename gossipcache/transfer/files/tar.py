@@ -99,8 +99,6 @@ class VirtualTar:
     def find_subdirectory(self, path: str) -> VirtualTar | None:
         """Return the archive of the directory at `path`, following symlinks like `find_file`."""
         parts = self._follow_symlinks(path)
-        if parts == [b"."]:
-            return self
 
         def get_leading_parts(entry: TreeEntry) -> list[bytes]:
             return _split_path(entry)[: len(parts)]
