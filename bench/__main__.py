@@ -14,7 +14,7 @@ from pathlib import Path
 import click
 
 import gossipcache
-from bench import delta, directories, everyday
+from bench import delta, directories, everyday, readers
 from bench.columns import measure_columns
 from bench.delta import MAX_RUNS, measure_delta
 from bench.delta_data import DATA_LAYOUT
@@ -29,6 +29,7 @@ from bench.membership import measure_crash_detection, measure_join_storm, measur
 from bench.netns import get_namespaces_unavailable_reason
 from bench.overload import measure_overload
 from bench.profile import profile_export
+from bench.readers import measure_readers
 from bench.report import BenchmarkParams, Report
 from bench.seek import measure_seek
 from bench.small_files import measure_small_files
@@ -44,6 +45,7 @@ BENCHMARKS: dict[str, Callable[[BenchmarkParams], Report]] = {
     "two-hosts": measure_two_hosts,
     "one-to-four": measure_one_to_four,
     "one-to-twenty": measure_one_to_twenty,
+    "readers": measure_readers,
     "profile": profile_export,
     "local": measure_local_import_export,
     "small-files": measure_small_files,
@@ -67,14 +69,26 @@ NEEDS_NAMESPACES = {
     "two-hosts",
     "one-to-four",
     "one-to-twenty",
+    "readers",
     "profile",
     "seek",
     "wan",
     "delta",
     "long-partition",
 }
-PARTS = {"everyday": everyday.PARTS, "directories": directories.PARTS, "delta": delta.PARTS}
-DEFAULT_SIZES_MIB = {"one-to-twenty": 256, "gil": 8192, "delta": 96, "columns": 4096}
+PARTS = {
+    "everyday": everyday.PARTS,
+    "directories": directories.PARTS,
+    "delta": delta.PARTS,
+    "readers": readers.PARTS,
+}
+DEFAULT_SIZES_MIB = {
+    "one-to-twenty": 256,
+    "gil": 8192,
+    "delta": 96,
+    "readers": 128,
+    "columns": 4096,
+}
 _EPILOG = f"""\
 The layout of --data DIR is as follows. bench/rivals/train_weights.py writes the required paths, and
 optional pairs are generated if they are missing.
@@ -91,7 +105,8 @@ optional pairs are generated if they are missing.
     "--size-mib",
     type=int,
     help="File size, with which all inputs of everyday and directories scale.  "
-    "[default: 1024; 96 for delta; 256 for one-to-twenty; 4096 for columns; 8192 for gil]",
+    "[default: 1024; 96 for delta; 128 for readers; 256 for one-to-twenty; 4096 for columns; "
+    "8192 for gil]",
 )
 @click.option("--tasks", default=100_000, show_default=True, help="Tasks for large-store.")
 @click.option(
@@ -102,7 +117,7 @@ optional pairs are generated if they are missing.
 @click.option(
     "--baseline",
     type=click.Path(path_type=Path, exists=True, resolve_path=True),
-    help="A checkout of another commit, for directories, gil and wan to compare with.",
+    help="A checkout of another commit, for directories, gil, readers and wan to compare with.",
 )
 @click.option(
     "--data",
