@@ -259,7 +259,7 @@ class TaskReader:
         # We verify whole leaves, so a smaller read leaves data over that the next one may want.
         leaf_size = self._manifest.leaf_size
         is_small = stop - start < min(leaf_size, self._manifest.size)
-        self._want_pieces(self._find_whole_pieces(start, stop))
+        self._want_pieces(self._find_pieces(start, stop))
         # Only a stored file can be checked against its digest.
         may_bypass = not (self._needs_digest and stop - start == self._manifest.size)
         while start < stop:
@@ -281,14 +281,15 @@ class TaskReader:
 
     def _want_pieces(self, pieces: range) -> None:
         # The temporary file is outside the quota, so it must not get far ahead of the reader.
-        if self._download is not None and self._scratch is None:
-            self._download.want_pieces(pieces)
+        if self._download is None or self._scratch is not None:
+            return
+        file = self._archive_member or TaskByteRange(0, self._manifest.size)
+        self._download.want_pieces(pieces, self._find_pieces(file.offset, file.end))
 
-    def _find_whole_pieces(self, start: int, stop: int) -> range:
-        """Return the pieces that lie entirely within a range of bytes."""
+    def _find_pieces(self, start: int, stop: int) -> range:
+        """Return the pieces that overlap a range of bytes."""
         size = self._manifest.piece_size
-        first = -(-start // size)
-        return range(first, max(first, stop // size))
+        return range(start // size, -(-stop // size))
 
     async def _buffer_cached_leaf(self, leaf: int) -> None:
         """Buffer one leaf, which is read and verified only if it is not in the read cache."""
@@ -316,10 +317,10 @@ class TaskReader:
         if offset < self._discarded_bytes:
             await self._bypass_store()
         if self._download is not None:
-            size, stop = self._manifest.piece_size, min(stop, offset + READAHEAD_BYTES)
-            self._download.prioritize_pieces(range(offset // size, -(-stop // size)))
+            pieces = self._find_pieces(offset, min(stop, offset + READAHEAD_BYTES))
+            self._download.prioritize_pieces(pieces)
             try:
-                await self._download.wait_for_piece(offset // size)
+                await self._download.wait_for_piece(pieces.start)
             except NodeUnreachable as error:
                 catalog = self._factory.catalog
                 stored = catalog.find_reference(self.signed.task_id, self.signed.blob_id)
@@ -460,9 +461,9 @@ class TaskReader:
 
     def prefetch_selected_file(self) -> None:
         """Download all of the selected file, if there is one, without waiting for it."""
-        file, size = self._archive_member, self._manifest.piece_size
+        file = self._archive_member
         if file is not None:
-            self._want_pieces(range(file.offset // size, -(-file.end // size)))
+            self._want_pieces(self._find_pieces(file.offset, file.end))
 
     async def _close(self) -> None:
         if self._tree is not None and self._tree.leaf_count > 1:

@@ -815,6 +815,10 @@ class DownloadCore:
         picker.readahead = demand.pieces
         # A reader has not read sequentially if the piece before its own is missing.
         sought = self._blocked_pieces & (picker.missing << 1 | 1)
+        if not picker.wanted & picker.missing & ~demand.pieces:
+            # Parallel ranges arrive in any order, so they look like seeks. But seeds have nothing
+            # else to suggest, so it is enough to hurry the first one.
+            sought &= demand.pieces & -demand.pieces
         picker.priority = demand.pieces & (sought | self._overdue_pieces | ~picker.wanted)
 
     def _check_overdue_pieces(self) -> None:

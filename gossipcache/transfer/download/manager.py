@@ -19,7 +19,7 @@ import trio
 
 from gossipcache.errors import Interrupted, TaskNotFound
 from gossipcache.model.ids import BlobId, NodeId, TaskId
-from gossipcache.protocol.bitmap import PieceSet, range_to_bitmap
+from gossipcache.protocol.bitmap import PieceSet, find_first_piece, range_to_bitmap
 from gossipcache.protocol.messages.schedule import PieceNeed
 from gossipcache.protocol.swarm import NO_CROSS_ZONE_PLAN, PieceReport
 from gossipcache.system.concurrency import BackgroundTasks, unwrap_single_error
@@ -44,6 +44,10 @@ from gossipcache.transfer.store.rows import Reference
 
 DOWNLOAD_LINGER_S = 5.0
 """How long a download continues after its last reader leaves, since readers often return."""
+MIN_PARALLEL_RANGES, MIN_PARALLEL_PIECES = 4, 8
+"""Adjacent ranges that reach both numbers are taken for a client that downloads a whole file."""
+PARALLEL_READAHEAD_PIECES = 128
+"""How far we fetch ahead of such a client. Its own ranges give a swarm too little to trade."""
 
 _log = logging.getLogger(__name__)
 
@@ -68,6 +72,10 @@ class DownloadHandle:
         """The bitmap of the pieces that this caller is blocked on."""
         self.wanted_pieces = 0
         """The bitmap of the pieces that this caller will need."""
+        self.range_pieces = 0
+        """The bitmap of the range that this caller is reading now."""
+        self.file_pieces = 0
+        """The bitmap of the file that contains the range."""
         self._on_demand_changed = on_demand_changed
         self._piece_count = piece_count
         self._on_progress = on_progress
@@ -93,9 +101,14 @@ class DownloadHandle:
             self.priority_pieces = needed
             self._on_demand_changed()
 
-    def want_pieces(self, pieces: range) -> None:
-        """Fetch `pieces` through the swarm, in any order, for as long as the handle is open."""
-        self.wanted_pieces |= range_to_bitmap(pieces)
+    def want_pieces(self, pieces: range, file_pieces: range) -> None:
+        """Fetch `pieces` through the swarm, in any order, for as long as the handle is open.
+
+        Readahead stays within `file_pieces`.
+        """
+        self.range_pieces = range_to_bitmap(pieces)
+        self.file_pieces = range_to_bitmap(file_pieces)
+        self.wanted_pieces |= self.range_pieces
         self._on_demand_changed()
 
     def fetch_remaining(self) -> None:
@@ -288,12 +301,32 @@ class _SharedDownload:
             pieces |= caller.handle.priority_pieces
             wanted |= caller.handle.wanted_pieces
             fetch_all |= caller.handle.fetch_all
+        readahead = self._find_readahead()
+        wanted |= readahead
+        if readahead and pieces:
+            # The ranges have one reader, so only the first of their pieces can become overdue.
+            pieces = range_to_bitmap(range(find_first_piece(pieces), pieces.bit_length()))
         if self._waiters and self._first.into is None:
             fetch_all = True
         may_seek = any(caller.handle.may_seek for caller in self._callers) or not self._callers
         is_sole_caller = len(self._callers) == 1 and not self._waiters
         self._demand.output_device = self._callers[0].output_device if is_sole_caller else None
         self._demand.update(DemandChanged(pieces, fetch_all, may_seek, wanted))
+
+    def _find_readahead(self) -> int:
+        """Return the pieces that follow the callers' ranges, if those are a parallel download."""
+        handles = [caller.handle for caller in self._callers if caller.handle.range_pieces]
+        ranges = files = 0
+        for handle in handles:
+            ranges |= handle.range_pieces
+            files |= handle.file_pieces
+        if len(handles) < MIN_PARALLEL_RANGES or ranges.bit_count() < MIN_PARALLEL_PIECES:
+            return 0
+        span = range(find_first_piece(ranges), ranges.bit_length())
+        covered = ranges | (self._demand.present_pieces or 0)
+        if range_to_bitmap(span) & ~covered:
+            return 0
+        return files & range_to_bitmap(range(span.stop, span.stop + PARALLEL_READAHEAD_PIECES))
 
     def _on_progress(self, progress: DownloadProgress) -> None:
         self._progress = progress

@@ -250,7 +250,9 @@ class SuperSeeder:
         is_crowded = (
             2 * SUGGESTION_BATCH_PIECES * self._count_active() > self._all_pieces.bit_length()
         )
-        if not (is_crowded or self._unsuggested & ~state.known_pieces):
+        # A child that has run out of wanted pieces may want more soon, so unwanted ones count too.
+        is_exhausted = not self._unsuggested & ~(state.suggested | state.fetched_elsewhere)
+        if is_exhausted and not is_crowded:
             self._unsuggested |= self._unsent & ~state.known_pieces
         candidates = self._unsuggested & ~state.known_pieces
         if candidates or self.has_sole_child:

@@ -939,6 +939,20 @@ def test_former_parent_is_dropped_only_after_priority_piece() -> None:
     assert DropParent(A, None) in core.handle_event(PieceReceived(1), 0.1)
 
 
+def test_only_first_of_parallel_ranges_bypasses_suggestions() -> None:
+    core, ranges = core_with_super_seeder(), 0b0110_0110
+    demand = DemandChanged(ranges, fetch_all=False, wanted=ranges)
+    assert requested_pieces(core.handle_event(demand, 0.0)) == [1]
+    assert requested_pieces(core.handle_event(PieceReceived(1), 0.1)) == []
+    assert requested_pieces(core.handle_event(ParentHasPieces(A, 1 << 5), 0.1)) == [5]
+
+
+def test_each_stream_gets_its_first_piece_without_suggestion() -> None:
+    core = core_with_super_seeder()
+    demand = DemandChanged(0b0010_0010, fetch_all=False, wanted=0b1110_1110)
+    assert requested_pieces(core.handle_event(demand, 0.0)) == [1, 5]
+
+
 def test_priority_piece_preempts_pending_requests_on_slow_link() -> None:
     swarm = SwarmSimulation(50, {A: FakeParent(piece_s=1.0)}).start()
     swarm.run(until=10.5)

@@ -1,7 +1,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
-from contextlib import AbstractAsyncContextManager, closing
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, closing
 from pathlib import PurePath
 from typing import TypeVar
 
@@ -557,3 +557,24 @@ async def test_join_is_interrupted_when_manager_has_stopped(
         async with downloads.join(REFERENCE):
             pass
     assert not downloads.is_running(BLOB)
+
+
+@pytest.mark.parametrize(
+    ("starts", "fetched"),
+    [
+        ((0, 2, 4, 6), set(range(16))),
+        ((0, 2, 4, 8), {0, 1, 2, 3, 4, 5, 8, 9}),
+        ((0, 2, 4), set(range(6))),
+    ],
+    ids=["parallel", "scattered", "few"],
+)
+async def test_download_reads_ahead_within_file_only_when_ranges_are_parallel(
+    bench: ManagerHarness, autojump_clock: MockClock, starts: tuple[int, ...], fetched: set[int]
+) -> None:
+    downloads = bench.downloads
+    async with AsyncExitStack() as stack:
+        for start in starts:
+            handle = await stack.enter_async_context(downloads.join(REFERENCE, fetch_all=False))
+            handle.want_pieces(range(start, start + 2), file_pieces=range(16))
+        await trio.sleep(30)
+        assert set(handle.have) == fetched

@@ -35,6 +35,14 @@ def serve_pieces(seeder: SuperSeeder, child: NodeId, pieces: int) -> None:
         seeder.finish_request(child)
 
 
+def test_piece_is_suggested_once_when_children_want_the_same_range() -> None:
+    seeder = make_seeder(ANNE, BERT)
+    seeder.record_want(ANNE, 0b1111)
+    seeder.record_want(BERT, 0b1111)
+    assert seeder.next_suggestion(ANNE) == 0b1111
+    assert seeder.next_suggestion(BERT) == 0
+
+
 def test_sole_child_is_suggested_everything_after_first_batch() -> None:
     seeder = make_seeder(ANNE)
     first = seeder.next_suggestion(ANNE)
