@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from functools import partial
 from itertools import pairwise
@@ -39,6 +40,9 @@ IDLE_S = 5.0
 PAUSE_S = 15.0
 """The time between the two reads of an idle reader."""
 MAX_SEEK_S = 0.25
+
+RANGE_BYTES, CONCURRENT_RANGES = 8 * 2**20 // PIECE_WEIGHT, 10
+"""The defaults of boto3 and the AWS CLI, at the scale of the simulated file."""
 
 
 @dataclass
@@ -106,6 +110,15 @@ async def _read_and_idle(node: SimNode, *, offset: int, seeks_s: list[float]) ->
         seeks_s.append(trio.current_time() - started_at)
 
 
+@scenario("readers-parallel", nodes=17, light=True, profile=GIGABIT_LINK)
+async def parallel_ranges_use_swarm(ctx: ScenarioContext) -> None:
+    """Read 1 GiB on every node as S3 clients do, in ranges that start in the middle of a piece."""
+    cluster, readers = ctx.cluster, await _start_cluster(ctx)
+    export_s = await _time_exports(cluster, readers)
+    await cluster.import_content(SEED_NODE, "streamed", SIZE)
+    await _check_reads(cluster, readers, _read_parallel_ranges, export_s)
+
+
 async def _start_cluster(ctx: ScenarioContext) -> list[str]:
     """Start the nodes, and return the names of all but the seed."""
     await ctx.cluster.add_converged_nodes(
@@ -119,32 +132,59 @@ async def _start_cluster(ctx: ScenarioContext) -> list[str]:
 
 async def _compare_with_exports(ctx: ScenarioContext, *, prefetch: bool) -> None:
     cluster, readers = ctx.cluster, await _start_cluster(ctx)
+    export_s = await _time_exports(cluster, readers)
     start = 0 if prefetch else SIZE - PIECE_BYTES
-    await cluster.import_content(SEED_NODE, "exported", SIZE)
     await cluster.import_content(SEED_NODE, "streamed", start + SIZE)
-    await trio.sleep(WARMUP_S)
+    waits = _Waits()
+    stream = partial(_stream, start=start, prefetch=prefetch, waits=waits)
+    await _check_reads(cluster, readers, stream, export_s)
+    _check_limit(cluster, "first byte s", waits.first_byte_s, MAX_FIRST_BYTE_S)
+    _check_limit(cluster, "longest wait s", waits.later_byte_s, MAX_WAIT_RATIO * export_s)
 
+
+async def _time_exports(cluster: SimCluster, readers: list[str]) -> float:
+    await cluster.import_content(SEED_NODE, "exported", SIZE)
+    await trio.sleep(WARMUP_S)
     started_at = cluster.clock.now
     async with trio.open_nursery() as nursery:
         for name in readers:
             nursery.start_soon(
                 partial(cluster.export, name, "exported", timeout_s=EXPORT_TIMEOUT_S)
             )
-    export_s = cluster.clock.now - started_at
-    export_bytes = _count_sent_bytes(cluster)
-    await trio.sleep(WARMUP_S)
+    return cluster.clock.now - started_at
 
-    waits, started_at = _Waits(), cluster.clock.now
-    stream = partial(_stream, start=start, prefetch=prefetch, waits=waits)
+
+async def _check_reads(
+    cluster: SimCluster,
+    readers: list[str],
+    read: Callable[[SimNode], Awaitable[None]],
+    export_s: float,
+) -> None:
+    """Call `read` on all readers at once, and check the seed's copies and the duration."""
+    await trio.sleep(WARMUP_S)
+    started_at, sent_before_bytes = cluster.clock.now, _count_sent_bytes(cluster)
     async with trio.open_nursery() as nursery:
         for name in readers:
-            nursery.start_soon(cluster.run_on_node, name, stream)
-    stream_s = cluster.clock.now - started_at
-    copies = (_count_sent_bytes(cluster) - export_bytes) / SIZE
+            nursery.start_soon(cluster.run_on_node, name, read)
+    read_s = cluster.clock.now - started_at
+    copies = (_count_sent_bytes(cluster) - sent_before_bytes) / SIZE
     _check_limit(cluster, "copies sent by the seed", copies, MAX_SEED_COPIES)
-    _check_limit(cluster, "ratio to export", stream_s / export_s, MAX_DURATION_RATIO)
-    _check_limit(cluster, "first byte s", waits.first_byte_s, MAX_FIRST_BYTE_S)
-    _check_limit(cluster, "longest wait s", waits.later_byte_s, MAX_WAIT_RATIO * export_s)
+    _check_limit(cluster, "ratio to export", read_s / export_s, MAX_DURATION_RATIO)
+
+
+async def _read_parallel_ranges(node: SimNode) -> None:
+    query, starts = TaskQuery("streamed"), iter(range(PIECE_BYTES // 2, SIZE, RANGE_BYTES))
+
+    async def read_ranges() -> None:
+        for start in starts:
+            opening = node.open_reader(query, prefetch=False, timeout_s=EXPORT_TIMEOUT_S)
+            async with opening as reader:
+                async for _ in reader.iter_chunks(start, start + RANGE_BYTES):
+                    pass
+
+    async with trio.open_nursery() as nursery:
+        for _ in range(CONCURRENT_RANGES):
+            nursery.start_soon(read_ranges)
 
 
 async def _stream(node: SimNode, *, start: int, prefetch: bool, waits: _Waits) -> None:
