@@ -10,6 +10,7 @@ import trio
 from gossipcache.errors import NoSpace
 from gossipcache.node.commands import read
 from sim.cluster.invariants.final_checks import list_orphan_files
+from sim.network.fabric import LinkProfile
 from tests.node.content.helpers import export_content, list_complete, make_content
 from tests.node.content.test_fetch import import_directory
 from tests.node.harness import PIECE_BYTES, SimCluster, count_received_bytes, query, run_in_cluster
@@ -164,5 +165,25 @@ def test_file_of_directory_is_charged_alone() -> None:
         async with node.open_reader(query("model"), path="c", prefetch=False) as reader:
             assert await reader.read(0, reader.size) == files["c"]
         assert 20 <= count_charged_pieces(world) <= 23
+
+    run_in_cluster(test, nodes=2)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("count", [1, 2, 3])
+def test_pieces_stay_within_quota_when_they_arrive_after_their_reader_has_left(count: int) -> None:
+    async def test(world: SimCluster) -> None:
+        await publish(world, quota_pieces=1 + count)
+        node = world.node("n1")
+        async with node.open_reader(query("big"), prefetch=False) as reader:
+            await reader.read(0, 1)
+            async with node.open_reader(query("big"), prefetch=False) as leaving:
+                world.fabric.profile = LinkProfile(latency_s=0.05)
+                with trio.move_on_after(0.02):
+                    await leaving.read(PIECE_BYTES, count * PIECE_BYTES)
+            await reader.read(20 * PIECE_BYTES, count * PIECE_BYTES)
+        await trio.sleep(15)
+        blob = node.services.catalog.get_blob(reader.signed.blob_id)
+        assert blob.have.count <= count_charged_pieces(world) <= 1 + count
 
     run_in_cluster(test, nodes=2)

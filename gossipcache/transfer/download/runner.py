@@ -362,6 +362,8 @@ class _DownloadRunner:
         self._live_pieces = downloader.live_pieces if self._is_cached else LivePieces()
         self._connections: dict[NodeId, ParentConnection] = {}
         self._resumed_pieces = 0
+        self._demanded_pieces = 0
+        """The pieces that any demand has included, which may arrive after their reader has left."""
         self._initial_unreserved_bytes = 0
         """`Blob.unreserved_bytes` when the store was opened."""
         self._is_copying = False
@@ -463,7 +465,8 @@ class _DownloadRunner:
             demand, needed = self._demand.current, self._missing_pieces
             if not demand.fetch_all:
                 needed &= demand.pieces | demand.wanted
-            unreserved_bytes = self._count_unreserved_bytes(needed)
+            self._demanded_pieces |= needed
+            unreserved_bytes = self._count_unreserved_bytes(self._demanded_pieces)
             blob = self._downloader.catalog.get_blob(blob_id)
             if blob.unreserved_bytes <= unreserved_bytes:
                 return
@@ -471,7 +474,7 @@ class _DownloadRunner:
             await self._set_unreserved_bytes(unreserved_bytes)
 
     def _count_unreserved_bytes(self, needed: int) -> int:
-        """Return the space that the blob can do without, if it gets the missing pieces `needed`."""
+        """Return the space that the blob can do without, if it also gets the pieces `needed`."""
         new_pieces = (self._present_pieces | needed) & ~self._resumed_pieces
         return max(
             0, self._initial_unreserved_bytes - new_pieces.bit_count() * self._blob.piece_size
