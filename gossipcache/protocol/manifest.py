@@ -423,6 +423,13 @@ def validate_manifest(manifest: Manifest) -> None:
     scheme = manifest.cid.partition(":")[0]
     if is_digest_cid(manifest.cid) and manifest.cid != manifest.digest:
         raise IntegrityError(f"invalid manifest: {scheme} cid does not match the content digest")
+    directory, slash, _ = manifest.cid.partition("/")
+    if slash and is_digest_cid(directory):
+        # A name hides the file at the same path, but a reader trusts the digest to fix that file.
+        raise IntegrityError(
+            f"invalid name: {manifest.cid!r} is a path inside a directory named by its digest",
+            "choose a name that does not start with a digest",
+        )
 
 
 def _is_too_large(blob: BlobInfo) -> bool:

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from gossipcache.client.fsspec import CacheFileSystem
-from gossipcache.errors import TaskNotFound, UsageError
+from gossipcache.errors import IntegrityError, TaskNotFound, UsageError
 from tests.gateway.conftest import GatewayClient
 from tests.gateway.s3.test_api import xml_texts
 
@@ -205,3 +205,17 @@ def test_open_file_keeps_content_when_name_hides_it(gateways: Gateways, tmp_path
         one.import_bytes(b"own name", "growing/a")
         assert file.read() == LARGE
     assert two.read("growing/a") == b"own name"
+
+
+def test_name_cannot_hide_file_when_directory_is_named_by_digest(
+    gateways: Gateways, tmp_path: Path
+) -> None:
+    one, two = (gateway.node for gateway in gateways)
+    path = f"{one.import_file(write_files(tmp_path, {'a': b'genuine'})).cid}/a"
+    with pytest.raises(IntegrityError):
+        two.import_bytes(b"forged", path)
+    two.import_bytes(b"forged", "forged")
+    with pytest.raises(IntegrityError):
+        two.copy("forged", path)
+    assert gateways[1]("PUT", f"/cache/{path}", b"forged").status >= 400
+    assert one.read(path) == two.read(path) == b"genuine"
