@@ -100,7 +100,10 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
                 entries[child] = _build_info(parent + child, listed)
         if not entries and not is_directory:
             raise FileNotFoundError(path)
-        return [entries[child] if detail else parent + child for child in sorted(entries)]
+        children = sorted(entries)
+        if detail:
+            return [entries[child] for child in children]
+        return [parent + child for child in children]
 
     def info(self, path: str, **_options: Any) -> dict[str, Any]:
         """Return the size, type, digest, ETag and mtime of `path`, or raise `FileNotFoundError`."""

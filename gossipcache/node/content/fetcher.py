@@ -135,11 +135,13 @@ class Fetcher:
                 await self.evictor.evict_for(stored.unreserved_bytes, is_wanted=is_wanted)
             scheme = manifest.digest.partition(":")[0]
             will_verify = needs_digest or (fetch_all and manifest.is_content_addressed)
+            # A directory's digest is not a hash of the blob's bytes.
+            hashes_on_arrival = will_verify and scheme != "tree"
             async with self.downloads.join(
                 reference,
                 on_progress=on_progress,
                 on_stall=self.stalls.on_source_stall if source else self.stalls.on_stall,
-                compute_digest=scheme if will_verify and scheme != "tree" else None,
+                compute_digest=scheme if hashes_on_arrival else None,
                 reclaim_space=reclaim_space if needs_eviction else None,
                 evict_for_pieces=None if fetch_all else self.evictor.evict_for,
                 fetch_all=fetch_all,

@@ -423,7 +423,9 @@ class WritableCatalog(Catalog):
 
     def _track_blob(self, key: bytes, old: Blob | None, new: Blob | None) -> None:
         blob_id = BlobId(key[1:])
-        self._used_bytes += (new.charged_bytes if new else 0) - (old.charged_bytes if old else 0)
+        old_bytes = 0 if old is None else old.charged_bytes
+        new_bytes = 0 if new is None else new.charged_bytes
+        self._used_bytes += new_bytes - old_bytes
         # Insert the journal's own key object, because an equal copy would cost 80 bytes.
         is_referenced = self._referrers.setdefault(key, None) is not None
         if new is None and not is_referenced:
