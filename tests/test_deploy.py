@@ -47,10 +47,10 @@ def test_referenced_counter_series_exist_from_the_start(path: Path) -> None:
 def test_every_alert_has_runbook_section() -> None:
     alerts = re.findall(r"- alert: (\w+)", RULES.read_text())
     assert alerts
-    links = re.findall(r"runbook: docs/how-to/operate-cluster\.md#(\w+)", RULES.read_text())
+    links = re.findall(r"runbook: docs/how-to/respond-to-alerts\.md#(\w+)", RULES.read_text())
     assert links == [alert.lower() for alert in alerts]
-    text = (ROOT / "docs/how-to/operate-cluster.md").read_text()
-    assert re.findall(r"^### (Gossipcache\w+)$", text, re.MULTILINE) == alerts
+    text = (ROOT / "docs/how-to/respond-to-alerts.md").read_text()
+    assert re.findall(r"^## (Gossipcache\w+)$", text, re.MULTILINE) == alerts
 
 
 @needs_promtool

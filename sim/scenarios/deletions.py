@@ -66,7 +66,7 @@ class _DeleteStormState:
         """Return whether any node has been rolled back to an old disk snapshot.
 
         Such a node has no record of the deletion. If the other replicas fail too, the task may
-        reappear for a few seconds (see docs/how-to/operate-cluster.md).
+        reappear for a few seconds (see docs/reference/failures.md).
         """
         now = self.cluster.clock.now
         return any(

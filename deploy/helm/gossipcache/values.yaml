@@ -56,7 +56,7 @@ resources:
     cpu: 100m
     memory: 256Mi
   limits:
-    # A million entries peaked at 5.3 GiB; see docs/how-to/limit-resources.md.
+    # A million entries peaked at 5.3 GiB; see docs/how-to/run-fleet.md.
     memory: 6Gi
 nodeSelector: {}
 tolerations: []
