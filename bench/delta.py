@@ -93,12 +93,12 @@ class _Cluster:
         with _limit_links(self.network, rate_mbit):
             for node in self.nodes[1:]:
                 with _connect(node) as cache:
-                    cache.follow(_NAME)
+                    cache.pin(_NAME)
             self.publish(first_version)
             yield
         for node in self.nodes[1:]:
             with _connect(node) as cache:
-                cache.unfollow(_NAME)
+                cache.unpin(_NAME)
         self.delete()
 
     def delete(self) -> None:
@@ -142,7 +142,7 @@ class _Cluster:
 
     def read_patch_size(self) -> int:
         """Return the smallest payload that a follower downloaded for the current version."""
-        listings = [node.run_command("follow", "--list") for node in self.nodes[1:]]
+        listings = [node.run_command("pin", "--list") for node in self.nodes[1:]]
         return min(int(cast(Any, listing["tasks"])[0]["network_bytes"]) for listing in listings)
 
     def time_import(self, source: Path) -> Sample:
@@ -152,13 +152,12 @@ class _Cluster:
         another node holds its base.
         """
         started = time.perf_counter()
-        digest = self._import(source)
+        self._import(source)
         sample = Sample(time.perf_counter() - started, 0.0)
         holder = self.nodes[1]
         with _connect(holder) as cache:
-            cache.follow(_NAME)
-            _wait_for_version([holder], digest, time.perf_counter())
-            cache.unfollow(_NAME)
+            cache.pin(_NAME)
+            cache.unpin(_NAME)
         wait_until_idle(self.nodes)
         _verify_copy(holder, source)
         return sample
@@ -410,7 +409,7 @@ def _wait_for_version(followers: Sequence[NodeProcess], digest: str, started: fl
     """
     for node in followers:
         with _connect(node) as cache:
-            while (task := cache.followed()[0]).state != "complete" or task.digest != digest:
+            while (task := cache.pins()[0]).state != "complete" or task.digest != digest:
                 elapsed_s = time.perf_counter() - started
                 if elapsed_s > TIMEOUT_S:
                     raise RuntimeError(f"cannot update {node.home.name}: timed out with {task}")

@@ -534,10 +534,10 @@ class LookupRequest(Request[results.StoreLookup], frozen=True):
     task_ids: tuple[HexDigest, ...]
 
 
-class FollowedRequest(Request[tuple[results.FollowedTask, ...]], frozen=True):
-    """List the tasks that the node follows."""
+class PinsRequest(Request[tuple[results.PinnedTask, ...]], frozen=True):
+    """List the pins of the node."""
 
-    route = "GET /v1/followed"
+    route = "GET /v1/pins"
     required_role = "user"
     result_key = "tasks"
 
@@ -588,7 +588,7 @@ class ImportRequest(Request[results.ImportResult], frozen=True):
         ),
     ] = None
     no_wait: Annotated[bool, Flag("Return before the other copies are complete.")] = False
-    pin: Annotated[bool, Flag("Protect this node's copy from eviction.")] = False
+    pin: Annotated[bool, Flag("Keep later versions on this node too (see 'pin').")] = False
     link: Annotated[
         bool, Flag("Hard-link the file, or a directory's large files, instead of copying.")
     ] = False
@@ -903,37 +903,23 @@ class PushRequest(Request[results.PushResult], frozen=True):
     timeout_s: OptionalTimeout = None
 
 
-class PinRequest(Request[results.PinResult], frozen=True):
-    """Protect the node's copy of a task from eviction."""
+class PinRequest(Request[results.PinnedTask], frozen=True):
+    """Keep the latest version of a task on the node."""
 
     route = "PUT /v1/tasks/{cid}/pin"
     required_role = "user"
-    reserved = _SELECTORS
+    reserved = _CONSTRAINTS
+    reports_progress = True
 
     task: TaskQuery
+    no_wait: Annotated[bool, Flag("Return before the download is complete.")] = False
 
 
-class UnpinRequest(PinRequest, frozen=True):
-    """Allow the node's copy of a task to be evicted."""
+class UnpinRequest(Request[results.UnpinResult], frozen=True):
+    """Stop keeping a task on the node."""
 
     route = "DELETE /v1/tasks/{cid}/pin"
-
-
-class FollowRequest(Request[results.FollowedTask], frozen=True):
-    """Keep the latest version of a task on the node."""
-
-    route = "PUT /v1/tasks/{cid}/follow"
-    action = "follow a file"
-    reserved = _CONSTRAINTS
-
-    task: TaskQuery
-
-
-class UnfollowRequest(Request[results.UnfollowResult], frozen=True):
-    """Stop following a task."""
-
-    route = "DELETE /v1/tasks/{cid}/follow"
-    action = "unfollow a file"
+    required_role = "user"
     reserved = _CONSTRAINTS
 
     task: TaskQuery

@@ -35,8 +35,8 @@ COMMAND_SECTIONS = {
         "send": "direct:send_command",
         "get": "direct:get_command",
         "push": "replication:push_command",
-        "follow": "replication:follow_command",
-        "unfollow": "replication:unfollow_command",
+        "pin": "replication:pin_command",
+        "unpin": "replication:unpin_command",
     },
     "Cluster": {
         "cluster": "cluster:cluster_group",
@@ -47,8 +47,6 @@ COMMAND_SECTIONS = {
     "Node": {
         "node": "node:node_group",
         "config": "config:config_group",
-        "pin": "store:pin_command",
-        "unpin": "store:unpin_command",
         "gc": "store:gc_command",
         "verify": "store:verify_command",
         "doctor": "doctor:doctor_command",

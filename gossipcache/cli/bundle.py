@@ -23,7 +23,7 @@ from gossipcache.model.version import __version__
 
 MAX_LOG_BYTES = 2**20
 REQUEST_TIMEOUT_S = 5.0
-BUNDLED_ENDPOINTS = ("status", "members", "ring", "cluster", "limits", "followed")
+BUNDLED_ENDPOINTS = ("status", "members", "ring", "cluster", "limits", "pins")
 """The control API endpoints under `/v1/` whose responses are included."""
 MIN_SECRET_LENGTH = 8
 

@@ -1,4 +1,4 @@
-"""Commands that copy content to nodes ahead of demand: `push`, `follow` and `unfollow`."""
+"""Commands that copy content to nodes ahead of demand: `push`, `pin` and `unpin`."""
 
 from __future__ import annotations
 
@@ -17,15 +17,9 @@ from gossipcache.cli.options import (
 )
 from gossipcache.cli.output import format_table, format_task_name, format_transfer_size
 from gossipcache.errors import PartialFailure, UsageError
-from gossipcache.model.results import FollowedTask, PushedCopy
+from gossipcache.model.results import PinnedTask, PushedCopy
 from gossipcache.model.units import format_count
-from gossipcache.requests import (
-    FollowedRequest,
-    FollowRequest,
-    PushRequest,
-    TaskQuery,
-    UnfollowRequest,
-)
+from gossipcache.requests import PinRequest, PinsRequest, PushRequest, TaskQuery, UnpinRequest
 
 
 @click.command(
@@ -59,52 +53,55 @@ def push_command(options: GlobalOptions, /, **fields: Any) -> None:
         )
 
 
-@click.command("follow", epilog=format_examples("follow policy -t latest", "follow --list"))
+@click.command("pin", epilog=format_examples("pin model -t latest", "pin --list"))
 @task_argument(optional=True)
-@click.option(
-    "--list", "list_followed", is_flag=True, help="List the names that this node follows."
-)
+@request_options(PinRequest)
+@click.option("--list", "list_pins", is_flag=True, help="List the pins of this node.")
 @no_start_option
 @global_options
-def follow_command(options: GlobalOptions, task: TaskQuery | None, list_followed: bool) -> None:
+def pin_command(
+    options: GlobalOptions, task: TaskQuery | None, no_wait: bool, list_pins: bool
+) -> None:
     """Keep the latest version of a file on this node.
 
-    The node downloads each new version as soon as it is imported, until you unfollow NAME. This
-    persists across restarts, and NAME does not have to exist yet.
+    Downloads the file if necessary, and protects it from eviction. The node then downloads each new
+    version as soon as it is imported, until you unpin NAME. The pin survives restarts, and NAME
+    does not have to exist yet.
 
-    The latest version is never evicted. While it is downloading, 'gossipcache export NAME --local'
-    returns the previous one. --list shows its size, and how much was transferred to get it.
+    While a new version is downloading, 'gossipcache export NAME --local' returns the previous one.
     """
-    if list_followed:
+    if list_pins:
         if task is not None:
             raise click.UsageError("--list does not take a name")
-        tasks = options.connect().send(FollowedRequest())
+        pins = options.connect().send(PinsRequest())
         header = ("NAME", "TAG", "STATE", "SIZE", "DIGEST")
         options.print_result(
-            {"tasks": tasks}, lambda: format_table(header, map(_format_followed_row, tasks))
+            {"tasks": pins}, lambda: format_table(header, map(_format_pin_row, pins))
         )
         return
     if task is None:
         raise click.UsageError("missing argument 'NAME'")
     client = options.connect()
-    followed = client.send(FollowRequest(task))
-    options.print_result(followed, lambda: [f"following {format_task_name(followed)}"])
-    warn_if_task_missing(options, client, task)
+    with options.create_progress_bar("pin") as bar:
+        result = client.send(PinRequest(task, no_wait), bar)
+    options.print_result(result, lambda: [f"pinned {format_task_name(result)}"], pinned=True)
+    if not result.digest:
+        warn_if_task_missing(options, client, task)
 
 
-@click.command("unfollow", epilog=format_examples("unfollow policy -t latest"))
+@click.command("unpin", epilog=format_examples("unpin model -t latest"))
 @task_argument()
 @global_options
-def unfollow_command(options: GlobalOptions, task: TaskQuery) -> None:
-    """Stop following a file.
+def unpin_command(options: GlobalOptions, task: TaskQuery) -> None:
+    """Stop keeping a file on this node.
 
     The local copy stays in the cache until it is evicted.
     """
-    result = options.connect().send(UnfollowRequest(task))
-    options.print_result(result, lambda: [f"stopped following {format_task_name(result)}"])
+    result = options.connect().send(UnpinRequest(task))
+    options.print_result(result, lambda: [f"unpinned {format_task_name(result)}"], pinned=False)
 
 
-def _format_followed_row(task: FollowedTask) -> tuple[object, ...]:
+def _format_pin_row(task: PinnedTask) -> tuple[object, ...]:
     state = f"{task.state} ({task.cause})" if task.cause else task.state
     size = format_transfer_size(task.size, task.network_bytes) if task.digest else "-"
     return task.cid, task.tag or "-", state, size, task.digest or "-"

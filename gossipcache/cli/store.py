@@ -1,4 +1,4 @@
-"""Commands that list and maintain the cache: `ls`, `pin`, `unpin`, `gc` and `verify`."""
+"""Commands that list and maintain the cache: `ls`, `gc` and `verify`."""
 
 from __future__ import annotations
 
@@ -30,9 +30,7 @@ from gossipcache.requests import (
     FilesRequest,
     GcRequest,
     LocalListRequest,
-    PinRequest,
     TaskQuery,
-    UnpinRequest,
     VerifyRequest,
 )
 
@@ -102,22 +100,6 @@ def _print_cluster_listing(options: GlobalOptions, listing: ClusterTasks) -> Non
             f"the listing may be incomplete: no response from schedulers {', '.join(unreachable)}",
             "run 'gossipcache members' to check their state, then try again",
         )
-
-
-@click.command("pin", epilog=format_examples("pin model -t v2"))
-@task_argument("digest", "publisher")
-@global_options
-def pin_command(options: GlobalOptions, task: TaskQuery) -> None:
-    """Protect this node's copy of a file from eviction."""
-    _send_pin_request(options, PinRequest(task))
-
-
-@click.command("unpin", epilog=format_examples("unpin model -t v2"))
-@task_argument("digest", "publisher")
-@global_options
-def unpin_command(options: GlobalOptions, task: TaskQuery) -> None:
-    """Allow this node's copy of a file to be evicted."""
-    _send_pin_request(options, UnpinRequest(task))
 
 
 @click.command("gc", epilog=format_examples("gc --dry-run"))
@@ -192,12 +174,6 @@ def verify_command(options: GlobalOptions, task: TaskQuery | None) -> None:
             f"cannot check {format_count(len(result.unchecked), 'file')}: {first.cause}",
             "fix the problem, then run 'gossipcache verify' again",
         )
-
-
-def _send_pin_request(options: GlobalOptions, request: PinRequest) -> None:
-    result = options.connect().send(request)
-    verb = "pinned" if result.pinned else "unpinned"
-    options.print_result(result, lambda: [f"{verb} {format_task_name(result)}"])
 
 
 def _format_local_row(task: LocalTask) -> tuple[object, ...]:

@@ -47,11 +47,11 @@ from gossipcache.model.results import (
     DeleteResult,
     DirectoryFile,
     ExportResult,
-    FollowedTask,
     HistoryResult,
     ImportResult,
     LocalTask,
     MemberInfo,
+    PinnedTask,
     PrefixDeleteResult,
     ProgressCallback,
     PushResult,
@@ -169,7 +169,7 @@ class Cache:
                 these copies. If too few are available, the result's `copies` is lower and its
                 `warnings` explain why. Defaults to 1, or to that of the replaced content.
             no_wait: Return before the other copies are complete.
-            pin: Protect this node's copy from eviction; see `pin`.
+            pin: Keep later versions on this node too; see `pin`.
             link: Allow the node to link to the file, or to the large files of a directory, instead
                 of copying. They must not be modified afterwards.
             follow_links: Import the targets of symlinks in a directory instead of the links.
@@ -758,26 +758,6 @@ class Cache:
         names = (to,) if isinstance(to, str) else tuple(to)
         return self._send(requests.PushRequest(task, names, no_wait, timeout_s), progress)
 
-    def follow(self, cid: str, tag: str = "") -> FollowedTask:
-        """Keep the latest version of an entry cached on this node, until `unfollow` is called.
-
-        The setting persists across restarts, and the entry does not have to exist yet. The node
-        retains the previous version until the new one has downloaded.
-        """
-        return self._send(requests.FollowRequest(TaskQuery(cid, tag)))
-
-    def unfollow(self, cid: str, tag: str = "") -> None:
-        """Stop following an entry.
-
-        Raises:
-            TaskNotFound: If this node does not follow the entry.
-        """
-        self._send(requests.UnfollowRequest(TaskQuery(cid, tag)))
-
-    def followed(self) -> tuple[FollowedTask, ...]:
-        """Return the entries that this node follows, and whether each is up to date."""
-        return self._send(requests.FollowedRequest())
-
     def copy(
         self,
         source: str,
@@ -898,24 +878,34 @@ class Cache:
         return result
 
     def pin(
-        self, cid: str, tag: str = "", *, digest: str | None = None, publisher: str | None = None
-    ) -> None:
-        """Protect this node's copy of an entry from eviction.
+        self,
+        cid: str,
+        tag: str = "",
+        *,
+        no_wait: bool = False,
+        progress: ProgressCallback | None = None,
+    ) -> PinnedTask:
+        """Keep the latest version of an entry on this node, until `unpin` is called.
+
+        The pin survives restarts, and the entry does not have to exist yet. The node retains the
+        previous version until the new one has downloaded.
+
+        Unless `no_wait` is set, this waits for the current version, and raises the error of a
+        failed download. The pin stays in that case, and the node keeps trying.
+        """
+        return self._send(requests.PinRequest(TaskQuery(cid, tag), no_wait), progress)
+
+    def unpin(self, cid: str, tag: str = "") -> None:
+        """Stop updating an entry on this node, and allow its copy to be evicted.
 
         Raises:
-            TaskNotFound: If this node has no matching copy.
+            TaskNotFound: If the entry is neither pinned nor stored on this node.
         """
-        self._send(requests.PinRequest(TaskQuery(cid, tag, digest, publisher)))
+        self._send(requests.UnpinRequest(TaskQuery(cid, tag)))
 
-    def unpin(
-        self, cid: str, tag: str = "", *, digest: str | None = None, publisher: str | None = None
-    ) -> None:
-        """Allow this node's copy of an entry to be evicted again.
-
-        Raises:
-            TaskNotFound: If this node has no matching copy.
-        """
-        self._send(requests.UnpinRequest(TaskQuery(cid, tag, digest, publisher)))
+    def pins(self) -> tuple[PinnedTask, ...]:
+        """Return the pins of this node, and whether each is up to date."""
+        return self._send(requests.PinsRequest())
 
     def tasks(self, prefix: str = "") -> tuple[LocalTask, ...]:
         """List the entries cached on this node.

@@ -208,15 +208,13 @@ async def list_files(
         return await reader.list_files()
 
 
-async def unfollow_task(call: ApiCall, request: requests.UnfollowRequest) -> results.UnfollowResult:
-    await call.node.subscriptions.unsubscribe(request.task)
-    return results.UnfollowResult(request.task.cid, request.task.tag)
+async def pin_task(call: ApiCall, request: requests.PinRequest) -> None:
+    await _stream_operation(call, lambda progress: call.node.pin(request, progress=progress))
 
 
-async def set_pin(call: ApiCall, request: requests.PinRequest) -> results.PinResult:
-    is_pinned = not isinstance(request, requests.UnpinRequest)
-    await call.node.pin(request.task, is_pinned)
-    return results.PinResult(request.task.cid, request.task.tag, is_pinned)
+async def unpin_task(call: ApiCall, request: requests.UnpinRequest) -> results.UnpinResult:
+    await call.node.unpin(request.task)
+    return results.UnpinResult(request.task.cid, request.task.tag)
 
 
 # Task content
@@ -565,9 +563,7 @@ _ROUTES: tuple[tuple[type[Request[Any]], Callable[[ApiCall, Any], object]], ...]
     requests.LookupRequest.handled_by(
         lambda call, request: call.node.look_up_stored_tasks(request.task_ids)
     ),
-    requests.FollowedRequest.handled_by(
-        lambda call, _: call.node.subscriptions.list_subscriptions()
-    ),
+    requests.PinsRequest.handled_by(lambda call, _: call.node.list_pins()),
     requests.BatchImportRequest.handled_by(import_batch),
     requests.BatchFetchRequest.handled_by(fetch_batch),
     # One task
@@ -600,11 +596,7 @@ _ROUTES: tuple[tuple[type[Request[Any]], Callable[[ApiCall, Any], object]], ...]
     requests.ContentHeadRequest.handled_by(get_content),
     requests.FetchRequest.handled_by(fetch_task),
     requests.PushRequest.handled_by(push_task),
-    requests.PinRequest.handled_by(set_pin),
-    requests.UnpinRequest.handled_by(set_pin),
-    requests.FollowRequest.handled_by(
-        lambda call, request: call.node.subscriptions.subscribe(request.task)
-    ),
-    requests.UnfollowRequest.handled_by(unfollow_task),
+    requests.PinRequest.handled_by(pin_task),
+    requests.UnpinRequest.handled_by(unpin_task),
 )
 HANDLERS = dict(_ROUTES)

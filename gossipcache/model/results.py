@@ -343,21 +343,6 @@ class ClaimResult(Struct, frozen=True):
     """Set if the entry exists, but only on members that are out of reach."""
 
 
-class PinResult(Struct, frozen=True):
-    """The result of `pin` and `unpin`."""
-
-    cid: str
-    tag: str
-    pinned: bool
-
-
-class UnfollowResult(Struct, frozen=True):
-    """The result of `unfollow`."""
-
-    cid: str
-    tag: str
-
-
 class DeletedCopy(Struct, frozen=True):
     """The deletion status of one node's copy."""
 
@@ -789,8 +774,8 @@ class PushResult(Struct, frozen=True):
     warnings: tuple[str, ...] = ()
 
 
-class FollowedTask(Struct, frozen=True):
-    """An entry whose latest version this node keeps cached, as listed by `follow`."""
+class PinnedTask(Struct, frozen=True):
+    """An entry whose latest version this node keeps, as listed by `pin --list`."""
 
     cid: str
     tag: str
@@ -807,6 +792,13 @@ class FollowedTask(Struct, frozen=True):
     size: int = 0
     network_bytes: int = 0
     """What this node has downloaded for the latest content since it started, including patches."""
+
+
+class UnpinResult(Struct, frozen=True):
+    """The result of `unpin`."""
+
+    cid: str
+    tag: str
 
 
 class UnreplicatedTask(Struct, frozen=True):

@@ -20,23 +20,32 @@ from gossipcache.errors import (
     normalize_error,
 )
 from gossipcache.model.config import NodeConfig
-from gossipcache.model.ids import Address, TaskId
+from gossipcache.model.ids import Address, TaskId, derive_task_id
 from gossipcache.model.results import (
     BatchItemResult,
+    DeleteResult,
     DrainResult,
     ImportResult,
     LimitsInfo,
+    PinnedTask,
     ProgressCallback,
     PushResult,
 )
 from gossipcache.net.tls import TlsSecurity
 from gossipcache.node.commands import export, import_
-from gossipcache.node.commands.follow import SubscriptionManager
 from gossipcache.node.progress import run_with_progress
 from gossipcache.node.warnings import collect_warnings
 from gossipcache.node.wiring import NodeServices, SecurityFactory
 from gossipcache.protocol.signing import Identity
-from gossipcache.requests import CopyRequest, FetchRequest, ImportRequest, LimitsChange, PushRequest
+from gossipcache.requests import (
+    CopyRequest,
+    DeleteRequest,
+    FetchRequest,
+    ImportRequest,
+    LimitsChange,
+    PinRequest,
+    PushRequest,
+)
 from gossipcache.system.concurrency import log_errors
 from gossipcache.system.env import BoundPort, Env
 from gossipcache.system.filesystem import DiskFile
@@ -160,16 +169,10 @@ class Node:
             raise RuntimeError("node is not running")
         return self._running
 
-    @property
-    def subscriptions(self) -> SubscriptionManager:
-        """The service that implements `follow`. Available only while the node is running."""
-        return self.services.subscriptions
-
     # Commands
 
     import_bytes = _delegate_timed("import", lambda services: services.importer.import_bytes)
     rollback = _delegate_timed("rollback", lambda services: services.copier.rollback)
-    delete = _delegate_timed("delete", lambda services: services.deleter.delete)
     stat = _delegate_timed("stat", lambda services: services.inspector.stat_path)
     history = _delegate_timed("history", lambda services: services.inspector.history)
     list_cluster_tasks = _delegate_timed(
@@ -187,7 +190,8 @@ class Node:
     find_unreplicated = _delegate(lambda services: services.drainer.find_unreplicated)
     list_tasks = _delegate(lambda services: services.maintenance.list_tasks)
     look_up_stored_tasks = _delegate(lambda services: services.maintenance.look_up)
-    pin = _delegate(lambda services: services.maintenance.pin)
+    unpin = _delegate(lambda services: services.pins.unpin)
+    list_pins = _delegate(lambda services: services.pins.list_pins)
     verify = _delegate(lambda services: services.maintenance.verify)
     gc = _delegate(lambda services: services.sweeper.sweep_and_collect_garbage)
 
@@ -234,6 +238,14 @@ class Node:
         with time_command(self.metrics, "move" if request.move else "copy"):
             return await self.services.copier.copy(request)
 
+    async def delete(self, request: DeleteRequest) -> DeleteResult:
+        """Delete a task, or only this node's copy and the pin that would download it again."""
+        with time_command(self.metrics, "delete"):
+            result = await self.services.deleter.delete(request)
+            if request.local:
+                await self.services.pins.discard(derive_task_id(request.task.cid, request.task.tag))
+            return result
+
     async def open_export(
         self,
         request: FetchRequest,
@@ -273,6 +285,12 @@ class Node:
         with time_command(self.metrics, "push"), collect_warnings() as warnings:
             result = await run_with_progress(progress, partial(self.services.pusher.push, request))
         return replace(result, warnings=tuple(warnings))
+
+    async def pin(
+        self, request: PinRequest, *, progress: ProgressCallback | None = None
+    ) -> PinnedTask:
+        """Keep the latest version of a task on this node."""
+        return await run_with_progress(progress, partial(self.services.pins.pin, request))
 
     async def drain(
         self, progress: ProgressCallback | None = None, *, force: bool = False, leave: bool = False

@@ -38,9 +38,9 @@ from gossipcache.node.cluster.status import StatusReporter
 from gossipcache.node.commands.copy import Copier
 from gossipcache.node.commands.drain import Drainer
 from gossipcache.node.commands.export import Exporter
-from gossipcache.node.commands.follow import SubscriptionManager
 from gossipcache.node.commands.import_ import Importer
 from gossipcache.node.commands.once import OnceRunner
+from gossipcache.node.commands.pin import PinService
 from gossipcache.node.commands.push import Pusher
 from gossipcache.node.commands.read import ReaderFactory
 from gossipcache.node.commands.single_flight import SingleFlight
@@ -469,7 +469,6 @@ class NodeServices:
             evictor,
             fetcher,
             resolver,
-            indexes,
         )
         self.replication_queue = ReplicationQueue(
             config.transfer,
@@ -490,22 +489,6 @@ class NodeServices:
         )
 
         # The services of `commands`
-        self.importer = importer = Importer(
-            env,
-            config.transfer,
-            trust,
-            records,
-            store,
-            batcher,
-            spools,
-            evictor,
-            publisher,
-            patch_creator,
-            sweeper,
-        )
-        self.single_flight = single_flight = SingleFlight(
-            env, membership, members, trust, records, background, resolver, deleter, importer
-        )
         self.readers = ReaderFactory(
             env, metrics, members, export_failures, store, catalog, evictor, fetcher, resolver
         )
@@ -521,9 +504,42 @@ class NodeServices:
             records,
             announcer,
             catalog,
+            reconciler,
             availability,
             resolver,
             self.readers,
+        )
+        self.pins = pins = PinService(
+            env,
+            config,
+            metrics,
+            records,
+            announcer,
+            store,
+            catalog,
+            reconciler,
+            background,
+            confirmer,
+            fetcher,
+            indexes,
+            inspector,
+        )
+        self.importer = importer = Importer(
+            env,
+            config.transfer,
+            trust,
+            records,
+            store,
+            batcher,
+            spools,
+            evictor,
+            publisher,
+            patch_creator,
+            sweeper,
+            pins,
+        )
+        self.single_flight = single_flight = SingleFlight(
+            env, membership, members, trust, records, background, resolver, deleter, importer
         )
         self.once = OnceRunner(
             membership, members, catalog, availability, resolver, single_flight, inspector
@@ -532,10 +548,8 @@ class NodeServices:
             members,
             records,
             announcer,
-            catalog,
             replicator,
             availability,
-            evictor,
             fetcher,
             resolver,
             publisher,
@@ -556,21 +570,6 @@ class NodeServices:
             reconciler,
             replicator,
             confirmer,
-        )
-        self.subscriptions = SubscriptionManager(
-            env,
-            config,
-            metrics,
-            records,
-            announcer,
-            store,
-            catalog,
-            reconciler,
-            background,
-            confirmer,
-            fetcher,
-            indexes,
-            inspector,
         )
 
         # The services of `cluster`
@@ -659,7 +658,7 @@ class NodeServices:
                 self.catalog,
                 self.records,
             )
-            await self.subscriptions.load_subscriptions()
+            await self.pins.load()
             await self.indexes.load_retained_members()
             interrupted = self.reconciler.resume_publishes()
             self.reconciler.announce(self.catalog.list_task_ids())
@@ -687,7 +686,7 @@ class NodeServices:
             ):
                 nursery.start_soon(supervise, metrics, description, loop)
             nursery.start_soon(self.replication_queue.run)
-            self.subscriptions.start()
+            self.pins.start()
             nursery.start_soon(self.policy.run)
             task_status.started()
 

@@ -15,7 +15,7 @@ from gossipcache.model.ids import derive_task_id
 from gossipcache.node.content.patch_fetch import STALL_TIMEOUT_S
 from gossipcache.protocol.blob import LEAF_BYTES
 from gossipcache.protocol.manifest import SignedManifest
-from gossipcache.requests import ExportRequest, TaskQuery
+from gossipcache.requests import ExportRequest, PinRequest, TaskQuery
 from sim.cluster.client import SimNode
 from sim.cluster.invariants import final_checks
 from sim.cluster.machine import DATA_DIR
@@ -318,4 +318,4 @@ class _PatchTrial:
 
 
 async def _follow(task: TaskQuery, node: SimNode) -> None:
-    await node.subscriptions.subscribe(task)
+    await node.pin(PinRequest(task, no_wait=True))

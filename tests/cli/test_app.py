@@ -17,7 +17,7 @@ from tests.cli.conftest import RunCli
 from tests.embedded import EmbeddedDaemon
 
 
-@pytest.mark.parametrize("command", ["pin x", "gc", "verify", "members", "ring"])
+@pytest.mark.parametrize("command", ["unpin x", "gc", "verify", "members", "ring"])
 def test_maintenance_command_does_not_start_node(run: RunCli, home: Home, command: str) -> None:
     assert run(*command.split()).code == 4
     assert not home.is_locked()

@@ -19,7 +19,8 @@ def test_ls_pin_unpin_gc_and_verify_call_node(run: RunCli, daemon: EmbeddedDaemo
     assert daemon.cache.tasks()[0].pinned
     assert run("unpin", "x").code == 0
     assert not daemon.cache.tasks()[0].pinned
-    assert run("pin", "none").code == 3
+    assert run("unpin", "none").code == 3
+    assert run("pin", "none").code == 0
     assert run("--json", "gc", "--dry-run").json["dry_run"] is True
     assert run("--json", "verify").json["checked"] == 1
 

@@ -591,15 +591,12 @@ def test_history_returns_versions(cache: Cache) -> None:
         cache.history("x")
 
 
-def test_pin_and_unpin_check_digest_and_publisher(cache: Cache) -> None:
-    digest = cache.import_bytes(b"data", "x").digest
-    for method, is_pinned in ((cache.pin, True), (cache.unpin, False)):
-        with pytest.raises(TaskNotFound):
-            method("x", digest="sha256:" + "0" * 64)
-        with pytest.raises(TaskNotFound):
-            method("x", publisher="0" * 32)
-        method("x", digest=digest, publisher=cache.stat("x").publisher)
-        assert [task.pinned for task in cache.tasks()] == [is_pinned]
+def test_pin_is_listed_when_entry_does_not_exist_yet(cache: Cache) -> None:
+    pinned = cache.pin("x")
+    assert (pinned.state, cache.pins()) == ("waiting", (pinned,))
+    cache.unpin("x")
+    with pytest.raises(TaskNotFound):
+        cache.unpin("x")
 
 
 def test_listings_hide_internal_tasks_and_index_members(

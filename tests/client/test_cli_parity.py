@@ -18,7 +18,7 @@ METHOD_BY_COMMAND = {
     "once": "get_or_create",
 }
 """Other commands have a method of the same name."""
-FILE_COMMANDS = [*COMMAND_SECTIONS["Files"], "push", "follow", "unfollow", "pin", "unpin"]
+FILE_COMMANDS = [*COMMAND_SECTIONS["Files"], "push", "pin", "unpin"]
 
 PRESENTATION_OPTIONS = {"--json", "--quiet", "--no-progress", "--yes", "--exec"}
 """Options that only control output, prompts or shell hooks."""
@@ -29,7 +29,7 @@ METHOD_OPTIONS = {
     ("ls", "--tag"): "files",
     ("once", "--output"): "export",
     ("once", "--overwrite"): "export",
-    ("follow", "--list"): "followed",
+    ("pin", "--list"): "pins",
     ("delete", "--prefix"): "delete_prefix",
     ("delete", "--keep-last"): "delete_prefix",
     ("delete", "--dry-run"): "delete_prefix",

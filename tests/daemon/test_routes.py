@@ -19,7 +19,7 @@ USER_ROUTES = {
     "GET /v1/changes",
     "GET /v1/clocks",
     "GET /v1/cluster",
-    "GET /v1/followed",
+    "GET /v1/pins",
     "GET /v1/limits",
     "GET /v1/members",
     "GET /v1/overview",

@@ -55,7 +55,7 @@ def publish(node: Node, path: Path, content: bytes, name: str = "model") -> str:
 
 def wait_for_version(follower: Node, digest: str) -> None:
     def is_complete() -> bool:
-        [task] = follower.client.call("GET", "/v1/followed")["tasks"]
+        [task] = follower.client.call("GET", "/v1/pins")["tasks"]
         return (task["state"], task["digest"]) == ("complete", digest)
 
     wait_until(is_complete, "the follower has the version")
@@ -77,7 +77,7 @@ def test_replace_transfers_only_patch_and_delete_frees_it(tmp_path: Path) -> Non
         publisher, exporter, follower = nodes = cluster.start(3)
         for node in (exporter, follower):
             node.limit(download_rate=DOWNLOAD_RATE)
-        run_json(follower, "follow", "model")
+        run_json(follower, "pin", "model")
         first = publish(publisher, source, old)
         assert run_json(exporter, "export", "model", str(output))["network_bytes"] == SIZE
         wait_for_version(follower, first)
@@ -88,10 +88,10 @@ def test_replace_transfers_only_patch_and_delete_frees_it(tmp_path: Path) -> Non
         assert 0 < patch_bytes < 0.02 * SIZE
         assert (result["size"], output.read_bytes() == new) == (SIZE, True)
         wait_for_version(follower, second)
-        [followed] = run_json(follower, "follow", "--list")["tasks"]
+        [followed] = run_json(follower, "pin", "--list")["tasks"]
         assert (followed["size"], followed["network_bytes"]) == (SIZE, patch_bytes)
         expected = f"20.0 MiB, {format_size(patch_bytes)} transferred"
-        assert expected in run_text(follower, "follow", "--list")
+        assert expected in run_text(follower, "pin", "--list")
         run_json(follower, "export", "model", str(output), "--overwrite", "--local")
         assert output.read_bytes() == new
 
@@ -182,7 +182,7 @@ def test_node_imports_patch_libraries_only_for_first_patch(tmp_path: Path) -> No
             node.await_ready()
         publisher.expect_members(2)
         follower.limit(download_rate=DOWNLOAD_RATE)
-        run_json(follower, "follow", "model")
+        run_json(follower, "pin", "model")
         wait_for_version(follower, publish(publisher, tmp_path / "weights", old))
         assert not any(map(find_patch_libraries, nodes))
         wait_for_version(follower, publish(publisher, tmp_path / "weights", new))

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from gossipcache import Cache
-from gossipcache.model.results import FollowedTask
+from gossipcache.model.results import PinnedTask
 from tests.e2e.cluster import (
     LARGE_FILE_BYTES,
     MANY_SMALL_PIECES,
@@ -67,8 +67,8 @@ def test_watch_for_missing_name_survives_node_restart(tmp_path: Path) -> None:
             watching.terminate()
 
 
-def test_follower_catches_up_after_being_killed(tmp_path: Path) -> None:
-    def follow(*words: str) -> str:
+def test_pin_catches_up_after_being_killed(tmp_path: Path) -> None:
+    def run(*words: str) -> str:
         command = [sys.executable, "-m", "gossipcache", "--home", str(there.home.path), *words]
         done = subprocess.run(
             command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, check=True
@@ -83,27 +83,27 @@ def test_follower_catches_up_after_being_killed(tmp_path: Path) -> None:
     with create_cluster(tmp_path / "nodes") as cluster:
         here, there = cluster.start(2)
         cache = Cache(there.home.path)
-        out = follow("follow", "model", "-t", "latest")
-        assert out.startswith("following model (tag latest)\nwaiting for content: ")
+        out = run("pin", "model", "-t", "latest")
+        assert out.startswith("pinned model (tag latest)\nwaiting for content: ")
         digest = publish("one")
-        assert "-t latest" in follow("follow", "model")
-        follow("unfollow", "model")
-        complete = (FollowedTask("model", "latest", "complete", digest, size=3, network_bytes=3),)
-        wait_until(lambda: cache.followed() == complete, "the first content is here")
+        assert "-t latest" in run("pin", "model")
+        run("unpin", "model")
+        complete = (PinnedTask("model", "latest", "complete", digest, size=3, network_bytes=3),)
+        wait_until(lambda: cache.pins() == complete, "the first content is here")
         there.kill()
         digest = publish("two")
         cluster.restart(there)
-        complete = (FollowedTask("model", "latest", "complete", digest, size=3, network_bytes=3),)
-        wait_until(lambda: cache.followed() == complete, "the second content is here")
-        row = follow("follow", "--list").splitlines()[-1].split()
+        complete = (PinnedTask("model", "latest", "complete", digest, size=3, network_bytes=3),)
+        wait_until(lambda: cache.pins() == complete, "the second content is here")
+        row = run("pin", "--list").splitlines()[-1].split()
         assert [*row[:3], row[-1]] == ["model", "latest", "complete", digest]
         here.kill()
         assert cache.read("model", "latest") == b"two"
-        follow("unfollow", "model", "-t", "latest")
-        assert cache.followed() == ()
+        run("unpin", "model", "-t", "latest")
+        assert cache.pins() == ()
 
 
-def test_followers_skip_intermediate_versions(tmp_path: Path) -> None:
+def test_pins_skip_intermediate_versions(tmp_path: Path) -> None:
     """Each follower finishes the version it has started and then fetches the latest."""
 
     def publish() -> None:
@@ -114,7 +114,7 @@ def test_followers_skip_intermediate_versions(tmp_path: Path) -> None:
         return node.metric("pieces_received") > 0
 
     def has_newest(cache: Cache) -> bool:
-        [task] = cache.followed()
+        [task] = cache.pins()
         return (task.state, task.digest) == ("complete", newest[-1])
 
     newest: list[str] = []
@@ -122,7 +122,7 @@ def test_followers_skip_intermediate_versions(tmp_path: Path) -> None:
         here, *followers = cluster.start(4)
         caches = [Cache(node.home.path) for node in followers]
         for cache in caches:
-            cache.follow("model")
+            cache.pin("model")
         with throttle_uploads(*cluster.nodes):
             publish()
             for node in followers:

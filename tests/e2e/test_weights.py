@@ -42,7 +42,7 @@ from gossipcache import Cache
 from gossipcache.errors import GossipcacheError
 
 cache = Cache()
-cache.follow("policy", "latest")
+cache.pin("policy", "latest")
 weights: dict[str, np.ndarray] = {}
 
 

@@ -247,9 +247,9 @@ class Workload:
         ]
 
     def follow(self) -> None:
-        """Make every second node follow a name. Repeat this after a node has lost its home."""
+        """Make every second node pin a name. Repeat this after a node has lost its home."""
         for client in self._followers:
-            client.host.cache.follow(FOLLOWED_NAME)
+            client.host.cache.pin(FOLLOWED_NAME, no_wait=True)
 
     def wait_for_repair(self) -> None:
         """Wait until no name depends on a single copy, so that another disk may fail."""
@@ -312,7 +312,7 @@ class Workload:
             try:
                 # Skip a node that is down. A failed write might still take effect, so each one
                 # makes the history less conclusive.
-                host.cache.followed()
+                host.cache.pins()
             except GossipcacheError:
                 time.sleep(POLL_INTERVAL_S)
             else:

@@ -12,9 +12,10 @@ import trio
 from gossipcache.errors import Conflict, NoSpace, QuorumLost, TaskNotFound
 from gossipcache.model.results import ImportResult
 from gossipcache.model.warnings import NO_QUORUM_WARNING
+from gossipcache.node.commands.pin import RECHECK_INTERVAL_S
 from gossipcache.node.warnings import collect_warnings
 from gossipcache.protocol.messages.records import OfferRecordsRequest
-from gossipcache.requests import DeleteRequest, TaskQuery
+from gossipcache.requests import DeleteRequest, PinRequest, TaskQuery
 from sim.faults import Partition
 from sim.faults.injection.injector import FaultInjector
 from tests.node.harness import (
@@ -96,14 +97,16 @@ def test_provisional_write_becomes_conflict_copy_when_name_has_changed(has_base:
     run_in_cluster(test)
 
 
-def test_conflict_copy_stays_pinned() -> None:
+def test_pin_stays_with_name_when_its_version_becomes_conflict_copy() -> None:
     async def test(world: SimCluster) -> None:
         async with partition(world, "n2"):
             await put(world, "n0", b"release")
             await put(world, "n2", b"laptop")
-            await world.run_on_node("n2", lambda node: node.pin(query("model"), True))
-        pinned = [item for item in list_references(world, "n2") if item.is_pinned]
-        assert [item.signed.manifest.tag.partition("-")[0] for item in pinned] == ["conflict"]
+            await world.run_on_node("n2", lambda node: node.pin(PinRequest(query("model"))))
+        await trio.sleep(RECHECK_INTERVAL_S)
+        await world.run_on_node("n2", lambda node: node.gc())
+        stored = [(task.size, task.complete, task.pinned) for task in world.node("n2").list_tasks()]
+        assert stored == [(len(b"release"), True, True), (len(b"laptop"), True, False)]
 
     run_in_cluster(test)
 

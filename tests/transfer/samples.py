@@ -8,8 +8,6 @@ from dataclasses import dataclass, field
 from pathlib import PurePath
 from typing import Any
 
-from msgspec.structs import replace
-
 from gossipcache.errors import TaskNotFound
 from gossipcache.model.config import StoreConfig
 from gossipcache.model.ids import TaskId
@@ -81,7 +79,6 @@ class StoreHarness:
         cid: str = "a cid",
         tag: str = "",
         generation: int = 1,
-        pinned: bool = False,
         expires_at: int | None = None,
         copies: int = 1,
         executable: bool = False,
@@ -101,7 +98,7 @@ class StoreHarness:
                 executable=executable,
                 expires_at=expires_at,
             )
-            self.commit_staged(replace(make_reference(signed), is_pinned=pinned), ingested, staging)
+            self.commit_staged(make_reference(signed), ingested, staging)
         finally:
             staging.discard()
         return signed.task_id

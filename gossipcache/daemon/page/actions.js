@@ -91,7 +91,8 @@ export async function push(task) {
 
 export async function pin(task) {
   try {
-    await call(task.local.pinned ? "DELETE" : "PUT", taskPath(task, "pin"), { query: { tag: task.tag } });
+    const [method, no_wait] = task.local.pinned ? ["DELETE", false] : ["PUT", true];
+    await call(method, taskPath(task, "pin"), { query: { tag: task.tag, no_wait } });
     notify(taskTitle(task), task.local.pinned ? " is no longer pinned." : " is pinned on this node.");
     changed();
   } catch (error) {

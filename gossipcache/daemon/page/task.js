@@ -87,7 +87,6 @@ function button(key, task) {
   const { title, needsWrite } = ACTIONS[key];
   return h("button", {
     "data-do": key, "data-key": key, class: `${needsWrite ? "write" : ""} ${key === "remove" ? "danger" : ""}`,
-    disabled: key === "pin" && !task.local.present,
   }, key === "pin" && task.local.pinned ? "Unpin" : title);
 }
 

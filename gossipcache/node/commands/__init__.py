@@ -1,5 +1,5 @@
 """The node's side of each user command, one module per command.
 
 Start with `import_` and `export`. These services build on those in `content`, which is also where
-`delete` (`deleter`) and `gc`, `pin` and `verify` (`sweeper`, `maintenance`) are implemented.
+`delete` (`deleter`) and `gc` and `verify` (`sweeper`, `maintenance`) are implemented.
 """

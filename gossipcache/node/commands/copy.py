@@ -23,7 +23,6 @@ from gossipcache.node.content.availability import (
     not_found_error,
 )
 from gossipcache.node.content.deleter import Deleter
-from gossipcache.node.content.evictor import Evictor
 from gossipcache.node.content.fetcher import Fetcher
 from gossipcache.node.content.indexes import IndexService, select_blob
 from gossipcache.node.content.publisher import Publication, Publisher, build_condition
@@ -35,7 +34,6 @@ from gossipcache.protocol.manifest import Manifest, SignedManifest, is_digest_ci
 from gossipcache.protocol.messages.records import IfVersion, Unconditional
 from gossipcache.requests import CopyRequest, DeleteRequest, TaskQuery
 from gossipcache.schedule.client import SchedulerClient
-from gossipcache.transfer.store.catalog import Catalog
 
 
 @dataclass
@@ -45,10 +43,8 @@ class Copier:
     members: Members
     records: RecordClient
     announcer: SchedulerClient
-    catalog: Catalog
     replicator: Replicator
     availability: AvailabilityChecker
-    evictor: Evictor
     fetcher: Fetcher
     resolver: Resolver
     publisher: Publisher
@@ -74,20 +70,15 @@ class Copier:
                 await self._verify_digest(source, target.cid, action)
             if request.move:
                 self._check_movable(source, request)
-            local = self.catalog.find_reference(source.task_id, source.blob_id)
             item = Publication(
                 manifest=_build_manifest(source.manifest, request),
                 content=source,
                 condition=build_condition(request.replace, request.if_digest, request.if_version),
-                pin=request.move and local is not None and local.is_pinned,
                 action=action,
             )
             result = await self._publish_existing(item)
             await self._add_name_to_holders(source, item.goal)
             if request.move:
-                members = self.evictor.index_members.get(source.task_id)
-                if members:
-                    self.evictor.index_members[item.task_id] = members  # The pin has moved too.
                 # A concurrent move to the source changes its version, even if the content is equal.
                 # Without a quorum, it is a new write instead, which our tombstone does not cover.
                 version = read.version if isinstance(read, Confirmed) else None

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextlib import ExitStack, asynccontextmanager, closing, nullcontext, suppress
 from dataclasses import dataclass
 from functools import partial
@@ -15,12 +15,20 @@ from msgspec.structs import replace
 
 from gossipcache.auth.trust import TrustStore
 from gossipcache.dht.records.client import RecordClient
-from gossipcache.errors import GossipcacheError, IntegrityError, NoSpace, TaskNotFound, TimedOut
+from gossipcache.errors import (
+    GossipcacheError,
+    IntegrityError,
+    NoSpace,
+    TaskNotFound,
+    TimedOut,
+    normalize_error,
+)
 from gossipcache.model.config import TransferConfig
 from gossipcache.model.ids import TaskId, derive_task_id, format_task_name
 from gossipcache.model.results import ImportResult
 from gossipcache.model.warnings import NO_QUORUM_WARNING
 from gossipcache.node.audit import current_caller
+from gossipcache.node.commands.pin import PinService
 from gossipcache.node.content.batcher import Batcher
 from gossipcache.node.content.evictor import Evictor
 from gossipcache.node.content.patch_creation import PatchCreator
@@ -35,7 +43,7 @@ from gossipcache.node.content.sweeper import Sweeper
 from gossipcache.node.progress import ProgressTracker, run_cancellable_in_thread
 from gossipcache.node.warnings import warn
 from gossipcache.protocol.manifest import Manifest, is_digest_cid
-from gossipcache.requests import MAX_BATCHED_FILE_BYTES, ImportRequest
+from gossipcache.requests import MAX_BATCHED_FILE_BYTES, ImportRequest, TaskQuery
 from gossipcache.system.env import Env
 from gossipcache.system.filesystem import Buffer, BytesFile, DiskFile
 from gossipcache.transfer.files.ingest import (
@@ -80,6 +88,7 @@ class Importer:
     publisher: Publisher
     patch_creator: PatchCreator
     sweeper: Sweeper
+    pins: PinService
 
     async def import_file(
         self,
@@ -110,6 +119,8 @@ class Importer:
                 item = self._prepare(final_request, ingested, content)
                 async with self.patch_creator.attach_patch(item, tracker):
                     await self._publish([item], tracker)
+            if final_request.pin:
+                await self._pin([item])
             is_committed = isinstance(content, Staging) and content.is_committed
             method = ingested.method if is_committed else "copy"
             if item.error is not None:
@@ -188,6 +199,10 @@ class Importer:
             prepared = await self.env.workers.run(lambda: list(map(prepare, requests, contents)))
         items = [item for item in prepared if isinstance(item, Publication)]
         await self._publish(items, ProgressTracker())
+        pairs = zip(requests, prepared, strict=True)
+        await self._pin(
+            item for request, item in pairs if request.pin and isinstance(item, Publication)
+        )
         await self.publisher.complete_copies(items, ProgressTracker())
 
         def get_outcome(item: Publication | GossipcacheError) -> ImportResult | GossipcacheError:
@@ -207,6 +222,19 @@ class Importer:
             for item in refused:
                 item.error = None
             await self.publisher.publish(refused, tracker)
+
+    async def _pin(self, items: Iterable[Publication]) -> None:
+        """Pin the names of those `items` that were published, or record why that is impossible."""
+        published = [item for item in items if item.error is None]
+        if not published:
+            return
+        try:
+            await self.pins.add(
+                TaskQuery(item.manifest.cid, item.manifest.tag) for item in published
+            )
+        except (GossipcacheError, OSError) as error:
+            for item in published:
+                item.error = normalize_error(error)
 
     async def _retry_with_space(self, write: Callable[[], Awaitable[R]]) -> R:
         """Run a step that stages content. If the store refuses it, evict, and if need be sweep.
@@ -268,7 +296,6 @@ class Importer:
             condition=build_condition(request.replace, request.if_digest, request.if_version),
             copies=request.copies,
             ttl_s=request.ttl_s,
-            pin=request.pin,
             no_wait=request.no_wait,
         )
 

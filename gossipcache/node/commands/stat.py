@@ -1,4 +1,4 @@
-"""Read-only commands: `stat`, `history`, `watch`, `ls --all`, cluster activity and diagnosis."""
+"""Read-only commands: `stat`, `history`, `follow`, `ls --all`, cluster activity and diagnosis."""
 
 from __future__ import annotations
 
@@ -50,6 +50,7 @@ from gossipcache.node.content.availability import (
     make_unavailable_error,
 )
 from gossipcache.node.content.export_failures import ExportFailures
+from gossipcache.node.content.reconciler import Reconciler
 from gossipcache.node.content.resolver import Resolver
 from gossipcache.node.members import Members
 from gossipcache.node.warnings import collect_warnings, warn
@@ -93,6 +94,7 @@ class Inspector:
     records: RecordClient
     announcer: SchedulerClient
     catalog: Catalog
+    reconciler: Reconciler
     availability: AvailabilityChecker
     resolver: Resolver
     readers: ReaderFactory
@@ -303,12 +305,12 @@ class Inspector:
         )
 
     def _describe_local_copy(self, signed: SignedManifest) -> LocalCopy:
-        catalog = self.catalog
-        reference = catalog.find_reference(signed.task_id, signed.blob_id)
-        if reference is None:
-            return LocalCopy(present=False, complete=False, pinned=False)
-        is_complete = catalog.has_complete_blob(signed.blob_id)
-        return LocalCopy(present=True, complete=is_complete, pinned=reference.is_pinned)
+        is_present = self.catalog.is_referenced(signed.blob_id, signed.task_id)
+        return LocalCopy(
+            present=is_present,
+            complete=is_present and self.catalog.has_complete_blob(signed.blob_id),
+            pinned=signed.task_id in self.reconciler.pinned_tasks,
+        )
 
     def _describe_holder(self, holder: HolderInfo, unreachable: frozenset[NodeId]) -> HolderStatus:
         member = self.membership.get_member(holder.node_id)

@@ -112,7 +112,7 @@ class ConflictKeeper:
         if self.trust.may_write(self.members.node_id, old.cid, signed.publisher):
             if old.is_content_addressed:  # We are about to sign the digest.
                 await self.fetcher.verify_digest(signed)
-            is_copied = await self._copy_if_concurrent(signed, pin=reference.is_pinned)
+            is_copied = await self._copy_if_concurrent(signed)
         else:
             is_copied = await self._request_copy(signed)
         if not is_copied:
@@ -148,7 +148,7 @@ class ConflictKeeper:
         signed = apply_permitted_renewal(trust, signed, request.renewal)
         return ConflictCopyResponse(is_copied=await self._copy_if_concurrent(signed))
 
-    async def _copy_if_concurrent(self, signed: SignedManifest, *, pin: bool = False) -> bool:
+    async def _copy_if_concurrent(self, signed: SignedManifest) -> bool:
         """Settle a write that has lost its name, and return whether it needed a copy."""
         records = self.records
         try:
@@ -161,7 +161,6 @@ class ConflictKeeper:
             manifest=_build_copy_manifest(signed),
             content=signed,
             condition=IfAbsentOrSame(),
-            pin=pin,
             no_wait=True,
             needs_quorum=True,
             action="conflict copy",

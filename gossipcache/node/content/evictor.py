@@ -90,7 +90,7 @@ class Evictor:
         self._retry_at = -math.inf
         """The Trio time until which commands do not evict merely to maintain `min_free`."""
         self.index_members: dict[TaskId, frozenset[TaskId]] = {}
-        """The members of each index that has been pinned or followed, which must stay."""
+        """The members of each index that has been pinned, which must stay."""
 
     async def evict_for(self, size_bytes: int, *, is_wanted: bool = False) -> None:
         """Try to make `size_bytes` more fit within the quota and leave `min_free` on the disk.
@@ -154,10 +154,9 @@ class Evictor:
         return GcResult(removed, eviction.freed_bytes, len(eviction.refused), dry_run)
 
     def list_retained_members(self) -> list[frozenset[TaskId]]:
-        """Return the members of each index that is still pinned or followed, and drop the rest."""
+        """Return the members of each index that is still pinned, and drop the rest."""
         for task_id in list(self.index_members):
-            references = self.catalog.get_references(task_id)
-            if not any(item.is_pinned or self.reconciler.is_followed(item) for item in references):
+            if task_id not in self.reconciler.pinned_tasks:
                 del self.index_members[task_id]
         return list(self.index_members.values())
 
@@ -424,6 +423,7 @@ class _Eviction:
         removals = {
             blob_id: [(item, removal.reason) for item, removal in plan.items()]
             for blob_id, plan in plans.items()
+            if not any(map(self._must_stay, plan))  # A name may have been pinned meanwhile.
         }
         with trio.CancelScope(shield=True):  # Every removal must be announced.
             evicted = await self._evictor.env.workers.run(partial(self._store.evict, removals))
@@ -467,8 +467,7 @@ class _Eviction:
     def _must_stay(self, reference: Reference) -> bool:
         return (
             reference.is_original
-            or reference.is_pinned
             or reference.is_pending
-            or self._evictor.reconciler.is_followed(reference)
+            or self._evictor.reconciler.is_pinned(reference)
             or any(reference.task_id in members for members in self._retained)
         )

@@ -226,7 +226,7 @@ class IndexService:
             raise item.error
 
     async def retain_members(self, reference: Reference) -> int:
-        """Download the members of an index, which then stay while it is pinned or followed.
+        """Download the members of an index, which then stay while it is pinned.
 
         Returns the number of bytes that came from other nodes.
         """
@@ -242,10 +242,9 @@ class IndexService:
         return sum(await map_concurrent(members, fetch, limit=MAX_CONCURRENT_MEMBERS))
 
     async def load_retained_members(self) -> None:
-        """Find the members of the pinned and followed indexes after a restart."""
+        """Find the members of the pinned indexes after a restart."""
         for item in self.catalog.iter_current():
-            is_kept = item.is_pinned or self.reconciler.is_followed(item)
-            if is_kept and item.signed.manifest.kind == "index":
+            if self.reconciler.is_pinned(item) and item.signed.manifest.kind == "index":
                 with suppress(GossipcacheError):
                     await self._register_members(item, local=True)
 

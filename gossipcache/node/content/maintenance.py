@@ -12,7 +12,6 @@ from functools import partial
 from operator import attrgetter
 
 import trio
-from msgspec.structs import replace
 
 from gossipcache.dht.records.client import RecordClient
 from gossipcache.dht.records.mutations import TOMBSTONE_RETENTION_S
@@ -30,7 +29,6 @@ from gossipcache.model.results import (
 from gossipcache.model.timeouts import RECORD_TIMEOUT_S
 from gossipcache.node.content.evictor import Evictor
 from gossipcache.node.content.fetcher import Fetcher
-from gossipcache.node.content.indexes import IndexService
 from gossipcache.node.content.reconciler import Reconciler
 from gossipcache.node.content.resolver import Resolver
 from gossipcache.requests import TaskQuery
@@ -57,7 +55,7 @@ SCRUB_BYTES_PER_S = 2**20
 
 @dataclass
 class StoreMaintainer:
-    """Lists, pins, verifies and cleans up the content of this node."""
+    """Lists, verifies and cleans up the content of this node."""
 
     env: Env
     config: StoreConfig
@@ -69,13 +67,12 @@ class StoreMaintainer:
     evictor: Evictor
     fetcher: Fetcher
     resolver: Resolver
-    indexes: IndexService
 
     def list_tasks(self) -> tuple[LocalTask, ...]:
         """Describe the current content of each stored task, sorted by cid and tag."""
-        catalog = self.catalog
+        catalog, pinned = self.catalog, self.reconciler.pinned_tasks
         tasks = [
-            _describe_task(item, blob, catalog.get_last_use(blob))
+            _describe_task(item, blob, catalog.get_last_use(blob), item.task_id in pinned)
             for item in self.catalog.list_unexpired(self.records.clock.confirmed_time())
             if (blob := catalog.find_blob(item.blob_id)) is not None
         ]
@@ -99,15 +96,6 @@ class StoreMaintainer:
             key.hex() for key, read in reads.items() if read.record and read.record.tombstone
         )
         return StoreLookup(digests, self.store.quota.limit_bytes, tuple(deleted), superseded)
-
-    async def pin(self, query: TaskQuery, pinned: bool) -> None:
-        """Pin or unpin the local copy of a task. Raises `TaskNotFound`."""
-        current = self.resolver.get_local(query)
-        await self.reconciler.update(
-            [current.task_id], lambda item: replace(item, is_pinned=pinned and item.is_current)
-        )
-        if pinned:
-            await self.indexes.retain_members(current)
 
     async def verify(self, query: TaskQuery | None) -> VerifyResult:
         """Hash one task or all of them, and download corrupt pieces again."""
@@ -235,7 +223,7 @@ class StoreMaintainer:
                 await self._repair(names[0])
 
 
-def _describe_task(reference: Reference, blob: Blob, last_use: float) -> LocalTask:
+def _describe_task(reference: Reference, blob: Blob, last_use: float, is_pinned: bool) -> LocalTask:
     manifest = reference.signed.manifest
     return LocalTask(
         cid=manifest.cid,
@@ -245,7 +233,7 @@ def _describe_task(reference: Reference, blob: Blob, last_use: float) -> LocalTa
         pieces=manifest.piece_count,
         pieces_present=blob.have.count,
         complete=blob.is_complete,
-        pinned=reference.is_pinned,
+        pinned=is_pinned,
         last_use=int(last_use),
         expires_at=reference.expires_at,
         retention=reference.retention,

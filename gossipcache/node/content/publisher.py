@@ -101,7 +101,6 @@ class Publication:
     copies: int | None = None
     """By default, the larger number of the template and of the content being replaced."""
     ttl_s: float | None = None
-    pin: bool = False
     no_wait: bool = False
     action: str = "import"
     """The command, for the audit log."""
@@ -585,7 +584,6 @@ class _PublishBatch:
             replace(
                 Reference.create(item.goal.signed, "unpublished", 0, publisher.records.epoch),
                 is_pending=True,
-                is_pinned=item.pin,
                 is_imported=self._is_imported(item.content),
             )
             for item in items

@@ -105,7 +105,7 @@ class Reconciler:
         self._announcer = announcer
         self._metrics = metrics
         self._on_changed = on_changed
-        self.followed_tasks: set[TaskId] = set()
+        self.pinned_tasks: set[TaskId] = set()
         """The tasks whose newest complete blob stays until a newer one is complete."""
         self._holds: dict[TaskId, tuple[_Hold, ...]] = {}
         self._hold_counts: Counter[NodeId] = Counter()
@@ -306,15 +306,15 @@ class Reconciler:
     def _get_last_use(self, reference: Reference) -> float:
         """Return when a version was last used, or infinity if it is in use."""
         blob = self._catalog.find_blob(reference.blob_id)
-        if blob is None or self._catalog.is_protected(blob.blob_id) or self.is_followed(reference):
+        if blob is None or self._catalog.is_protected(blob.blob_id) or self.is_pinned(reference):
             return math.inf
         if blob.blob_id in self._catalog.exported_blobs:
             return math.inf
         return self._catalog.get_last_use(blob)
 
-    def is_followed(self, reference: Reference) -> bool:
-        """Return whether this is the newest complete content of a followed task."""
-        if reference.task_id not in self.followed_tasks:
+    def is_pinned(self, reference: Reference) -> bool:
+        """Return whether this is the newest complete content of a pinned task."""
+        if reference.task_id not in self.pinned_tasks:
             return False
         for item in self._catalog.get_references(reference.task_id):
             if item.is_published_version and self._catalog.has_complete_blob(item.blob_id):

@@ -403,7 +403,7 @@ class Resolver:
             if recorded and recent is not None:
                 yield Reference.create(recent.signed, "superseded", recorded[0].version)
         elif local or query.digest is not None:
-            yield from filter(self.reconciler.is_followed, references)
+            yield from filter(self.reconciler.is_pinned, references)
 
     def _iter_recorded(self, query: TaskQuery, read: ReachableRead) -> Iterator[Reference]:
         """Yield the record's current content, and its previous one if `query` can select that."""

@@ -32,7 +32,7 @@ from gossipcache.transfer.store.rows import Blob, LinkStamp, Location, Reference
 from gossipcache.transfer.store.sidecars import SidecarEntry
 from gossipcache.transfer.store.store import Store
 
-FORMAT_VERSION = 4
+FORMAT_VERSION = 5
 DEFAULT_QUOTA_FRACTION = 0.8
 _MAX_FORMAT_BYTES = 4096
 

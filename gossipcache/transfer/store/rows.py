@@ -211,7 +211,6 @@ class Reference(Struct, frozen=True, kw_only=True, array_like=True, gc=False):
     retention: Retention
     is_pending: bool = False
     """Whether a publish is in progress. If so, the reference stays whatever the record says."""
-    is_pinned: bool = False
     is_imported: bool = False
     """Whether the content was imported on this node, perhaps under a name that was then copied."""
 
@@ -293,15 +292,14 @@ class Reference(Struct, frozen=True, kw_only=True, array_like=True, gc=False):
         return replace(
             Reference.create(signed, state, self.version, self.epoch),
             is_pending=self.is_pending,
-            is_pinned=self.with_state(state).is_pinned,
             is_imported=self.is_imported,
         )
 
     def with_state(self, state: ReferenceState) -> Reference:
-        """Return this reference in another state. A pin ends when the content is replaced."""
+        """Return this reference in another state."""
         if state == self.state:
             return self
-        return replace(self, state=state, is_pinned=self.is_pinned and state == "current")
+        return replace(self, state=state)
 
 
 class Deletion(Struct, frozen=True, array_like=True):
@@ -351,7 +349,6 @@ def _combine_references(old: Reference, new: Reference) -> Reference:
     return replace(
         old,
         is_pending=old.is_pending or new.is_pending,
-        is_pinned=old.is_pinned or new.is_pinned,
         is_imported=old.is_imported or new.is_imported,
     )
 

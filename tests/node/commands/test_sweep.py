@@ -23,7 +23,14 @@ from gossipcache.node.warnings import collect_warnings
 from gossipcache.protocol.index import compute_sha256_cid
 from gossipcache.protocol.messages.records import MAX_TASKS_PER_PAGE, ListTasksRequest
 from gossipcache.protocol.messages.transfer import MAX_INLINE_CONTENT_BYTES
-from gossipcache.requests import CopyRequest, DeleteRequest, ImportRequest, PushRequest, TaskQuery
+from gossipcache.requests import (
+    CopyRequest,
+    DeleteRequest,
+    ImportRequest,
+    PinRequest,
+    PushRequest,
+    TaskQuery,
+)
 from gossipcache.system.concurrency import result_or_error
 from gossipcache.system.filesystem import BytesFile
 from gossipcache.transfer.files.chunks import CHUNK_BYTES
@@ -413,18 +420,15 @@ def test_periodic_sweep_runs_only_when_cluster_has_members(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("command", ["push", "pin", "follow"])
+@pytest.mark.parametrize("command", ["push", "pin"])
 def test_command_on_index_covers_its_members(command: str) -> None:
     async def test(world: SimCluster) -> None:
         members = await put_image(world, "n0", "image", b"a" * 5000, b"b" * 5000)
         query = TaskQuery("image")
-        if command == "follow":
-            await world.run_on_node("n1", lambda node: node.subscriptions.subscribe(query))
-            await trio.sleep(5)
+        if command == "pin":
+            await world.run_on_node("n1", lambda node: node.pin(PinRequest(query)))
         else:
             await world.run_on_node("n0", lambda node: node.push(PushRequest(query, ("n1",))))
-        if command == "pin":
-            await world.run_on_node("n1", lambda node: node.pin(query, True))
         assert {task.cid for task in world.node("n1").list_tasks()} == {"image", *members}
 
         await world.kill("n1")
@@ -488,11 +492,13 @@ def test_pinned_index_keeps_only_its_members_and_only_until_unpinned() -> None:
         await world.export("n1", "unrelated", sync=True)
         await world.node("n0").push(PushRequest(TaskQuery("image"), ("n1",)))
         node = world.node("n1")
-        for is_pinned, kept in ((True, ["image", *members]), (False, [])):
-            await node.pin(TaskQuery("image"), is_pinned)
-            node.services.store.set_quota(1)
-            await node.gc()
-            assert list_complete(world, "n1") == kept
+        await node.pin(PinRequest(TaskQuery("image")))
+        node.services.store.set_quota(1)
+        await node.gc()
+        assert list_complete(world, "n1") == ["image", *members]
+        await node.unpin(TaskQuery("image"))
+        await node.gc()
+        assert list_complete(world, "n1") == []
 
     run_in_cluster(test, nodes=2)
 
@@ -519,11 +525,10 @@ def test_retain_members_counts_only_bytes_from_other_nodes() -> None:
     run_in_cluster(test, nodes=2)
 
 
-def test_followed_index_keeps_its_members_when_node_restarts() -> None:
+def test_pinned_index_keeps_its_members_when_node_restarts() -> None:
     async def test(world: SimCluster) -> None:
         members = await put_image(world, "n0", "image", b"a" * 5000)
-        await world.node("n1").subscriptions.subscribe(TaskQuery("image"))
-        await trio.sleep(2.0)
+        await world.node("n1").pin(PinRequest(TaskQuery("image")))
         await world.stop("n1")
         await world.start("n1")
         world.node("n1").services.store.set_quota(1)

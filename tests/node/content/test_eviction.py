@@ -13,6 +13,7 @@ from gossipcache.errors import NoSpace
 from gossipcache.model.config import StoreConfig
 from gossipcache.model.results import BatchItemResult, GcResult, ImportResult
 from gossipcache.node.commands.export import NOT_CACHED_WARNING
+from gossipcache.requests import PinRequest
 from sim.cluster.client import SimNode
 from sim.storage.inodes import Defect
 from tests.node.content.helpers import (
@@ -112,7 +113,7 @@ def test_eviction_keeps_pinned_open_and_last_copies() -> None:
                 await world.import_content("n0", cid, SIZE)
             await world.export("n1", cid)
             await trio.sleep(2.0)
-        await world.run_on_node("n1", lambda node: node.pin(query("pinned"), True))
+        await world.run_on_node("n1", lambda node: node.pin(PinRequest(query("pinned"))))
         async with world.node("n1").open_reader(query("busy")):
             await world.import_content("n2", "new", SIZE)
             await world.export("n1", "new")
@@ -327,10 +328,10 @@ def test_import_keeps_last_copy_when_it_also_has_name_with_cache_retention() -> 
     run_in_cluster(test, nodes=2, store=FOUR_FILE_STORE)
 
 
-def test_gc_keeps_only_newest_version_of_followed_name() -> None:
+def test_gc_keeps_only_newest_version_of_pinned_name() -> None:
     async def test(world: SimCluster) -> None:
         await import_latest(world, "n0", make_content(0))
-        await world.node("n1").subscriptions.subscribe(query("latest"))
+        await world.node("n1").pin(PinRequest(query("latest")))
         await trio.sleep(2.0)
         await import_latest(world, "n0", make_content(1))
         await trio.sleep(5.0)
@@ -366,10 +367,10 @@ def test_gc_dry_run_does_not_list_copy_that_is_being_read() -> None:
     run_in_cluster(test, nodes=2)
 
 
-def test_gc_keeps_followed_version_when_next_one_is_not_published_yet() -> None:
+def test_gc_keeps_pinned_version_when_next_one_is_not_published_yet() -> None:
     async def test(world: SimCluster) -> None:
         await import_latest(world, "n0", make_content(0))
-        await world.node("n1").subscriptions.subscribe(query("latest"))
+        await world.node("n1").pin(PinRequest(query("latest")))
         await trio.sleep(2.0)
         await world.import_content("n0", "draft", SIZE)
         signed = sign_next_version(world, "n0", get_current(world, "n0", "draft").signed, "latest")

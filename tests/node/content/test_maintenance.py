@@ -1,4 +1,4 @@
-"""Tests for listing, pinning, collecting and verifying the local store."""
+"""Tests for listing, collecting and verifying the local store."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from gossipcache.errors import TaskNotFound, TimedOut
 from gossipcache.model.config import StoreConfig
 from gossipcache.model.ids import derive_task_id
 from gossipcache.protocol.messages.replication import ConfirmCopiesRequest
+from gossipcache.requests import PinRequest
 from tests.node.content.helpers import (
     copy_name,
     export_content,
@@ -27,7 +28,6 @@ from tests.node.harness import (
     SendRequest,
     SimCluster,
     intercept_requests,
-    list_references,
     query,
     run_in_cluster,
 )
@@ -55,7 +55,7 @@ def test_gc_removes_idle_tasks_except_pinned_and_last_copies() -> None:
         for cid in ("only", "spare", "pinned"):
             await world.import_content("n1", cid, SIZE)
             await world.export("n0", cid, sync=True)
-        await world.node("n0").pin(query("pinned"), True)
+        await world.node("n0").pin(PinRequest(query("pinned")))
         await world.delete("n1", "only", local=True)
         await trio.sleep(20.0)
         would = await world.node("n0").gc(dry_run=True)
@@ -235,18 +235,6 @@ def test_gc_dry_run_predicts_removal_of_expired_names_and_space_they_free() -> N
         assert list_complete(world, "n0") == ["lasting"]
 
     run_in_cluster(test, nodes=1, store=StoreConfig(gc_interval_s=1e6))
-
-
-def test_pin_applies_only_to_current_version_and_can_be_undone() -> None:
-    async def test(world: SimCluster) -> None:
-        for number in range(2):
-            await import_latest(world, "n0", make_content(number, 100))
-        for is_pinned, expected in ((True, ["current"]), (False, [])):
-            await world.node("n0").pin(query("latest"), is_pinned)
-            pinned = [item.state for item in list_references(world, "n0") if item.is_pinned]
-            assert pinned == expected
-
-    run_in_cluster(test, nodes=1)
 
 
 def test_verify_checks_only_given_name() -> None:

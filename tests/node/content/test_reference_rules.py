@@ -58,8 +58,8 @@ def plan(
     is_pending: bool = False,
     epoch: int = EPOCH,
 ) -> Reference | RemovalReason:
-    """Plan a pinned reference to `OURS`."""
-    reference = replace(Reference.create(OURS, state, 20, epoch), is_pinned=True)
+    """Plan an imported reference to `OURS`."""
+    reference = replace(Reference.create(OURS, state, 20, epoch), is_imported=True)
     pending = [OURS.blob_id] if is_pending else []
     (planned,) = plan_all([reference], record, pending=pending, is_idle=is_idle)
     return planned
@@ -155,7 +155,7 @@ def test_plan_references_replays_when_record_has_not_confirmed_it(
     planned = plan("current", make_record(*writes), epoch=epoch)
     assert isinstance(planned, Reference)
     assert planned.is_provisional
-    assert planned.is_pinned
+    assert planned.is_imported
 
 
 def test_plan_references_supersedes_provisional_when_record_has_replaced_it() -> None:
@@ -170,12 +170,6 @@ def test_plan_degraded_references_keeps_confirmed_when_record_differs(
 ) -> None:
     reference = Reference.create(OURS, "current", 20, EPOCH)
     assert plan_degraded([reference], make_record(*writes)) == [reference]
-
-
-def test_plan_references_unpins_replaced_content() -> None:
-    planned = plan("current", make_record(OURS, NEXT))
-    assert isinstance(planned, Reference)
-    assert not planned.is_pinned
 
 
 def test_plan_references_confirms_provisional_when_equal_content_has_replaced_it() -> None:

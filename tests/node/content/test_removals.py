@@ -41,11 +41,10 @@ def test_only_known_callers_remove_tasks() -> None:
     assert set(callers) == {
         "node.content.deleter:_delete_local_copy",
         "node.content.deleter:drop",
-        "node.commands.follow:_fetch_or_displace",
+        "node.commands.pin:_fetch_or_displace",
         "node.content.evictor:_remove_blobs",
         "node.content.evictor:_remove_expired_degraded",
         "node.content.fetcher:verify_digest",
-        "node.content.maintenance:pin",
         "node.content.migration:migrate_local_tasks",
         "node.content.publisher:store_private",  # It replaces a mirror's cached copy.
         "node.content.reconciler:apply",

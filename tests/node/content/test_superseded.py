@@ -16,7 +16,7 @@ from gossipcache.node.content import reconciler
 from sim.cluster.client import SimNode
 from sim.cluster.invariants.oracle import Tree, write_tree
 from sim.storage.inodes import Defect
-from tests.node.commands.test_follow import follow
+from tests.node.commands.test_pin import pin_latest
 from tests.node.content.helpers import (
     export_content,
     get_current,
@@ -142,7 +142,7 @@ def test_replace_keeps_limited_number_of_references(role: str) -> None:
         copies = 2 if role == "copy holder" else 1
         await import_latest(world, "n0", make_content(0, 100), copies=copies)
         if role == "follower":
-            await follow(world, "n1")
+            await pin_latest(world, "n1")
         for number in range(1, 8):
             await import_latest(world, "n0", make_content(number, 100))
             if role == "reader":

@@ -113,9 +113,9 @@ def get_segment_path(harness: StoreHarness, position: int, task_id: TaskId = TAS
     return harness.store.files.get_path(harness.blob(task_id).segments[position].file_number)
 
 
-def pin(harness: StoreHarness, task_id: TaskId = TASK) -> None:
+def mark_pending(harness: StoreHarness, task_id: TaskId = TASK) -> None:
     harness.store.update_references(
-        [task_id], lambda _, items: [replace(item, is_pinned=True) for item in items], "required"
+        [task_id], lambda _, items: [replace(item, is_pending=True) for item in items], "required"
     )
 
 

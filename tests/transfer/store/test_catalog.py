@@ -13,13 +13,13 @@ from tests.fakes.manifests import (
     make_signed_manifest,
     manifest_for,
 )
-from tests.transfer.store.support import OLD, OTHER, SimHarness, pin
+from tests.transfer.store.support import OLD, OTHER, SimHarness, mark_pending
 
 CLUSTER_ID = LOOPBACK_CLUSTER.cluster_id
 
 
-def is_pinned(sim: SimHarness) -> bool:
-    return any(item.is_pinned for item in sim.store.catalog.iter_current())
+def is_pending(sim: SimHarness) -> bool:
+    return any(item.is_pending for item in sim.store.catalog.iter_current())
 
 
 def test_lookup_tables_follow_rows(sim: SimHarness) -> None:
@@ -96,10 +96,10 @@ def test_required_change_is_invisible_when_journal_refuses_it(
     sim.import_bytes(OLD)
     sim.disk.fail_next(operation)
     with pytest.raises(OSError, match="error"):
-        pin(sim)
-    assert not is_pinned(sim)
+        mark_pending(sim)
+    assert not is_pending(sim)
     sim.crash(power_loss=False)
-    assert not is_pinned(sim)
+    assert not is_pending(sim)
 
 
 @pytest.mark.parametrize("operation", ["write", "sync"])
@@ -109,9 +109,9 @@ def test_deferred_change_is_written_before_later_one(sim: SimHarness, operation:
     sim.store.update_references(
         [TASK], lambda _, items: [replace(item, epoch=7) for item in items], "best_effort"
     )
-    pin(sim)
+    mark_pending(sim)
     sim.crash()
-    assert [(item.epoch, item.is_pinned) for item in sim.store.catalog.iter_current()] == [
+    assert [(item.epoch, item.is_pending) for item in sim.store.catalog.iter_current()] == [
         (7, True)
     ]
 

@@ -36,8 +36,8 @@ from tests.transfer.store.support import (
     list_files,
     make_blob,
     make_pending,
+    mark_pending,
     overwrite,
-    pin,
     refer_to,
     write_download,
 )
@@ -264,7 +264,7 @@ def test_written_blob_keeps_only_synced_pieces_after_power_loss(
     sim.begin_download(NEW, SIGNED)
     sim.download(NEW, SIGNED, [1])
     write_download(sim, NEW, SIGNED)
-    pin(sim, OTHER)  # Syncs the journal.
+    mark_pending(sim, OTHER)  # Syncs the journal.
     if is_linked:
         link(sim, OTHER)
         sim.disk.sync_dir(HOME)

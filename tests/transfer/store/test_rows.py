@@ -9,14 +9,14 @@ from tests.transfer.store.support import NEW, OLD, make_pending, refer_to
 
 
 def test_merge_makes_newer_version_current_in_either_order() -> None:
-    old, new = replace(refer_to(OLD), is_pinned=True), refer_to(NEW, generation=2)
+    old, new = replace(refer_to(OLD), is_imported=True), refer_to(NEW, generation=2)
     for merged in (merge_reference([old], new), merge_reference([new], old)):
-        assert set(merged) == {new, replace(old, state="superseded", is_pinned=False)}
+        assert set(merged) == {new, replace(old, state="superseded")}
 
 
-def test_merge_keeps_newer_manifest_and_pin_when_blob_is_equal() -> None:
-    old, new = replace(refer_to(OLD), is_pinned=True), refer_to(OLD, generation=2)
-    assert merge_reference([old], new) == [replace(new, is_pinned=True)]
+def test_merge_keeps_newer_manifest_and_flags_when_blob_is_equal() -> None:
+    old, new = replace(refer_to(OLD), is_imported=True), refer_to(OLD, generation=2)
+    assert merge_reference([old], new) == [replace(new, is_imported=True)]
     assert merge_reference([new], refer_to(OLD)) == [new]
 
 

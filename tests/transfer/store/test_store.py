@@ -33,8 +33,8 @@ from tests.transfer.store.support import (
     list_files,
     make_blob,
     make_pending,
+    mark_pending,
     overwrite,
-    pin,
     refer_to,
     truncate,
     write_download,
@@ -198,7 +198,7 @@ def test_evict_skips_blob_when_protected_or_changed_since_selection(sim: SimHarn
     with sim.store.protect(BLOB):
         assert sim.store.evict(select()) == []
     stale = select()
-    pin(sim)
+    mark_pending(sim)
     assert sim.store.evict(stale) == []
     stale = select()
     sim.commit([make_pending(NEW, cid="other")])

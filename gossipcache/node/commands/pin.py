@@ -1,0 +1,284 @@
+"""The `pin` command: keep the latest version of selected names on this node.
+
+For each name, a loop waits for the next version and downloads it. All nodes that pin a name
+therefore start together and exchange pieces with each other. A node that was offline catches up
+when it returns.
+
+The previous version is retained until the new one is complete, so `export --local` keeps working.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+from collections.abc import Iterable
+from contextlib import closing
+from dataclasses import dataclass, field
+from functools import partial
+
+import trio
+
+from gossipcache.dht.records.client import RecordClient
+from gossipcache.dht.records.reads import require_reachable
+from gossipcache.errors import (
+    Busy,
+    GossipcacheError,
+    NoSpace,
+    NotPermitted,
+    TaskNotFound,
+    from_code,
+)
+from gossipcache.model.config import NodeConfig
+from gossipcache.model.ids import TaskId, derive_task_id, format_task_name
+from gossipcache.model.results import PinnedTask
+from gossipcache.node.commands.stat import Inspector
+from gossipcache.node.content.confirmations import CopyConfirmer
+from gossipcache.node.content.fetcher import Fetcher
+from gossipcache.node.content.indexes import IndexService
+from gossipcache.node.content.reconciler import Reconciler, create_reference
+from gossipcache.node.progress import ProgressTracker
+from gossipcache.requests import PinRequest, TaskQuery
+from gossipcache.schedule.client import SchedulerClient
+from gossipcache.system.concurrency import BackgroundTasks, result_or_error, supervise
+from gossipcache.system.env import Env
+from gossipcache.system.filesystem import write_file_atomically
+from gossipcache.system.metrics import Metrics
+from gossipcache.transfer.download.progress import DownloadResult
+from gossipcache.transfer.store.catalog import Catalog
+from gossipcache.transfer.store.rows import Reference
+from gossipcache.transfer.store.store import Store
+
+PINS_FILE_NAME = "pins.json"
+MAX_PINS = 1000
+"""Each pin keeps a long poll open at two schedulers."""
+RECHECK_INTERVAL_S = 60.0
+"""How often to verify that the latest version is still stored, even if nothing has changed."""
+RECONCILE_TIMEOUT_S = 10.0
+ANNOUNCE_TIMEOUT_S = 1.0
+INITIAL_BACKOFF_S, MAX_BACKOFF_S = 1.0, 60.0
+"""Bounds of the retry delay after a failure. A new version ends the delay early."""
+_MAX_STATE_FILE_BYTES = 4 * 2**20
+
+_log = logging.getLogger(__name__)
+
+
+@dataclass(eq=False)
+class _Pin:
+    cid: str
+    tag: str
+    state: str = "waiting"
+    digest: str = ""
+    cause: str = ""
+    size: int = 0
+    network_bytes: int = 0
+    """For the fields from `state` to here, see `PinnedTask`."""
+    version: int = 0
+    """The last record version that the loop has seen."""
+    scope: trio.CancelScope = field(default_factory=trio.CancelScope)
+    """Cancelled by `unpin`."""
+    fetch_lock: trio.Lock = field(default_factory=trio.Lock)
+
+    @property
+    def task_id(self) -> TaskId:
+        return derive_task_id(self.cid, self.tag)
+
+
+@dataclass
+class PinService:
+    """Keeps the pinned names up to date. The list persists across restarts."""
+
+    env: Env
+    config: NodeConfig
+    metrics: Metrics
+    records: RecordClient
+    announcer: SchedulerClient
+    store: Store
+    catalog: Catalog
+    reconciler: Reconciler
+    background: BackgroundTasks
+    confirmer: CopyConfirmer
+    fetcher: Fetcher
+    indexes: IndexService
+    inspector: Inspector
+
+    def __post_init__(self) -> None:
+        self._path = self.config.home / PINS_FILE_NAME
+        self._pins: dict[TaskId, _Pin] = {}
+        self._lock = trio.Lock()
+
+    async def load(self) -> None:
+        """Load the saved pins. A corrupt file is logged and ignored."""
+        try:
+            self._register(await self.env.workers.run(self._read_state_file))
+        except (OSError, ValueError, KeyError, TypeError) as error:
+            _log.warning("cannot load the list of pinned files from %s: %s", self._path, error)
+
+    def start(self) -> None:
+        """Start the update loops of the pins that were loaded."""
+        for pin in self._pins.values():
+            self._start_loop(pin)
+
+    async def pin(self, request: PinRequest, tracker: ProgressTracker) -> PinnedTask:
+        """Pin a name, which need not exist yet, and wait for its current version to arrive.
+
+        Raises the errors of `add`, and those of the download. After the latter, the pin stays.
+        """
+        [task_id] = await self.add([request.task])
+        pin = self._pins[task_id]
+        error = None if request.no_wait else await self._try_update(pin, tracker)
+        if error is not None:
+            raise from_code(
+                error.code,
+                f"pinned {format_task_name(pin.cid, pin.tag)}, but cannot download it yet:"
+                f" {error.message}",
+                "the node keeps trying; run 'gossipcache pin --list' to check on it",
+            )
+        return self._describe(pin)
+
+    async def add(self, tasks: Iterable[TaskQuery]) -> list[TaskId]:
+        """Durably pin names, update them in the background, and return their ids.
+
+        Raises:
+            NotPermitted: There would be more than `MAX_PINS` pins.
+            NoSpace: The list cannot be saved.
+        """
+        wanted = {derive_task_id(task.cid, task.tag): _Pin(task.cid, task.tag) for task in tasks}
+        async with self._lock:
+            added = [pin for task_id, pin in wanted.items() if task_id not in self._pins]
+            if len(self._pins) + len(added) > MAX_PINS:
+                raise NotPermitted(
+                    f"cannot pin more than {MAX_PINS} names",
+                    "unpin one first; 'gossipcache pin --list' shows them all",
+                )
+            if added:
+                await self._write_state_file([*self._pins.values(), *added])
+            self._register(added)
+            for pin in added:
+                self._start_loop(pin)
+        return list(wanted)
+
+    async def unpin(self, task: TaskQuery) -> None:
+        """Stop updating a name. Its content stays until it is evicted.
+
+        Raises `TaskNotFound` if the name is neither pinned nor stored on this node.
+        """
+        task_id = derive_task_id(task.cid, task.tag)
+        if task_id not in self._pins and not self.catalog.get_references(task_id):
+            raise TaskNotFound(
+                f"cannot unpin {format_task_name(task.cid, task.tag)}: it is not pinned",
+                "run 'gossipcache pin --list' to see the pins of this node",
+            )
+        await self.discard(task_id)
+
+    async def discard(self, task_id: TaskId) -> None:
+        """Durably remove a pin, if it exists."""
+        async with self._lock:
+            if task_id not in self._pins:
+                return
+            await self._write_state_file(pin for key, pin in self._pins.items() if key != task_id)
+            self._pins.pop(task_id).scope.cancel()
+            self.reconciler.pinned_tasks.discard(task_id)
+
+    def list_pins(self) -> tuple[PinnedTask, ...]:
+        """Return the pins, sorted by cid and tag."""
+        found = map(self._describe, self._pins.values())
+        return tuple(sorted(found, key=lambda pin: (pin.cid, pin.tag)))
+
+    def _describe(self, pin: _Pin) -> PinnedTask:
+        if pin.state == "complete" and not self.catalog.get_references(pin.task_id):
+            return PinnedTask(pin.cid, pin.tag, "waiting", "")  # It was deleted a moment ago.
+        return PinnedTask(
+            pin.cid, pin.tag, pin.state, pin.digest, pin.cause, pin.size, pin.network_bytes
+        )
+
+    # Persistence
+
+    def _register(self, added: Iterable[_Pin]) -> None:
+        self._pins |= {pin.task_id: pin for pin in added}
+        self.reconciler.pinned_tasks.update(self._pins)
+
+    def _read_state_file(self) -> list[_Pin]:
+        disk = self.env.disk
+        if disk.stat(self._path) is None:
+            return []
+        with closing(disk.open(self._path, "read")) as file:
+            fields = json.loads(file.read_at(0, _MAX_STATE_FILE_BYTES))
+        return [_Pin(str(entry["cid"]), str(entry["tag"])) for entry in fields["tasks"]]
+
+    async def _write_state_file(self, pins: Iterable[_Pin]) -> None:
+        names = [{"cid": pin.cid, "tag": pin.tag} for pin in pins]
+        data = json.dumps({"tasks": names}, indent=1).encode() + b"\n"
+        env = self.env
+        await env.workers.run(partial(write_file_atomically, env.disk, self._path, data))
+
+    # Updates
+
+    def _start_loop(self, pin: _Pin) -> None:
+        async def run() -> None:
+            with pin.scope:
+                await supervise(self.metrics, "updating a pin", partial(self._update_loop, pin))
+
+        self.background.start_soon("updating a pin", run)
+
+    async def _update_loop(self, pin: _Pin) -> None:
+        task, backoff_s = TaskQuery(pin.cid, pin.tag), INITIAL_BACKOFF_S
+        while True:
+            if await self._try_update(pin) is None:
+                backoff_s, wait_s = INITIAL_BACKOFF_S, RECHECK_INTERVAL_S
+            else:
+                backoff_s, wait_s = min(2 * backoff_s, MAX_BACKOFF_S), backoff_s
+            await self.inspector.wait_for_version(task, pin.version, wait_s)
+
+    async def _try_update(
+        self, pin: _Pin, tracker: ProgressTracker | None = None
+    ) -> GossipcacheError | None:
+        """Download the latest version, and return the error if that fails."""
+        async with pin.fetch_lock:
+            error = await result_or_error(partial(self._fetch_latest_version, pin, tracker))
+        if error is not None:
+            pin.state, pin.cause = "missing", error.message
+        return error
+
+    async def _fetch_latest_version(self, pin: _Pin, tracker: ProgressTracker | None) -> None:
+        reads = await self.reconciler.apply_and_replay([pin.task_id], RECONCILE_TIMEOUT_S)
+        read = require_reachable(reads[pin.task_id])
+        record = read.record
+        current = self.records.get_live_manifest(record)
+        pin.version = 0 if record is None else record.version
+        digest = "" if current is None else current.manifest.digest
+        if digest != pin.digest:
+            pin.digest, pin.network_bytes = digest, 0
+        pin.size = 0 if current is None else current.manifest.reported_size
+        pin.state, pin.cause = "waiting" if current is None else "fetching", ""
+        if current is None:
+            return
+        is_cached = self.catalog.has_complete_blob(current.blob_id)
+        if self.confirmer.is_draining and not is_cached:
+            raise Busy("the node is being drained")
+        reference = create_reference(current, read)
+        download = await self._fetch_or_displace(reference, tracker)
+        pin.network_bytes += sum(download.bytes_by_source.values())
+        pin.network_bytes += await self.indexes.retain_members(reference)
+        await self.announcer.flush_all([pin.task_id], ANNOUNCE_TIMEOUT_S)
+        pin.state = "complete"
+
+    async def _fetch_or_displace(
+        self, reference: Reference, tracker: ProgressTracker | None
+    ) -> DownloadResult:
+        """Download a version, dropping the older ones first if that is the only way it fits."""
+        store = self.store
+        try:
+            return await self.fetcher.fetch_blob(reference, tracker=tracker)
+        except NoSpace:
+            older = [
+                item
+                for item in self.catalog.get_references(reference.task_id)
+                if not (item.is_current or item.is_pending)
+            ]
+            excess_bytes = store.quota.get_excess_bytes(reference.size)
+            if not older or excess_bytes > sum(item.size for item in older):
+                raise
+            await self.reconciler.update(
+                [reference.task_id], lambda item: "superseded" if item in older else item
+            )
+            return await self.fetcher.fetch_blob(reference, tracker=tracker)
