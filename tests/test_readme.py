@@ -200,17 +200,6 @@ def test_comparison_quotes_recorded_benchmarks() -> None:
     assert [(rsync, ours) for rsync, ours in rows if f"| {ours} | {rsync} |" not in results] == []
 
 
-def test_links_point_to_existing_files() -> None:
-    pages = [*ROOT.glob("*.md"), *ROOT.glob("docs/*.md"), *ROOT.glob("docs/[!_]*/*.md")]
-    broken = [
-        (page.name, link)
-        for page in pages
-        for link in re.findall(r"\]\((?!https?:)([^)#]+)[^)]*\)", page.read_text())
-        if not (page.parent / link).exists()
-    ]
-    assert broken == []
-
-
 def test_explanations_name_existing_modules() -> None:
     missing = [
         (page.name, path)

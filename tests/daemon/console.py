@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import random
+import re
 import time
 from collections.abc import Iterator
 from functools import partial
@@ -23,6 +24,8 @@ from tests.gateway.conftest import READ_TOKEN, WRITE_TOKEN, GatewayClient, write
 
 IMAGES = Path(__file__).parents[2] / "docs" / "images"
 WIDE, NARROW = (1200, 640), (390, 700)
+LAPTOP = (1280, 600)
+"""What a browser's toolbars leave of a screen of 1280 by 720 pixels."""
 MAX_IMAGE_BYTES = 200_000
 ZONES = {"gpu-01": "oslo", "gpu-02": "oslo", "gpu-03": "oslo", "build-1": "rome", "build-2": "rome"}
 
@@ -116,8 +119,22 @@ def test_capture_documentation_screenshots(page: Page) -> None:
 
 
 def read_tile(title: str) -> str:
-    """Return a script that evaluates to the text of a tile of the overview."""
+    """Return a script that evaluates to the text of a tile or a card of the overview."""
     return f"document.querySelector('[data-key=\"{title}\"]').innerText"
+
+
+def are_all_machines_visible(page: Page) -> bool:
+    last_row = "document.querySelector('tbody tr:last-child').getBoundingClientRect()"
+    table = "document.querySelector('.scroll').getBoundingClientRect()"
+    return bool(page.evaluate(f"{last_row}.bottom <= Math.min(innerHeight, {table}.bottom)"))
+
+
+def test_overview_has_four_tiles_and_no_jargon_when_healthy(page: Page) -> None:
+    page.click("Overview")
+    page.wait_for_text("Healthy")
+    assert page.evaluate("document.querySelectorAll('.tiles section').length") == 4
+    text = page.evaluate("document.body.innerText")
+    assert not re.findall(r"(?i)\b(ring|epoch|scheduler|quorum|record|conflict|mirror)", text)
 
 
 def test_overview_shows_traffic_conflicts_and_failures(window: Page, tmp_path: Path) -> None:
@@ -144,9 +161,9 @@ def test_overview_shows_traffic_conflicts_and_failures(window: Page, tmp_path: P
         viewer.expect_members(8)
         running = viewer.home.read_running_node()
         assert running is not None
-        window.set_viewport(1280, 800)
+        window.set_viewport(*LAPTOP)
         window.open(f"http://{parse_ready_line(running.ready)['gateway']}/")
-        window.wait_until(f"{read_tile('Nodes up')}.includes('8\\n')")
+        window.wait_until(f"{read_tile('Machines up')}.includes('8\\n')")
         window.wait_for_text("runs/best")
 
         peers[-1].kill()
@@ -161,19 +178,22 @@ def test_overview_shows_traffic_conflicts_and_failures(window: Page, tmp_path: P
                 BackgroundCall(partial(peer.export, f"shard-{number}", tmp_path / f"{number}"))
             )
             time.sleep(12)
-        window.wait_until(f"{read_tile('Cluster health')}.includes('1 dead')")
-        window.wait_until(
-            "/Now [0-9.]+ MiB/.test(document.querySelector('.throughput').textContent)"
-        )
+        window.wait_until(f"{read_tile('Health')}.includes('1 dead')")
+        window.wait_until(f"/\\n[0-9.]+ MiB/.test({read_tile('Throughput')})")
         assert window.evaluate("document.querySelector('tbody tr').innerText").startswith("gpu-06")
+        assert are_all_machines_visible(window)
+        window.set_viewport(LAPTOP[0], 680)
         save_doc_image(window, "overview")
+        window.set_viewport(*LAPTOP)
         for export in exports:
             export.result()
 
         for node in others:
             node.kill()
-        window.wait_until(f"{read_tile('Cluster health')}.includes('Degraded')")
+        window.wait_until(f"{read_tile('Health')}.includes('Degraded')")
         window.wait_for_text("gossipcache cluster forget")
+        assert "epoch" in window.evaluate(read_tile("Schedulers"))
+        assert are_all_machines_visible(window)
         window.open("about:blank")
     assert not window.problems
 
@@ -188,8 +208,7 @@ def test_overview_shows_what_mirrors_have_saved(window: Page) -> None:
             window.set_viewport(*WIDE)
             window.open(f"http://{one.address}/")
             window.wait_for_text("of 3 downloads")
-            assert "3.0 MiB" in window.evaluate(read_tile("From origins"))
-            assert "6.0 MiB" in window.evaluate(read_tile("Saved"))
+            assert "9.0 MiB and fetched 3.0 MiB" in window.evaluate(read_tile("Mirrors"))
             window.open("about:blank")
 
 
@@ -201,10 +220,8 @@ def test_overview_shows_what_patches_have_saved(window: Page) -> None:
             reader.get("model")
         window.set_viewport(*WIDE)
         window.open(f"http://{GatewayClient(publisher).address}/")
-        window.wait_for_text("Saved by patches")
-        assert "20.0 MiB" in window.evaluate(read_tile("Rebuilt from patches"))
-        assert " KiB" in window.evaluate(read_tile("Patches transferred"))
-        assert "19.8 MiB" in window.evaluate(read_tile("Saved by patches"))
+        window.wait_for_text("Rebuilt 20.0 MiB")
+        assert " KiB of patches" in window.evaluate(read_tile("Patches"))
         window.open("about:blank")
 
 
@@ -242,7 +259,7 @@ def test_overview_stays_usable_when_members_are_many_and_hostile(page: Page) -> 
     page.wait_until("document.querySelector('tbody tr').innerText.startsWith('node-1999')")
     page.press("/")
     page.type_text("unreachable")
-    page.wait_for_text("2 of 2,000 nodes")
+    page.wait_for_text("2 of 2,000 machines")
     page.set_viewport(*NARROW)
     assert page.evaluate("document.documentElement.scrollWidth") <= NARROW[0]
 

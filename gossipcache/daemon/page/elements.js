@@ -52,15 +52,16 @@ function update(old, next) {
 
 // Formatting
 
-const UNITS = ["B", "KiB", "MiB", "GiB", "TiB", "PiB"];
+const UNITS = ["B", "KiB", "MiB", "GiB", "TiB"];
 
+// Format a size as `format_size` does for the commands.
 export function bytes(count) {
   let unit = 0;
   while (count >= 1024 && unit < UNITS.length - 1) {
     count /= 1024;
     unit += 1;
   }
-  return `${unit && count < 100 ? count.toFixed(1) : Math.round(count)} ${UNITS[unit]}`;
+  return `${count.toFixed(unit ? 1 : 0)} ${UNITS[unit]}`;
 }
 
 export function formatCount(count, one, more = `${one}s`) {

@@ -11,7 +11,7 @@ let overview, rows;
 export function frame() {
   overview = h("div", { class: "cards" });
   rows = h("tbody");
-  return [overview, scrollableTable("members", ["Node", "State", "Zone", "Role", "Records", "Address"], rows)];
+  return [overview, scrollableTable("members", ["Machine", "State", "Zone", "Role", "Records", "Address"], rows)];
 }
 
 export async function refresh() {
@@ -35,6 +35,7 @@ function row(member, share) {
 }
 
 function zones(members) {
+  if (!members.some((one) => one.zone)) return null;
   const found = Map.groupBy(members.filter((one) => one.state !== "left"), (one) => one.zone);
   const lines = [...found].map(([zone, all]) => {
     const alive = all.filter((one) => one.state === "alive").length;

@@ -1,4 +1,5 @@
-// The Overview: the cluster's health, its throughput, recent conflicts and a table of nodes.
+// The Overview: four tiles, a table of machines, and a card for anything else worth saying.
+// The cards come last, so that they never push the machines off a laptop's screen.
 
 import { call } from "./api.js";
 import { bytes, duration, formatCount, h, name, named, scrollableTable, show } from "./elements.js";
@@ -6,22 +7,17 @@ import { bytes, duration, formatCount, h, name, named, scrollableTable, show } f
 export const backoffFactor = 2; // A slow response means a slow member, not a busy node.
 
 const MAX_ROWS = 100;
+const MAX_ROWS_WITHOUT_FILTER = 16;
 const MIN_SCHEDULERS = 3;
 const CONFLICT_NOTICE_DURATION_S = 3600;
 const MAX_CONFLICTS = 50;
 const MAX_CHART_POINTS = 61;
 const MAX_USAGE_AGE_S = 60; // In a large cluster, the members take turns to report.
 const MIN_FREE_DISK_BYTES = 2 ** 30; // As in `doctor`.
-const GRID_LINES = [1, 0.5, 0];
-const RECORD_STATES = {
-  false: [null, "None", "all have a quorum"],
-  true: ["bad", "Some", "writes are provisional"],
-  null: ["bad", "Unknown", "no scheduler responds"],
-};
 
 // Each column sorts by its key, in descending order unless the key is a string.
 const COLUMNS = {
-  Node: (one) => one.name,
+  Machine: (one) => one.name,
   Status: (one) => one.status.rank,
   Version: (one) => one.usage?.version ?? "",
   "Cache used": (one) => (one.usage ? one.usage.store_bytes / (one.usage.quota_bytes || 1) : -1),
@@ -33,14 +29,15 @@ const COLUMNS = {
 };
 const collator = new Intl.Collator("en", { numeric: true });
 
-let tiles, panels, search, summary, head, rows, rest, members, points;
+let tiles, cards, toolbar, search, summary, head, rows, rest, members, points;
 let sortedBy = "Status";
 
 export function frame() {
   tiles = h("div", { class: "tiles" });
-  panels = h("div", { class: "cards" });
-  search = h("input", { type: "search", placeholder: "Filter by name, zone, status or version", "aria-label": "Filter nodes", oninput: showRows });
+  cards = h("div", { class: "cards" });
+  search = h("input", { type: "search", placeholder: "Filter by name, zone, status or version", "aria-label": "Filter machines", oninput: showRows });
   summary = h("p", { class: "summary" });
+  toolbar = h("div", { class: "toolbar", hidden: true }, search, summary);
   rows = h("tbody");
   rest = h("div", { class: "rest" });
   members = [];
@@ -48,7 +45,7 @@ export function frame() {
     ["Sent", "Received"].includes(title) ? h("span", { class: `dot ${title.toLowerCase()}` }) : null, title);
   const table = scrollableTable("nodes", Object.keys(COLUMNS).map(sortButton), rows, rest);
   head = table.querySelector("thead");
-  return [tiles, panels, h("div", { class: "toolbar" }, search, summary), table];
+  return [tiles, toolbar, table, cards];
 }
 
 export async function refresh() {
@@ -59,8 +56,10 @@ export async function refresh() {
   const oldest = members.reduce((most, one) => Math.max(most, one.sent.findLastIndex((sent, at) => sent || one.received[at])), 0);
   points = Math.min(MAX_CHART_POINTS, (Math.ceil(((oldest + 1) * interval) / 60) * 60) / interval + 1);
   const conflicts = listConflicts();
-  show(tiles, ...buildTiles(overview, conflicts));
-  show(panels, throughput(interval), mirrors(), patches(), conflicts.count ? conflictList(conflicts) : null);
+  const schedulers = countSchedulers();
+  show(tiles, healthTile(overview, schedulers, conflicts), machinesTile(), cacheTile(), throughputTile());
+  show(cards, schedulersCard(overview, schedulers), conflictsCard(conflicts), mirrorsCard(), patchesCard());
+  toolbar.hidden = members.length <= MAX_ROWS_WITHOUT_FILTER && !search.value;
   showRows();
 }
 
@@ -92,87 +91,95 @@ function listConflicts() {
   return { names, count: usages.reduce((most, one) => Math.max(most, one.conflict_count), names.size) };
 }
 
-// Summary
+function isUp(member) {
+  return member.state === "alive" && !member.failure;
+}
 
-function buildTiles({ epoch, degraded, problems }, conflicts) {
+function countSchedulers() {
   const present = members.filter((one) => one.state !== "left");
-  const troubled = present.filter((one) => one.status.level !== "good");
-  const counts = [...Map.groupBy(troubled, (one) => one.status.text)].map(([text, all]) => `${all.length} ${text}`);
-  const isUp = (one) => one.state === "alive" && !one.failure;
-  const schedulers = present.filter((one) => one.is_scheduler);
-  const schedulersUp = schedulers.filter(isUp).length;
-  const hasFewSchedulers = schedulersUp < (present.length < MIN_SCHEDULERS ? 1 : MIN_SCHEDULERS);
-  const usages = present.filter((one) => one.isResponding).map((one) => one.usage);
-  const [used, quota] = ["store_bytes", "quota_bytes"].map((key) => sum(usages.map((one) => one[key])));
-  const causes = [...counts, hasFewSchedulers && "too few schedulers", conflicts.count && formatCount(conflicts.count, "conflict")].filter(Boolean);
+  const all = present.filter((one) => one.is_scheduler);
+  const up = all.filter(isUp).length;
+  const needed = present.length < MIN_SCHEDULERS ? 1 : MIN_SCHEDULERS;
+  return { up, total: all.length, areTooFew: up < needed };
+}
+
+// Tiles
+
+function healthTile({ degraded, problems }, schedulers, conflicts) {
+  if (degraded === null) return tile("Health", "bad", "Unknown", "no scheduler responds");
+  const troubled = members.filter((one) => ["warn", "bad"].includes(one.status.level));
+  const causes = [...Map.groupBy(troubled, (one) => one.status.text)].map(([text, all]) => `${all.length} ${text}`);
+  if (schedulers.areTooFew) causes.push("too few schedulers");
+  if (conflicts.count) causes.push(formatCount(conflicts.count, "conflict"));
   if (problems.length && !causes.length) causes.push("see the warning above");
-  const health = degraded === null ? ["bad", "Unknown", "no scheduler responds"]
-    : degraded ? ["bad", "Degraded", causes.join(", ")]
-      : causes.length ? ["warn", "Warning", causes.join(", ")] : ["good", "Healthy", "no problems found"];
-  return [
-    tile("Cluster health", ...health),
-    tile("Nodes up", null, present.filter(isUp).length.toLocaleString("en"), `of ${formatCount(present.length, "node")}`),
-    tile("Ring epoch", hasFewSchedulers ? "warn" : null, `${epoch || "–"}`, `${schedulersUp} of ${formatCount(schedulers.length, "scheduler")} up`),
-    tile("Degraded records", ...RECORD_STATES[degraded]),
-    tile("Conflicts", conflicts.count ? "warn" : null, conflicts.count.toLocaleString("en"), "in the last hour"),
-    tile("Cache used", null, bytes(used), `of ${bytes(quota)}`),
-  ];
+  if (degraded) return tile("Health", "bad", "Degraded", causes.join(", "));
+  if (causes.length) return tile("Health", "warn", "Warning", causes.join(", "));
+  return tile("Health", "good", "Healthy", "no problems found");
 }
 
-function tile(title, level, value, detail) {
+function machinesTile() {
+  const present = members.filter((one) => one.state !== "left");
+  const versions = new Set(members.filter((one) => one.isResponding).map((one) => one.usage.version));
+  const mixed = versions.size > 1 ? `, running ${versions.size} versions` : "";
+  return tile("Machines up", null, present.filter(isUp).length.toLocaleString("en"), `of ${present.length.toLocaleString("en")}${mixed}`);
+}
+
+function cacheTile() {
+  const usages = members.filter((one) => one.isResponding).map((one) => one.usage);
+  const [used, quota] = ["store_bytes", "quota_bytes"].map((key) => sum(usages.map((one) => one[key])));
+  return tile("Cache used", null, bytes(used), `of ${bytes(quota)} on ${formatCount(usages.length, "machine")}`);
+}
+
+function throughputTile() {
+  // Every byte that one node receives, another has sent, so one series is enough.
+  const total = Array.from({ length: points }, (_, at) => sum(members.map((one) => one.received[at])));
+  const peak = Math.max(...total);
+  return tile("Throughput", null, rate(total[0]), `recent peak ${rate(peak)}`, plot({ total }, peak));
+}
+
+function tile(title, level, value, detail, chart = null) {
   return h("section", { class: level, "data-key": title }, h("h2", {}, title),
-    h("strong", {}, level && h("span", { class: `dot ${level}` }), value), h("p", { title: detail }, detail));
+    h("strong", {}, level && h("span", { class: `dot ${level}` }), value, chart), h("p", {}, detail));
 }
 
-function mirrors() {
-  const total = (key) => sum(members.map((one) => one.usage?.mirror[key] ?? 0));
-  const [hits, downloads, fromOrigin] = [total("hits"), total("hits") + total("misses"), total("origin_bytes")];
-  if (!downloads && !fromOrigin) return null;
-  return h("div", { class: "tiles savings", "data-key": "mirrors" },
-    tile("Mirror hits", null, hits.toLocaleString("en"), `of ${formatCount(downloads, "download")}`),
-    tile("From origins", null, bytes(fromOrigin), "since each node started"),
-    tile("From other nodes", null, bytes(total("peer_bytes")), `of ${bytes(total("sent_bytes"))} served`),
-    tile("Saved", null, bytes(Math.max(0, total("sent_bytes") - fromOrigin)), "not fetched from origins"));
+// Cards
+
+function schedulersCard({ epoch, degraded }, { up, total, areTooFew }) {
+  if (!degraded && !areTooFew) return null;
+  const outcome = degraded ? "Some names have no quorum, so changes to them are provisional." : "Another failure may cost some names their quorum.";
+  return card("Schedulers", `${up} of ${total} up, in ring epoch ${epoch}. ${outcome}`);
 }
 
-function patches() {
-  const total = (key) => sum(members.map((one) => one.usage?.patches[key] ?? 0));
-  const [rebuilt, received] = [total("rebuilt_bytes"), total("received_bytes")];
-  if (!rebuilt && !received) return null;
-  return h("div", { class: "tiles savings", "data-key": "patches" },
-    tile("Rebuilt from patches", null, bytes(rebuilt), "since each node started"),
-    tile("Patches transferred", null, bytes(received), "between nodes"),
-    tile("Saved by patches", null, bytes(Math.max(0, rebuilt - received)), "not transferred"));
-}
-
-function conflictList({ names }) {
+function conflictsCard({ names, count }) {
+  if (!count) return null;
   const items = [...names].slice(0, MAX_CONFLICTS).map(([key, task]) => h("li", { "data-key": key }, named(task)));
-  return h("section", { class: "conflicts", "data-key": "conflicts" }, h("h2", {}, "Conflict copies"),
-    h("p", { class: "faint" }, "These writes lost their name during a partition. Download or delete them."), h("ul", {}, ...items));
+  return card("Conflicts", "These writes lost their name during a partition. Download or delete them.", h("ul", { class: "conflicts" }, ...items));
+}
+
+function mirrorsCard() {
+  const total = (key) => sum(members.map((one) => one.usage?.mirror[key] ?? 0));
+  const [hits, downloads, fetched] = [total("hits"), total("hits") + total("misses"), total("origin_bytes")];
+  if (!downloads && !fetched) return null;
+  return card("Mirrors", `Served ${bytes(total("sent_bytes"))} and fetched ${bytes(fetched)} from origins. `
+    + `${hits.toLocaleString("en")} of ${formatCount(downloads, "download")} came from the cache.`);
+}
+
+function patchesCard() {
+  const total = (key) => sum(members.map((one) => one.usage?.patches[key] ?? 0));
+  if (!total("rebuilt_bytes")) return null;
+  return card("Patches", `Rebuilt ${bytes(total("rebuilt_bytes"))} of new versions from ${bytes(total("received_bytes"))} of patches.`);
+}
+
+function card(title, text, list = null) {
+  return h("section", { "data-key": title }, h("h2", {}, title), h("p", { class: "faint" }, text), list);
 }
 
 // Charts
 
-function throughput(interval) {
-  // Every byte that one node receives, another has sent, so one series is enough.
-  const total = Array.from({ length: points }, (_, at) => sum(members.map((one) => one.received[at])));
-  const peak = Math.max(...total);
-  const top = 2 ** Math.ceil(Math.log2(Math.max(2048, peak)));
-  const minutes = ((points - 1) * interval) / 60;
-  const figure = (title, value) => h("span", { class: "faint" }, `${title} `, h("strong", {}, rate(value)));
-  return h("section", { class: "throughput", "data-key": "throughput" },
-    h("header", {}, h("h2", {}, "Throughput between nodes"), figure("Now", total[0]), figure("Peak", peak)),
-    h("div", { class: "chart" },
-      h("div", { class: "y-axis" }, ...GRID_LINES.map((share) => h("span", {}, rate(top * share).replace(".0", "")))),
-      plot({ total }, top, h("path", { class: "grid", d: GRID_LINES.map((share) => `M0 ${share}H1`).join("") })),
-      h("div", { class: "x-axis" }, ...[minutes, minutes / 2].map((ago) => h("span", {}, ago < 1 ? `${60 * ago} s ago` : `${ago} min ago`)),
-        h("span", {}, "now"))));
-}
-
 // Draw each series, newest first, in a unit square that the stylesheet stretches.
-function plot(series, top, background = null) {
+function plot(series, top) {
   const line = (rates) => `M${rates.slice(0, points).map((value, at) => `${(1 - at / (points - 1)).toFixed(3)} ${(1 - value / top).toFixed(3)}`).join("L")}`;
-  return h("svg", { class: "plot", viewBox: "0 0 1 1", preserveAspectRatio: "none", "aria-hidden": "true" }, background,
+  return h("svg", { class: "plot", viewBox: "0 0 1 1", preserveAspectRatio: "none", "aria-hidden": "true" },
     ...Object.entries(series).filter(([, rates]) => rates.some(Boolean)).flatMap(([kind, rates]) =>
       [h("path", { class: `area ${kind}`, d: `${line(rates)}V1H1Z` }), h("path", { class: `line ${kind}`, d: line(rates) })]));
 }
@@ -191,9 +198,7 @@ function showRows() {
   for (const cell of head.querySelectorAll("th")) cell.ariaSort = cell.textContent === sortedBy ? "other" : null;
   const shown = found.slice(0, MAX_ROWS);
   const top = Math.max(1, ...shown.flatMap((one) => [...one.sent, ...one.received]));
-  const versions = new Set(members.filter((one) => one.isResponding).map((one) => one.usage.version));
-  show(summary, `${found.length < members.length ? `${found.length} of ` : ""}${formatCount(members.length, "node")}`
-    + (versions.size > 1 ? `, running ${versions.size} different versions` : ""));
+  show(summary, `${found.length < members.length ? `${found.length} of ` : ""}${formatCount(members.length, "machine")}`);
   show(rows, ...shown.map((one) => row(one, top)));
   show(rest, found.length > MAX_ROWS ? h("p", { class: "more faint" }, `Filter or sort to see the other ${found.length - MAX_ROWS}.`) : null);
 }
@@ -202,8 +207,7 @@ function row(member, top) {
   const { usage, status, isResponding, silence } = member;
   const number = (text) => h("td", { class: "number" }, text ?? h("span", { class: "faint" }, "–"));
   return h("tr", { "data-key": member.id, class: isResponding ? null : "stale" },
-    h("th", { scope: "row" }, name(member.name, { title: member.id }), member.zone ? name(member.zone, { class: "count" }) : null,
-      member.is_scheduler ? h("span", { class: "tag" }, "scheduler") : null),
+    h("th", { scope: "row" }, name(member.name, { title: member.id }), member.zone ? name(member.zone, { class: "count" }) : null),
     h("td", { title: member.failure || null }, h("span", { class: `dot ${status.level}` }), status.text),
     h("td", {}, usage ? name(usage.version) : "–"),
     h("td", {}, ...(usage ? [h("progress", { max: usage.quota_bytes || 1, value: usage.store_bytes }),

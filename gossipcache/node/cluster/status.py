@@ -274,7 +274,6 @@ class StatusReporter:
                 hits=metrics.value("mirror_downloads", result="hit"),
                 misses=metrics.value("mirror_downloads", result="miss"),
                 sent_bytes=metrics.value("mirror_sent_bytes"),
-                peer_bytes=metrics.value("mirror_sent_bytes", source="peer"),
                 origin_bytes=metrics.value("mirror_origin_bytes"),
             ),
             patches=PatchCounts(

@@ -138,7 +138,6 @@ class MirrorCounts(CompactRecord, frozen=True):
     hits: Count = 0
     misses: Count = 0
     sent_bytes: Count = 0
-    peer_bytes: Count = 0
     origin_bytes: Count = 0
 
 
