@@ -43,7 +43,7 @@ def measure_local_import_export(job: BenchmarkParams) -> Report:
                 _time_import, node, node.build_command("import", "-i", "again", str(file))
             ),
             f"{IMPORT_LABEL} (sha256 name)": partial(
-                _time_import, node, node.build_command("import", str(file))
+                _time_import, node, node.build_command("import", "--by-digest", str(file))
             ),
             PIPED_IMPORT_LABEL: partial(
                 _time_import,

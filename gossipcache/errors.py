@@ -14,7 +14,9 @@ DISK_FULL_ERRNOS = frozenset((errno.ENOSPC, errno.EDQUOT))
 _PERMISSION_ERRNOS = frozenset((errno.EACCES, errno.EPERM))
 _FLAG_TO_KEYWORD = {
     "-O ": "",
+    "-i ": "cid=",
     "-t ": "tag=",
+    "--by-digest": "by_digest=True",
     "--follow-links": "follow_links=True",
     "--force": "force=True",
     "--link": "link=True",
@@ -24,7 +26,7 @@ _FLAG_TO_KEYWORD = {
     "--ttl": "ttl_s",
 }
 """CLI flags that the library spells differently, and the text that replaces them in hints."""
-_FLAG_PATTERN = r"'(?:sudo )?gossipcache [^']*'|--[a-z-]+|\B-[Ot] "
+_FLAG_PATTERN = r"'(?:sudo )?gossipcache [^']*'|--[a-z-]+|\B-[Oit] "
 """Matches a quoted command as a whole, so that its flags are left alone."""
 
 

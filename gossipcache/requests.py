@@ -574,8 +574,9 @@ class ImportRequest(Request[results.ImportResult], frozen=True):
     path: PurePath | None = None
     """The path of the source as the caller sees it, or None for an anonymous stream."""
     cid: Annotated[
-        str | None, Flag("Name of the entry (default: its digest).", "-i --cid", "NAME")
+        str | None, Flag("Name to use instead of the last component of PATH.", "-i --cid", "NAME")
     ] = None
+    """If None, the node names the content by its digest."""
     tag: Tag = ""
     ttl_s: Annotated[Seconds | None, Flag("Time until the entry expires on all nodes.")] = None
     copies: Annotated[

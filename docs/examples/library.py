@@ -48,7 +48,7 @@ async def get_listen_address(cache: AsyncCache) -> str:
 def use_background_node() -> None:
     """Use the synchronous API, with a node that runs in its own process."""
     cache = Cache()  # Starts a standalone node if none is running.
-    name = cache.import_bytes(b"hello").cid
+    name = cache.import_bytes(b"hello", by_digest=True).cid
     with cache.open(name) as file:
         print(file.read())
 

@@ -12,7 +12,6 @@ import termios
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
-from functools import partial
 from pathlib import PurePath
 from typing import Any
 
@@ -43,7 +42,7 @@ from gossipcache.cli.output import (
 from gossipcache.client.api import ControlClient
 from gossipcache.client.exports import build_export_request, export, is_stdout
 from gossipcache.client.http import PipeChunk
-from gossipcache.client.sources import ImportSource, check_stdin_not_at_eof
+from gossipcache.client.sources import ImportSource, check_stdin_not_at_eof, choose_name
 from gossipcache.errors import (
     GossipcacheError,
     Interrupted,
@@ -88,17 +87,22 @@ MAX_BATCH_FILES = 1000
 MAX_PATHS_IN_WARNING = 3
 PENDING_DELETE_HINT = "no action is needed; they will remove their copies when they reconnect"
 
+_Import = tuple[str, ImportRequest]
+"""A path as the user typed it, and its request."""
+
 
 @click.command(
     "import",
     epilog=format_examples(
+        "import weights.bin",
         "import -i model -t v2 weights.bin",
-        "import -i dataset --copies 3 data/",
+        "import --copies 3 dataset/",
         "import -i model --replace - < weights.bin",
     ),
 )
 @click.option("-I", "--input", "source", metavar="PATH", hidden=True, help="Same as PATH.")
 @request_options(ImportRequest)
+@click.option("--by-digest", is_flag=True, help="Name it after its content, as in sha256:HEX.")
 @path_filter_options
 @no_start_option
 @global_options
@@ -109,15 +113,18 @@ def import_command(
     source: str | None,
     path: tuple[str, ...],
     path_filter: PathFilter,
+    by_digest: bool,
     **flags: Any,
 ) -> None:
     """Add a file or directory to the cache.
 
-    Use - as PATH to read from stdin. Without -i, the name is the content's digest: sha256:HEX for a
-    file, tree:HEX for a directory. A colon in a name does not start a tag; use -t for that.
+    The name is the last component of PATH, unless you pass -i or --by-digest. Use - as PATH to read
+    from stdin, which needs one of the two. A colon in a name does not start a tag; use -t for that.
 
-    Each PATH becomes a separate entry with its own line of output. If only some of them fail, the
-    exit code is 7.
+    Each PATH gets its own name and line of output. Nothing is imported if a PATH does not exist, or
+    if two would have the same name. If only some of the imports fail, the exit code is 7.
+
+    With -q, the command prints nothing, except for the names that --by-digest chose.
 
     A GLOB without a slash, such as '*.json', matches at any depth, and a matching directory is
     selected as a whole. --exclude takes precedence over --include.
@@ -145,33 +152,20 @@ def import_command(
     paths = path if source is None else (source, *path)
     if not paths or "" in paths:
         raise click.UsageError("missing argument 'PATH'")
-    if len(paths) > 1:
-        _validate_multi_path_import(paths, request.cid)
-        for item in paths:
-            path_filter.check_applicable(item, is_directory=os.path.isdir(item))
-    if request.cid is not None:
-        encode_task_name(request.cid, request.tag)
     if request.if_digest not in (None, "none"):
         check_digest_format(request.if_digest)
-    if paths == ("-",):
-        path_filter.check_applicable("stdin", is_directory=False)
-        check_stdin_not_at_eof()
-    elif len(paths) == 1:
-        # Reject an invalid path before starting a node.
-        ImportSource.from_path(absolute_path(paths[0]))
+    _check_import_paths(paths, request.cid, path_filter)
+    requests = _build_import_requests(paths, request, by_digest=by_digest)
     client = options.connect()
     if len(paths) > 1:
-        _import_multiple(options, client, paths, request, path_filter)
+        _import_multiple(options, client, list(zip(paths, requests, strict=True)), path_filter)
         return
-    (source,) = paths
     with options.create_progress_bar("import") as bar:
-        if source == "-":
-            result = client.upload(request, _iter_stdin_chunks(bar), bar)
+        if paths == ("-",):
+            result = client.upload(requests[0], _iter_stdin_chunks(bar), bar)
         else:
-            request = replace(request, path=PurePath(absolute_path(source)))
-            result = client.import_path(request, bar, path_filter)
-    print_import_warnings(options, result, request.ttl_s)
-    options.print_result(result, lambda: _format_import_result(source, result))
+            result = client.import_path(requests[0], bar, path_filter)
+    _print_import_result(options, paths[0], requests[0], result)
 
 
 @click.command("stat", epilog=format_examples("stat model -t v2"))
@@ -413,8 +407,13 @@ def _confirm(prompt: str) -> None:
         raise Interrupted("deletion cancelled", "pass --yes to skip the prompt")
 
 
-def _validate_multi_path_import(paths: tuple[str, ...], cid: str | None) -> None:
-    if cid is not None:
+def _check_import_paths(paths: tuple[str, ...], cid: str | None, path_filter: PathFilter) -> None:
+    """Raise `UsageError` for any invalid path, before a node is started or a file is imported."""
+    if paths == ("-",):
+        path_filter.check_applicable("stdin", is_directory=False)
+        check_stdin_not_at_eof()
+        return
+    if cid is not None and len(paths) > 1:
         raise UsageError(
             f"cannot import {len(paths)} paths under one name",
             "omit -i, or import a directory that contains the files",
@@ -423,14 +422,43 @@ def _validate_multi_path_import(paths: tuple[str, ...], cid: str | None) -> None
         raise UsageError(
             "cannot import stdin together with other paths", "import stdin in a separate command"
         )
+    for path in paths:
+        try:
+            source = ImportSource.from_path(absolute_path(path))
+        except UsageError as error:
+            # As in `cp SOURCE NAME`, one of two arguments may have been meant as the name.
+            existing = list(filter(os.path.lexists, paths))
+            if len(paths) == 2 and len(existing) == 1:
+                arguments = shlex.join(("-i", path, *existing))
+                error.hint = f"to use it as the name, run 'gossipcache import {arguments}'"
+            raise
+        path_filter.check_applicable(path, is_directory=source.is_directory)
+
+
+def _build_import_requests(
+    paths: tuple[str, ...], template: ImportRequest, *, by_digest: bool
+) -> list[ImportRequest]:
+    """Return a request for each path. Raises `UsageError` if a name is invalid or not unique."""
+    requests: list[ImportRequest] = []
+    path_by_name: dict[str, str] = {}
+    for path in paths:
+        source = None if path == "-" else PurePath(absolute_path(path))
+        name = choose_name(source, template.cid, by_digest=by_digest)
+        requests.append(replace(template, path=source, cid=name))
+        if name is None:
+            continue
+        encode_task_name(name, template.tag)
+        if name in path_by_name:
+            raise UsageError(
+                f"cannot import {path_by_name[name]} and {path}: both would be named {name!r}",
+                "import them separately, and choose their names with -i NAME",
+            )
+        path_by_name[name] = path
+    return requests
 
 
 def _import_multiple(
-    options: GlobalOptions,
-    client: ControlClient,
-    paths: tuple[str, ...],
-    request: ImportRequest,
-    path_filter: PathFilter,
+    options: GlobalOptions, client: ControlClient, imports: list[_Import], path_filter: PathFilter
 ) -> None:
     """Import each path as a separate task, continuing after failures.
 
@@ -438,57 +466,49 @@ def _import_multiple(
         PartialFailure: Some paths failed. If all did, their common error class is raised instead.
     """
     errors: list[GossipcacheError] = []
-    for batch in _split_into_batches(paths):
+    for batch in _split_into_batches(imports):
         with options.create_progress_bar("import") as bar:
-            results = _import_batch(client, batch, request, path_filter, bar)
-        for path, result in zip(batch, results, strict=True):
+            results = _import_batch(client, [request for _, request in batch], path_filter, bar)
+        for (path, request), result in zip(batch, results, strict=True):
             if isinstance(result, GossipcacheError):
                 message = f"skipped {path}: {result.message}"
                 error = from_code(result.code, message, result.hint)
                 print_error(error, home=options.home_path, as_json=options.is_json)
                 errors.append(result)
             else:
-                print_import_warnings(options, result, request.ttl_s)
-                options.print_result(
-                    result, partial(_format_batch_import_result, path, result), path=path
-                )
+                _print_import_result(options, path, request, result, path=path)
     hint = "fix the errors above and import those paths again"
-    if len(errors) == len(paths):
+    if len(errors) == len(imports):
         codes = {error.code for error in errors}
         code = codes.pop() if len(codes) == 1 else GossipcacheError.code
-        raise from_code(code, f"all {len(paths)} imports failed", hint)
+        raise from_code(code, f"all {len(imports)} imports failed", hint)
     if errors:
-        raise PartialFailure(f"{len(errors)} of {len(paths)} imports failed", hint)
+        raise PartialFailure(f"{len(errors)} of {len(imports)} imports failed", hint)
 
 
-def _split_into_batches(paths: tuple[str, ...]) -> Iterator[list[str]]:
+def _split_into_batches(imports: list[_Import]) -> Iterator[list[_Import]]:
     """Group consecutive small files to save round trips.
 
     Any other path forms a batch of its own, so that it gets a progress bar.
     """
-    batch: list[str] = []
-    for path in paths:
+    batch: list[_Import] = []
+    for path, request in imports:
         is_small = os.path.isfile(path) and os.path.getsize(path) <= MAX_BATCHED_FILE_BYTES
         if batch and (not is_small or len(batch) == MAX_BATCH_FILES):
             yield batch
             batch = []
         if is_small:
-            batch.append(path)
+            batch.append((path, request))
         else:
-            yield [path]
+            yield [(path, request)]
     if batch:
         yield batch
 
 
 def _import_batch(
-    client: ControlClient,
-    paths: list[str],
-    request: ImportRequest,
-    path_filter: PathFilter,
-    bar: ProgressBar,
+    client: ControlClient, requests: list[ImportRequest], path_filter: PathFilter, bar: ProgressBar
 ) -> list[ImportResult | GossipcacheError]:
-    """Import `paths` in one request, and return a result or an error for each."""
-    requests = [replace(request, path=PurePath(absolute_path(path))) for path in paths]
+    """Run `requests` together, and return a result or an error for each."""
     if len(requests) == 1:
         try:
             return [client.import_path(requests[0], bar, path_filter)]
@@ -498,6 +518,19 @@ def _import_batch(
 
     results = import_files(client, requests)
     return [result.error or result.get() for result in results]
+
+
+def _print_import_result(
+    options: GlobalOptions, source: str, request: ImportRequest, result: ImportResult, **more: str
+) -> None:
+    print_import_warnings(options, result, request.ttl_s)
+    is_named_by_digest = request.cid is None
+    if options.quiet:
+        # The caller knows every name, except one that is derived from the content.
+        lines = [result.cid] if is_named_by_digest else []
+    else:
+        lines = [_format_import_result(result, source if is_named_by_digest else None)]
+    options.print_result(result, lambda: lines, **more)
 
 
 def print_import_warnings(
@@ -558,30 +591,21 @@ def _peek_stdin_pipe() -> PipeChunk:
     return PipeChunk(0, int.from_bytes(size_bytes, sys.byteorder))
 
 
-def _format_batch_import_result(path: str, result: ImportResult) -> list[str]:
-    suffix = ", already cached" if result.already_present else ""
-    return [f"imported {path} as {format_task_name(result)}: {format_size(result.size)}{suffix}"]
-
-
-def _format_import_result(source: str, result: ImportResult) -> Iterator[str]:
+def _format_import_result(result: ImportResult, source: str | None) -> str:
+    """Summarize an import. Pass its `source` if the name does not tell which file it was."""
     name, size = format_task_name(result), format_size(result.size)
-    # Without --copies the node does not count other holders, so 1 is only a lower bound.
-    copies = f", {result.copies} copies" if result.copies > 1 else ""
+    if source not in (None, "-"):
+        name = f"{source} as {name}"
     if result.already_present:
-        yield f"{name} is already cached: {size}{copies}"
+        summary = f"{name} is up to date: {size}"
     else:
-        yield f"imported {name}: {size} in {result.seconds:.2f} s{copies}"
+        summary = f"imported {name}: {size} in {result.seconds:.2f} s"
+    # Without --copies the node does not count other holders, so 1 is only a lower bound.
+    if result.copies > 1:
+        summary += f", {result.copies} copies"
     if result.copied_bytes is not None:
-        yield f"copied instead of linked: {format_size(result.copied_bytes)}"
-    if result.digest != result.cid:
-        yield f"digest: {result.digest}"
-    command = ["gossipcache", "export", "-i", result.cid]
-    if result.tag:
-        command += ["-t", result.tag]
-    # Stdin and process substitution, `<(command)`, have no file name to suggest.
-    if source != "-" and not source.startswith("/dev/fd/"):
-        command += ["-O", os.path.basename(absolute_path(source)) or "root"]
-    yield f"to download it on another machine: {shlex.join(command)}"
+        summary += f", {format_size(result.copied_bytes)} copied instead of linked"
+    return summary
 
 
 def _format_stat_result(info: StatResult) -> list[str]:

@@ -11,6 +11,7 @@ from pathlib import PurePath
 from typing import IO, TYPE_CHECKING, Any, Generic, TypeVar, Union
 
 from gossipcache.client.exports import build_export_request
+from gossipcache.client.sources import choose_name
 from gossipcache.errors import GossipcacheError, UsageError, WrongType
 from gossipcache.home.directory import absolute_path
 from gossipcache.model.results import ExportResult, ImportResult
@@ -202,7 +203,7 @@ class BatchResult(Generic[R]):
         return self.result
 
 
-def to_import_requests(files: Iterable[Importable]) -> Iterator[ImportRequest]:
+def to_import_requests(files: Iterable[Importable], *, by_digest: bool) -> Iterator[ImportRequest]:
     """Lazily convert the items passed to `Cache.import_files` to import requests."""
     for file in files:
         if isinstance(file, ImportRequest):
@@ -210,7 +211,8 @@ def to_import_requests(files: Iterable[Importable]) -> Iterator[ImportRequest]:
         elif isinstance(file, tuple):
             yield ImportRequest(to_absolute_path(file[0]), file[1])
         else:
-            yield ImportRequest(to_absolute_path(file))
+            path = to_absolute_path(file)
+            yield ImportRequest(path, choose_name(path, None, by_digest=by_digest))
 
 
 def to_export_requests(tasks: Iterable[Exportable], **options: Any) -> Iterator[ExportRequest]:

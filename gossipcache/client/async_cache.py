@@ -165,10 +165,10 @@ class AsyncCache:
         return _VersionIterator(self, TaskQuery(cid, tag))
 
     async def import_files(
-        self, files: Iterable[Importable]
+        self, files: Iterable[Importable], *, by_digest: bool = False
     ) -> AsyncIterator[BatchResult[ImportResult]]:
         """Import many files, yielding the outcome of each; see `Cache.import_files`."""
-        for batch in split_into_batches(to_import_requests(files)):
+        for batch in split_into_batches(to_import_requests(files, by_digest=by_digest)):
             for result in await self._run_in_thread(partial(_run_batch, import_files, batch)):
                 yield result
 

@@ -38,6 +38,7 @@ from gossipcache.client.file import TaskFile, TaskWriter, read_range
 from gossipcache.client.http import ConnectionPool, warning_handler
 from gossipcache.client.once import get_or_create, move_output
 from gossipcache.client.prefix_delete import plan_deletion, run_deletion
+from gossipcache.client.sources import choose_name
 from gossipcache.errors import TaskNotFound, UsageError, WrongType
 from gossipcache.home.directory import find_checkout_root, resolve_home
 from gossipcache.model.ids import derive_task_id, encode_task_name
@@ -144,6 +145,7 @@ class Cache:
         cid: str | None = None,
         tag: str = "",
         *,
+        by_digest: bool = False,
         ttl_s: float | None = None,
         copies: int | None = None,
         no_wait: bool = False,
@@ -163,7 +165,8 @@ class Cache:
 
         Args:
             path: The file or directory to import.
-            cid: The name to store it under. Defaults to the content's digest.
+            cid: The name to store it under. Defaults to the last component of `path`.
+            by_digest: Name it after its content instead: "sha256:…", or "tree:…" for a directory.
             ttl_s: Delete the entry from all nodes after this many seconds.
             copies: The number of trusted machines that keep a complete copy. The call waits for
                 these copies. If too few are available, the result's `copies` is lower and its
@@ -191,9 +194,10 @@ class Cache:
             TimedOut: If the import takes longer than `timeout_s`.
             UsageError: If `path` does not exist.
         """
+        source = to_absolute_path(path)
         request = ImportRequest(
-            to_absolute_path(path),
-            cid,
+            source,
+            choose_name(source, cid, by_digest=by_digest),
             tag,
             ttl_s,
             copies,
@@ -216,6 +220,7 @@ class Cache:
         cid: str | None = None,
         tag: str = "",
         *,
+        by_digest: bool = False,
         ttl_s: float | None = None,
         copies: int | None = None,
         no_wait: bool = False,
@@ -227,7 +232,8 @@ class Cache:
     ) -> ImportResult:
         """Add in-memory or streamed data to the cache.
 
-        The other arguments, the result and further exceptions are the same as for `import_file`.
+        It needs either `cid` or `by_digest`. The other arguments, the result and further exceptions
+        are the same as for `import_file`.
 
         Args:
             content: A buffer such as `bytes` or an array, a binary file object, or an iterable of
@@ -242,7 +248,7 @@ class Cache:
         parts = iter_content_chunks(content)
         request = ImportRequest(
             None,
-            cid,
+            choose_name(None, cid, by_digest=by_digest),
             tag,
             ttl_s,
             copies,
@@ -257,19 +263,22 @@ class Cache:
             return client.import_small(request, content, progress)
         return client.upload(request, parts, progress)
 
-    def import_files(self, files: Iterable[Importable]) -> Iterator[BatchResult[ImportResult]]:
+    def import_files(
+        self, files: Iterable[Importable], *, by_digest: bool = False
+    ) -> Iterator[BatchResult[ImportResult]]:
         """Import many files in batches, which is much faster than `import_file` for small files.
 
         This is a generator: files are imported only as you iterate over it.
 
         Args:
             files: Paths, (path, cid) pairs or `gossipcache.requests.ImportRequest` objects.
+            by_digest: Name plain paths after their content, rather than their last component.
 
         Yields:
             A `BatchResult` for each file, in order. Its `get()` returns the result or raises the
             error. One failure does not affect the other files.
         """
-        for batch in split_into_batches(to_import_requests(files)):
+        for batch in split_into_batches(to_import_requests(files, by_digest=by_digest)):
             yield from import_files(self._clone()._ensure_node(), batch)
 
     def get(

@@ -11,6 +11,7 @@ import stat
 from collections.abc import Iterator
 from contextlib import suppress
 from functools import partial
+from pathlib import PurePath
 from typing import BinaryIO, NamedTuple
 
 from msgspec.structs import replace
@@ -20,6 +21,8 @@ from gossipcache.model.units import clamp_mtime
 from gossipcache.requests import ImportRequest
 
 READ_CHUNK_BYTES = 1024 * 1024
+_DESCRIPTOR_PATHS = ("/dev/stdin", "/dev/fd/", "/proc/self/fd/")
+"""Shells pass such paths for pipes, as in `<(command)`."""
 
 
 class ImportSource(NamedTuple):
@@ -71,6 +74,22 @@ class ImportSource(NamedTuple):
                 yield from iter(partial(file.read, READ_CHUNK_BYTES), b"")
             except OSError as error:
                 raise from_os_error(error) from error
+
+
+def choose_name(path: PurePath | None, cid: str | None, *, by_digest: bool) -> str | None:
+    """Return the name for an import, or None if the node is to name it by its digest.
+
+    `path` is absolute, or None for a stream. Raises `UsageError` unless exactly one name applies.
+    """
+    if cid is not None and by_digest:
+        raise UsageError(f"cannot import {cid!r} by its digest", "omit the name or --by-digest")
+    if cid is not None or by_digest:
+        return cid
+    if path is None or not path.name or str(path).startswith(_DESCRIPTOR_PATHS):
+        raise UsageError(
+            f"cannot import {path or 'a stream'}: it has no name", "pass -i NAME or --by-digest"
+        )
+    return path.name
 
 
 def check_stdin_not_at_eof() -> None:

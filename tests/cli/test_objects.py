@@ -79,24 +79,28 @@ def test_import_accepts_path_as_flag_or_argument(
     assert daemon.read_all() == {("testid", "testtag"): b"content"}
 
 
-def test_import_prints_export_command(run: RunCli, daemon: EmbeddedDaemon, file: Path) -> None:
-    cid = f"sha256:{hashlib.sha256(b'content').hexdigest()}"
-    output = run("import", str(file)).out
-    assert output.endswith(f": gossipcache export -i {cid} -O 'name with spaces'\n")
-    output = run("import", "-i", "model", "-t", "v1", str(file)).out
-    assert output.endswith(": gossipcache export -i model -t v1 -O 'name with spaces'\n")
-    with pipe_to_stdin(b"piped"):
-        assert run("import", "-i", "piped", "-").out.endswith(": gossipcache export -i piped\n")
-    with file.open("rb") as opened:  # Like process substitution, `<(command)`.
-        output = run("import", "-i", "opened", f"/dev/fd/{opened.fileno()}").out
-    assert output.endswith(": gossipcache export -i opened\n")
+@pytest.mark.parametrize(
+    ("path", "name"), [("a", "a"), ("./a", "a"), (".", "files"), ("../files/", "files")]
+)
+def test_import_takes_name_from_path(
+    run: RunCli, daemon: EmbeddedDaemon, files: Path, path: str, name: str
+) -> None:
+    assert run("--json", "import", path).json["cid"] == name
 
 
-def test_import_summary_omits_internals(run: RunCli, daemon: EmbeddedDaemon, file: Path) -> None:
+def test_import_prints_one_line(run: RunCli, daemon: EmbeddedDaemon, file: Path) -> None:
     first, second = [run("import", "-i", "x", str(file)).out for _ in range(2)]
-    assert first.startswith("imported x: 7 B in ")
-    assert second.startswith("x is already cached: 7 B\n")
-    assert not re.search("piece|record|scheduler", first + second)
+    assert re.fullmatch(r"imported x: 7 B in \S+ s\n", first)
+    assert second == "x is up to date: 7 B\n"
+
+
+def test_import_prints_only_digest_names_when_quiet(
+    run: RunCli, daemon: EmbeddedDaemon, files: Path
+) -> None:
+    assert run("import", "-q", "a").out == run("import", "-q", "a", "b").out == ""
+    names = run("import", "-q", "--by-digest", "a", "b").out.splitlines()
+    assert names == [f"sha256:{hashlib.sha256(data).hexdigest()}" for data in (b"a", b"bb")]
+    assert run("import", "-q", "--json", "a").json["cid"] == "a"
 
 
 def test_import_rejects_missing_file_before_starting_node(run: RunCli, home: Home) -> None:
@@ -127,7 +131,7 @@ def test_import_forwards_all_options(
 
 def test_import_names_stdin_by_digest(run: RunCli, daemon: EmbeddedDaemon) -> None:
     with pipe_to_stdin(b"piped"):
-        result = run("--json", "import", "-")
+        result = run("--json", "import", "--by-digest", "-")
     cid = f"sha256:{hashlib.sha256(b'piped').hexdigest()}"
     assert result.json["cid"] == cid
     assert daemon.cache.read(cid) == b"piped"
@@ -169,29 +173,30 @@ def test_import_creates_one_task_per_path(run: RunCli, daemon: EmbeddedDaemon, f
     assert [(line["path"], line["size"]) for line in lines] == [
         ("a", 1), ("b", 2), ("large", 2_000_000),
     ]  # fmt: skip
-    assert {(line["cid"], "v1") for line in lines} == set(daemon.read_all())
-    text = run("import", "-I", "a", "b").out.splitlines()
-    assert text == [
-        f"imported {line['path']} as {line['cid']}: {line['size']} B" for line in lines[:2]
-    ]
+    assert set(daemon.read_all()) == {("a", "v1"), ("b", "v1"), ("large", "v1")}
+    text = run("import", "--by-digest", "-I", "a", "b").out.splitlines()
+    assert [line.partition(":")[0] for line in text] == [f"imported {x} as sha256" for x in "ab"]
 
 
 def test_import_continues_after_failed_path(
     run: RunCli, daemon: EmbeddedDaemon, files: Path
 ) -> None:
-    result = run("--json", "import", "a", "missing", "b")
+    daemon.put("large", b"other")
+    result = run("--json", "import", "a", "large", "b")
     assert result.code == 7
     assert [json.loads(line)["path"] for line in result.out.splitlines()] == ["a", "b"]
     first = result.err.splitlines()[0]
-    assert first.startswith("error: skipped missing: ")
+    assert first.startswith("error: skipped large: ")
     assert result.error["message"].startswith("1 of 3 ")
 
 
 def test_import_exits_with_common_code_when_all_paths_fail(
-    run: RunCli, daemon: EmbeddedDaemon
+    run: RunCli, daemon: EmbeddedDaemon, files: Path
 ) -> None:
-    result = run("import", "missing", "gone", "lost")
-    assert (result.code, result.out, result.err.count("error: ")) == (2, "", 4)
+    for name in "ab":
+        daemon.put(name, b"other")
+    result = run("import", "a", "b")
+    assert (result.code, result.out, result.err.count("error: ")) == (8, "", 3)
 
 
 @pytest.mark.parametrize(
@@ -200,15 +205,23 @@ def test_import_exits_with_common_code_when_all_paths_fail(
         (["-i", "x", "a", "b"], "omit -i"),
         (["-i", "x", "-I", "a", "b"], "omit -i"),
         (["a", "-"], "separate command"),
+        (["a", "b", "missing"], "check the path"),
+        (["a", "model"], "import -i model a'"),
+        (["model", "a"], "import -i model a'"),
+        (["a", "b", "../files/a"], "-i NAME"),
+        (["-i", "x", "--by-digest", "a"], "--by-digest"),
+        (["-"], "--by-digest"),
+        (["/dev/stdin"], "--by-digest"),
+        (["/"], "--by-digest"),
     ],
 )
-def test_import_rejects_multiple_paths_with_name_or_stdin(
-    run: RunCli, daemon: EmbeddedDaemon, files: Path, arguments: list[str], hint: str
+def test_import_starts_no_node_when_paths_or_names_are_invalid(
+    run: RunCli, home: Home, files: Path, arguments: list[str], hint: str
 ) -> None:
-    result = run("import", *arguments)
+    result = run("--json", "import", *arguments)
     assert (result.code, result.out) == (2, "")
-    assert hint in result.err
-    assert daemon.read_all() == {}
+    assert hint in result.error["hint"]
+    assert not home.path.exists()
 
 
 def test_import_conflicts_when_name_has_different_content(

@@ -482,6 +482,19 @@ def test_package_imports_lazily() -> None:
         assert not unneeded & set(done.stdout.split())
 
 
+def test_import_takes_name_from_path_unless_by_digest(cache: Cache, tmp_path: Path) -> None:
+    path = tmp_path / "weights.bin"
+    path.write_bytes(b"weights")
+    assert cache.import_file(path).cid == "weights.bin"
+    assert [result.get().cid for result in cache.import_files([path])] == ["weights.bin"]
+    digest = cache.import_file(path, by_digest=True).cid
+    assert digest.startswith("sha256:")
+    assert [result.get().cid for result in cache.import_files([path], by_digest=True)] == [digest]
+    assert cache.import_bytes(b"weights", by_digest=True).cid == digest
+    with pytest.raises(UsageError, match="cid=NAME or by_digest=True"):
+        cache.import_bytes(b"weights")
+
+
 @pytest.mark.slow
 def test_batch_import_and_export_report_each_file(cache: Cache, tmp_path: Path) -> None:
     paths = [tmp_path / f"f{number}" for number in range(MAX_BATCH_ENTRIES + 1)]

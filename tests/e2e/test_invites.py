@@ -89,7 +89,7 @@ def test_peer_writes_only_what_its_invite_allows(
     gateway = join_with_gateway(node, invite(founder, "--read-only"))
     assert gateway("GET", "/cache/models/a").status == 200
     assert gateway("PUT", "/cache/notes", b"x").status == 403
-    run(node, "import", files[1], exit_code=REFUSED)
+    run(node, "import", "--by-digest", files[1], exit_code=REFUSED)
     run(node, "delete", "-i", "models/a", exit_code=REFUSED)
 
     run(node, "join", invite(founder, "--write", "models/"))

@@ -69,5 +69,6 @@ def test_export_error_identifies_unreachable_advertised_address(
 @pytest.mark.slow
 def test_import_from_idle_pipe_times_out(cluster: Cluster) -> None:
     command = [*GOSSIPCACHE_COMMAND, "--home", str(cluster.nodes[0].home.path), "import", "-"]
+    command.append("--by-digest")
     with subprocess.Popen([*command, "--timeout", "1s"], stdin=subprocess.PIPE) as importing:
         assert importing.wait(10) == TimedOut.exit_code

@@ -211,7 +211,8 @@ def test_name_cannot_hide_file_when_directory_is_named_by_digest(
     gateways: Gateways, tmp_path: Path
 ) -> None:
     one, two = (gateway.node for gateway in gateways)
-    path = f"{one.import_file(write_files(tmp_path, {'a': b'genuine'})).cid}/a"
+    imported = one.import_file(write_files(tmp_path, {"a": b"genuine"}), by_digest=True)
+    path = f"{imported.cid}/a"
     with pytest.raises(IntegrityError):
         two.import_bytes(b"forged", path)
     two.import_bytes(b"forged", "forged")
