@@ -1,7 +1,6 @@
 """Bidirectional, multiplexed RPC over a single connection.
 
-Each side assigns its own call IDs. `RpcProtocol` is the sans-I/O state machine, which matches
-responses to requests and limits concurrency. `RpcConnection` performs the I/O and runs handlers.
+Each side assigns its own call IDs, by which responses and cancellations refer to requests.
 """
 
 from __future__ import annotations
@@ -9,10 +8,9 @@ from __future__ import annotations
 import logging
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import Any, TypeVar, cast
+from typing import Any, TypeVar
 
 import trio
-from msgspec import Struct
 
 from gossipcache.errors import (
     Busy,
@@ -42,6 +40,7 @@ from gossipcache.protocol.messages.rpc import (
     RpcRequest,
     RpcResponse,
 )
+from gossipcache.system.concurrency import Future
 from gossipcache.system.metrics import Metrics
 from gossipcache.system.rate_limit import PerSourceRateLimiter
 
@@ -64,195 +63,8 @@ MAX_OUTBOUND_CALLS = 4096
 """Requests that may be awaiting a response on one connection."""
 
 _ENVELOPE_TYPES: Any = RpcEnvelope
-MessageTypes = dict[str, type[Message]]
 
 _log = logging.getLogger(__name__)
-
-
-class RequestReceived(Struct, frozen=True):
-    """The peer sent a request. Respond with `RpcProtocol.send_response` or `send_error`."""
-
-    call_id: int
-    message: Message
-
-
-class NotificationReceived(Struct, frozen=True):
-    """The peer sent a one-way message."""
-
-    message: Message
-
-
-class RequestCancelled(Struct, frozen=True):
-    """The peer cancelled one of its requests."""
-
-    call_id: int
-
-
-class ResponseReceived(Struct, frozen=True):
-    """One of our requests succeeded."""
-
-    call_id: int
-    message: Message
-
-
-class RequestFailed(Struct, frozen=True):
-    """One of our requests failed."""
-
-    call_id: int
-    error: GossipcacheError
-
-
-class SendData(Struct, frozen=True):
-    """An encoded message that should be sent to the peer."""
-
-    data: bytes
-
-
-class MessageDropped(Struct, frozen=True):
-    """An incoming message was discarded. `reason` is a metric label."""
-
-    reason: str
-
-
-RpcEvent = (
-    RequestReceived
-    | NotificationReceived
-    | RequestCancelled
-    | ResponseReceived
-    | RequestFailed
-    | SendData
-    | MessageDropped
-)
-
-
-def get_wire_tag(message_type: type[Message]) -> str:
-    return str(message_type.__struct_config__.tag)
-
-
-class RpcProtocol:
-    """The sans-I/O state machine for the calls on one connection.
-
-    `message_types` maps wire tags to the message types that have a handler. It is not copied, so
-    handlers can still be added until the first message arrives.
-    """
-
-    def __init__(self, message_types: MessageTypes) -> None:
-        self._message_types = message_types
-        self._last_id = 0
-        self._outbound_calls: dict[int, type[Message]] = {}
-        self._inbound_calls: dict[int, bool] = {}
-        """Maps each unfinished inbound call to whether the peer still wants its response."""
-
-    @property
-    def has_active_calls(self) -> bool:
-        """Whether a call is in progress in either direction."""
-        return bool(self._outbound_calls or self._inbound_calls)
-
-    def start_request(self, message: Message, response_type: type[Message]) -> tuple[int, bytes]:
-        """Register an outbound request and return its call ID and encoded bytes.
-
-        Raises `Busy` if too many are outstanding, or `ProtocolError` if the message is invalid.
-        """
-        if len(self._outbound_calls) >= MAX_OUTBOUND_CALLS:
-            raise Busy("too many outstanding requests to one node")
-        call_id = self._last_id + 1
-        data = _encode_envelope(RpcRequest(id=call_id, body=to_validated_builtins(message)))
-        self._last_id = call_id
-        self._outbound_calls[call_id] = response_type
-        return call_id, data
-
-    def encode_notification(self, message: Message) -> bytes:
-        """Encode a notification, raising `ProtocolError` if it is invalid or too large."""
-        return _encode_envelope(RpcNotification(body=to_validated_builtins(message)))
-
-    def cancel_request(self, call_id: int) -> list[RpcEvent]:
-        """Cancel an outbound request, unless it has already completed."""
-        if self._outbound_calls.pop(call_id, None) is None:
-            return []
-        return [SendData(encode_unsorted(RpcCancel(id=call_id)))]
-
-    def send_response(self, call_id: int, message: Message | None) -> list[RpcEvent]:
-        """Respond to an inbound request. The call keeps its slot until `finish_inbound_call`."""
-        if message is None:
-            return self.send_error(
-                call_id, GossipcacheError("request handler returned no response")
-            )
-        try:
-            data = _encode_envelope(RpcResponse(id=call_id, body=to_validated_builtins(message)))
-        except ProtocolError as error:
-            return self.send_error(call_id, error)
-        return self._send_unless_cancelled(call_id, data)
-
-    def send_error(self, call_id: int, error: GossipcacheError) -> list[RpcEvent]:
-        """Respond to an inbound request with an error."""
-        return self._send_unless_cancelled(call_id, _encode_error(call_id, error))
-
-    def finish_inbound_call(self, call_id: int) -> None:
-        """Release an inbound call's slot once its response is queued or its handler has exited.
-
-        Cancelled calls hold their slot until then too, so a peer cannot pile up work by cancelling
-        requests or by not reading responses.
-        """
-        self._inbound_calls.pop(call_id, None)
-
-    def receive(self, data: bytes) -> list[RpcEvent]:
-        """Process an incoming message. After a `ProtocolError`, the connection must be closed."""
-        envelope: RpcEnvelope = decode_noncanonical(data, _ENVELOPE_TYPES)
-        match envelope:
-            case RpcRequest():
-                return self._on_request(envelope)
-            case RpcNotification():
-                return self._on_notification(envelope)
-            case RpcCancel(id=call_id):
-                if not self._inbound_calls.get(call_id):
-                    return []
-                self._inbound_calls[call_id] = False
-                return [RequestCancelled(call_id)]
-            case RpcResponse() | RpcFailure():
-                return self._on_response(envelope)
-
-    def _on_request(self, request: RpcRequest) -> list[RpcEvent]:
-        if request.id in self._inbound_calls:
-            raise ProtocolError(f"duplicate request ID: {request.id}")
-        if len(self._inbound_calls) >= MAX_INBOUND_CALLS:
-            error = Busy("too many concurrent requests on this connection")
-            return [MessageDropped("busy"), SendData(_encode_error(request.id, error))]
-        try:
-            message = self._parse_body(request.body)
-        except ProtocolError as error:
-            return [MessageDropped("malformed"), SendData(_encode_error(request.id, error))]
-        self._inbound_calls[request.id] = True
-        return [RequestReceived(request.id, message)]
-
-    def _on_notification(self, notification: RpcNotification) -> list[RpcEvent]:
-        try:
-            return [NotificationReceived(self._parse_body(notification.body))]
-        except ProtocolError:
-            return [MessageDropped("malformed")]
-
-    def _on_response(self, response: RpcResponse | RpcFailure) -> list[RpcEvent]:
-        if response.id > self._last_id:
-            raise ProtocolError(f"response to unknown request ID: {response.id}")
-        message_type = self._outbound_calls.pop(response.id, None)
-        if message_type is None:
-            return [MessageDropped("late_response")]
-        if isinstance(response, RpcFailure):
-            error = from_code(response.code, response.message)
-            return [RequestFailed(response.id, error)]
-        try:
-            return [ResponseReceived(response.id, convert(response.body, message_type))]
-        except ProtocolError as error:
-            return [RequestFailed(response.id, error)]
-
-    def _parse_body(self, body: RpcBody) -> Message:
-        tag = body.get("t")
-        message_type = self._message_types.get(tag) if isinstance(tag, str) else None
-        if message_type is None:
-            raise ProtocolError(f"unsupported message type: {str(tag)[:32]!r}")
-        return convert(body, message_type)
-
-    def _send_unless_cancelled(self, call_id: int, data: bytes) -> list[RpcEvent]:
-        return [SendData(data)] if self._inbound_calls.get(call_id) else []
 
 
 def _encode_envelope(envelope: Message) -> bytes:
@@ -263,43 +75,31 @@ def _encode_envelope(envelope: Message) -> bytes:
 
 
 def _encode_error(call_id: int, error: GossipcacheError) -> bytes:
-    return encode_unsorted(
-        RpcFailure(
-            id=call_id,
-            code=error.code,
-            message=error.message[:1024],
-        )
-    )
+    return encode_unsorted(RpcFailure(id=call_id, code=error.code, message=error.message[:1024]))
 
 
 class HandlerRegistry:
     """The handler for each message type, populated before the node starts serving."""
 
     def __init__(self) -> None:
-        self.message_types: dict[str, type[Message]] = {}
-        self._handlers: dict[type[Message], MessageHandler[Message]] = {}
+        self._types_by_tag: dict[object, type[Message]] = {}
+        self.handlers: dict[type[Message], MessageHandler[Any]] = {}
 
     def add(self, message_type: type[R], handler: MessageHandler[R]) -> None:
         """Register `handler`, raising `ValueError` if the message type already has one."""
-        if get_wire_tag(message_type) in self.message_types:
+        tag = message_type.__struct_config__.tag
+        if tag in self._types_by_tag:
             raise ValueError(f"{message_type.__name__} already has a handler")
-        self.message_types[get_wire_tag(message_type)] = message_type
-        self._handlers[message_type] = cast("MessageHandler[Message]", handler)
+        self._types_by_tag[tag] = message_type
+        self.handlers[message_type] = handler
 
-    def get_handler(self, message: Message) -> MessageHandler[Message]:
-        return self._handlers[type(message)]
-
-
-class _ResponseFuture:
-    """The eventual response to an outbound request, or its error."""
-
-    def __init__(self) -> None:
-        self.done = trio.Event()
-        self.outcome: Message | GossipcacheError | None = None
-
-    def set(self, outcome: Message | GossipcacheError) -> None:
-        self.outcome = outcome
-        self.done.set()
+    def parse(self, body: RpcBody) -> Message:
+        """Return the message in `body`. Raises `ProtocolError` if it is invalid or unsupported."""
+        tag = body.get("t")
+        message_type = self._types_by_tag.get(tag) if isinstance(tag, str) else None
+        if message_type is None:
+            raise ProtocolError(f"unsupported message type: {str(tag)[:32]!r}")
+        return convert(body, message_type)
 
 
 class RpcConnection:
@@ -312,16 +112,20 @@ class RpcConnection:
     def __init__(
         self,
         connection: NodeConnection,
-        handlers: HandlerRegistry,
+        registry: HandlerRegistry,
         metrics: Metrics,
         signature_limiter: PerSourceRateLimiter,
     ) -> None:
         self.peer = connection.peer
         self._signature_limiter = signature_limiter
-        self._connection, self._handlers, self._metrics = connection, handlers, metrics
-        self._protocol = RpcProtocol(handlers.message_types)
-        self._waiters: dict[int, _ResponseFuture] = {}
-        self._handler_scopes: dict[int, trio.CancelScope] = {}
+        self._connection, self._registry, self._metrics = connection, registry, metrics
+        self._last_id = 0
+        self._outbound_calls: dict[int, Future[RpcBody]] = {}
+        self._inbound_calls: dict[int, trio.CancelScope] = {}
+        """A call keeps its slot until its response is queued, or its cancelled handler has exited.
+
+        A peer therefore cannot pile up work by cancelling requests, or by not reading responses.
+        """
         self._active_notifications = 0
         self._last_used_at = trio.current_time()
         self._last_received_at = self._last_used_at
@@ -366,11 +170,8 @@ class RpcConnection:
                     nursery.start_soon(self._run_loop_then_close, loop)
         finally:
             self._closing = True
-            lost = NodeUnreachable(
-                f"lost connection to {self._peer_label}", "try again in a moment"
-            )
-            for waiter in self._waiters.values():
-                waiter.set(lost)
+            for response in self._outbound_calls.values():
+                response.done.set()
         if self._failure is not None:
             raise self._failure
 
@@ -388,22 +189,25 @@ class RpcConnection:
         Raises `NodeUnreachable`, `Busy`, `ProtocolError`, or the remote handler's error.
         """
         self._prepare_send()
-        call_id, data = self._protocol.start_request(message, response_type)
-        waiter = self._waiters[call_id] = _ResponseFuture()
+        if len(self._outbound_calls) >= MAX_OUTBOUND_CALLS:
+            raise Busy("too many outstanding requests to one node")
+        self._last_id = call_id = self._last_id + 1
+        data = _encode_envelope(RpcRequest(id=call_id, body=to_validated_builtins(message)))
+        response = self._outbound_calls[call_id] = Future(
+            NodeUnreachable(f"lost connection to {self._peer_label}", "try again in a moment")
+        )
         try:
             await self._enqueue_outgoing(data)
-            await waiter.done.wait()
+            return convert(await response.wait(), response_type)
         finally:
-            del self._waiters[call_id]
-            self._dispatch_events(self._protocol.cancel_request(call_id))
-        if isinstance(waiter.outcome, GossipcacheError):
-            raise waiter.outcome
-        return cast(R, waiter.outcome)
+            if self._outbound_calls.pop(call_id, None):
+                self._send_or_drop(encode_unsorted(RpcCancel(id=call_id)))
 
     async def notify(self, message: Message) -> None:
         """Send a one-way message. Raises `NodeUnreachable`."""
         self._prepare_send()
-        await self._enqueue_outgoing(self._protocol.encode_notification(message))
+        notification = RpcNotification(body=to_validated_builtins(message))
+        await self._enqueue_outgoing(_encode_envelope(notification))
 
     def _prepare_send(self) -> None:
         if not self.is_open:
@@ -455,31 +259,59 @@ class RpcConnection:
                 return
             self._last_used_at = self._last_received_at = trio.current_time()
             self._awaiting_traffic = False
-            self._dispatch_events(self._protocol.receive(message))
+            self._dispatch(decode_noncanonical(message, _ENVELOPE_TYPES))
 
-    def _dispatch_events(self, events: list[RpcEvent]) -> None:
-        for event in events:
-            match event:
-                case RequestReceived(call_id, message):
-                    scope = self._handler_scopes[call_id] = trio.CancelScope()
-                    self._nursery.start_soon(self._serve_request, call_id, message, scope)
-                case NotificationReceived(message):
-                    self._start_notification_handler(message)
-                case RequestCancelled(call_id):
-                    self._handler_scopes[call_id].cancel()
-                case ResponseReceived(call_id, message):
-                    self._resolve_call(call_id, message)
-                case RequestFailed(call_id, error):
-                    self._resolve_call(call_id, error)
-                case SendData(data):
-                    self._send_or_drop(data)
-                case MessageDropped(reason):
-                    self._metrics.rpc_messages_dropped.labels(reason).inc()
+    def _dispatch(self, envelope: RpcEnvelope) -> None:
+        """Process an incoming message. A `ProtocolError` closes the connection."""
+        match envelope:
+            case RpcRequest():
+                self._on_request(envelope)
+            case RpcNotification():
+                self._on_notification(envelope)
+            case RpcResponse() | RpcFailure():
+                self._on_response(envelope)
+            case RpcCancel() if envelope.id in self._inbound_calls:
+                self._inbound_calls[envelope.id].cancel()
 
-    def _resolve_call(self, call_id: int, outcome: Message | GossipcacheError) -> None:
-        waiter = self._waiters.get(call_id)
-        if waiter is not None:
-            waiter.set(outcome)
+    def _on_request(self, request: RpcRequest) -> None:
+        if request.id in self._inbound_calls:
+            raise ProtocolError(f"duplicate request ID: {request.id}")
+        try:
+            if len(self._inbound_calls) >= MAX_INBOUND_CALLS:
+                raise Busy("too many concurrent requests on this connection")
+            message = self._registry.parse(request.body)
+        except (Busy, ProtocolError) as error:
+            self._count_dropped("busy" if isinstance(error, Busy) else "malformed")
+            self._send_or_drop(_encode_error(request.id, error))
+            return
+        self._inbound_calls[request.id] = trio.CancelScope()
+        self._nursery.start_soon(self._serve_request, request.id, message)
+
+    def _on_notification(self, notification: RpcNotification) -> None:
+        if self._active_notifications >= MAX_INBOUND_CALLS:
+            self._count_dropped("notification_queue_full")
+            return
+        try:
+            message = self._registry.parse(notification.body)
+        except ProtocolError:
+            self._count_dropped("malformed")
+            return
+        self._active_notifications += 1
+        self._nursery.start_soon(self._serve_notification, message)
+
+    def _on_response(self, envelope: RpcResponse | RpcFailure) -> None:
+        if envelope.id > self._last_id:
+            raise ProtocolError(f"response to unknown request ID: {envelope.id}")
+        response = self._outbound_calls.pop(envelope.id, None)
+        if response is None:
+            self._count_dropped("late_response")
+        elif isinstance(envelope, RpcFailure):
+            response.set(from_code(envelope.code, envelope.message))
+        else:
+            response.set(envelope.body)
+
+    def _count_dropped(self, reason: str) -> None:
+        self._metrics.rpc_messages_dropped.labels(reason).inc()
 
     def _send_or_drop(self, data: bytes) -> None:
         """Queue `data` for sending, or drop it if the queue is full.
@@ -489,65 +321,57 @@ class RpcConnection:
         try:
             self._outbox.send_nowait(data)
         except (trio.WouldBlock, trio.BrokenResourceError, trio.ClosedResourceError):
-            self._metrics.rpc_messages_dropped.labels("send_queue_full").inc()
+            self._count_dropped("send_queue_full")
 
-    async def _serve_request(self, call_id: int, message: Message, scope: trio.CancelScope) -> None:
+    async def _serve_request(self, call_id: int, message: Message) -> None:
         try:
-            with scope:
-                for event in await self._run_request_handler(call_id, message):
-                    if isinstance(event, SendData):
-                        with suppress(NodeUnreachable):
-                            await self._enqueue_outgoing(event.data)
+            with self._inbound_calls[call_id] as scope, suppress(NodeUnreachable):
+                data = await self._build_response(call_id, message)
+                if not scope.cancel_called:
+                    await self._enqueue_outgoing(data)
         finally:
-            del self._handler_scopes[call_id]
-            self._protocol.finish_inbound_call(call_id)
+            del self._inbound_calls[call_id]
 
-    async def _run_request_handler(self, call_id: int, message: Message) -> list[RpcEvent]:
+    async def _build_response(self, call_id: int, message: Message) -> bytes:
         try:
-            self._check_signature_limit()
-            response = await self._handlers.get_handler(message)(self.peer, message)
+            response = await self._run_handler(message)
+            if response is None:
+                raise GossipcacheError("request handler returned no response")
+            return _encode_envelope(RpcResponse(id=call_id, body=to_validated_builtins(response)))
         except GossipcacheError as error:
-            self._penalize_if_bad_signature(error)
             # Disconnect a peer that uses another node's key, so it cannot get that node's traffic.
             self._closing = self._closing or isinstance(error, DuplicateNodeKey)
-            return self._protocol.send_error(call_id, error)
-        except Exception:
-            _log.exception("handler for %s failed", type(message).__name__)
-            self._metrics.background_internal_errors.inc()
-            return self._protocol.send_error(
-                call_id, GossipcacheError("internal error on the remote node")
-            )
-        return self._protocol.send_response(call_id, response)
+            return _encode_error(call_id, error)
 
-    def _check_signature_limit(self) -> None:
-        if self._signature_limiter.is_exhausted(self.peer.node_id, trio.current_time()):
-            self._metrics.rpc_messages_dropped.labels("rate_limited").inc()
-            raise Busy("too many invalid signatures from this node")
-
-    def _penalize_if_bad_signature(self, error: GossipcacheError) -> None:
-        """Count an invalid signature against the peer's rate limit."""
-        if isinstance(error, IntegrityError):
-            self._signature_limiter.penalize(self.peer.node_id, 1, trio.current_time())
-
-    def _start_notification_handler(self, message: Message) -> None:
-        if self._active_notifications >= MAX_INBOUND_CALLS:
-            self._metrics.rpc_messages_dropped.labels("notification_queue_full").inc()
-            return
-        self._active_notifications += 1
-        self._nursery.start_soon(self._run_notification_handler, message)
-
-    async def _run_notification_handler(self, message: Message) -> None:
+    async def _serve_notification(self, message: Message) -> None:
         try:
-            self._check_signature_limit()
-            await self._handlers.get_handler(message)(self.peer, message)
+            await self._run_handler(message)
         except GossipcacheError as error:
-            self._penalize_if_bad_signature(error)
             _log.debug("rejected notification from %s: %s", self.peer.node_id.hex(), error)
-        except Exception:
-            _log.exception("handler for %s failed", type(message).__name__)
-            self._metrics.background_internal_errors.inc()
         finally:
             self._active_notifications -= 1
+
+    async def _run_handler(self, message: Message) -> Message | None:
+        """Handle a message, and count an invalid signature against the peer's rate limit."""
+        if self._signature_limiter.is_exhausted(self.peer.node_id, trio.current_time()):
+            self._count_dropped("rate_limited")
+            raise Busy("too many invalid signatures from this node")
+        try:
+            return await self._registry.handlers[type(message)](self.peer, message)
+        except IntegrityError:
+            self._signature_limiter.penalize(self.peer.node_id, 1, trio.current_time())
+            raise
+        except GossipcacheError:
+            raise
+        except Exception as error:
+            _log.exception("handler for %s failed", type(message).__name__)
+            self._metrics.background_internal_errors.inc()
+            raise GossipcacheError("internal error on the remote node") from error
+
+    @property
+    def _is_active(self) -> bool:
+        """Whether a call is in progress in either direction, or we are waiting for the peer."""
+        return bool(self._outbound_calls or self._inbound_calls or self._awaiting_traffic)
 
     async def _keepalive_loop(self) -> None:
         """Close the connection when it is idle, and ping the peer when it may be half-open.
@@ -559,16 +383,15 @@ class RpcConnection:
         idle_timeout_s = IDLE_TIMEOUT_S * (1 if self._connection.is_client else 2)
         last_received_bytes = -1
         while True:
-            is_active = self._protocol.has_active_calls or self._awaiting_traffic
             self._keepalive_timer.deadline = (
                 trio.current_time() + KEEPALIVE_INTERVAL_S
-                if is_active
+                if self._is_active
                 else self._last_used_at + idle_timeout_s
             )
             with self._keepalive_timer:
                 await trio.sleep_forever()
             self._keepalive_timer = trio.CancelScope()
-            if self._protocol.has_active_calls or self._awaiting_traffic:
+            if self._is_active:
                 if last_received_bytes == self._connection.stream.received_bytes:
                     await self._ping_with_timeout()
             elif trio.current_time() >= self._last_used_at + idle_timeout_s:

@@ -228,6 +228,10 @@ class Future(Generic[T]):
         self.done = trio.Event()
         self._outcome: T | GossipcacheError = interrupted
 
+    def set(self, outcome: T | GossipcacheError) -> None:
+        self._outcome = outcome
+        self.done.set()
+
     async def run(self, work: Callable[[], Awaitable[T]]) -> None:
         try:
             self._outcome = await result_or_error(work)

@@ -1,122 +1,90 @@
-"""Tests for the sans-I/O RPC state machine and its limits."""
+"""Tests for the limits and the call bookkeeping of an RPC connection."""
 
 from __future__ import annotations
 
+import cbor2
 import pytest
+import trio
+from trio_websocket import ConnectionClosed
 
-from gossipcache.errors import Busy, ProtocolError
-from gossipcache.net.rpc import (
-    MAX_INBOUND_CALLS,
-    MessageDropped,
-    RequestCancelled,
-    RequestFailed,
-    RequestReceived,
-    ResponseReceived,
-    RpcEvent,
-    RpcProtocol,
-    SendData,
-)
-from gossipcache.protocol.codec import MAX_MESSAGE_BYTES, decode_noncanonical, encode
-from gossipcache.protocol.messages.rpc import (
-    RpcCancel,
-    RpcFailure,
-    RpcNotification,
-    RpcRequest,
-    RpcResponse,
-)
-from tests.net.harness import EchoRequest, EchoResponse
+from gossipcache.errors import Busy, ProtocolError, TimedOut
+from gossipcache.net import rpc
+from gossipcache.net.interface import Peer
+from gossipcache.protocol.codec import MAX_MESSAGE_BYTES, encode
+from gossipcache.protocol.messages.rpc import RpcCancel, RpcNotification, RpcRequest
+from tests.net.harness import EchoRequest, EchoResponse, make_node, run_nodes
+from tests.net.test_hostile import open_member_websocket
 
 
-def make_protocol() -> RpcProtocol:
-    return RpcProtocol({"test_ask": EchoRequest})
+def encode_request(call_id: int, text: str = "x") -> bytes:
+    return encode(RpcRequest(id=call_id, body={"t": "test_ask", "text": text}))
 
 
-def encode_request(call_id: int) -> bytes:
-    return encode(RpcRequest(id=call_id, body={"t": "test_ask", "text": "x"}))
+async def test_cancelled_call_gets_no_response() -> None:
+    node, may_finish = make_node(1), trio.Event()
+
+    async def handle_uncancellable(_peer: Peer, request: EchoResponse) -> EchoResponse:
+        with trio.CancelScope(shield=True):
+            await may_finish.wait()
+        return request
+
+    node.pool.register_handler(EchoResponse, handle_uncancellable)
+    async with run_nodes(node), open_member_websocket(node) as socket:
+        await socket.send_message(encode(RpcRequest(id=1, body={"t": "test_answer", "text": "x"})))
+        for call_id in (2, 3, 4):
+            await socket.send_message(encode(RpcCancel(id=1)))
+            await socket.send_message(encode_request(call_id))
+            assert cbor2.loads(await socket.get_message())["id"] == call_id
+            may_finish.set()
 
 
-def encode_cancel(call_id: int) -> bytes:
-    return encode(RpcCancel(id=call_id))
+async def test_duplicate_call_id_closes_connection() -> None:
+    node = make_node(1)
+    async with run_nodes(node), open_member_websocket(node) as socket:
+        for _ in range(2):
+            await socket.send_message(encode_request(1, "sleep"))
+        with pytest.raises(ConnectionClosed), trio.fail_after(5):
+            await socket.get_message()
 
 
-def decode_sent_response(events: list[RpcEvent]) -> RpcResponse | RpcFailure:
-    (send,) = (event for event in events if isinstance(event, SendData))
-    response: RpcResponse | RpcFailure = decode_noncanonical(send.data, RpcResponse | RpcFailure)  # type: ignore[arg-type]
-    return response
+async def test_unknown_notification_is_dropped() -> None:
+    node = make_node(1)
+    async with run_nodes(node), open_member_websocket(node) as socket:
+        await socket.send_message(encode(RpcNotification(body={"t": "future_message_type"})))
+        await socket.send_message(encode_request(1))
+        assert cbor2.loads(await socket.get_message())["body"]["text"] == "X"
+    assert node.metrics.value("rpc_messages_dropped", reason="malformed") == 1
 
 
-def test_inbound_call_holds_slot_until_finished() -> None:
-    rpc = make_protocol()
-    for number in range(1, MAX_INBOUND_CALLS + 1):
-        assert isinstance(rpc.receive(encode_request(number))[0], RequestReceived)
-        assert decode_sent_response(rpc.send_response(number, EchoResponse(text="y"))).id == number
-    assert rpc.receive(encode_request(1000))[0] == MessageDropped("busy")
-    rpc.finish_inbound_call(1)
-    assert isinstance(rpc.receive(encode_request(1000))[0], RequestReceived)
-
-
-def test_cancelled_call_holds_slot_until_finished() -> None:
-    rpc = make_protocol()
-    for number in range(1, MAX_INBOUND_CALLS + 1):
-        rpc.receive(encode_request(number))
-        assert rpc.receive(encode_cancel(number)) == [RequestCancelled(number)]
-        assert rpc.receive(encode_cancel(number)) == []
-    assert rpc.receive(encode_request(1000))[0] == MessageDropped("busy")
-    assert rpc.send_response(1, EchoResponse(text="y")) == []
-    with pytest.raises(ProtocolError):
-        rpc.receive(encode_request(1))
-    rpc.finish_inbound_call(1)
-    assert isinstance(rpc.receive(encode_request(1))[0], RequestReceived)
-
-
-def test_unknown_notification_is_dropped() -> None:
-    rpc = make_protocol()
-    notification = RpcNotification(body={"t": "future_message_type"})
-    assert rpc.receive(encode(notification)) == [MessageDropped("malformed")]
-    assert isinstance(rpc.receive(encode_request(1))[0], RequestReceived)
-
-
-def test_message_size_limit_is_exact() -> None:
+async def test_message_size_limit_is_exact() -> None:
+    one, two = make_node(1), make_node(2)
     probe_length = MAX_MESSAGE_BYTES - 500
-    _, data = make_protocol().start_request(EchoRequest(text="x" * probe_length), EchoResponse)
-    max_length = probe_length + MAX_MESSAGE_BYTES - len(data)
-    _, data = make_protocol().start_request(EchoRequest(text="x" * max_length), EchoResponse)
-    assert len(data) == MAX_MESSAGE_BYTES
-    with pytest.raises(ProtocolError):
-        make_protocol().start_request(EchoRequest(text="x" * (max_length + 1)), EchoResponse)
+    overhead_bytes = len(encode_request(1, "x" * probe_length)) - probe_length
+    longest = "x" * (MAX_MESSAGE_BYTES - overhead_bytes)
+    async with run_nodes(one, two):
+        with pytest.raises(ProtocolError):
+            await one.echo(two, longest + "x")
+        # The response has a longer type name, so it no longer fits.
+        with pytest.raises(ProtocolError):
+            await one.echo(two, longest)
+    assert two.received == [longest]
 
 
-def test_error_type_survives_round_trip() -> None:
-    client, server = make_protocol(), make_protocol()
-    call_id, data = client.start_request(EchoRequest(text="x"), EchoResponse)
-    server.receive(data)
-    (send,) = server.send_error(call_id, Busy("later"))
-    assert isinstance(send, SendData)
-    (failed,) = client.receive(send.data)
-    assert isinstance(failed, RequestFailed)
-    assert isinstance(failed.error, Busy)
-
-
-def test_outbound_call_limit_is_enforced_and_released(
+async def test_outbound_call_limit_is_enforced_and_released(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("gossipcache.net.rpc.MAX_OUTBOUND_CALLS", 2)
-    client, server = make_protocol(), make_protocol()
-    for _ in range(3):
-        first, data = client.start_request(EchoRequest(text="x"), EchoResponse)
-        second, _ = client.start_request(EchoRequest(text="x"), EchoResponse)
-        with pytest.raises(Busy):
-            client.start_request(EchoRequest(text="x"), EchoResponse)
-        server.receive(data)
-        (response,) = server.send_response(first, EchoResponse(text="y"))
-        assert isinstance(response, SendData)
-        assert client.receive(response.data) == [ResponseReceived(first, EchoResponse(text="y"))]
-        assert client.receive(response.data) == [MessageDropped("late_response")]
-        assert client.has_active_calls
-        assert isinstance(client.cancel_request(second)[0], SendData)
-        assert client.cancel_request(first) == []
-        assert not client.has_active_calls
-        server.finish_inbound_call(first)
-    with pytest.raises(ProtocolError, match="limit"):
-        client.start_request(EchoRequest(text="x" * 70_000), EchoResponse)
-    assert not client.has_active_calls
+    monkeypatch.setattr(rpc, "MAX_OUTBOUND_CALLS", 1)
+    one, two = make_node(1), make_node(2)
+    async with run_nodes(one, two):
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(one.echo, two, "sleep")
+            await two.handler_started.wait()
+            with pytest.raises(Busy):
+                await one.echo(two)
+            nursery.cancel_scope.cancel()
+        with pytest.raises(TimedOut):
+            await one.echo(two, "sleep", timeout_s=0.01)
+        with pytest.raises(ProtocolError):
+            await one.pool.request(two.node_id, EchoRequest(text="x" * 70_000), EchoResponse, 5)
+        for _ in range(2):
+            assert await one.echo(two) == "HI"
