@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
 
@@ -30,35 +31,23 @@ class HandshakeLimiter:
         limit_per_host: int = MAX_PENDING_HANDSHAKES_PER_HOST,
     ) -> None:
         self._limit, self._limit_per_host = limit, limit_per_host
-        self._by_host: dict[str, list[PendingHandshake]] = {}
-        self._count = 0
-
-    def __len__(self) -> int:
-        return self._count
+        self._pending: list[PendingHandshake] = []
+        """Oldest first."""
 
     def add(self, handshake: PendingHandshake) -> bool:
         """Track `handshake`. Return True if this evicted an older one."""
-        evicted = False
-        if len(self._by_host.get(handshake.host, ())) >= self._limit_per_host:
-            self._evict_oldest(handshake.host)
-            evicted = True
-        elif self._count >= self._limit:
-            self._evict_oldest(max(self._by_host, key=lambda host: len(self._by_host[host])))
-            evicted = True
-        self._by_host.setdefault(handshake.host, []).append(handshake)
-        self._count += 1
-        return evicted
+        counts = Counter(other.host for other in self._pending)
+        is_host_full = counts[handshake.host] >= self._limit_per_host
+        is_full = is_host_full or len(self._pending) >= self._limit
+        if is_full:
+            host = handshake.host if is_host_full else max(counts, key=counts.__getitem__)
+            oldest = next(other for other in self._pending if other.host == host)
+            self._pending.remove(oldest)
+            oldest.evict()
+        self._pending.append(handshake)
+        return is_full
 
     def discard(self, handshake: PendingHandshake) -> None:
         """Stop tracking `handshake`, if it is still tracked."""
-        queue = self._by_host.get(handshake.host, [])
-        if handshake in queue:
-            queue.remove(handshake)
-            self._count -= 1
-        if not queue:
-            self._by_host.pop(handshake.host, None)
-
-    def _evict_oldest(self, host: str) -> None:
-        oldest = self._by_host[host][0]
-        self.discard(oldest)
-        oldest.evict()
+        if handshake in self._pending:
+            self._pending.remove(handshake)

@@ -53,7 +53,7 @@ from gossipcache.protocol.messages.rpc import (
     ReverseUploadNotification,
 )
 from gossipcache.protocol.signing import Identity
-from gossipcache.system.concurrency import BackgroundTasks, log_failure, run_and_log_errors
+from gossipcache.system.concurrency import BackgroundTasks, Future, log_failure, run_and_log_errors
 from gossipcache.system.env import BoundPort, ByteStream, Env
 from gossipcache.system.metrics import Metrics
 from gossipcache.system.rate_limit import PerSourceRateLimiter
@@ -76,16 +76,6 @@ TRIGGERED_DIALS_PER_S, TRIGGERED_DIALS_BURST = 10.0, 100
 """Per-node rate limit on dials that we make or forward on another node's behalf."""
 
 _log = logging.getLogger(__name__)
-
-
-class _PendingDial:
-    """An outbound RPC connection attempt, shared by all requests that are waiting for it."""
-
-    def __init__(self) -> None:
-        self.done = trio.Event()
-        self.outcome: RpcConnection | GossipcacheError = NodeUnreachable(
-            "connection attempt was cancelled"
-        )
 
 
 class NodeResolver(Protocol):
@@ -140,7 +130,9 @@ class ConnectionManager:
         self._background = BackgroundTasks(metrics)
         self._rpc_by_node: dict[NodeId, list[RpcConnection]] = {}
         self._rpc_by_address: dict[Address, RpcConnection] = {}
-        self._pending_dials: dict[tuple[NodeId | None, tuple[Address, ...]], _PendingDial] = {}
+        self._pending_dials: dict[
+            tuple[NodeId | None, tuple[Address, ...]], Future[RpcConnection]
+        ] = {}
         self._channel_counts: dict[NodeId, int] = {}
         self._pending_handshakes = HandshakeLimiter()
         self._connections: dict[trio.CancelScope, NodeConnection] = {}
@@ -230,7 +222,7 @@ class ConnectionManager:
         addresses = self._require_addresses(node)
         if self._firewalled_until.get(node, 0.0) > trio.current_time():
             return await self._open_reverse_channel(node)
-        dial = partial(self._require_nursery().start, self._run_outbound_channel, "pieces", node)
+        dial = partial(self._require_nursery().start, self._run_outbound, "pieces", node)
         reverse_dial = partial(self._open_reverse_channel, node)
         return await self._race_dials(node, addresses, dial, reverse_dial)
 
@@ -335,26 +327,29 @@ class ConnectionManager:
         nursery = self._require_nursery()
         dial = self._pending_dials.get((expected_node, addresses))
         if dial is None:
-            dial = self._pending_dials[expected_node, addresses] = _PendingDial()
+            dial = Future(NodeUnreachable("connection attempt was cancelled"))
+            self._pending_dials[expected_node, addresses] = dial
             nursery.start_soon(self._run_pending_dial, dial, addresses, expected_node)
-        await dial.done.wait()
-        if isinstance(dial.outcome, GossipcacheError):
-            raise dial.outcome
-        return dial.outcome
+        return await dial.wait()
 
     async def _run_pending_dial(
-        self, dial: _PendingDial, addresses: tuple[Address, ...], expected_node: NodeId | None
+        self,
+        dial: Future[RpcConnection],
+        addresses: tuple[Address, ...],
+        expected_node: NodeId | None,
     ) -> None:
         try:
             # The manager may have stopped since this task was scheduled.
-            start = partial(self._require_nursery().start, self._run_outbound_rpc, expected_node)
+            start = partial(
+                self._require_nursery().start, self._run_outbound, "control", expected_node
+            )
             if expected_node is None:
-                dial.outcome = await start(addresses[0], trio.Event())
+                dial.set(await start(addresses[0], trio.Event()))
             else:
                 reverse_dial = partial(self._reverse_dial, expected_node)
-                dial.outcome = await self._race_dials(expected_node, addresses, start, reverse_dial)
+                dial.set(await self._race_dials(expected_node, addresses, start, reverse_dial))
         except GossipcacheError as error:
-            dial.outcome = error
+            dial.set(error)
         except Exception as error:
             log_failure(self._metrics, f"connecting to {addresses[0]}", error)
         finally:
@@ -424,60 +419,35 @@ class ConnectionManager:
         finally:
             tcp_done.set()
 
-    async def _run_outbound_rpc(
-        self,
-        expected_node: NodeId | None,
-        address: Address,
-        tcp_done: trio.Event,
-        task_status: trio.TaskStatus[RpcConnection] = trio.TASK_STATUS_IGNORED,
-    ) -> None:
-        started = False
-
-        async def serve_connection(connection: NodeConnection) -> None:
-            nonlocal started
-            rpc = self._make_rpc_connection(connection)
-            if expected_node is None:
-                self._rpc_by_address[address] = rpc
-            try:
-                with self._track_connection(connection):
-                    started = True
-                    task_status.started(rpc)
-                    await self._serve_rpc(rpc)
-            finally:
-                if self._rpc_by_address.get(address) is rpc:
-                    del self._rpc_by_address[address]
-
-        stream = await self._connect_tcp(address, tcp_done)
-        try:
-            await run_connection(
-                stream,
-                "dialler",
-                self._handshake_params,
-                serve_connection,
-                expected_node=expected_node,
-            )
-        except Exception as error:
-            if not started:
-                raise
-            self._log_connection_error(error)
-
-    async def _run_outbound_channel(
+    async def _run_outbound(
         self,
         purpose: ConnectionPurpose,
-        node: NodeId,
+        node: NodeId | None,
         address: Address,
         tcp_done: trio.Event,
-        task_status: trio.TaskStatus[WebSocketPieceChannel] = trio.TASK_STATUS_IGNORED,
+        task_status: trio.TaskStatus[RpcConnection | WebSocketPieceChannel],
     ) -> None:
+        """Dial `node`, or whoever is at `address` if that is None, and run the connection."""
         started = False
 
         async def serve_connection(connection: NodeConnection) -> None:
             nonlocal started
-            channel = WebSocketPieceChannel(connection)
             with self._track_connection(connection):
                 started = True
-                task_status.started(channel)
-                await channel.wait_closed()
+                if purpose != "control":
+                    channel = WebSocketPieceChannel(connection)
+                    task_status.started(channel)
+                    await channel.wait_closed()
+                    return
+                rpc = self._make_rpc_connection(connection)
+                if node is None:
+                    self._rpc_by_address[address] = rpc
+                task_status.started(rpc)
+                try:
+                    await self._serve_rpc(rpc)
+                finally:
+                    if self._rpc_by_address.get(address) is rpc:
+                        del self._rpc_by_address[address]
 
         stream = await self._connect_tcp(address, tcp_done)
         try:
@@ -595,10 +565,9 @@ class ConnectionManager:
         )
 
     async def _serve_reverse_channel(self, node: NodeId, addresses: Sequence[Address]) -> None:
-        run = partial(self._run_outbound_channel, "upload", node)
         try:
             with self._reserve_channel_slot(node), self._limit_failed_dials(node):
-                dial = partial(self._require_nursery().start, run)
+                dial = partial(self._require_nursery().start, self._run_outbound, "upload", node)
                 channel = await self._race_dials(node, addresses, dial)
                 try:
                     await self._serve_channel(channel)

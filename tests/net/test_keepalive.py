@@ -234,10 +234,10 @@ def test_handshake_limiter_evicts_oldest_from_busiest_host() -> None:
     assert not limiter.add(last)
     assert limiter.add(make_handshake("c", "c0"))
     assert evicted == ["a0", "a1"]
-    assert len(limiter) == 4
     limiter.discard(last)
     limiter.discard(last)
-    assert len(limiter) == 3
+    assert not limiter.add(make_handshake("d", "d0"))
+    assert limiter.add(make_handshake("e", "e0"))
 
 
 async def test_idle_connection_sends_no_pings(autojump_clock: object) -> None:
