@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import cbor2
 import pytest
 import trio
-from trio_websocket import ConnectionClosed
+from trio_websocket import ConnectionClosed, WebSocketConnection
 
 from gossipcache.errors import Busy, ProtocolError, TimedOut
 from gossipcache.net import rpc
@@ -18,6 +20,12 @@ from tests.net.test_hostile import open_member_websocket
 
 def encode_request(call_id: int, text: str = "x") -> bytes:
     return encode(RpcRequest(id=call_id, body={"t": "test_ask", "text": text}))
+
+
+async def receive_response(socket: WebSocketConnection) -> Any:
+    frame = await socket.get_message()
+    assert isinstance(frame, bytes)
+    return cbor2.loads(frame)
 
 
 async def test_cancelled_call_gets_no_response() -> None:
@@ -34,7 +42,7 @@ async def test_cancelled_call_gets_no_response() -> None:
         for call_id in (2, 3, 4):
             await socket.send_message(encode(RpcCancel(id=1)))
             await socket.send_message(encode_request(call_id))
-            assert cbor2.loads(await socket.get_message())["id"] == call_id
+            assert (await receive_response(socket))["id"] == call_id
             may_finish.set()
 
 
@@ -52,7 +60,7 @@ async def test_unknown_notification_is_dropped() -> None:
     async with run_nodes(node), open_member_websocket(node) as socket:
         await socket.send_message(encode(RpcNotification(body={"t": "future_message_type"})))
         await socket.send_message(encode_request(1))
-        assert cbor2.loads(await socket.get_message())["body"]["text"] == "X"
+        assert (await receive_response(socket))["body"]["text"] == "X"
     assert node.metrics.value("rpc_messages_dropped", reason="malformed") == 1
 
 
