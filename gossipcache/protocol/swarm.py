@@ -10,15 +10,13 @@ from gossipcache.model.ids import NodeId
 from gossipcache.protocol.messages.schedule import PieceNeed
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class PieceReport:
-    """The pieces received from one parent since the last report."""
+    """The data received from one parent since the last report."""
 
     parent: NodeId
-    pieces: tuple[int, ...]
-    size_bytes: int
-    elapsed_s: float
-    failures: int
+    size_bytes: int = 0
+    elapsed_s: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,5 +57,5 @@ class ParentSource(Protocol):
     def report_need(self, need: PieceNeed) -> None:
         """Report which pieces the download needs now. Repeating a report costs nothing."""
 
-    def report_failure(self, parent: NodeId, reason: str) -> None:
+    def report_failure(self, parent: NodeId) -> None:
         """Request a replacement for `parent`, which sent bad data, refused or disconnected."""

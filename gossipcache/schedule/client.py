@@ -494,8 +494,8 @@ class SchedulerSession:
         self._state.report_need(need)
         self._wakeup.notify()
 
-    def report_failure(self, parent: NodeId, reason: str) -> None:
-        self._state.report_failure(parent, reason)
+    def report_failure(self, parent: NodeId) -> None:
+        self._state.report_failure(parent)
         self._wakeup.notify()
 
     def on_assignment(self, message: AssignParents, sender: NodeId) -> None:

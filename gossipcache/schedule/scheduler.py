@@ -305,12 +305,10 @@ class Scheduler:
             )
             if report.size_bytes and parent in child.last_received_at:
                 child.last_received_at[parent] = now
-            if report.failures:
-                self._assigner.scores.record_failure(parent, sender, now)
-        for failure in message.failed:
-            self._ban_failed_parent(child, NodeId(failure.parent), now)
+        for parent in map(NodeId, message.failed):
+            self._ban_failed_parent(child, parent, now)
         child.need = message.need
-        has_lost_parent = any(failure.parent in child.parents for failure in message.failed)
+        has_lost_parent = any(parent in child.parents for parent in message.failed)
         if has_lost_parent or child.need.is_blocked or not child.parents:
             self._assign_parents(child, now)
         had_none = not child.have

@@ -26,7 +26,6 @@ from gossipcache.protocol.messages.schedule import (
     MAX_PARENTS_PER_MESSAGE,
     AssignParents,
     LeaveTask,
-    ParentFailure,
     ParentReport,
     PieceNeed,
     RegisterPeerRequest,
@@ -44,7 +43,6 @@ INITIAL_BACKOFF_S = 0.25
 """Delay before retrying a replica that failed. It doubles with each failure."""
 MAX_BACKOFF_S = 10.0
 MAX_REDIRECTS = 2
-MAX_FAILURE_REASON_LENGTH = 200
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,7 +88,7 @@ class SessionState:
         self._unreported_pieces = 0
         self._need = PieceNeed()
         self._reports: dict[NodeId, ParentReport] = {}
-        self._failed_parents: dict[NodeId, ParentFailure] = {}
+        self._failed_parents: dict[NodeId, None] = {}
         self._replica: NodeId | None = None
         self._version = 0
         self._redirects: tuple[NodeId, ...] = ()
@@ -133,9 +131,9 @@ class SessionState:
         if need != self._need:
             self._need, self._has_updates = need, True
 
-    def report_failure(self, parent: NodeId, reason: str) -> None:
+    def report_failure(self, parent: NodeId) -> None:
         """Queue an immediate report that `parent` failed, to request a replacement."""
-        self._failed_parents[parent] = ParentFailure(parent, reason[:MAX_FAILURE_REASON_LENGTH])
+        self._failed_parents[parent] = None
         self._has_updates = self._is_urgent = True
 
     def on_ring_changed(self) -> None:
@@ -173,9 +171,8 @@ class SessionState:
             return
         if isinstance(request.message, ReportPiecesRequest) and response.status == "assigned":
             self._unreported_pieces &= ~self._in_flight_pieces
-            for failure in request.message.failed:
-                if self._failed_parents.get(NodeId(failure.parent)) is failure:
-                    del self._failed_parents[NodeId(failure.parent)]
+            for parent in request.message.failed:
+                del self._failed_parents[NodeId(parent)]
         if self._unreported_pieces or self._failed_parents:
             self._has_updates = True
         self._handle_response_status(request.replica, response, now)
@@ -287,7 +284,7 @@ class SessionState:
             session=self._session_id,
             have=have,
             reports=tuple(self._reports.values())[:MAX_PARENT_REPORTS],
-            failed=tuple(self._failed_parents.values())[:MAX_PARENTS_PER_MESSAGE],
+            failed=tuple(self._failed_parents)[:MAX_PARENTS_PER_MESSAGE],
             need=self._need,
         )
         self._reports.clear()
@@ -326,10 +323,9 @@ class SessionState:
         )
 
     def _merge_report(self, report: PieceReport) -> None:
-        previous = self._reports.get(report.parent, ParentReport(report.parent, 0, 0, 0))
+        previous = self._reports.get(report.parent, ParentReport(report.parent, 0, 0))
         self._reports[report.parent] = ParentReport(
             report.parent,
             previous.size_bytes + report.size_bytes,
             previous.elapsed_ms + round(report.elapsed_s * 1000),
-            previous.failures + report.failures,
         )

@@ -318,7 +318,7 @@ async def test_batched_piece_reports_make_child_visible_as_holder(
     async with scenario.child.open_session(TASK, (0,)) as swarm:
         await swarm.next_parents()
         for piece in range(1, 6):
-            report = PieceReport(SEED, (piece,), 1024, 0.01, 0)
+            report = PieceReport(SEED, 1024, 0.01)
             swarm.report_pieces((piece,), (report,))
             await trio.sleep(0.01)
         await trio.sleep(1.0)
@@ -476,7 +476,7 @@ async def test_failed_parent_is_replaced_immediately(
     await second.flush(TASK.task_id, 5.0)
     async with scenario.child.open_session(TASK, ()) as swarm:
         assert set(await swarm.next_parents()) == {SEED, identity(4).node_id}
-        swarm.report_failure(SEED, "digest mismatch")
+        swarm.report_failure(SEED)
         with trio.fail_after(0.1):
             assert await swarm.next_parents() == (identity(4).node_id,)
 

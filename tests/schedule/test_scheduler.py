@@ -19,7 +19,6 @@ from gossipcache.protocol.messages.schedule import (
     HeartbeatResponse,
     HolderEntry,
     LeaveTask,
-    ParentFailure,
     ParentReport,
     PieceNeed,
     ReportPiecesRequest,
@@ -530,7 +529,7 @@ class TestReaders:
 
     def test_blocked_reader_does_not_get_failed_holder(self, replica: SchedulerHarness) -> None:
         replica.register(CHILDREN[0], TASK)
-        failed = (ParentFailure(SEED.node_id, "digest mismatch"),)
+        failed = (SEED.node_id,)
         response = send_report(replica, CHILDREN[0], failed=failed, need=BLOCKED_ON_LAST_PIECE)
         assert response.parents == ()
 
@@ -577,7 +576,7 @@ class TestZones:
         near = identity(3)
         zoned.zones[near.node_id] = "b"
         zoned.announce(near, make_entry(TASK))
-        measured = (ParentReport(SEED.node_id, 10_000_000, 1000, 0),)
+        measured = (ParentReport(SEED.node_id, 10_000_000, 1000),)
         zoned.register(CHILDREN[0], TASK)
         send_report(zoned, CHILDREN[0], 0, reports=measured)
         assert SEED.node_id not in zoned.register(CHILDREN[1], TASK).parents
@@ -653,8 +652,8 @@ class TestZones:
         others = [identity(40 + number) for number in range(MAX_CROSS_ZONE_PARENTS)]
         for other in others:
             zoned.register(other, TASK, *range(7))
-        fast = tuple(ParentReport(other.node_id, 90_000, 1000, 0) for other in others)
-        slower = ParentReport(SEED.node_id, 40_000, 1000, 0)
+        fast = tuple(ParentReport(other.node_id, 90_000, 1000) for other in others)
+        slower = ParentReport(SEED.node_id, 40_000, 1000)
         send_report(zoned, CHILDREN[0], 7, reports=(slower, *fast))
         parents = get_last_cross_zone_parents(advance(zoned, 1.0), CHILDREN[0])
         assert SEED.node_id in parents
@@ -671,10 +670,8 @@ class TestZones:
             return send_report(zoned, CHILDREN[0]).far
 
         assert SEED.node_id in get_cross_zone_parents_after(slower)
-        only_failures = ParentReport(SEED.node_id, 0, 1000, 1)
-        assert SEED.node_id not in get_cross_zone_parents_after(only_failures), (
-            "it delivered no data"
-        )
+        nothing = ParentReport(SEED.node_id, 0, 1000)
+        assert SEED.node_id not in get_cross_zone_parents_after(nothing), "it delivered no data"
 
     def test_complete_cross_zone_parent_is_preferred_over_partial_ones(
         self, zoned: SchedulerHarness
@@ -872,7 +869,7 @@ class TestSessions:
         self, replica: SchedulerHarness
     ) -> None:
         replica.register(CHILDREN[0], TASK)
-        failure = ParentFailure(SEED.node_id, "digest mismatch")
+        failure = SEED.node_id
         assert send_report(replica, CHILDREN[0], failed=(failure,)).parents == ()
         assert replica.register(CHILDREN[1], TASK).parents == (SEED.node_id,)
         back = [push for push in advance(replica, 10.0) if push.child_id == CHILDREN[0].node_id]
@@ -882,7 +879,7 @@ class TestSessions:
 
     def test_ban_duration_doubles_up_to_maximum(self, replica: SchedulerHarness) -> None:
         replica.register(CHILDREN[0], TASK)
-        failure = ParentFailure(SEED.node_id, "digest mismatch")
+        failure = SEED.node_id
         durations: list[int] = []
         for _ in range(8):
             assert send_report(replica, CHILDREN[0], failed=(failure,)).parents == ()
@@ -899,7 +896,7 @@ class TestSessions:
     ) -> None:
         replica.announce(identity(3), make_entry(TASK))
         replica.register(CHILDREN[0], TASK)
-        send_report(replica, CHILDREN[0], reports=(ParentReport(failing.node_id, 0, 0, 1),))
+        send_report(replica, CHILDREN[0], failed=(failing.node_id,))
         assert replica.register(CHILDREN[1], TASK).parents[-1] == failing.node_id
 
     def test_faster_parent_is_ranked_first(self, replica: SchedulerHarness) -> None:
@@ -907,8 +904,8 @@ class TestSessions:
         replica.announce(fast, make_entry(TASK))
         replica.register(CHILDREN[0], TASK)
         measured = (
-            ParentReport(SEED.node_id, 1000, 1000, 0),
-            ParentReport(fast.node_id, 90_000, 1000, 0),
+            ParentReport(SEED.node_id, 1000, 1000),
+            ParentReport(fast.node_id, 90_000, 1000),
         )
         send_report(replica, CHILDREN[0], 0, reports=measured)
         assert replica.register(CHILDREN[1], TASK).parents[0] == fast.node_id
@@ -929,7 +926,7 @@ class TestSessions:
         quick, slow = CHILDREN[:2]
         for child, rate in ((quick, 90_000), (slow, 1000)):
             parents = replica.register(child, TASK).parents
-            measured = tuple(ParentReport(parent, rate, 1000, 0) for parent in parents)
+            measured = tuple(ParentReport(parent, rate, 1000) for parent in parents)
             for piece in range(4):
                 send_report(replica, child, piece, reports=measured)
                 advance(replica, REASSIGN_INTERVAL_S)
@@ -1100,14 +1097,13 @@ class TestSessions:
         replica.announce(OTHER_SEED, make_entry(TASK))
         first = [replica.register(child, TASK).parents[0] for child in CHILDREN]
         assert set(first) == {SEED.node_id, OTHER_SEED.node_id}, "both are equally good"
-        failure = ParentReport(SEED.node_id, 0, 0, 1)
         for child in CHILDREN:
-            send_report(replica, child, reports=(failure,))
+            send_report(replica, child, failed=(SEED.node_id,))
+            replica.scheduler.on_member_down(child.node_id, replica.now)
         assert replica.register(CHILDREN[0], TASK).parents[0] == OTHER_SEED.node_id
         replica.scheduler.on_member_down(SEED.node_id, replica.now)
         replica.announce(SEED, make_entry(TASK))
-        for child in CHILDREN:
-            replica.scheduler.on_member_down(child.node_id, replica.now)
+        replica.scheduler.on_member_down(CHILDREN[0].node_id, replica.now)
         assert [replica.register(child, TASK).parents[0] for child in CHILDREN] == first
 
     def test_child_keeps_its_parents_when_task_is_replaced(self, replica: SchedulerHarness) -> None:

@@ -75,7 +75,7 @@ def test_pieces_and_statistics_are_batched_into_one_report() -> None:
     state = SessionHarness().register()
     assert state.next_timeout() == HEARTBEAT_INTERVAL_S, "only the heartbeat is due"
     for piece in (1, 2, 4):
-        state.report_pieces((piece,), (PieceReport(SEED, (piece,), 1024, 0.25, 0),))
+        state.report_pieces((piece,), (PieceReport(SEED, 1024, 0.25),))
     assert state.next_timeout() == MIN_REPORT_INTERVAL_S
     request = state.next_request(MIN_REPORT_INTERVAL_S)
     assert request is not None
@@ -92,11 +92,11 @@ def test_pieces_and_statistics_are_batched_into_one_report() -> None:
 
 def test_parent_failure_is_reported_immediately() -> None:
     state = SessionHarness().register()
-    state.report_failure(SEED, "digest mismatch")
+    state.report_failure(SEED)
     request = state.next_request(0.01)
     assert request is not None
     assert isinstance(request.message, ReportPiecesRequest)
-    assert [item.parent for item in request.message.failed] == [SEED]
+    assert request.message.failed == (SEED,)
 
 
 @pytest.mark.parametrize(("is_blocked", "due"), [(False, MIN_REPORT_INTERVAL_S), (True, 0.0)])
@@ -179,15 +179,16 @@ def test_updates_during_report_go_into_next_report() -> None:
     harness = SessionHarness()
     state = harness.register()
     state.report_pieces((1,), ())
-    state.report_failure(SEED, "digest mismatch")
+    state.report_failure(SEED)
     harness.expect_request(1.0)
     state.report_pieces((2,), ())
-    state.report_failure(SEED, "second failure")
+    other = NodeId(bytes(16))
+    state.report_failure(other)
     state.on_response(SessionResponse(status="assigned", version=1), 1.0)
-    for have, failed in (((PieceRun(2, 1),), ["second failure"]), ((), [])):
+    for have, failed in (((PieceRun(2, 1),), (other,)), ((), ())):
         request = harness.expect_request(100.0).message
         assert isinstance(request, ReportPiecesRequest)
-        assert (request.have, [item.reason for item in request.failed]) == (have, failed)
+        assert (request.have, request.failed) == (have, failed)
         state.on_response(SessionResponse(status="assigned", version=1), 1.0)
 
 
@@ -268,7 +269,7 @@ def test_parent_failure_is_reported_again_after_reregistration(
 ) -> None:
     harness = SessionHarness()
     state = harness.register()
-    state.report_failure(SEED, "digest mismatch")
+    state.report_failure(SEED)
     assert isinstance(harness.expect_request(1.0).message, ReportPiecesRequest)
     state.on_response(SessionResponse(status=status), 1.0)
     request = harness.expect_request(1.0).message
@@ -277,7 +278,7 @@ def test_parent_failure_is_reported_again_after_reregistration(
     state.on_response(SessionResponse(status="assigned", version=1, parents=(SEED,)), 1.0)
     request = harness.expect_request(2.0).message
     assert isinstance(request, ReportPiecesRequest)
-    assert [item.parent for item in request.failed] == [SEED]
+    assert request.failed == (SEED,)
 
 
 def test_session_sends_no_more_requests_when_task_is_deleted() -> None:

@@ -82,7 +82,7 @@ class FakeSwarm:
 
     def __init__(self, *parents: NodeId) -> None:
         self._send, self._receive = trio.open_memory_channel[tuple[NodeId, ...]](16)
-        self.failures: list[tuple[NodeId, str]] = []
+        self.failures: list[NodeId] = []
         self.reported: list[int] = []
         self.reports: list[PieceReport] = []
         self._send.send_nowait(parents)
@@ -111,8 +111,8 @@ class FakeSwarm:
     def report_need(self, need: PieceNeed) -> None:
         pass
 
-    def report_failure(self, parent: NodeId, reason: str) -> None:
-        self.failures.append((parent, reason))
+    def report_failure(self, parent: NodeId) -> None:
+        self.failures.append(parent)
 
     @asynccontextmanager
     async def session(

@@ -255,14 +255,6 @@ class ParentReport(CompactRecord, frozen=True):
     parent: NodeIdBytes
     size_bytes: Count
     elapsed_ms: Count
-    failures: Annotated[int, Meta(ge=0, le=2**32 - 1)]
-
-
-class ParentFailure(CompactRecord, frozen=True):
-    """A parent that the child has temporarily stopped using."""
-
-    parent: NodeIdBytes
-    reason: Annotated[str, Meta(max_length=200)]
 
 
 PieceRuns = Annotated[tuple[PieceRun, ...], Meta(max_length=MAX_PIECE_RUNS)]
@@ -301,7 +293,8 @@ class ReportPiecesRequest(Message, frozen=True, kw_only=True, tag="report_pieces
     have: PieceRuns
     """The pieces received since the last report."""
     reports: Annotated[tuple[ParentReport, ...], Meta(max_length=MAX_PARENT_REPORTS)]
-    failed: Annotated[tuple[ParentFailure, ...], Meta(max_length=MAX_PARENTS_PER_MESSAGE)]
+    failed: ParentIds
+    """The parents that the child has temporarily stopped using."""
     need: PieceNeed = PieceNeed()
 
 

@@ -553,7 +553,7 @@ class DownloadCore:
         backoff.failures += 1
         return backoff.until
 
-    def _drop_parent(self, parent: ParentState, fault: str | None = None) -> list[Effect]:
+    def _drop_parent(self, parent: ParentState, fault: FaultCause | None = None) -> list[Effect]:
         self._remove_parent(parent.node)
         return [DropParent(parent.node, fault)]
 
@@ -577,23 +577,22 @@ class DownloadCore:
         return at
 
     def _check_parent_timeouts(self, parent: ParentState, now: float) -> list[Effect]:
-        fault: str | None = None
-        cause: FaultCause = "silent"
+        fault: FaultCause | None = None
         if not parent.slots and now >= parent.last_progress_at + PARENT_OPEN_TIMEOUT_S:
-            fault = "timed out opening the blob"
+            fault = "silent"
         elif not (parent.requests or parent.is_stalled):
             return []
         elif (
             parent.queued_since is not None and now >= parent.queued_since + PARENT_QUEUE_TIMEOUT_S
         ):
-            fault, cause = "timed out waiting for an upload slot", "busy"
+            fault = "busy"
         elif now >= self._get_silence_deadline(parent):
             if parent.is_stalled:
-                fault = "stopped sending data"
+                fault = "silent"
             parent.is_stalled = True
             self._allow_hedging(*parent.requests.values())
         if fault is not None:
-            self._penalize_parent(parent.node, cause, now)
+            self._penalize_parent(parent.node, fault, now)
             return self._drop_parent(parent, fault)
         if now >= self._get_overdue_deadline(parent):
             # The parent may be trickling data, possibly on purpose.
@@ -727,7 +726,7 @@ class DownloadCore:
         parent = request.parent
         self._penalize_parent(parent.node, "damaged", now)
         self._banned.add(parent.node)
-        return self._drop_parent(parent, f"digest mismatch for piece {request.index}")
+        return self._drop_parent(parent, "damaged")
 
     def _on_piece_refused(self, request: InFlightRequest, now: float) -> list[Effect]:
         parent = request.parent
@@ -736,7 +735,7 @@ class DownloadCore:
         self._allow_hedging(request)
         if self._picker.is_super_seeding(parent.node):
             self._penalize_parent(parent.node, "missing", now)
-            return self._drop_parent(parent, "rejected a request for an advertised piece")
+            return self._drop_parent(parent, "missing")
         self._picker.remove_parent_piece(parent.node, request.index)
         return [CancelPieceRequest(parent.node, request.slot, request.request_id)]
 

@@ -197,7 +197,7 @@ class DropParent(Struct, frozen=True):
     """
 
     parent: NodeId
-    fault: str | None
+    fault: FaultCause | None
 
 
 class SendHave(Struct, frozen=True):

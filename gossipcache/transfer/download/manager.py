@@ -199,7 +199,7 @@ class _FixedParent:
     def report_need(self, need: PieceNeed) -> None:
         pass
 
-    def report_failure(self, parent: NodeId, reason: str) -> None:
+    def report_failure(self, parent: NodeId) -> None:
         pass
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, ExitStack, suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -54,6 +54,7 @@ from gossipcache.transfer.download.progress import (
     DownloadProgressCallback,
     DownloadResult,
     DownloadWrittenCallback,
+    FaultCause,
     Stall,
     StallCallback,
     abort_on_timeout,
@@ -179,22 +180,13 @@ class LivePieces:
             event.set()
 
 
-@dataclass(slots=True)
-class _ParentTransferStats:
-    """The pieces and failures of one parent since the last report to the scheduler."""
-
-    pieces: list[int] = field(default_factory=list)
-    size_bytes: int = 0
-    elapsed_s: float = 0.0
-    failures: int = 0
-
-
 class DownloadStats:
     """Byte counts for one download, and the per-parent reports pending for the scheduler."""
 
     def __init__(self, blob: BlobInfo, patch_sources: Mapping[NodeId, int] = {}) -> None:
         self._blob = blob
-        self._unreported: dict[NodeId, _ParentTransferStats] = {}
+        self._reports: dict[NodeId, PieceReport] = {}
+        self._unreported_pieces: list[int] = []
         self.resumed_bytes = 0
         self.done_bytes = 0
         self.received_bytes = 0
@@ -220,27 +212,19 @@ class DownloadStats:
         self.done_bytes += size
         self.received_bytes += size
         self.bytes_by_source[source] = self.bytes_by_source.get(source, 0) + size
-        stats = self._unreported.setdefault(source, _ParentTransferStats())
-        stats.pieces.append(index)
-        stats.size_bytes += size
-        stats.elapsed_s += elapsed_s
+        self._unreported_pieces.append(index)
+        report = self._reports.setdefault(source, PieceReport(source))
+        report.size_bytes += size
+        report.elapsed_s += elapsed_s
 
-    def record_failure(self, source: NodeId) -> None:
-        """Count a corrupt piece, lost connection or refusal against `source`."""
-        self._unreported.setdefault(source, _ParentTransferStats()).failures += 1
+    def pop_reports(self) -> tuple[list[int], tuple[PieceReport, ...]]:
+        """Return the pieces received since the last call, and a report for each parent."""
+        pending = self._unreported_pieces, tuple(self._reports.values())
+        self._unreported_pieces, self._reports = [], {}
+        return pending
 
     def build_progress(self) -> DownloadProgress:
         return DownloadProgress(self.done_bytes, self.bytes_by_source)
-
-    def pop_reports(self) -> tuple[PieceReport, ...]:
-        """Return the pending per-parent reports and clear them."""
-        tallies, self._unreported = self._unreported, {}
-        return tuple(
-            PieceReport(
-                source, tuple(tally.pieces), tally.size_bytes, tally.elapsed_s, tally.failures
-            )
-            for source, tally in tallies.items()
-        )
 
     def _count_bytes(self, have: PieceSet) -> int:
         total, size = self._blob.piece_count, have.count * self._blob.piece_size
@@ -719,24 +703,15 @@ class _DownloadRunner:
 
     def _on_parent_lost(self, event: ParentLost | ParentRefused) -> None:
         self._connections.pop(event.parent, None)
-        match event:
-            case ParentRefused(code="busy") | ParentLost(graceful=True):
-                return
-            case ParentRefused():
-                fault = f"refused to serve the blob ({event.code})"
-            case ParentLost(hostile=True):
-                fault = "protocol violation"
-            case ParentLost():
-                fault = "connection lost"
-        self._stats.record_failure(event.parent)
-        self._parent_source.report_failure(event.parent, fault)
+        is_blameless = event.graceful if isinstance(event, ParentLost) else event.code == "busy"
+        if not is_blameless:
+            self._parent_source.report_failure(event.parent)
 
-    def _disconnect_from_parent(self, node: NodeId, fault: str | None) -> None:
+    def _disconnect_from_parent(self, node: NodeId, fault: FaultCause | None) -> None:
         self._connections.pop(node).close()
         if fault is not None:
             self._metrics.parents_dropped.inc()
-            self._stats.record_failure(node)
-            self._parent_source.report_failure(node, fault)
+            self._parent_source.report_failure(node)
 
     def _report_stall(self, timed_out: bool) -> None:
         now, since = trio.current_time(), self._core.stalled_since
@@ -809,9 +784,8 @@ class _DownloadRunner:
         self._parent_source.report_need(self._core.describe_need(trio.current_time()))
 
     def _report_to_scheduler(self) -> None:
-        reports = self._stats.pop_reports()
+        have, reports = self._stats.pop_reports()
         if reports:
-            have = [index for report in reports for index in report.pieces]
             self._parent_source.report_pieces(have if self._is_cached else (), reports)
 
     async def _finalize(self) -> None:

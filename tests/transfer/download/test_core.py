@@ -175,7 +175,7 @@ def test_only_parent_is_dropped_when_it_stops_sending() -> None:
     swarm = SwarmSimulation(3, {A: FakeParent(freezes_at=0.15)}).start()
     swarm.at(60.0, ParentsAssigned((A,)))
     swarm.run(until=59.0)
-    assert swarm.dropped == {A: "stopped sending data"}
+    assert swarm.dropped == {A: "silent"}
 
 
 def test_slow_parent_is_kept_while_it_sends_data() -> None:
@@ -613,7 +613,7 @@ def test_parent_is_dropped_when_queue_notices_stop() -> None:
     assert core.next_timeout() == 8.0 + PARENT_STALL_TIMEOUT_S
     assert drop_effects(core.handle_timeout(8.0 + PARENT_STALL_TIMEOUT_S)) == []
     dropped = core.handle_timeout(8.0 + PIECE_TIMEOUT_S)
-    assert drop_effects(dropped) == [DropParent(A, "stopped sending data")]
+    assert drop_effects(dropped) == [DropParent(A, "silent")]
     assert not any(isinstance(effect, ConnectToParent) for effect in dropped), "there is a pause"
     assert [fault.cause for fault in core.collect_faults(8.0 + PIECE_TIMEOUT_S)] == ["silent"]
 
@@ -649,7 +649,7 @@ def test_parent_is_dropped_after_queue_timeout() -> None:
     )
     assert swarm.dropped == {}
     swarm.run(until=PARENT_QUEUE_TIMEOUT_S + 3.0)
-    assert swarm.dropped == {A: "timed out waiting for an upload slot"}
+    assert swarm.dropped == {A: "busy"}
 
 
 def test_endlessly_queueing_parents_do_not_delay_download() -> None:

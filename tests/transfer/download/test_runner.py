@@ -243,7 +243,7 @@ async def test_corrupt_pieces_are_refetched_from_honest_parent(
     outcome = await child.download(SIGNED, swarm)
     assert is_complete(child)
     assert set(outcome.bytes_by_source) == {honest.node_id}
-    assert [parent for parent, _ in swarm.failures] == [malicious.node_id]
+    assert swarm.failures == [malicious.node_id]
     assert child.metrics.value("pieces_rejected") >= 1
 
 
@@ -281,7 +281,7 @@ async def test_parent_without_task_is_reported_but_busy_parent_is_not(
     swarm = FakeSwarm(without.node_id, busy.node_id, make_holder(board, "d").node_id)
     await child.download(SIGNED, swarm)
     assert is_complete(child)
-    assert set(swarm.failures) == {(without.node_id, "refused to serve the blob (not_found)")}
+    assert set(swarm.failures) == {without.node_id}
 
 
 async def test_download_completes_when_parent_allows_only_one_channel(
@@ -329,8 +329,8 @@ async def test_download_fails_over_when_parent_dies(
         swarm.assign(second.node_id)
     assert is_complete(child)
     assert child.metrics.value("pieces_received") == 21
-    assert swarm.failures[0] == (first.node_id, "connection lost")
-    failed = {report.parent for report in swarm.reports if report.failures}
+    assert swarm.failures[0] == first.node_id
+    failed = set(swarm.failures)
     assert failed == {first.node_id}, "the schedulers hear of it"
 
 

@@ -16,14 +16,10 @@ def test_reports_cover_only_pieces_since_previous_report() -> None:
     stats = DownloadStats(manifest_for(random_content(3 * PIECE + 1)).manifest.blob)
     stats.record_received(A, 0, elapsed_s=0.5)
     stats.record_received(A, 3, elapsed_s=0.25)
-    stats.record_failure(B)
-    assert stats.pop_reports() == (
-        PieceReport(A, (0, 3), PIECE + 1, 0.75, 0),
-        PieceReport(B, (), 0, 0.0, 1),
-    )
+    assert stats.pop_reports() == ([0, 3], (PieceReport(A, PIECE + 1, 0.75),))
     stats.record_received(B, 1, elapsed_s=1.0)
-    assert stats.pop_reports() == (PieceReport(B, (1,), PIECE, 1.0, 0),)
-    assert stats.pop_reports() == ()
+    assert stats.pop_reports() == ([1], (PieceReport(B, PIECE, 1.0),))
+    assert stats.pop_reports() == ([], ())
 
 
 def test_resumed_and_copied_pieces_count_as_done_and_resumed() -> None:
@@ -34,4 +30,4 @@ def test_resumed_and_copied_pieces_count_as_done_and_resumed() -> None:
     stats.record_received(A, 2, elapsed_s=0.5)
     assert stats.build_progress() == DownloadProgress(3 * PIECE + 1, {A: PIECE})
     assert stats.resumed_bytes == 2 * PIECE + 1
-    assert [report.parent for report in stats.pop_reports()] == [A]
+    assert stats.pop_reports() == ([2], (PieceReport(A, PIECE, 0.5),))
