@@ -58,6 +58,7 @@ COMMAND_SECTIONS = {
     },
 }
 COMMANDS = {name: path for section in COMMAND_SECTIONS.values() for name, path in section.items()}
+ALIASES = {"rm": "delete"}
 
 
 def load_command(name: str) -> click.Command:
@@ -76,13 +77,14 @@ class LazyGroup(click.Group):
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         """Import the command `cmd_name`, or return None if it does not exist."""
-        return load_command(cmd_name) if cmd_name in COMMANDS else None
+        name = ALIASES.get(cmd_name, cmd_name)
+        return load_command(name) if name in COMMANDS else None
 
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
         """Look up the command in `args`, suggesting similar names if it does not exist."""
-        name = args[0]
+        name = ALIASES.get(args[0], args[0])
         # Click takes its suggestions from `self.commands`, which is empty in a lazy group.
         if name not in COMMANDS and not name.startswith("-") and not ctx.resilient_parsing:
             raise click.NoSuchCommand(name, possibilities=COMMANDS, ctx=ctx)

@@ -55,9 +55,7 @@ from gossipcache.home.directory import absolute_path
 from gossipcache.model.ids import encode_task_name
 from gossipcache.model.path_filter import PathFilter
 from gossipcache.model.results import (
-    DeletedCopy,
     ExportResult,
-    HolderStatus,
     ImportResult,
     Progress,
     StatResult,
@@ -85,7 +83,6 @@ STDIN_CHUNK_BYTES = 1024 * 1024
 STDIN_POLL_INTERVAL_MS = 500
 MAX_BATCH_FILES = 1000
 MAX_PATHS_IN_WARNING = 3
-PENDING_DELETE_HINT = "no action is needed; they will remove their copies when they reconnect"
 
 _Import = tuple[str, ImportRequest]
 """A path as the user typed it, and its request."""
@@ -316,8 +313,7 @@ def delete_command(
 ) -> None:
     """Delete a file or directory from all nodes.
 
-    If a node does not confirm the deletion in time, the exit code is 7. The entry is deleted
-    regardless, and that node removes its copy when it reconnects.
+    A machine that is offline removes its copy when it returns. 'rm' is the same command.
 
     Checkouts returned by Cache.get() are removed too; exported files are not. On a terminal, the
     command prompts before deleting an entry that another node published.
@@ -344,16 +340,14 @@ def _delete_task(options: GlobalOptions, request: DeleteRequest, should_prompt: 
         _confirm_delete(client, request.task)
     result = client.send(request)
     options.open_checkouts().remove_task(request.task)
-    options.print_result(
-        result, lambda: _format_delete_result(name, result.copies, local=request.local)
-    )
-    pending = [f"{_format_node(copy)}: {copy.cause}" for copy in result.copies if not copy.dropped]
+    summary = f"deleted the local copy of {name}" if request.local else f"deleted {name}"
+    options.print_result(result, lambda: [summary])
     # A provisional deletion has its warning. No other node may drop its copy yet.
-    if pending and result.record_copies:
-        raise PartialFailure(
-            f"deleted {name}, but some nodes did not confirm: {'; '.join(pending)}",
-            PENDING_DELETE_HINT,
-        )
+    if not result.record_copies:
+        return
+    for copy in result.copies:
+        if not copy.dropped:
+            options.notify(f"note: {copy.name} ({copy.cause}) will remove its copy later")
 
 
 def _delete_prefix(
@@ -380,10 +374,8 @@ def _delete_prefix(
     if error is not None:
         raise error
     if result.pending:
-        raise PartialFailure(
-            f"deleted the entries, but {format_count(len(result.pending), 'node')} did not confirm",
-            PENDING_DELETE_HINT,
-        )
+        machines = format_count(len(result.pending), "machine")
+        options.notify(f"note: the copies on {machines} will be removed later")
     if not lines:
         options.notify(f"no names start with {prefix!r}")
 
@@ -627,23 +619,8 @@ def _format_stat_result(info: StatResult) -> list[str]:
             state = f"{100 * holder.pieces // max(info.pieces, 1)}% downloaded"
         if not holder.reachable:
             state += ", unreachable"
-        fields.append(("copy", f"{_format_node(holder)}, {state}"))
+        fields.append(("copy", f"{holder.name} ({format_address(holder.address)}), {state}"))
     return format_fields(fields)
-
-
-def _format_delete_result(
-    name: str, copies: Iterable[DeletedCopy], *, local: bool
-) -> Iterator[str]:
-    yield f"deleted the local copy of {name}" if local else f"deleted {name}"
-    for copy in copies:
-        if not copy.dropped:
-            yield f"  pending on {_format_node(copy)}: {copy.cause}"
-        elif not local:
-            yield f"  removed from {_format_node(copy)}"
-
-
-def _format_node(node: HolderStatus | DeletedCopy) -> str:
-    return f"{node.name} ({format_address(node.address)})"
 
 
 def _format_export_result(result: ExportResult, *, dry_run: bool) -> Iterator[str]:

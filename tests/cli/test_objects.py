@@ -525,12 +525,12 @@ def test_delete_local_removes_last_copy_only_with_force(
     assert not daemon.cache.tasks()
 
 
-def test_delete_exits_7_when_holder_does_not_confirm(run: RunCli, daemon: EmbeddedDaemon) -> None:
+def test_delete_succeeds_when_holder_does_not_confirm(run: RunCli, daemon: EmbeddedDaemon) -> None:
     peer = daemon.add_peer()
     peer.put("x", b"data")
     peer.stop()
     result = run("--json", "delete", "-i", "x", "--timeout", "2s")
-    assert (result.code, result.error["code"]) == (7, "partial")
+    assert result.code == 0
     assert [copy["node"] for copy in result.json["copies"] if not copy["dropped"]] == [peer.node_id]
 
 
@@ -548,14 +548,11 @@ def test_delete_prompts_when_other_node_is_publisher(
     assert run("delete", "x").code == 0
 
 
-def test_delete_lists_removed_and_pending_copies(run: RunCli, daemon: EmbeddedDaemon) -> None:
+def test_rm_notes_pending_copies(run: RunCli, daemon: EmbeddedDaemon) -> None:
     peer = daemon.add_peer()
     for holder in (daemon, peer):
         holder.put("x", b"data", "v1")
     peer.stop()
-    summary, *copies = run("delete", "-i", "x", "-t", "v1", "--timeout", "2s").out.splitlines()
-    assert summary == "deleted x (tag v1)"
-    assert sorted(line.partition(" (")[0] for line in copies) == [
-        "  pending on peer",
-        "  removed from main",
-    ]
+    result = run("rm", "x", "-t", "v1", "--timeout", "2s")
+    assert (result.code, result.out) == (0, "deleted x (tag v1)\n")
+    assert re.fullmatch("note: peer .*\n", result.err)

@@ -74,8 +74,6 @@ def check_coverage(operations: list[Operation]) -> list[Violation]:
 
 def _check_outcome(op: Operation, history: History) -> Iterator[Violation]:
     exit_codes = {"ok": 0} | TRANSIENT_ERRORS | DEFINITE_ERRORS[op.kind]
-    if op.kind == "delete":
-        exit_codes["partial"] = 7
     if op.kind == "move":
         exit_codes["conflict"] = 8  # It has copied the source, but has not deleted it.
     # `delete` must work on a full disk, because it is how the user frees space.

@@ -167,7 +167,6 @@ class RecordingClient:
         op.exit_code = process.returncode
         if "Traceback" in process.stderr:
             raise RuntimeError(process.stderr)
-        # A partial delete prints its result, and then the error.
         lines = [line for line in process.stderr.splitlines() if line.startswith("{")]
         result: dict[str, Any] = {}
         for line in (*process.stdout.splitlines(), *lines):

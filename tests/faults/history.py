@@ -97,8 +97,7 @@ class Operation(Struct, omit_defaults=True):
 
     @property
     def is_acknowledged(self) -> bool:
-        # A partial delete has taken effect, although an offline node still has a copy.
-        return self.outcome == "ok" or (self.kind == "delete" and self.outcome == "partial")
+        return self.outcome == "ok"
 
     @property
     def is_refused(self) -> bool:

@@ -48,10 +48,6 @@ INVALID_HISTORIES = {
     "not-reported-digest": ("wrong-bytes", [op("export", 2, 3, "a", digest="digest-b")]),
     "after-replace": ("rewound", [WRITE_B, op("get", 4, 5, "a"), op("get", 6, 7, "b")]),
     "after-delete": ("undeleted", [DELETE, op("read", 4, 5, "a")]),
-    "after-partial-delete": (
-        "undeleted",
-        [op("delete", 2, 3, None, "partial"), op("get", 4, 5, "a")],
-    ),
     "after-newer-read": ("rewound", [FAILED_B, op("get", 4, 5, "b"), op("get", 6, 7, "a")]),
     "unrelated-warning": (
         "rewound",
