@@ -77,6 +77,19 @@ OptionalTimeout = Annotated[Seconds | None, Flag("Maximum time to wait (default:
 Tag = Annotated[str, Flag("Version tag, such as v1.", "-t --tag", "TAG")]
 
 
+Version = int | Literal["previous"]
+"""A number in a task's history, or the version that `rollback` would restore."""
+
+
+def parse_version(text: str) -> Version:
+    """Parse a `Version`, or raise `ValueError`."""
+    if text == "previous":
+        return "previous"
+    if not text.isdecimal():
+        raise ValueError(f"expected 'previous' or a version number, not {text!r}")
+    return int(text)
+
+
 class TaskQuery(Struct, frozen=True, omit_defaults=True):
     """The name of a task, with optional constraints on its content."""
 
@@ -93,8 +106,8 @@ class TaskQuery(Struct, frozen=True, omit_defaults=True):
         ),
     ] = None
     version: Annotated[
-        Positive | None,
-        Flag("The current or previous version, by its number in 'history'.", metavar="V"),
+        Positive | Literal["previous"] | None,
+        Flag("The previous or current version, as 'history' lists it.", metavar="previous|N"),
     ] = None
     blob_id: HexDigest | None = None
     """Continue an earlier read of this blob, even if the name has moved since."""
@@ -108,7 +121,8 @@ _SELECTORS = ("version", "blob_id")
 _CONSTRAINTS = ("digest", "publisher", *_SELECTORS)
 _NESTED_FIELDS: dict[str, type[Struct]] = {"task": TaskQuery, "path_filter": PathFilter}
 """The control API has the fields of these structs as parameters of their own."""
-_TEXT_PARSERS: dict[str, Callable[[str], int]] = {
+_TEXT_PARSERS: dict[str, Callable[[str], object]] = {
+    "version": parse_version,
     "umask": partial(int, base=8),
     "upload_rate": parse_rate,
     "download_rate": parse_rate,

@@ -18,9 +18,10 @@ from gossipcache.cli.options import (
     request_options,
     task_argument,
 )
+from gossipcache.cli.output import format_table
 from gossipcache.client.api import ControlClient
 from gossipcache.errors import GossipcacheError, Interrupted
-from gossipcache.model.results import TaskVersion
+from gossipcache.model.results import HistoryResult, TaskVersion
 from gossipcache.model.units import format_utc
 from gossipcache.requests import HistoryRequest, StatRequest, TaskQuery
 
@@ -33,11 +34,20 @@ from gossipcache.requests import HistoryRequest, StatRequest, TaskQuery
 def history_command(options: GlobalOptions, /, **fields: Any) -> None:
     """Show the recent versions of a file.
 
-    Prints the number, time, publisher and digest of up to eight versions. Only the current and the
-    previous content can still be read, with 'export --version' and 'rollback'.
+    Lists up to eight versions, oldest first. Only the current and the previous one can still be
+    read. Use 'export --version previous' to download the previous one, or 'rollback' to restore it.
     """
     result = options.connect().send(HistoryRequest(**fields))
-    options.print_result(result, lambda: map(_format_version, result.versions))
+    options.print_result(result, lambda: _format_history(result))
+
+
+def _format_history(history: HistoryResult) -> list[str]:
+    states = {history.current: "current", history.previous: "previous (restorable)"}
+    rows = []
+    for item in history.versions:
+        state = states.get(item.version, "") if item.digest else "deleted"
+        rows.append((item.version, format_utc(item.at), item.name, state))
+    return format_table(("VERSION", "TIME", "MACHINE", "STATE"), rows)
 
 
 @click.command("watch", epilog=format_examples("watch model -t latest"))

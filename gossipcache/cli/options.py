@@ -27,7 +27,7 @@ from gossipcache.model.units import (
     parse_duration_with_unit,
     parse_size,
 )
-from gossipcache.requests import MAX_INT64, Flag, TaskQuery
+from gossipcache.requests import MAX_INT64, Flag, TaskQuery, parse_version
 
 if TYPE_CHECKING:
     from gossipcache.client.checkout_cache import CheckoutCache
@@ -236,7 +236,9 @@ def _build_option(info: FieldInfo, flag: Flag) -> Callable[[F], F]:
     if isinstance(value_type, UnionType):  # An optional value.
         value_type = value_type.types[0]
     click_type: click.ParamType[Any] | None = None
-    if isinstance(value_type, IntType):
+    if info.name == "version":
+        click_type = click.types.convert_type(parse_version)
+    elif isinstance(value_type, IntType):
         maximum = None if value_type.le == MAX_INT64 else value_type.le
         click_type = click.IntRange(value_type.ge, maximum)
     elif isinstance(value_type, FloatType):

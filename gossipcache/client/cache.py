@@ -59,7 +59,7 @@ from gossipcache.model.results import (
     StatResult,
     TaskVersion,
 )
-from gossipcache.requests import MAX_SMALL_IMPORT_BYTES, ImportRequest, TaskQuery
+from gossipcache.requests import MAX_SMALL_IMPORT_BYTES, ImportRequest, TaskQuery, Version
 
 if TYPE_CHECKING:
     from typing import Self
@@ -86,7 +86,7 @@ class Cache:
         tag: A version tag, such as "v1". Each tag of a name is a separate entry.
         digest: Accept only content with this digest: "sha256:…", "blake3:…" or "tree:…".
         publisher: Accept only content published by the node with this id, in hex.
-        version: Read the current or the previous version, by its number in `history`.
+        version: "previous", or the number that `history` gives the current or previous version.
         include: Glob patterns that select the files of a directory. A pattern without a slash,
             such as "*.json", matches at any depth. A matching directory is selected as a whole.
         exclude: Glob patterns for the files to skip, even if `include` selects them.
@@ -288,7 +288,7 @@ class Cache:
         *,
         digest: str | None = None,
         publisher: str | None = None,
-        version: int | None = None,
+        version: Version | None = None,
         timeout_s: float | None = None,
         progress: ProgressCallback | None = None,
     ) -> Path:
@@ -406,7 +406,7 @@ class Cache:
         count: int | None = None,
         digest: str | None = None,
         publisher: str | None = None,
-        version: int | None = None,
+        version: Version | None = None,
         timeout_s: float | None = None,
     ) -> bytes:
         """Return the content of an entry, or a byte range of it.
@@ -448,7 +448,7 @@ class Cache:
         whole: bool = True,
         digest: str | None = None,
         publisher: str | None = None,
-        version: int | None = None,
+        version: Version | None = None,
     ) -> io.BufferedReader: ...
 
     @overload
@@ -521,7 +521,7 @@ class Cache:
         whole: bool = True,
         digest: str | None = None,
         publisher: str | None = None,
-        version: int | None = None,
+        version: Version | None = None,
     ) -> io.BufferedReader:
         task = TaskQuery(cid, tag, digest, publisher, version)
         request = requests.ContentRequest(task, _normalize_member_path(path), sparse=not whole)
@@ -563,7 +563,7 @@ class Cache:
         *,
         digest: str | None = None,
         publisher: str | None = None,
-        version: int | None = None,
+        version: Version | None = None,
     ) -> tuple[DirectoryFile, ...]:
         """List the files in a directory entry.
 
@@ -585,7 +585,7 @@ class Cache:
         *,
         digest: str | None = None,
         publisher: str | None = None,
-        version: int | None = None,
+        version: Version | None = None,
         include: Patterns = (),
         exclude: Patterns = (),
         local: bool = False,

@@ -71,6 +71,10 @@ class HistoryResult(Struct, frozen=True):
     cid: str
     tag: str
     versions: tuple[TaskVersion, ...]
+    current: int | None
+    """The current version, or None if the entry was deleted or has expired."""
+    previous: int | None
+    """The version that `rollback` restores, unless all of its copies have been evicted."""
 
 
 class NamedNode(Struct, frozen=True):

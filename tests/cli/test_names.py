@@ -23,6 +23,7 @@ from gossipcache.model.results import NamedNode
 from gossipcache.requests import ImportRequest
 from gossipcache.testing import LocalNode, cluster
 from tests.cli.conftest import FakeTerminal, RunCli
+from tests.embedded import EmbeddedDaemon
 
 
 @pytest.fixture(scope="module")
@@ -75,16 +76,47 @@ def test_previous_version_can_be_exported_and_restored(
     node = nodes[1]
     node.import_bytes(b"old", "versions", copies=2)
     assert run("rollback", "versions").code == 3
+    assert run("export", "versions", "-", "--version", "previous").code == 3
     assert node.import_bytes(b"new", "versions", replace=True).copies == 2
-    old, _new = (line.split()[0] for line in run("history", "versions").out.splitlines())
+    header, previous, current = run("history", "versions").out.splitlines()
+    assert header.split() == ["VERSION", "TIME", "MACHINE", "STATE"]
+    assert previous.endswith(" previous (restorable)")
+    assert current.endswith(" current")
+    old = previous.split()[0]
+    assert run("export", "versions", "-", "--version", "previous").out == "old"
+    assert run("export", "versions", "-", "--version", "last").code == 2
     assert run("export", "versions", f"{tmp_path}/", "--version", old).code == 0
     assert (tmp_path / "versions").read_bytes() == b"old"
     assert nodes[0].get("versions", version=int(old)).read_bytes() == b"old"
     assert run("export", "versions", "-", "--version", "1").code == 3
     assert run("rollback", "versions").code == 0
     assert nodes[0].read("versions") == b"old"
+    assert nodes[0].get("versions", version="previous").read_bytes() == b"new"
     node.rollback("versions")
     assert nodes[0].read("versions") == b"new"
+
+
+def test_history_marks_versions_after_renewal_and_deletion(daemon: EmbeddedDaemon) -> None:
+    cache = daemon.cache
+    cache.import_bytes(b"old", "x", ttl_s=1000)
+    cache.import_bytes(b"old", "x", ttl_s=2000)
+    cache.import_bytes(b"new", "x", replace=True)
+    history = cache.history("x")
+    assert [history.previous, history.current] == [item.version for item in history.versions[-2:]]
+    assert cache.read("x", version=history.previous) == b"old"
+    cache.delete("x")
+    history = cache.history("x")
+    assert (history.previous, history.current) == (None, None)
+
+
+def test_open_stays_with_previous_version_when_name_is_replaced(daemon: EmbeddedDaemon) -> None:
+    cache = daemon.cache
+    for letter in (b"a", b"b"):
+        cache.import_bytes(letter * 2_000_000, "x", replace=True)
+    with cache.open("x", version="previous") as file:
+        cache.import_bytes(b"c", "x", replace=True)
+        file.seek(1_999_999)
+        assert file.read() == b"a"
 
 
 @pytest.mark.slow

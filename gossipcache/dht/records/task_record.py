@@ -82,6 +82,12 @@ class TaskRecord:
         """
         return next((item.generation for item in self.history if item.version == version), version)
 
+    def get_version(self, signed: SignedManifest) -> int:
+        """Return the latest version in `history` that has this manifest."""
+        generation = signed.manifest.generation
+        versions = (item.version for item in self.history if item.generation == generation)
+        return max(versions, default=generation)
+
 
 NO_RECORD = TaskRecord(None, None, 0, ())
 """The record of a task that does not exist."""

@@ -132,6 +132,8 @@ class Copier:
                     query, "it has no previous version", format_history_hint(query)
                 )
             expected = record.manifest.manifest.generation
+            if query.version == "previous":
+                raise UsageError("invalid version: 'previous'", "pass the current version's number")
             if query.version is not None:
                 expected = record.get_generation(query.version)
             item = Publication(

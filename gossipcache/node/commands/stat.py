@@ -326,10 +326,17 @@ class Inspector:
     async def history(self, query: TaskQuery, timeout_s: float = STAT_TIMEOUT_S) -> HistoryResult:
         """Return the recent versions of a task. Raises `TaskNotFound` if it has no record."""
         read = await self.resolver.resolve_record(query, timeout_s)
-        if read.record is None:
+        record, now_s = read.record, self.records.clock.now()
+        if record is None:
             raise await self.availability.explain_not_found(query, read)
-        versions = tuple(self._describe_version(revision) for revision in read.record.history)
-        return HistoryResult(query.cid, query.tag, versions)
+        current, previous = record.get_live_manifest(now_s), record.get_live_previous(now_s)
+        return HistoryResult(
+            query.cid,
+            query.tag,
+            versions=tuple(self._describe_version(revision) for revision in record.history),
+            current=None if current is None else record.get_version(current),
+            previous=None if previous is None else record.get_version(previous),
+        )
 
     async def wait_for_version(
         self, query: TaskQuery, after: int = 0, timeout_s: float = LONG_POLL_TIMEOUT_S

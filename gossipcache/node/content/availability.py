@@ -168,6 +168,8 @@ class AvailabilityChecker:
             return not_found_error(query, f"it was deleted by {deleter} at {at}", "import it again")
         if live is None:
             return await self._explain_missing_record(query)
+        if query.version == "previous":
+            return not_found_error(query, "it has no previous version", format_history_hint(query))
         if query.version is not None:
             cause = f"version {query.version} is neither its current nor its previous version"
             return not_found_error(query, cause, format_history_hint(query))

@@ -538,7 +538,13 @@ def _is_up_to_date(reference: Reference, read: ReachableRead) -> bool:
 def _matches(query: TaskQuery, reference: Reference, record: TaskRecord | None) -> bool:
     if query.blob_id not in (None, reference.blob_id.hex()):
         return False
-    if query.version is not None:
+    if query.version == "previous":
+        # A read that has begun stays with its blob, even if the name is replaced again.
+        previous = None if record is None else record.previous
+        is_previous = previous is not None and previous.manifest.generation == reference.generation
+        if query.blob_id is None and not is_previous:
+            return False
+    elif query.version is not None:
         generation = query.version if record is None else record.get_generation(query.version)
         if generation != reference.generation:
             return False
