@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import subprocess
 from functools import partial
 from pathlib import Path
@@ -30,14 +31,14 @@ from gossipcache.model.results import ExportResult
 from gossipcache.requests import ExportRequest, ImportRequest, TaskQuery
 
 OUTPUT_VARIABLE = "GOSSIPCACHE_OUTPUT"
+PLACEHOLDER_PATTERN = r"([\w-]+=)?\{\}"
+"""Matches a whole argument, because braces within a script belong to the script."""
 
 
 @click.command(
     "once",
     context_settings={"allow_interspersed_args": False},
-    epilog=format_examples(
-        'once -i data/train -O train.tar -- sh -c \'curl -fo "$GOSSIPCACHE_OUTPUT" "$URL"\''
-    ),
+    epilog=format_examples('once -i data/train -O train.tar -- curl -fo {} "$URL"'),
 )
 @click.option("-i", "--cid", metavar="NAME", required=True, help="Name of the entry.")
 @click.option("-O", "--output", "target", metavar="PATH", required=True, help="Where to save it.")
@@ -60,9 +61,11 @@ def once_command(
 ) -> None:
     """Download a file, or create it once for the whole cluster.
 
-    If no member has NAME, one caller in the cluster runs COMMAND, which must write a file
-    or directory to the path in $GOSSIPCACHE_OUTPUT. That is imported, and all callers export it to
-    PATH. The path is under $TMPDIR (default: /var/tmp). COMMAND's stdout goes to stderr.
+    If no member has NAME, one caller in the cluster runs COMMAND, which must write a file or
+    directory to a temporary path. That is imported, and all callers export it to PATH.
+
+    The temporary path replaces {} in an argument such as {} or --output={}. A script finds it in
+    $GOSSIPCACHE_OUTPUT. It is under $TMPDIR (default: /var/tmp). COMMAND's stdout goes to stderr.
 
     If COMMAND fails, nothing is imported, the exit code is 1, and the next caller runs its own
     COMMAND. The same happens if the caller or its node dies. --timeout limits the wait for other
@@ -71,7 +74,7 @@ def once_command(
     If NAME is unavailable, but a member that is offline may have it, NAME is not replaced. COMMAND
     then runs for this caller alone, and its result is saved to PATH with a warning.
 
-    Without a quorum of schedulers, each node runs COMMAND and imports the result provisionally.
+    If too many machines are offline to agree on one caller, each machine runs COMMAND.
     """
     if not target:
         raise click.UsageError("invalid output path: ''")
@@ -116,8 +119,12 @@ def once_command(
 
 def _run_command(command: tuple[str, ...], output: Path) -> None:
     environment = os.environ | {OUTPUT_VARIABLE: str(output)}
+    arguments = [
+        text.replace("{}", str(output)) if re.fullmatch(PLACEHOLDER_PATTERN, text) else text
+        for text in command
+    ]
     try:
-        status = subprocess.call(command, env=environment, stdout=2)
+        status = subprocess.call(arguments, env=environment, stdout=2)
     except OSError as error:
         raise UsageError(
             f"cannot run {command[0]!r}: {error.strerror}", "check the command after '--'"

@@ -87,7 +87,7 @@ def _create_output(name: TaskQuery, create: Callable[[Path], object]) -> Iterato
         if not path.exists():
             raise GossipcacheError(
                 f"cannot create {name.cid!r}: nothing was written to the output path",
-                "write a file or directory to the path that is passed ($GOSSIPCACHE_OUTPUT)",
+                "write a file or directory to the path that is passed ({} or $GOSSIPCACHE_OUTPUT)",
             )
         yield path
 

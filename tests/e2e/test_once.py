@@ -50,6 +50,17 @@ def test_once_runs_command_once_when_all_nodes_call(nodes: list[Node], tmp_path:
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(
+    "command", [("dd", "if=/dev/null", "of={}"), ("sh", "-c", 'test {} = "{"} && : > "$0"', "{}")]
+)
+def test_once_replaces_placeholder_outside_scripts(
+    nodes: list[Node], tmp_path: Path, command: tuple[str, ...]
+) -> None:
+    done = nodes[0].run("once", "-i", command[0], "-O", str(tmp_path / "out"), "--", *command)
+    assert (done.returncode, (tmp_path / "out").exists()) == (0, True)
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("script", ['echo half > "$GOSSIPCACHE_OUTPUT"; exit 3', "true"])
 def test_once_publishes_nothing_when_command_fails(
     nodes: list[Node], tmp_path: Path, script: str
