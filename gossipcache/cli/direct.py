@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import math
 import os
+import shlex
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -115,7 +116,7 @@ def _run_sender(
             session = partial(run_sender, source=source, progress=bar)
         if code is not None:
             hint = "omit --to, so that the receiver connects to this machine instead"
-            receiver = _connect(options, code, session, hint)
+            receiver = _connect(options, read_token_argument(code), session, hint)
         else:
             if is_stdin:
                 options.notify(
@@ -141,8 +142,23 @@ def _run_sender(
     )
 
 
+def _read_code_argument(
+    _context: click.Context, _parameter: click.Parameter, argument: str | None
+) -> str | None:
+    """Return the text with the transfer code, before click rejects the PATH of `get NAME PATH`."""
+    if argument is None:
+        return None
+    text = read_token_argument(argument)
+    if argument != "-" and "gs1" not in text.lower():
+        raise UsageError(
+            "invalid transfer code: it must start with 'gs1-'",
+            f"to download a file by its name, run 'gossipcache export {shlex.quote(argument)}'",
+        )
+    return text
+
+
 @click.command("get", epilog=format_examples("get gs1-...", "get gs1-... -O - | tar x"))
-@click.argument("code", required=False)
+@click.argument("code", required=False, callback=_read_code_argument)
 @click.option(
     "-O",
     "--output",
@@ -221,12 +237,11 @@ def get_command(
         print_stderr(json.dumps(result))
 
 
-def _connect(options: GlobalOptions, argument: str, session: SessionFunc[R], hint: str) -> R:
-    """Run `session` with the machine whose transfer code is in `argument`."""
+def _connect(options: GlobalOptions, text: str, session: SessionFunc[R], hint: str) -> R:
+    """Run `session` with the machine whose transfer code is in `text`."""
     from gossipcache.auth.invites import parse_transfer_code
     from gossipcache.direct.rendezvous import connect_and_run
 
-    text = read_token_argument(argument)
     start = text.lower().find("gs1")  # A `gossipcache get` command may precede the code.
     code = parse_transfer_code(text[max(start, 0) :])
     return connect_and_run(code, session, options.notify, hint, home=str(options.home.path))
