@@ -5,7 +5,6 @@ from __future__ import annotations
 import filecmp
 import itertools
 import os
-import signal
 from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -42,7 +41,6 @@ def demo_command(options: GlobalOptions, size: int) -> None:
     Starts three nodes on this machine and imports a file with two copies. Then kills the node that
     imported it, and exports the file from the node that has no copy.
     """
-    signal.signal(signal.SIGTERM, signal.default_int_handler)
     # Imported late, because `gossipcache --help` loads this module.
     from gossipcache.testing import cluster
 

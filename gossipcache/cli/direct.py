@@ -213,7 +213,8 @@ def get_command(
         raise click.UsageError("--merge requires -O PATH")
     output_options = OutputOptions(umask=get_umask(), overwrite=overwrite)
     stream = None if output is None else open_output_stream(output, overwrite=overwrite)
-    with options.create_progress_bar("get") as bar:
+    writes_stdout = output is not None and is_stdout(output)
+    with options.create_progress_bar("get", writes_stdout=writes_stdout) as bar:
         session = partial(
             run_receiver, output=output, options=output_options, progress=bar, merge=merge
         )
@@ -231,7 +232,7 @@ def get_command(
             result = listen_and_run(
                 listen, session, options.notify, print_command, ttl_s, max_sessions=1
             )
-    if output is None or not is_stdout(output):
+    if not writes_stdout:
         options.print_result(result, lambda: [_format_download(result)])
     elif options.is_json:
         print_stderr(json.dumps(result))

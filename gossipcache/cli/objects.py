@@ -249,7 +249,7 @@ def export_command(
     target = target or "./"
     request = build_export_request(task, target, **flags)
     client = options.connect()
-    with options.create_progress_bar("export") as bar:
+    with options.create_progress_bar("export", writes_stdout=is_stdout(target)) as bar:
         result = export(client, request, bar)
     print_export_result(options, result, target, dry_run=request.dry_run)
 

@@ -24,6 +24,7 @@ from gossipcache.client.exports import (
     check_destination,
     export,
     is_regular_destination,
+    is_stdout,
 )
 from gossipcache.client.once import get_or_create, save_private_result
 from gossipcache.errors import GossipcacheError, UsageError
@@ -95,7 +96,7 @@ def once_command(
         save_private_result(output, path, overwrite=overwrite)
         return warning
 
-    with options.create_progress_bar("once") as bar:
+    with options.create_progress_bar("once", writes_stdout=is_stdout(target)) as bar:
         result, imported = get_or_create(
             client,
             ImportRequest(None, cid, tag, ttl_s, copies, times=times),

@@ -51,6 +51,7 @@ class GlobalOptions:
     """Whether to start a standalone node if none is running and no cluster is configured."""
     _home: Home | None = None
     _warnings: set[str] = field(default_factory=set)
+    _bar: ProgressBar | None = None
 
     @property
     def home(self) -> Home:
@@ -96,14 +97,26 @@ class GlobalOptions:
 
         return CheckoutCache(find_checkout_root(self.home))
 
-    def create_progress_bar(self, title: str) -> ProgressBar:
-        """Return a progress bar that is drawn only if stderr is a terminal."""
-        enabled = sys.stderr.isatty() and not self.quiet and not self.no_progress
-        return ProgressBar(title, enabled=enabled, notify=self.notify)
+    def create_progress_bar(self, title: str, *, writes_stdout: bool = False) -> ProgressBar:
+        """Return a progress bar that is drawn only if stderr is a terminal.
+
+        Pass `writes_stdout` if content goes to stdout, which must not share a terminal with a bar.
+        """
+        is_wanted = not self.quiet and not self.no_progress
+        is_terminal_busy = writes_stdout and sys.stdout.isatty()
+        enabled = is_wanted and sys.stderr.isatty() and not is_terminal_busy
+        self._bar = ProgressBar(title, enabled=enabled, notify=self.notify)
+        return self._bar
+
+    def _clear_progress_bar(self) -> None:
+        """Erase the bar, or the next line would be appended to it. Its next event redraws it."""
+        if self._bar is not None:
+            self._bar.close()
 
     def notify(self, message: str) -> None:
         """Print `message` to stderr, unless `--quiet` is set."""
         if not self.quiet:
+            self._clear_progress_bar()
             print_stderr(escape_control_chars(insert_home_flag(message, self.home_path)))
 
     def warn(self, message: str, hint: str | None = None) -> None:
@@ -130,6 +143,7 @@ class GlobalOptions:
         self, result: object, render: Callable[[], Iterable[str]], **more: object
     ) -> None:
         """Print `result` and `more` as one JSON object, or the lines that `render` returns."""
+        self._clear_progress_bar()
         if self.is_json:
             click.echo(format_json(result, **more))
         else:

@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+from contextlib import redirect_stderr, redirect_stdout
+
 import pytest
 
+from gossipcache.cli.options import GlobalOptions
 from gossipcache.cli.output import ProgressBar
 from gossipcache.model.results import Progress
-from tests.cli.conftest import RunCli
+from tests.cli.conftest import FakeTerminal, RunCli
 from tests.embedded import EmbeddedDaemon
+
+ERASE_LINE = "\x1b[2K"
 
 
 def test_control_characters_in_names_are_escaped(run: RunCli, daemon: EmbeddedDaemon) -> None:
@@ -25,6 +30,40 @@ def test_progress_bar_reports_each_wait_once_when_disabled() -> None:
     assert messages == [
         f"waiting for {item}" for item in ("n0 (offline)", "n1 (busy)", "n1 (busy)")
     ]
+
+
+@pytest.fixture
+def options(monkeypatch: pytest.MonkeyPatch) -> GlobalOptions:
+    """Return options for a terminal that understands escape sequences."""
+    monkeypatch.setenv("FORCE_COLOR", "1")
+    monkeypatch.setenv("TERM", "xterm")
+    return GlobalOptions()
+
+
+def test_progress_bar_is_erased_before_line_is_printed(options: GlobalOptions) -> None:
+    terminal = FakeTerminal()
+    with (
+        redirect_stdout(terminal),
+        redirect_stderr(terminal),
+        options.create_progress_bar("export") as bar,
+    ):
+        bar(Progress("export", 1, 9))
+        options.notify("note")
+        assert terminal.getvalue().endswith(f"{ERASE_LINE}note\n")
+        bar(Progress("export", 2, 9))
+        options.print_result({}, lambda: ["result"])
+        assert terminal.getvalue().endswith(f"{ERASE_LINE}result\n")
+
+
+def test_progress_bar_is_hidden_when_content_goes_to_terminal(options: GlobalOptions) -> None:
+    terminal = FakeTerminal()
+    with (
+        redirect_stdout(terminal),
+        redirect_stderr(terminal),
+        options.create_progress_bar("export", writes_stdout=True) as bar,
+    ):
+        bar(Progress("export", 1, 9))
+    assert terminal.getvalue() == ""
 
 
 def test_progress_bar_resets_when_phase_changes() -> None:
