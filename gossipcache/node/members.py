@@ -27,6 +27,9 @@ from gossipcache.system.env import Env
 
 M = TypeVar("M", bound=Message)
 
+REJOIN_PERIOD_S = 120.0
+"""For this long after a start, members that we have not heard from may simply be booting too."""
+
 
 class Members:
     """Answers questions about members, including this node, and sends requests to them."""
@@ -44,6 +47,7 @@ class Members:
         self._membership = membership
         self._trust = trust
         self._transport = transport
+        self._started_at = trio.current_time()
 
     def is_trusted(self, node: NodeId) -> bool:
         """Return whether `node` is this node or a trusted member."""
@@ -129,17 +133,20 @@ class Members:
         return self._membership.ring().replicas(task_id)
 
     def get_name(self, node: NodeId) -> str:
-        """Return a member's name, or its hexadecimal id if the member is unknown."""
+        """Return a member's last known name, or its hexadecimal id if we have never seen it."""
         member = self._membership.get_member(node)
-        return member.name if member is not None else node.hex()
+        if member is not None:
+            return member.name
+        return self._membership.last_names.get(node, node.hex())
 
     def describe_offline(self, nodes: Sequence[NodeId]) -> tuple[str, str]:
         """Return the names of schedulers that count as offline, and how to get them back."""
         names = list(map(self.get_name, nodes))
         hint = f"start them, or run 'gossipcache cluster forget {shlex.join(names)}'"
+        is_rejoining = trio.current_time() < self._started_at + REJOIN_PERIOD_S
+        if is_rejoining and set(nodes) & set(self._membership.list_unseen()):
+            hint = "this node has just started; wait for the other machines, or start them"
         for position, node in enumerate(nodes):
-            # The hint needs the id of a scheduler that is no longer in the member list.
-            names[position] = self._membership.last_names.get(node, names[position])
             fault = self._membership.get_disk_fault(node)
             if fault:
                 remedy = "free up space" if fault == "full" else "check the disk"

@@ -218,7 +218,7 @@ class MembershipService:
         self.revoked: dict[NodeId, Member] = {}
         """The members that this process has removed because they were revoked."""
         self.last_names: dict[NodeId, str] = {}
-        """The names of schedulers, for when they are offline after a day or after our restart."""
+        """The names of saved members and of schedulers, for when the member list lacks them."""
         self._changed = trio.Event()
         self._changed_at = 0.0
         self._down_since: dict[NodeId, float] = {}

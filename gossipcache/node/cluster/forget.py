@@ -79,8 +79,15 @@ class ForgetService:
 
     def _resolve_name(self, name: str) -> list[NodeId]:
         """Prefer the offline members with this name, because a reinstalled machine keeps it."""
-        namesakes = (member for member in self.membership.members() if member.name == name)
-        offline = [member.node_id for member in namesakes if member.state != "alive"]
+        states = {member.node_id: member.state for member in self.membership.members()}
+        # After a restart, the member list lacks the machines that have been offline since.
+        known = {
+            *states,
+            *self.membership.list_unseen(),
+            *self.record_server.list_offline_members(),
+        }
+        namesakes = [node for node in sorted(known) if self.members.get_name(node) == name]
+        offline = [node for node in namesakes if states.get(node) != "alive"]
         return offline or [self.members.resolve_node_id(name)]
 
     async def forget_and_wait(self, nodes: Collection[NodeId]) -> None:

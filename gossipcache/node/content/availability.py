@@ -405,7 +405,7 @@ class AvailabilityChecker:
 
     def _describe_node(self, node: NodeId) -> str:
         member = self.membership.get_member(node)
-        return node.hex() if member is None else f"{member.name} {member.address}"
+        return self.members.get_name(node) if member is None else f"{member.name} {member.address}"
 
 
 def format_name_arguments(query: TaskQuery) -> str:

@@ -8,7 +8,8 @@ from dataclasses import replace
 import pytest
 import trio
 
-from gossipcache.errors import Conflict, NotPermitted
+from gossipcache.errors import Conflict, NotPermitted, QuorumLost
+from gossipcache.node.members import REJOIN_PERIOD_S
 from gossipcache.protocol.messages.records import ForgetRequest, ForgetResponse
 from tests.node.content.helpers import list_complete
 from tests.node.harness import SimCluster, run_in_cluster
@@ -48,6 +49,25 @@ def test_hinted_forget_restores_cluster_when_one_of_two_is_reinstalled(
         assert not world.node(survivor).list_problems()
         assert not world.node(new).list_problems()
         assert not (await world.import_content(new, "later", SIZE)).warnings
+
+    run_in_cluster(test, nodes=2)
+
+
+def test_offline_member_keeps_its_name_when_node_restarts() -> None:
+    async def test(world: SimCluster) -> None:
+        await trio.sleep(5.0)
+        await world.stop("n1")
+        await world.stop("n0")
+        await world.start("n0")
+        await trio.sleep(30.0)
+        problems = world.node("n0").list_problems()
+        (lost,) = (problem for problem in problems if problem.code == QuorumLost.code)
+        assert "n1" in lost.message
+        assert "forget" not in lost.hint, "the other machine may still be booting"
+        await trio.sleep(REJOIN_PERIOD_S)
+        assert any("forget n1'" in problem.hint for problem in world.node("n0").list_problems())
+        result = await world.run_on_node("n0", lambda node: node.forget(["n1"]))
+        assert [node.name for node in result.forgotten] == ["n1"]
 
     run_in_cluster(test, nodes=2)
 
