@@ -67,7 +67,7 @@ SYSTEM_APIS = {
 }  # fmt: skip
 UNSIMULATED = (
     "__main__", "cli", "client", "daemon", "direct", "httpd", "testing",
-    "home.config_file", "home.directory", "home.host",
+    "home.config_file", "home.directory", "home.host", "home.system_node",
     "system.daemonize", "system.disk", "system.fd_passing", "system.fork_safety",
     "system.real_env", "system.sockets", "system.tcp_stream",
 )  # fmt: skip

@@ -35,7 +35,6 @@ from gossipcache.errors import (
     Conflict,
     GossipcacheError,
     NodeUnreachable,
-    NotPermitted,
     UsageError,
     from_code,
 )
@@ -46,6 +45,7 @@ from gossipcache.home.directory import (
     parse_ready_line,
     write_private_file,
 )
+from gossipcache.home.system_node import check_system_node_not_hidden
 from gossipcache.model.ids import (
     Address,
     parse_address,
@@ -223,6 +223,7 @@ def leave_command(options: GlobalOptions, force: bool) -> None:
     result = drain_and_stop(options, DrainRequest(force, leave=True))
     home.credentials_path.unlink()
     home.forget_members()
+    home.allow_autostart()  # The drain has blocked it, but the node is standalone now.
     (home.path / format_journal_name(credentials.cluster_id)).unlink(missing_ok=True)
     # Outside a cluster, a node may only use loopback addresses.
     update_config(home, dict.fromkeys(("listen", "join", "advertise")))
@@ -237,14 +238,7 @@ def _lock_home_for_enrollment(options: GlobalOptions) -> Home:
             enroll.
         HomeInUse: Another host is using the home directory.
     """
-    home = options.home
-    if home.is_default and not home.is_locked() and not home.credentials_path.exists():
-        client = ControlClient(home)
-        if client.is_node_listening() and client.uses_system_node:
-            raise NotPermitted(
-                "cannot change the cluster of the system-wide node while its service is running",
-                "ask its administrator, or add '--home ~/gossipcache' to run your own node",
-            )
+    check_system_node_not_hidden(options.home, "change the node's cluster")
     return click.get_current_context().with_resource(options.lock_home(Home.lock_enrollment))
 
 

@@ -36,6 +36,7 @@ from gossipcache.errors import (
     normalize_error,
 )
 from gossipcache.home.directory import SYSTEM_SOCKET, Home, absolute_path, parse_ready_line
+from gossipcache.home.system_node import check_system_node_not_hidden
 from gossipcache.model.results import (
     ClusterOverview,
     DrainResult,
@@ -188,6 +189,7 @@ def start_command(options: GlobalOptions, /, **flags: object) -> None:
     command then exits with code 4; later starts only print a warning. The exit code is 10 if --join
     points to a different cluster.
     """
+    check_system_node_not_hidden(options.home, "start the node")
     _start_node(options, _flags_to_settings(flags))
 
 
@@ -204,6 +206,7 @@ def restart_command(options: GlobalOptions, /, **flags: object) -> None:
     from gossipcache.home.settings import check_extras
 
     home, overrides = options.home, _flags_to_settings(flags)
+    check_system_node_not_hidden(home, "restart the node")
     settings = read_settings(home, overrides)  # Reject invalid settings before stopping the node.
     check_extras(settings)
     with stop_for_restart(options):
@@ -327,8 +330,8 @@ def _is_rejection(problem: JoinFailure) -> bool:
 def stop_command(options: GlobalOptions) -> None:
     """Stop the node.
 
-    Warns about files that exist only on this node, because they are unavailable until it starts
-    again. Use 'gossipcache node drain' to copy them to other nodes first.
+    The next file command starts it again. Warns about files that exist only on this node, because
+    they are unavailable until then. Use 'gossipcache node drain' to copy them to other nodes first.
     """
     home, client = options.home, ControlClient(options.home)
     was_running, sole_copies = home.is_locked(), None
@@ -374,7 +377,8 @@ def drain_command(options: GlobalOptions, force: bool) -> None:
     Each file is copied until other trusted machines hold as many copies as were requested at
     import. If too few of them stay, each gets a copy, and the command warns. If some files cannot
     be copied, the command lists them and exits with code 9. The node keeps running if the command
-    fails or is interrupted. Several nodes can be drained at the same time.
+    fails or is interrupted. Several nodes can be drained at the same time. A drained node
+    stays stopped until 'gossipcache node start'.
 
     The last scheduler cannot be drained while other members remain (exit code 10).
     """
@@ -407,13 +411,7 @@ def status_command(options: GlobalOptions) -> None:
     The exit code is 4 if the node is not running.
     """
     client = ControlClient(options.home)
-    try:
-        status = client.send(StatusRequest(), timeout_s=STATUS_TIMEOUT_S)
-    except NodeUnreachable as error:
-        from gossipcache.client.autostart import explain_system_node_access
-
-        message = f"{error.message}{explain_system_node_access(client.home)}"
-        raise NodeUnreachable(message, error.hint) from error
+    status = client.send(StatusRequest(), timeout_s=STATUS_TIMEOUT_S)
     # Only the schedulers know the state of the records. A node of an older version has no overview.
     overview = None
     with suppress(NotFound):

@@ -48,7 +48,7 @@ class GlobalOptions:
     quiet: bool = False
     no_progress: bool = False
     autostart: bool = False
-    """Whether to start a standalone node if none is running and no cluster is configured."""
+    """Whether to start the node if it is not running."""
     _home: Home | None = None
     _warnings: set[str] = field(default_factory=set)
     _bar: ProgressBar | None = None

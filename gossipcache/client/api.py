@@ -39,6 +39,7 @@ from gossipcache.errors import (
     from_code,
 )
 from gossipcache.home.directory import Home
+from gossipcache.home.system_node import explain_missing_node
 from gossipcache.model.ids import encode_task_name
 from gossipcache.model.path_filter import ALL_PATHS, PathFilter
 from gossipcache.model.results import (
@@ -475,7 +476,7 @@ class ControlClient:
             connection.connect(timeout_s)
         except (FileNotFoundError, ConnectionRefusedError, NotADirectoryError) as error:
             self.home.check_not_used_by_other_host()
-            raise NodeUnreachable(f"no node is running in {self.home.path}") from error
+            raise explain_missing_node(self.home) from error
         except PermissionError as error:
             raise NotPermitted(
                 f"the home directory {self.home.path} belongs to another user",

@@ -26,7 +26,12 @@ from gossipcache.errors import (
     from_code,
 )
 from gossipcache.home.config_file import read_config_text
-from gossipcache.home.directory import SYSTEM_SOCKET, Home, RunMode, open_private_file
+from gossipcache.home.directory import Home, RunMode, open_private_file, parse_ready_line
+from gossipcache.home.system_node import (
+    can_use_system_socket,
+    explain_missing_node,
+    has_system_node,
+)
 from gossipcache.requests import LimitsChange, LimitsRequest
 from gossipcache.system.fork_safety import close_in_forked_children, fork_lock
 
@@ -159,18 +164,21 @@ def start_background_node(home: Home, mode: RunMode, flags: dict[str, object]) -
 def find_matching_node(home: Home, settings: Settings) -> str | None:
     """Return the running node's ready line if it was started with the flags in `settings`.
 
-    Returns None if no node is running, or if the node was started automatically and can therefore
-    be replaced. Raises `HomeInUse` if the flags differ.
+    Returns None if no node is running, or if one that was started automatically must be replaced.
+    Raises `HomeInUse` if the flags of any other node differ.
     """
     home.check_node_can_be_stopped()
     running = home.find_running_node()
-    if running is None or running.mode == "auto":
+    if running is None:
         return None
     current = fetch_running_settings(home)
     flags = {setting.key: setting.json_value for setting in settings if setting.origin == "flag"}
     differing = [
         f"{key}={json.dumps(new)}" for key, new in flags.items() if new != current.get(key)
     ]
+    is_offline = parse_ready_line(running.ready)["listen"] == "none"
+    if running.mode == "auto" and (differing or is_offline):
+        return None
     if differing:
         raise HomeInUse(
             f"a node is already running in {home.path} (pid {running.pid}),"
@@ -187,7 +195,7 @@ def ensure_node_listening(
 
     Args:
         client: Connects to its home's node or, for the default home, to the system-wide node.
-        start: Whether to start a standalone node if none is running and the home is in no cluster.
+        start: Whether to start the node if it is not running and nothing rules that out.
         announce: Called with a message for the user before a node is started.
 
     Raises:
@@ -197,55 +205,26 @@ def ensure_node_listening(
     home = client.home
     if client.is_node_listening() or wait_for_starting_node(client):
         return client
-    if not (start and _can_autostart(home)):
-        raise NodeUnreachable(
-            f"no node is running in {home.path}{explain_system_node_access(home)}"
-        )
+    if not start or not can_autostart(home):
+        raise explain_missing_node(home)
     home.prepare()
     with home.lock_startup():
-        if not client.is_node_listening():
-            if read_settings(home, {}).has_listeners:
-                announce(f"starting the node in {home.path}")
-            else:
-                announce(
-                    f"starting a node for this user only in {home.path} (no network port)"
-                    + explain_system_node_access(home)
-                )
-            start_background_node(home, "auto", {})
+        if client.is_node_listening():
+            return client
+        if home.is_member() or read_settings(home, {}).has_listeners:
+            announce(f"starting the node in {home.path}")
+        else:
+            announce(f"starting a node for this user only in {home.path} (no network port)")
+        start_background_node(home, "auto", {})
     return client
 
 
-def explain_system_node_access(home: Home) -> str:
-    """Return a suffix for error messages that explains why the system-wide node is not used."""
-    if _can_use_system_socket(home):
-        return "; the system-wide node is not responding"
-    if not home.is_default or not os.path.lexists(SYSTEM_SOCKET):
-        return ""
-    import grp
-    import pwd
-
-    try:
-        group, user = grp.getgrgid(os.lstat(SYSTEM_SOCKET).st_gid), pwd.getpwuid(os.geteuid())
-    except (OSError, KeyError):  # The user or the group has no name.
-        return "; the system-wide node is reserved for other users"
-    if group.gr_gid in os.getgrouplist(user.pw_name, user.pw_gid):
-        remedy = f"log in again to activate your membership of the group {group.gr_name}"
-    else:
-        remedy = f"ask an administrator to run 'usermod -aG {group.gr_name} {user.pw_name}'"
-    return f"; to use the system-wide node, {remedy}"
-
-
-def _can_use_system_socket(home: Home) -> bool:
-    return home.is_default and os.access(SYSTEM_SOCKET, os.W_OK)
-
-
-def _can_autostart(home: Home) -> bool:
-    """Return whether a standalone node may be started because no cluster is configured."""
-    if home.read_credentials() is not None or home.has_saved_members():
+def can_autostart(home: Home) -> bool:
+    """Return whether the node in `home` may be started without the user asking for it."""
+    if has_system_node(home) or home.find_autostart_obstacle():
         return False
-    settings = read_settings(home, {})
     # A listen address in the environment indicates a container that will start its own node.
-    return not settings["join"] and settings.origin("listen") != "environment"
+    return read_settings(home, {}).origin("listen") != "environment"
 
 
 def wait_for_starting_node(client: ControlClient) -> bool:
@@ -256,7 +235,7 @@ def wait_for_starting_node(client: ControlClient) -> bool:
     started = time.monotonic()
     while True:
         limit_s = START_TIMEOUT_S if client.home.is_locked() else SYSTEM_NODE_RESTART_TIMEOUT_S
-        is_expected = client.home.is_locked() or _can_use_system_socket(client.home)
+        is_expected = client.home.is_locked() or can_use_system_socket(client.home)
         if not is_expected or time.monotonic() > started + limit_s:
             return False
         if client.is_node_listening():

@@ -102,8 +102,8 @@ class Cache:
         Args:
             home: The node's home directory. Defaults to `$GOSSIPCACHE_HOME`, then to the user's
                 node, then to the system-wide node.
-            start: Whether to start a standalone node in the background if none is running and
-                the home does not belong to a cluster. If false, calls raise `NodeUnreachable`.
+            start: Whether to start the node in the background if it is not running. If false,
+                or if the node was drained or belongs to `node run`, calls raise `NodeUnreachable`.
             consistent: Whether reads raise `TimedOut` if no quorum of schedulers is reachable. By
                 default they return the newest version within reach. A warning is then added to
                 the result, or logged to the "gossipcache" logger. `watch` waits for a quorum

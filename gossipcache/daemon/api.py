@@ -9,13 +9,13 @@ from __future__ import annotations
 import shlex
 from collections.abc import Callable, Mapping
 from inspect import isawaitable
-from pathlib import Path
 from typing import Any
 
 import trio
 
 from gossipcache.daemon.handlers import HANDLERS, ApiCall, decode_json_object
 from gossipcache.errors import GossipcacheError, NotFound, NotPermitted, UsageError
+from gossipcache.home.directory import Home
 from gossipcache.httpd.exchange import JSON_HEADER, Exchange, HttpRequest, status_for_error
 from gossipcache.httpd.ndjson import encode_error_line, encode_line
 from gossipcache.node.audit import Caller, current_caller
@@ -35,7 +35,7 @@ class ControlApi:
     """
 
     def __init__(
-        self, node: Node, home: Path, stop: Callable[[], None], low_limits: Mapping[str, int]
+        self, node: Node, home: Home, stop: Callable[[], None], low_limits: Mapping[str, int]
     ) -> None:
         self._node = node
         self._home = home
@@ -83,13 +83,13 @@ class ControlApi:
             action = request_type.action or f"call {request_type.route}"
             raise NotPermitted(
                 f"cannot {action}: the shared socket grants no administration",
-                f"run the command as root with '--home {shlex.quote(str(self._home))}',"
+                f"run the command as root with '--home {shlex.quote(str(self._home.path))}',"
                 " on the machine or in the container where the node runs",
             )
         has_json_body = http_request.method in ("POST", "PUT") and not request_type.has_raw_body
         body = decode_json_object(await exchange.read_body()) if has_json_body else {}
         request = request_type.from_parameters({**http_request.query, **body, **path_parameters})
-        call = ApiCall(exchange, self._node, is_admin, self._stop, self._low_limits)
+        call = ApiCall(exchange, self._node, self._home, is_admin, self._stop, self._low_limits)
         result = HANDLERS[request_type](call, request)
         if isawaitable(result):
             result = await result

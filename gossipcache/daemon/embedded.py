@@ -232,6 +232,8 @@ async def open_node(
                     RunningNode(os.getpid(), "embedded", "", resolved.to_json())
                 )
             networked = resolved.has_cluster_address
+            if networked:
+                node_home.block_autostart("another program last ran it")
             async with (
                 running_node(node_home, resolved, networked=networked) as node,
                 trio.open_nursery() as nursery,

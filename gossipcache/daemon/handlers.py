@@ -33,6 +33,7 @@ from msgspec.structs import replace
 from gossipcache import requests
 from gossipcache.auth.invites import InviteRole
 from gossipcache.errors import Conflict, GossipcacheError, TimedOut, UsageError
+from gossipcache.home.directory import Home
 from gossipcache.httpd.connection import close_in_thread
 from gossipcache.httpd.exchange import JSON_HEADER, Exchange, parse_uint
 from gossipcache.httpd.ndjson import NDJSON_HEADER, BatchResultWriter, ProgressWriter, encode_line
@@ -67,6 +68,7 @@ class ApiCall:
 
     exchange: Exchange
     node: Node
+    home: Home
     is_admin: bool
     stop: Callable[[], None]
     """Starts a graceful shutdown of the process."""
@@ -102,6 +104,7 @@ async def drain_node(call: ApiCall, request: requests.DrainRequest) -> None:
         await _stream_operation(call, drain)
     finally:
         if is_drained:  # Even if the client has disconnected.
+            call.home.block_autostart("it was drained")
             call.stop()
 
 

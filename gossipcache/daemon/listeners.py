@@ -54,7 +54,7 @@ class ControlServer:
         low_limits: Mapping[str, int] = MappingProxyType({}),
     ) -> None:
         self._home = home
-        self.api = ControlApi(node, home.path, stop, low_limits)
+        self.api = ControlApi(node, home, stop, low_limits)
 
     async def serve(
         self,

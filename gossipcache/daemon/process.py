@@ -127,6 +127,11 @@ def run_daemon(home: Home, settings: Settings, mode: RunMode, on_ready: ReadyCal
     if mode != "auto":
         stop_autostarted_node(home)
     with home.lock_node():
+        if mode == "foreground":
+            # Its flags are not saved, and a service manager may be about to start it again.
+            home.block_autostart("'node run' last started it")
+        else:
+            home.allow_autostart()
         try:
             trio.run(partial(_serve_until_stopped, home, settings, mode, on_ready, limits))
         except BaseExceptionGroup as group:
@@ -153,6 +158,7 @@ async def _serve_until_stopped(
 ) -> None:
     stopping, serving, draining = trio.Event(), trio.Event(), trio.Event()
     drain_timeout_s = settings["drain_timeout_s"]
+    networked = mode != "auto" or settings.has_cluster_address or home.is_member()
 
     def on_signal(signum: int) -> None:
         if stopping.is_set() or draining.is_set():
@@ -170,9 +176,7 @@ async def _serve_until_stopped(
         await outer.start(_receive_signals, on_signal)
         outer.start_soon(_enforce_shutdown_deadline, stopping, serving, outer.cancel_scope)
         async with (
-            running_node(
-                home, settings, networked=mode != "auto" or settings.has_cluster_address
-            ) as node,
+            running_node(home, settings, networked=networked) as node,
             trio.open_nursery() as nursery,
         ):
             control = ControlServer(home, node, stopping.set, limits)
@@ -206,7 +210,7 @@ async def _serve_until_stopped(
             nursery.start_soon(
                 run_and_log_errors, node.metrics, "reporting readiness", report_ready
             )
-            if mode == "auto" and not settings.has_listeners:
+            if not networked and not settings.has_listeners:
                 nursery.start_soon(_stop_when_idle, control, settings["idle_timeout_s"], stopping)
             nursery.start_soon(drain_and_stop, node)
             await stopping.wait()

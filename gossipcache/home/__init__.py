@@ -2,7 +2,8 @@
 
 Start with `directory.Home`, which locates and locks the files in a home directory. `settings`
 resolves flags, environment variables and `config.toml`, and `config_file` edits that file. `host`
-distinguishes between hosts that share a home directory.
+distinguishes between hosts that share a home directory, and `system_node` detects a system-wide
+node.
 
 The CLI imports this package on every run, so it must not import Trio.
 """

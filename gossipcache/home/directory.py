@@ -115,6 +115,7 @@ class Home:
         self._start_lock_path = self.path / "start.lock"
         self._cluster_lock_path = self.path / "cluster.lock"
         self._running_path = self.path / "node.json"
+        self._no_autostart_path = self.path / "node.no-autostart"
 
     @property
     def is_per_host(self) -> bool:
@@ -326,6 +327,27 @@ class Home:
     def has_saved_members(self) -> bool:
         """Return whether the previous run saved any member addresses to reconnect to."""
         return bool(_read_json_object(self.members_path).get("members"))
+
+    def is_member(self) -> bool:
+        """Return whether the node belongs to a cluster, including one on loopback."""
+        return self.credentials_path.exists() or self.has_saved_members()
+
+    def block_autostart(self, reason: str) -> None:
+        """Keep commands from starting the node on demand, and the machine from doing so at boot."""
+        with suppress(OSError):  # The node must work even on a full or read-only disk.
+            write_private_file(self._no_autostart_path, json.dumps({"reason": reason}).encode())
+
+    def allow_autostart(self) -> None:
+        """Undo `block_autostart`."""
+        with suppress(OSError):
+            self._no_autostart_path.unlink()
+
+    def find_autostart_obstacle(self) -> str | None:
+        """Return why the node may only be started explicitly, or None if nothing prevents it."""
+        with suppress(FileNotFoundError, NotADirectoryError):
+            if self.key_path.stat().st_uid != os.geteuid():
+                return "it belongs to another user"
+        return _read_json_object(self._no_autostart_path).get("reason")
 
     @contextmanager
     def lock_node(self) -> Iterator[None]:

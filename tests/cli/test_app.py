@@ -11,10 +11,11 @@ from pathlib import Path
 import pytest
 
 from gossipcache import __version__
+from gossipcache.cli.app import main
 from gossipcache.cli.reference import render_reference
 from gossipcache.home.directory import Home
 from tests.cli.conftest import RunCli
-from tests.embedded import EmbeddedDaemon
+from tests.embedded import EmbeddedDaemon, found_cluster
 
 
 @pytest.mark.parametrize("command", ["unpin x", "gc", "verify", "members", "ring"])
@@ -29,10 +30,35 @@ def test_no_start_prevents_autostart(run: RunCli, home: Home) -> None:
     assert not home.is_locked()
 
 
-def test_autostart_is_skipped_when_join_is_configured(run: RunCli, home: Home) -> None:
-    home.prepare()
-    home.config_path.write_text('join = ["127.0.0.1:1"]')
+def test_autostart_is_skipped_when_environment_sets_address(
+    run: RunCli, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("GOSSIPCACHE_LISTEN", "127.0.0.1:0")
     assert run("ls").code == 4
+
+
+def test_autostart_is_skipped_when_home_belongs_to_another_user(
+    run: RunCli, home: Home, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    found_cluster(home)
+    monkeypatch.setattr("os.geteuid", lambda: home.key_path.stat().st_uid + 1)
+    assert run("ls").code == 4
+    assert not home.is_locked()
+
+
+@pytest.mark.parametrize(
+    ("command", "exit_code"),
+    [("ls", 4), ("node start", 10), ("node restart --quota 1GiB", 10), ("cluster init", 10)],
+)
+def test_private_node_is_not_started_when_system_node_is_stopped(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, command: str, exit_code: int
+) -> None:
+    (tmp_path / "unit").touch()
+    monkeypatch.setattr("gossipcache.home.system_node.SYSTEM_UNIT_LINK", tmp_path / "unit")
+    monkeypatch.setenv("XDG_DATA_HOME", str(tmp_path))
+    monkeypatch.delenv("GOSSIPCACHE_HOME", raising=False)
+    assert main(command.split()) == exit_code
+    assert not (tmp_path / "gossipcache").exists()
 
 
 def test_version_and_help_commands_match_flags(run: RunCli) -> None:

@@ -189,6 +189,41 @@ def test_standalone_node_autostarts_and_is_replaced_by_node_start(
     assert (tmp_path / "out").read_bytes() == b"content"
 
 
+@pytest.mark.slow
+def test_file_command_starts_stopped_member(run: Run, home: Home) -> None:
+    created = json.loads(run("--json", "cluster", "init", "--listen", "127.0.0.1:0").stdout)
+    assert run("node", "stop").returncode == 0
+    for command in ("node status", "doctor", "config show", "members"):
+        run(*command.split())
+        assert not home.is_locked(), command
+    assert run("ls").stderr.startswith("starting the node")
+    running = home.find_running_node()
+    assert running is not None
+    assert parse_ready_line(running.ready)["listen"] == created["listen"]
+    assert run("node", "start").returncode == 0
+    assert home.find_running_node() == running, "its transfers must not be interrupted"
+
+
+@pytest.mark.slow
+def test_file_command_does_not_start_drained_node(run: Run) -> None:
+    assert run("node", "start").returncode == 0
+    assert run("node", "drain").returncode == 0
+    assert run("ls").returncode == 4
+    assert run("node", "start").returncode == 0
+    assert run("node", "stop").returncode == 0
+    assert run("ls").returncode == 0
+
+
+@pytest.mark.slow
+def test_file_command_does_not_start_node_that_last_ran_in_foreground(
+    foreground: subprocess.Popen[str], run: Run
+) -> None:
+    read_ready_line(foreground)
+    foreground.kill()
+    foreground.wait()
+    assert run("ls").returncode == 4
+
+
 def list_inherited_files(pid: int, outside: Path) -> list[str]:
     """Return the open files that the process must have inherited from its caller."""
     known = ("anon_inode:", "socket:", "pipe:", "/dev/null", "/dev/urandom", str(outside / "home"))

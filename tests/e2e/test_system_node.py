@@ -220,15 +220,20 @@ def test_status_reports_which_node_was_selected(shared: SharedMachine) -> None:
 
     assert chosen(ALICE) == chosen(0) == "machine"
     assert "system-wide node" in shared.gossipcache(ALICE, "node", "status").stdout
-    shared.gossipcache(ALICE, "node", "start")
+    own_home = ("--home", f"/home/{ALICE}/.local/share/gossipcache")
+    shared.gossipcache(ALICE, *own_home, "node", "start")
     assert chosen(ALICE) == "user"
-    assert chosen(ALICE, "--home", f"/home/{ALICE}/.local/share/gossipcache") == "home"
+    assert chosen(ALICE, *own_home) == "home"
     shared.gossipcache(ALICE, "node", "stop")
     assert chosen(ALICE) == "machine"
-    started = shared.gossipcache(CAROL, "ls").stderr
-    assert "a node for this user only" in started
-    assert "reserved for other users" in started
-    assert chosen(CAROL) == "user"
+
+
+@pytest.mark.slow
+def test_private_node_never_hides_system_wide_node(shared: SharedMachine) -> None:
+    shared.expect_denied(ALICE, "node", "start")
+    shared.expect_denied(ALICE, "node", "restart", "--quota", "1GiB")
+    shared.gossipcache(CAROL, "ls", exit_code=4)
+    assert shared.run(0, "find", "/home", "-name", "node.key").stdout == ""
 
 
 @pytest.mark.slow
@@ -237,9 +242,8 @@ def test_user_outside_group_is_told_how_to_get_access(
 ) -> None:
     def warnings(members: str) -> tuple[str, str]:
         (tmp_path / "group").write_text(f"cache:x:{NODE}:{members}\ncarol:x:{CAROL}:\n")
-        shared.gossipcache(CAROL, "node", "stop", exit_code=None)
         status = shared.gossipcache(CAROL, "node", "status", exit_code=4).stderr
-        return status, shared.gossipcache(CAROL, "ls").stderr
+        return status, shared.gossipcache(CAROL, "ls", exit_code=4).stderr
 
     (tmp_path / "passwd").write_text(f"carol:x:{CAROL}:{CAROL}::/home/{CAROL}:/bin/sh\n")
     (tmp_path / "group").touch()
