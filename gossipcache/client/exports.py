@@ -28,6 +28,7 @@ from gossipcache.client.api import (
     COPY_BUFFER_BYTES,
     ControlClient,
 )
+from gossipcache.client.scratch import register_scratch
 from gossipcache.errors import (
     Conflict,
     IntegrityError,
@@ -266,9 +267,10 @@ def _fetch_and_write(
             pass
         from gossipcache.system.disk import OsDisk
 
-        disk, token = OsDisk(), os.urandom(8).hex()
+        disk = OsDisk()
+        near = PurePath(get_scratch_directory()) if request.dry_run else request.path
+        token = stack.enter_context(register_scratch(client.home, near))
         if not fds:  # Even if the store is full, the destination may be on another disk.
-            near = PurePath(get_scratch_directory()) if request.dry_run else request.path
             file = stack.enter_context(open_scratch_file_near(disk, near, token))
             result, fds, wait_for_node = stack.enter_context(
                 client.open_fetch(fetch, on_progress, file.fileno())

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from gossipcache.client.api import ControlClient
 from gossipcache.client.exports import check_destination, get_scratch_directory, open_output_stream
+from gossipcache.client.scratch import register_scratch
 from gossipcache.errors import (
     Conflict,
     GossipcacheError,
@@ -25,10 +26,12 @@ from gossipcache.errors import (
     UsageError,
     from_os_error,
 )
+from gossipcache.home.directory import Home
 from gossipcache.model.results import ImportResult, ProgressCallback
 from gossipcache.requests import ClaimRequest, ImportRequest, StatRequest, TaskQuery
 
 MAX_ATTEMPTS = 3
+_SCRATCH_PREFIX = "gossipcache-once-"
 
 R = TypeVar("R")
 
@@ -61,14 +64,14 @@ def get_or_create(
         with client.open_claim(ClaimRequest(name, timeout_s), on_progress) as claim:
             if not claim.exists:
                 request = replace(request, if_digest=claim.if_digest)
-                with _create_output(name, create) as path:
+                with _create_output(client.home, name, create) as path:
                     try:
                         imported = _import_output(client, replace(request, path=path), on_progress)
                     except QuorumLost as error:
                         warning = f"{error.message}, so this result is private and was not imported"
                         return keep_private(path, warning), None
         if claim.warning:
-            with _create_output(name, create) as path:
+            with _create_output(client.home, name, create) as path:
                 return keep_private(path, claim.warning), None
         attempts += 1
         try:
@@ -79,9 +82,12 @@ def get_or_create(
 
 
 @contextmanager
-def _create_output(name: TaskQuery, create: Callable[[Path], object]) -> Iterator[Path]:
+def _create_output(home: Home, name: TaskQuery, create: Callable[[Path], object]) -> Iterator[Path]:
     parent = get_scratch_directory()
-    with tempfile.TemporaryDirectory(prefix="gossipcache-once-", dir=parent) as directory:
+    with (
+        register_scratch(home, Path(parent, _SCRATCH_PREFIX)) as token,
+        tempfile.TemporaryDirectory(prefix=f"{_SCRATCH_PREFIX}{token}", dir=parent) as directory,
+    ):
         path = Path(directory, "output")
         create(path)
         if not path.exists():

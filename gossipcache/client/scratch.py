@@ -1,0 +1,63 @@
+"""Find and remove the temporary files of commands that were killed.
+
+Such files can be anywhere, so a command first leaves a note among the user's checkouts. The note is
+named by a random token that is also part of each temporary name, and it contains the path to look
+at. The command keeps it locked, so a note that can be locked belongs to a process that has died.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path, PurePath
+
+from gossipcache.errors import GossipcacheError
+from gossipcache.home.directory import FileLock, Home, find_checkout_root
+
+_NOTES_DIRECTORY = ".scratch"
+
+
+@contextmanager
+def register_scratch(home: Home, path: PurePath) -> Iterator[str]:
+    """Yield a token for the names of temporary directories beside or below `path`.
+
+    The block must remove them. If the process is killed, `remove_abandoned_scratch` does.
+    """
+    token, root = os.urandom(8).hex(), find_checkout_root(home)
+    remove_abandoned_scratch(root)
+    note = root / _NOTES_DIRECTORY / token
+    with ExitStack() as stack:
+        with suppress(GossipcacheError, OSError):  # A full or read-only home must not stop us.
+            stack.enter_context(FileLock(note)).acquire(0)
+            stack.callback(note.unlink, missing_ok=True)
+            note.write_bytes(os.fsencode(os.path.abspath(path)))
+        yield token
+
+
+def remove_abandoned_scratch(checkout_root: Path, *, dry_run: bool = False) -> int:
+    """Remove what killed commands of this user have left behind, and return its size in bytes."""
+    total_bytes = 0
+    for note in (checkout_root / _NOTES_DIRECTORY).glob("*"):
+        with suppress(GossipcacheError, OSError):
+            # A note is empty until its command has locked it.
+            path = os.fsdecode(note.read_bytes())
+            if path:
+                total_bytes += _remove_if_abandoned(note, Path(path), dry_run=dry_run)
+    return total_bytes
+
+
+def _remove_if_abandoned(note: Path, path: Path, *, dry_run: bool) -> int:
+    with FileLock(note) as lock:
+        if not lock.acquire(0):
+            return 0
+        pattern = f"*gossipcache-*{note.name}*"
+        directories = [*path.parent.glob(pattern), *path.rglob(pattern)]
+        files = [file for directory in directories for file in directory.rglob("*")]
+        size_bytes = sum(file.lstat().st_blocks * 512 for file in files)
+        if not dry_run:
+            for directory in directories:
+                shutil.rmtree(directory)
+            note.unlink()
+        return size_bytes
