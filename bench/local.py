@@ -85,7 +85,7 @@ def measure_local_import_export(job: BenchmarkParams) -> Report:
 
 def _time_import(node: NodeProcess, command: list[str]) -> Sample:
     sample = time_commands([node], [command])
-    tasks = node.run_command("ls")["tasks"]
+    tasks = node.run_command("ls", "--local")["tasks"]
     assert isinstance(tasks, list)
     for task in tasks:
         if task["cid"] != "bench":

@@ -86,7 +86,7 @@ class TaskNotFound(NotFound):
     """The file is not in the cache: it was never imported, was deleted, or has expired."""
 
     code = "not_found"  # Redeclared so that `from_code` returns this class rather than its base.
-    default_hint = "run 'gossipcache ls --all' to list the available files"
+    default_hint = "run 'gossipcache ls' to list the available files"
 
 
 class NodeUnreachable(GossipcacheError):

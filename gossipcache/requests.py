@@ -320,6 +320,17 @@ class GcRequest(Request[results.GcResult], frozen=True):
     action = "remove unused files"
 
     dry_run: Annotated[bool, Flag("Show what would be removed without removing it.")] = False
+    all: Annotated[bool, Flag("Remove everything that may be evicted, even if recent.")] = False
+
+
+class UsageRequest(Request[results.DiskUsage], frozen=True):
+    """Measure what takes space on the node. `prefix` and `summary` affect only the rows."""
+
+    route = "GET /v1/usage"
+    required_role = "user"
+
+    prefix: str = ""
+    summary: bool = False
 
 
 class VerifyRequest(Request[results.VerifyResult], frozen=True):
@@ -534,6 +545,16 @@ class LocalListRequest(Request[tuple[results.LocalTask, ...]], frozen=True):
     """List the node's own tasks."""
 
     route = ListRequest.route
+    result_key = "tasks"
+
+    prefix: str = ""
+
+
+class MirroredRequest(Request[tuple[results.ClusterTask, ...]], frozen=True):
+    """List the cluster's mirrored models, images and buckets."""
+
+    route = "GET /v1/mirrored"
+    required_role = "user"
     result_key = "tasks"
 
     prefix: str = ""

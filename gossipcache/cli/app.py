@@ -45,6 +45,7 @@ COMMAND_SECTIONS = {
         "ring": "cluster:ring_command",
     },
     "Node": {
+        "status": "status:status_command",
         "node": "node:node_group",
         "config": "config:config_group",
         "gc": "store:gc_command",

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shlex
 import socket
 import sys
 import time
@@ -53,8 +54,9 @@ from gossipcache.model.ids import (
 from gossipcache.model.results import MemberList
 from gossipcache.model.units import (
     format_count,
+    format_size,
 )
-from gossipcache.requests import DrainRequest, InviteRequest, MembersRequest
+from gossipcache.requests import DrainRequest, InviteRequest, MembersRequest, UsageRequest
 
 MEMBERS_TIMEOUT_S = 10.0
 DEFAULT_PORT = 7101
@@ -220,6 +222,7 @@ def leave_command(options: GlobalOptions, force: bool) -> None:
             f"cannot leave: the node in {home.path} is not a member of a cluster",
             "run 'gossipcache node drain' to stop it safely",
         )
+    usage = ControlClient(home).send(UsageRequest(summary=True))
     result = drain_and_stop(options, DrainRequest(force, leave=True))
     home.credentials_path.unlink()
     home.forget_members()
@@ -227,7 +230,18 @@ def leave_command(options: GlobalOptions, force: bool) -> None:
     (home.path / format_journal_name(credentials.cluster_id)).unlink(missing_ok=True)
     # Outside a cluster, a node may only use loopback addresses.
     update_config(home, dict.fromkeys(("listen", "join", "advertise")))
-    options.print_result(result, lambda: [f"left the cluster: {format_drain_result(result)}"])
+    paths = [home.path]
+    if home.checkouts_link_path.exists():
+        paths.append(home.checkouts_link_path.resolve())
+    lines = [
+        f"left the cluster: {format_drain_result(result)}",
+        f"{format_size(usage.total_bytes)} stays on this machine, including its settings;"
+        f" to remove it, run: rm -r {shlex.join(map(str, paths))}",
+    ]
+    recovery = home.recovery_link_path.resolve()
+    if recovery.exists() and recovery.is_relative_to(home.path.resolve()):
+        lines.append(f"first move the cluster's recovery key, {recovery}, to a safe place")
+    options.print_result(result, lambda: lines, remaining_bytes=usage.total_bytes)
 
 
 def _lock_home_for_enrollment(options: GlobalOptions) -> Home:

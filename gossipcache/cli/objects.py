@@ -385,7 +385,10 @@ def _confirm_delete(client: ControlClient, task: TaskQuery) -> None:
 
     Raises `Interrupted` if the user declines.
     """
-    versions = client.send(HistoryRequest(task)).versions
+    try:
+        versions = client.send(HistoryRequest(task)).versions
+    except TaskNotFound:
+        return  # It may be mirrored, and then its origin still has it.
     if not versions or not versions[-1].digest:
         return  # Already deleted.
     latest = versions[-1]

@@ -13,7 +13,7 @@ import click
 import msgspec
 
 from gossipcache.errors import GossipcacheError
-from gossipcache.model.results import ClusterOverview, Progress
+from gossipcache.model.results import ClusterOverview, DiskUsage, Progress
 from gossipcache.model.units import escape_control_chars, format_count, format_size
 
 if TYPE_CHECKING:
@@ -102,6 +102,19 @@ def format_transfer_size(size_bytes: int, network_bytes: int) -> str:
 def format_address(address: str) -> str:
     """Return `address`, or `local` for a standalone node, which does not listen on a port."""
     return "local" if address.endswith(":0") else address
+
+
+def format_reason(reason: str) -> str:
+    return "previous version" if reason == "previous" else reason
+
+
+def format_usage(usage: DiskUsage) -> list[str]:
+    """Return the total disk usage, followed by an indented line for each reason."""
+    total, free = format_size(usage.total_bytes), format_size(usage.free_bytes)
+    lines = [f"disk: {total} used, {free} free (quota {format_size(usage.quota_bytes)})"]
+    for reason, size_bytes in usage.by_reason.items():
+        lines.append(f"{format_size(size_bytes):>12}  {format_reason(reason)}")
+    return lines
 
 
 class ProgressBar:

@@ -66,7 +66,7 @@ def pin_command(
 
     Downloads the file if necessary, and protects it from eviction. The node then downloads each new
     version as soon as it is imported, until you unpin NAME. The pin survives restarts, and NAME
-    does not have to exist yet.
+    does not have to exist yet. It may also be a mirrored model, image or bucket.
 
     While a new version is downloading, 'gossipcache export NAME --local' returns the previous one.
     """
@@ -85,7 +85,7 @@ def pin_command(
     with options.create_progress_bar("pin") as bar:
         result = client.send(PinRequest(task, no_wait), bar)
     options.print_result(result, lambda: [f"pinned {format_task_name(result)}"], pinned=True)
-    if not result.digest:
+    if not result.digest and result.state != "complete":
         warn_if_task_missing(options, client, task)
 
 

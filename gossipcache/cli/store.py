@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import time
-from functools import partial
 
 import click
 
@@ -15,10 +14,10 @@ from gossipcache.cli.options import (
     request_options,
     task_argument,
 )
-from gossipcache.cli.output import format_table, format_task_name
+from gossipcache.cli.output import format_reason, format_table, format_task_name
 from gossipcache.client.api import ControlClient
-from gossipcache.errors import IntegrityError, NotPermitted, PartialFailure, from_code
-from gossipcache.model.results import ClusterTask, ClusterTasks, LocalTask, VerifyResult
+from gossipcache.errors import IntegrityError, PartialFailure, from_code
+from gossipcache.model.results import ClusterTask, ClusterTasks, GcResult, UsageRow, VerifyResult
 from gossipcache.model.units import (
     format_age,
     format_count,
@@ -31,28 +30,30 @@ from gossipcache.requests import (
     GcRequest,
     LocalListRequest,
     TaskQuery,
+    UsageRequest,
     VerifyRequest,
 )
 
 MAX_NAMES_IN_HINT = 3
 
 
-@click.command("ls", epilog=format_examples("ls", "ls --all models/", "ls models/llama --files"))
-@click.option(
-    "-a", "--all", "whole_cluster", is_flag=True, help="List the files of the whole cluster."
-)
+@click.command("ls", epilog=format_examples("ls models/", "ls --local", "ls models/llama --files"))
+@click.option("-l", "--local", is_flag=True, help="List what takes space on this node, and why.")
+@click.option("-a", "--all", is_flag=True, hidden=True, expose_value=False, help="The default.")
 @click.option("--files", is_flag=True, help="List the files in the directory with this name.")
 @click.option("-t", "--tag", default="", metavar="TAG", help="With --files, the directory's tag.")
 @no_start_option
 @global_options
 @click.argument("prefix", default="")
-def ls_command(
-    options: GlobalOptions, whole_cluster: bool, files: bool, tag: str, prefix: str
-) -> None:
-    """List the files on this node or in the cluster.
+def ls_command(options: GlobalOptions, local: bool, files: bool, tag: str, prefix: str) -> None:
+    """List the cluster's files, or what takes space on this node.
 
-    With PREFIX, list only the names that start with it. The exit code is 7 if the listing may be
-    incomplete because too many schedulers are unreachable.
+    With PREFIX, list only the names that start with it. A mirrored model, image or bucket is one
+    row. The exit code is 7 if the listing may be incomplete because too many machines are
+    unreachable.
+
+    With --local, the ON DISK column adds up to what 'du' reports. Content that several rows share
+    is counted once.
 
     With --files, PREFIX is the complete name of a directory. Only its listing is downloaded.
     """
@@ -63,18 +64,19 @@ def ls_command(
     client = options.connect()
     if files:
         _print_files(options, client, TaskQuery(prefix, tag))
-        return
-    if whole_cluster:
-        _print_cluster_listing(options, client.list_cluster_tasks(prefix))
-        return
-    tasks = client.send(LocalListRequest(prefix))
-    header = ("NAME", "TAG", "SIZE", "CACHED", "PINNED", "LAST USED", "EXPIRES")
-    options.print_result(
-        {"tasks": tasks}, lambda: format_table(header, map(_format_local_row, tasks))
-    )
-    if not tasks:
-        matching = f" starting with {prefix!r}" if prefix else ""
-        options.notify(f"no files{matching} on this node; use --all to list the whole cluster")
+    elif local:
+        _print_usage(options, client, prefix)
+    else:
+        _print_cluster_listing(options, client.list_with_mirrored(prefix), prefix)
+
+
+def _print_usage(options: GlobalOptions, client: ControlClient, prefix: str) -> None:
+    usage = client.send(UsageRequest(prefix))
+    header = ("NAME", "TAG", "ON DISK", "REASON", "LAST USED", "EXPIRES")
+    total = ("total", "", format_size(sum(row.disk_bytes for row in usage.rows)), "", "", "")
+    rows = [*map(_format_usage_row, usage.rows), total]
+    tasks = client.send(LocalListRequest(prefix)) if options.is_json else ()
+    options.print_result(usage, lambda: format_table(header, rows), tasks=tasks)
 
 
 def _print_files(options: GlobalOptions, client: ControlClient, task: TaskQuery) -> None:
@@ -85,11 +87,11 @@ def _print_files(options: GlobalOptions, client: ControlClient, task: TaskQuery)
         options.notify(f"{task.cid!r} is a single file or an empty directory")
 
 
-def _print_cluster_listing(options: GlobalOptions, listing: ClusterTasks) -> None:
+def _print_cluster_listing(options: GlobalOptions, listing: ClusterTasks, prefix: str) -> None:
     header = ("NAME", "TAG", "SIZE", "COPIES", "NODES", "AGE", "PUBLISHER")
     now = time.time()
     if not listing.tasks:
-        options.notify("no matching files in the cluster")
+        options.notify(f"no files starting with {prefix!r}" if prefix else "no files")
     options.print_result(
         {"tasks": listing.tasks, "silent": listing.silent},
         lambda: format_table(header, (_format_cluster_row(task, now) for task in listing.tasks)),
@@ -102,47 +104,49 @@ def _print_cluster_listing(options: GlobalOptions, listing: ClusterTasks) -> Non
         )
 
 
-@click.command("gc", epilog=format_examples("gc --dry-run"))
+@click.command("gc", epilog=format_examples("gc", "gc --all --dry-run"))
 @request_options(GcRequest)
 @global_options
-def gc_command(options: GlobalOptions, dry_run: bool) -> None:
+def gc_command(options: GlobalOptions, /, **flags: bool) -> None:
     """Remove unused files to free disk space.
 
-    A file that was imported on this node, or the last copy of one, is removed only if it has
-    expired or been replaced.
-    Image layers are removed if no image lists them and no push has used them for an hour.
-    Checkouts returned by Cache.get() are removed once their content has left the cache, even if a
-    program is using them.
+    Removes what has expired, replaced versions that nobody reads, checkouts of content that has
+    left the cache, and the temporary files of killed commands. Image layers are removed if no image
+    lists them and no push has used them for an hour.
+
+    With --all, it also removes copies that other machines have, previous versions, partial
+    downloads and mirrored content. Their checkouts go too, even if a program is using them.
+    Imported and pinned files stay, and so does the last copy of a file.
 
     The users of a system-wide node can remove only their own checkouts (exit code 10).
     """
-    from gossipcache.client.checkout_cache import look_up_tasks
+    from gossipcache.client.maintenance import collect_garbage
 
-    client, verb = options.connect(), "would remove" if dry_run else "removed"
-    checkouts = options.open_checkouts()
-    look_up = partial(look_up_tasks, client)
-
-    def remove_checkouts() -> tuple[list[int], str]:
-        sizes = [
-            checkout.size_bytes for checkout in checkouts.remove_orphans(look_up, dry_run=dry_run)
-        ]
-        return sizes, f"{verb} {format_count(len(sizes), 'checkout')} ({format_size(sum(sizes))})"
-
-    try:
-        result = client.send(GcRequest(dry_run))
-    except NotPermitted:
-        options.notify(remove_checkouts()[1])
-        raise
-    sizes, checkouts_line = remove_checkouts()
-    removed = format_count(len(result.removed), "file")
-    lines = [f"{verb} {removed} ({format_size(result.freed_bytes)})"]
+    request = GcRequest(**flags)
+    result, refusal = collect_garbage(options.connect(), options.open_checkouts(), request)
+    if refusal is not None:
+        options.notify(_format_removals(result))
+        raise refusal
+    lines = [_format_removals(result)]
     if result.kept_last_copies:
         lines.append(f"kept {format_count(result.kept_last_copies, 'file')} that no other node has")
-    if sizes:
-        lines.append(checkouts_line)
-    options.print_result(
-        result, lambda: lines, removed_outputs=len(sizes), removed_outputs_bytes=sum(sizes)
-    )
+    options.print_result(result, lambda: lines)
+
+
+def _format_removals(result: GcResult) -> str:
+    parts = []
+    if result.removed:
+        files = format_count(len(result.removed), "file")
+        parts.append(f"{files} ({format_size(result.freed_bytes)})")
+    if result.removed_outputs:
+        checkouts = format_count(result.removed_outputs, "checkout")
+        parts.append(f"{checkouts} ({format_size(result.removed_outputs_bytes)})")
+    if result.removed_scratch_bytes:
+        parts.append(f"temporary files ({format_size(result.removed_scratch_bytes)})")
+    if not parts:
+        return "up to date: nothing to remove"
+    verb = "would remove" if result.dry_run else "removed"
+    return f"{verb} {', '.join(parts)}"
 
 
 @click.command("verify", epilog=format_examples("verify model -t v2"))
@@ -176,16 +180,14 @@ def verify_command(options: GlobalOptions, task: TaskQuery | None) -> None:
         )
 
 
-def _format_local_row(task: LocalTask) -> tuple[object, ...]:
-    percent = 100 if task.complete else 100 * task.pieces_present // max(task.pieces, 1)
+def _format_usage_row(row: UsageRow) -> tuple[object, ...]:
     return (
-        task.cid,
-        task.tag or "-",
-        format_size(task.size),
-        f"{percent}%",
-        "yes" if task.pinned else "no",
-        _format_optional_time(task.last_use),
-        _format_optional_time(task.expires_at),
+        row.cid,
+        row.tag or "-",
+        format_size(row.disk_bytes),
+        format_reason(row.reason) + (", pinned" if row.pinned else ""),
+        _format_optional_time(row.last_use),
+        _format_optional_time(row.expires_at),
     )
 
 
@@ -199,12 +201,12 @@ def _format_cluster_row(task: ClusterTask, now: float) -> tuple[object, ...]:
         task.copies,
         (", ".join(names) or "-") + (f" +{more}" if more else ""),
         format_age(now - task.created_at),
-        task.publisher.name,
+        "(mirrored)" if task.kind == "mirror" else task.publisher.name,
     )
 
 
 def _format_optional_time(seconds: float | None) -> str:
-    return "-" if seconds is None else format_utc(seconds)
+    return format_utc(seconds) if seconds else "-"
 
 
 def _format_verify_result(result: VerifyResult) -> list[str]:

@@ -61,6 +61,7 @@ from gossipcache.requests import (
     HistoryRequest,
     ImportRequest,
     ListRequest,
+    MirroredRequest,
     Request,
     TaskQuery,
     WatchRequest,
@@ -180,6 +181,13 @@ class ControlClient:
             tuple(silent.values()),
             degraded=any(page.degraded for page in pages),
         )
+
+    def list_with_mirrored(self, prefix: str) -> ClusterTasks:
+        """Like `list_cluster_tasks`, with one more row for each mirrored model, image or bucket."""
+        listing = self.list_cluster_tasks(prefix)
+        tasks = [*listing.tasks, *self.send(MirroredRequest(prefix))]
+        tasks.sort(key=lambda task: (task.cid, task.tag))
+        return msgspec.structs.replace(listing, tasks=tuple(tasks))
 
     def iter_cluster_task_pages(self, prefix: str = "") -> Iterator[ClusterTasks]:
         """Yield the pages of `list_cluster_tasks`, requesting each one on demand."""

@@ -108,6 +108,9 @@ class AsyncCache:
     pins = _make_async(Cache.pins)
     tasks = _make_async(Cache.tasks)
     list_all = _make_async(Cache.list_all)
+    usage = _make_async(Cache.usage)
+    gc = _make_async(Cache.gc)
+    status = _make_async(Cache.status)
     members = _make_async(Cache.members)
 
     async def get_or_create(

@@ -36,6 +36,7 @@ from gossipcache.client.checkout_cache import CheckoutCache, look_up_tasks
 from gossipcache.client.exports import build_export_request, export
 from gossipcache.client.file import TaskFile, TaskWriter, read_range
 from gossipcache.client.http import ConnectionPool, warning_handler
+from gossipcache.client.maintenance import collect_garbage, collect_status
 from gossipcache.client.once import get_or_create, move_output
 from gossipcache.client.prefix_delete import plan_deletion, run_deletion
 from gossipcache.client.sources import choose_name
@@ -47,7 +48,9 @@ from gossipcache.model.results import (
     ClusterTasks,
     DeleteResult,
     DirectoryFile,
+    DiskUsage,
     ExportResult,
+    GcResult,
     HistoryResult,
     ImportResult,
     LocalTask,
@@ -57,6 +60,7 @@ from gossipcache.model.results import (
     ProgressCallback,
     PushResult,
     StatResult,
+    StatusResult,
     TaskVersion,
 )
 from gossipcache.requests import MAX_SMALL_IMPORT_BYTES, ImportRequest, TaskQuery, Version
@@ -924,11 +928,12 @@ class Cache:
         """
         return self._send(requests.LocalListRequest(prefix))
 
-    def list_all(self, prefix: str = "") -> ClusterTasks:
+    def list_all(self, prefix: str = "", *, mirrored: bool = True) -> ClusterTasks:
         """List the entries of the whole cluster, sorted by name and tag.
 
         Args:
             prefix: List only names that start with this string.
+            mirrored: Add a row of the kind "mirror" for each mirrored model, image or bucket.
 
         Returns:
             The listing. It may be incomplete if two or more schedulers do not respond, in which
@@ -937,7 +942,37 @@ class Cache:
         Raises:
             TimedOut: If no scheduler responds.
         """
-        return self._ensure_node().list_cluster_tasks(prefix)
+        client = self._ensure_node()
+        return client.list_with_mirrored(prefix) if mirrored else client.list_cluster_tasks(prefix)
+
+    def usage(self, prefix: str = "") -> DiskUsage:
+        """Measure everything that takes space on this node, and say why it is there.
+
+        Args:
+            prefix: Return only the rows whose names start with this string. The totals stay.
+        """
+        return self._send(requests.UsageRequest(prefix))
+
+    def gc(self, *, all: bool = False, dry_run: bool = False) -> GcResult:  # noqa: A002
+        """Free the space that nobody needs. Imported and pinned entries stay.
+
+        Args:
+            all: Free everything that may be evicted, along with its checkouts.
+            dry_run: Only report what would be removed.
+
+        Raises:
+            NotPermitted: On a system-wide node, after freeing the caller's own files.
+        """
+        checkouts, request = CheckoutCache(self._checkout_root), requests.GcRequest(dry_run, all)
+        result, refusal = collect_garbage(self._ensure_node(), checkouts, request)
+        if refusal is not None:
+            raise refusal
+        return result
+
+    def status(self) -> StatusResult:
+        """Describe the members, this node's disk and the transfers. This never starts a node."""
+        self._check_not_on_node_thread()
+        return collect_status(self._client)
 
     def members(self) -> tuple[MemberInfo, ...]:
         """List the members of the cluster."""

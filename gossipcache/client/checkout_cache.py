@@ -20,7 +20,7 @@ import shutil
 import stat
 import time
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -160,6 +160,12 @@ class CheckoutCache:
             self._empty_trash()  # A killed process may have left trash behind.
             orphans = self._remove_checkouts(orphans)
         return [checkout for checkout in orphans if checkout.is_complete]
+
+    def remove_all_except(self, task_ids: Container[str], *, dry_run: bool) -> list[Checkout]:
+        """Remove and return the complete checkouts of all other tasks."""
+        complete = [checkout for checkout in self.scan() if checkout.is_complete]
+        others = [checkout for checkout in complete if checkout.task_id not in task_ids]
+        return others if dry_run else self._remove_checkouts(others)
 
     def remove_task(self, task: TaskQuery) -> None:
         """Remove all versions of a task."""

@@ -458,7 +458,7 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
             return self._cache.stat(name, tag)
 
     def _list_tasks(self, prefix: str) -> tuple[ClusterTask, ...]:
-        return require_complete(self._cache.list_all(prefix), prefix)
+        return require_complete(self._cache.list_all(prefix, mirrored=False), prefix)
 
     def _list_tasks_under(self, name: str, tag: str) -> dict[str, ClusterTask]:
         """Return the tasks whose names start with `name/`, by relative name."""

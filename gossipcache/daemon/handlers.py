@@ -23,7 +23,7 @@ from contextlib import (
 )
 from dataclasses import dataclass
 from functools import partial
-from pathlib import PurePath
+from pathlib import Path, PurePath
 from typing import Any, TypeVar
 from urllib.parse import quote
 
@@ -88,6 +88,14 @@ async def get_metrics(call: ApiCall, _request: requests.MetricsRequest) -> None:
 
 def get_status(call: ApiCall, _request: requests.StatusRequest) -> results.NodeStatus:
     return replace(call.node.status(), pid=os.getpid(), low_limits=dict(call.low_limits))
+
+
+async def get_usage(call: ApiCall, request: requests.UsageRequest) -> results.DiskUsage:
+    home = Home(Path(call.node.config.home))
+    checkout_roots: list[PurePath] = [home.checkouts_path, home.checkouts_link_path]
+    usage = await call.node.measure_usage(home.path.resolve(), checkout_roots)
+    rows = () if request.summary else usage.rows
+    return replace(usage, rows=tuple(row for row in rows if row.cid.startswith(request.prefix)))
 
 
 async def drain_node(call: ApiCall, request: requests.DrainRequest) -> None:
@@ -534,7 +542,10 @@ _ROUTES: tuple[tuple[type[Request[Any]], Callable[[ApiCall, Any], object]], ...]
     requests.StatusRequest.handled_by(get_status),
     requests.LimitsRequest.handled_by(lambda call, _: call.node.limits()),
     requests.LimitsChange.handled_by(lambda call, change: call.node.change_limits(change)),
-    requests.GcRequest.handled_by(lambda call, request: call.node.gc(request.dry_run)),
+    requests.GcRequest.handled_by(
+        lambda call, request: call.node.gc(request.dry_run, evict_all=request.all)
+    ),
+    requests.UsageRequest.handled_by(get_usage),
     requests.VerifyRequest.handled_by(lambda call, request: call.node.verify(request.task)),
     requests.DrainRequest.handled_by(drain_node),
     requests.StopRequest.handled_by(stop_node),
@@ -563,6 +574,9 @@ _ROUTES: tuple[tuple[type[Request[Any]], Callable[[ApiCall, Any], object]], ...]
     requests.RecoverRequest.handled_by(recover),
     # Collections of tasks
     requests.ListRequest.handled_by(list_tasks),
+    requests.MirroredRequest.handled_by(
+        lambda call, request: call.node.list_mirrored(request.prefix)
+    ),
     requests.LookupRequest.handled_by(
         lambda call, request: call.node.look_up_stored_tasks(request.task_ids)
     ),
@@ -576,7 +590,9 @@ _ROUTES: tuple[tuple[type[Request[Any]], Callable[[ApiCall, Any], object]], ...]
             request.task, local=request.local, timeout_s=request.timeout_s
         )
     ),
-    requests.DeleteRequest.handled_by(lambda call, request: call.node.delete(request)),
+    requests.DeleteRequest.handled_by(
+        lambda call, request: call.node.delete(request, or_mirrored=True)
+    ),
     requests.CopyRequest.handled_by(lambda call, request: call.node.copy(request)),
     requests.RollbackRequest.handled_by(
         lambda call, request: call.node.rollback(request.task, timeout_s=request.timeout_s)

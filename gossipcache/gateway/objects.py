@@ -37,6 +37,7 @@ from gossipcache.model.ids import (
     AUXILIARY_PREFIX,
     INTERNAL_PREFIX,
     MAX_CID_BYTES,
+    MIRROR_PREFIX,
     TaskId,
     derive_task_id,
 )
@@ -119,7 +120,9 @@ class ObjectStore:
         `Node.import_file`.
         """
         _check_name_or_digest(request.cid)
-        request = replace(request, min_copies=self._copies)
+        # The origin has another copy of a mirrored file, and a repair would undo `delete --local`.
+        if not (request.cid or "").startswith(MIRROR_PREFIX):
+            request = replace(request, min_copies=self._copies)
         head = bytearray()
         if not isinstance(content, bytes) and spool_key is None:
             # The node batches concurrent imports only if it has their entire content.

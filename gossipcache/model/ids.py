@@ -30,6 +30,8 @@ CLAIM_PREFIX = f"{INTERNAL_PREFIX}claims/"
 """Short-lived tasks by which a node says what it is working on."""
 INVITE_USE_PREFIX = f"{INTERNAL_PREFIX}invites/"
 """Followed by an invite ID: the nodes that an invite with limited uses has admitted."""
+MIRROR_PREFIX = f"{INTERNAL_PREFIX}mirror/"
+"""Followed by a hash: a file or a response that a mirror has fetched from its origin."""
 CONFLICT_TAG_PREFIX = "conflict-"
 MAX_CID_BYTES = 1280
 """Large enough for the longest S3 key (1,024 bytes) plus its bucket name."""

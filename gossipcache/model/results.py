@@ -369,7 +369,7 @@ class DeleteResult(Struct, frozen=True):
 
 
 class LocalTask(Struct, frozen=True):
-    """An entry stored on this node, as listed by `ls`."""
+    """An entry stored on this node, as listed by `Cache.tasks`."""
 
     cid: str
     tag: str
@@ -384,6 +384,38 @@ class LocalTask(Struct, frozen=True):
     retention: str = "keep"
 
 
+UsageReason = Literal[
+    "imported", "cached", "mirrored", "previous", "partial", "checkout", "metadata"
+]
+"""Why something takes space. What has several reasons counts towards the first."""
+
+
+class UsageRow(Struct, frozen=True):
+    """What takes space under one name for one reason. A name in parentheses is a description."""
+
+    cid: str
+    tag: str
+    reason: UsageReason
+    size: int = 0
+    """The size of the complete content, or 0 if the row is not an entry."""
+    disk_bytes: int = 0
+    """The allocated space, apart from what another row has counted."""
+    pinned: bool = False
+    last_use: int = 0
+    expires_at: int | None = None
+
+
+class DiskUsage(Struct, frozen=True):
+    """The space that a node takes, as `ls --local` and `status` show it."""
+
+    total_bytes: int
+    """What du(1) reports for the home and the checkouts."""
+    by_reason: dict[UsageReason, int]
+    quota_bytes: int
+    free_bytes: int
+    rows: tuple[UsageRow, ...]
+
+
 class DirectoryFile(Struct, frozen=True):
     """A file, or a symlink to one, inside a cached directory."""
 
@@ -394,7 +426,7 @@ class DirectoryFile(Struct, frozen=True):
 
 
 class ClusterTask(Struct, frozen=True):
-    """An entry in the cluster, as listed by `ls --all`."""
+    """An entry in the cluster, as listed by `ls`."""
 
     cid: str
     tag: str
@@ -414,10 +446,12 @@ class ClusterTask(Struct, frozen=True):
     etag: str = ""
     """The ETag that a gateway stored with the entry, if any."""
     retention: str = "keep"
+    upstream: str = ""
+    """The model, image or bucket that a mirror fetched it for, if any."""
 
 
 class ClusterTasks(Struct, frozen=True):
-    """One page of `ls --all`, sorted by cid and tag."""
+    """One page of `ls`, sorted by cid and tag."""
 
     tasks: tuple[ClusterTask, ...]
     silent: tuple[NamedNode, ...]
@@ -501,6 +535,11 @@ class GcResult(Struct, frozen=True):
     freed_bytes: int
     kept_last_copies: int
     dry_run: bool
+    removed_outputs: int = 0
+    """The number of checkouts. Like the next two fields, this is filled in by the client."""
+    removed_outputs_bytes: int = 0
+    removed_scratch_bytes: int = 0
+    """The size of the temporary files that killed commands had left behind."""
 
 
 class StoreLookup(Struct, frozen=True):
@@ -744,6 +783,17 @@ class NodeStatus(Struct, frozen=True):
     """Whether this scheduler knows of records that have no quorum."""
     ready: bool = False
     """Whether the node has found its cluster and the ring. It stays true during later outages."""
+
+
+class StatusResult(Struct, frozen=True):
+    """The result of `status`."""
+
+    node: NodeStatus
+    members: tuple[MemberInfo, ...]
+    disk: DiskUsage | None
+    """Without its rows, or None if it could not be measured in time."""
+    transfers: tuple[TransferInfo, ...]
+    problems: tuple[JoinFailure, ...]
 
 
 class DrainResult(Struct, frozen=True):

@@ -189,6 +189,8 @@ class Node:
     drain_before_stop = _delegate(lambda services: services.drainer.drain_before_stop)
     find_unreplicated = _delegate(lambda services: services.drainer.find_unreplicated)
     list_tasks = _delegate(lambda services: services.maintenance.list_tasks)
+    list_mirrored = _delegate(lambda services: services.mirrored.list_upstreams)
+    measure_usage = _delegate(lambda services: services.maintenance.measure_usage)
     look_up_stored_tasks = _delegate(lambda services: services.maintenance.look_up)
     unpin = _delegate(lambda services: services.pins.unpin)
     list_pins = _delegate(lambda services: services.pins.list_pins)
@@ -238,10 +240,14 @@ class Node:
         with time_command(self.metrics, "move" if request.move else "copy"):
             return await self.services.copier.copy(request)
 
-    async def delete(self, request: DeleteRequest) -> DeleteResult:
-        """Delete a task, or only this node's copy and the pin that would download it again."""
+    async def delete(self, request: DeleteRequest, *, or_mirrored: bool = False) -> DeleteResult:
+        """Delete a task, or only this node's copy and the pin that would download it again.
+
+        With `or_mirrored`, the name may be that of a mirrored model, image or bucket.
+        """
         with time_command(self.metrics, "delete"):
-            result = await self.services.deleter.delete(request)
+            deleter = self.services.mirrored if or_mirrored else self.services.deleter
+            result = await deleter.delete(request)
             if request.local:
                 await self.services.pins.discard(derive_task_id(request.task.cid, request.task.tag))
             return result

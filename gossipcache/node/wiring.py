@@ -39,6 +39,7 @@ from gossipcache.node.commands.copy import Copier
 from gossipcache.node.commands.drain import Drainer
 from gossipcache.node.commands.export import Exporter
 from gossipcache.node.commands.import_ import Importer
+from gossipcache.node.commands.mirrored import MirroredContent
 from gossipcache.node.commands.once import OnceRunner
 from gossipcache.node.commands.pin import PinService
 from gossipcache.node.commands.push import Pusher
@@ -509,6 +510,9 @@ class NodeServices:
             resolver,
             self.readers,
         )
+        self.mirrored = mirrored = MirroredContent(
+            env, identity, records, catalog, reconciler, fetcher, inspector, deleter
+        )
         self.pins = pins = PinService(
             env,
             config,
@@ -523,6 +527,7 @@ class NodeServices:
             fetcher,
             indexes,
             inspector,
+            mirrored,
         )
         self.importer = importer = Importer(
             env,

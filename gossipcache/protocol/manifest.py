@@ -23,6 +23,7 @@ from gossipcache.errors import IntegrityError, ProtocolError
 from gossipcache.model.ids import (
     MAX_CID_BYTES,
     MAX_TAG_BYTES,
+    MIRROR_PREFIX,
     TASK_ID_BYTES,
     BlobId,
     NodeId,
@@ -53,6 +54,8 @@ MANIFEST_DOMAIN = b"gossipcache/manifest/1"
 TOMBSTONE_DOMAIN = b"gossipcache/tombstone/1"
 RENEWAL_DOMAIN = b"gossipcache/renewal/1"
 MAX_METADATA_BYTES = 4 * 1024
+UPSTREAM_KEY = "upstream"
+MAX_UPSTREAM_CHARS = 512
 MAX_PATCHES = 8
 MAX_PATCH_FRACTION = 0.5
 """The limit on the total size of a manifest's patches, relative to its content."""
@@ -147,6 +150,13 @@ class Manifest(CompactRecord, frozen=True, kw_only=True):
     def reported_size(self) -> int:
         """The size that users see. For an index, that is the size of what it lists."""
         return self.indexed_size if self.kind == "index" else self.size
+
+    @property
+    def upstream(self) -> str:
+        """The name of the model, image or bucket that a mirror fetched this for, or ""."""
+        if not self.cid.startswith(MIRROR_PREFIX):
+            return ""  # Anybody can set the metadata of other names.
+        return dict(self.metadata).get(UPSTREAM_KEY, "")[:MAX_UPSTREAM_CHARS]
 
     @property
     def piece_size(self) -> int:

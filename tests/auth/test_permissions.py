@@ -5,8 +5,7 @@ from __future__ import annotations
 import pytest
 
 from gossipcache.auth.permissions import may_peer_write
-from gossipcache.gateway.mirror.names import MIRROR_PREFIX
-from gossipcache.model.ids import AUXILIARY_PREFIX, CLAIM_PREFIX, INVITE_USE_PREFIX
+from gossipcache.model.ids import AUXILIARY_PREFIX, CLAIM_PREFIX, INVITE_USE_PREFIX, MIRROR_PREFIX
 
 PREFIXES = ("models/", "sha256:", ".")
 

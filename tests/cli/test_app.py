@@ -72,7 +72,7 @@ def test_version_and_help_commands_match_flags(run: RunCli) -> None:
 def test_output_is_text_unless_json_is_requested(run: RunCli, daemon: EmbeddedDaemon) -> None:
     assert run("ls").out.startswith("NAME  TAG")
     for asked in (("--json", "ls"), ("ls", "--json")):
-        assert run(*asked).json == {"tasks": []}
+        assert run(*asked).json == {"tasks": [], "silent": []}
     assert run("--json", "stat", "x").error["code"] == "not_found"
 
 
@@ -81,7 +81,7 @@ def test_output_is_text_unless_json_is_requested(run: RunCli, daemon: EmbeddedDa
     [
         ("exprot x", "export"),
         ("node strat", "start"),
-        ("ls --al", "--all"),
+        ("ls --locl", "--local"),
         ("export x -o y", "-O"),
         ("delete x --froce", "--force"),
     ],

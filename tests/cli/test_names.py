@@ -55,7 +55,7 @@ def test_cp_and_mv_transfer_no_content(run: RunCli, publisher: LocalNode) -> Non
     digest = publisher.import_bytes(os.urandom(2**21), "copy/a", "v1").digest
     assert run("--json", "cp", "copy/a", "copy/b", "-t", "v1").json["tag"] == "v1"
     assert run("mv", "copy/b", "copy/c", "-t", "v1", "--to-tag", "").code == 0
-    assert run("--json", "ls", "copy/").json["tasks"] == []
+    assert run("--json", "ls", "--local", "copy/").json["tasks"] == []
     assert list_names(publisher, "copy/") == ["copy/a", "copy/c"]
     assert publisher.stat("copy/c").digest == digest
 

@@ -53,11 +53,11 @@ def test_ls_filters_local_and_cluster_listing_by_prefix(
     daemon.put("b/1", b"12345", "v1")
     daemon.put("a", b"")
     daemon.put("b/2", b"1")
-    assert [task["cid"] for task in run("--json", "ls", "b/").json["tasks"]] == [
+    assert [task["cid"] for task in run("--json", "ls", "--local", "b/").json["tasks"]] == [
         "b/1",
         "b/2",
     ]
-    result = run("ls", "--all", "b/")
+    result = run("ls", "b/")
     assert result.code == 0
     header, first, second = result.out.splitlines()
     assert header.split() == ["NAME", "TAG", "SIZE", "COPIES", "NODES", "AGE", "PUBLISHER"]

@@ -12,19 +12,20 @@ from gossipcache.cli.app import COMMAND_SECTIONS, load_command
 
 METHOD_BY_COMMAND = {
     "import": "import_file",
-    "ls": "tasks",
+    "ls": "list_all",
     "cp": "copy",
     "mv": "move",
     "once": "get_or_create",
 }
 """Other commands have a method of the same name."""
-FILE_COMMANDS = [*COMMAND_SECTIONS["Files"], "push", "pin", "unpin"]
+FILE_COMMANDS = [*COMMAND_SECTIONS["Files"], "gc", "status", "push", "pin", "unpin"]
 
 PRESENTATION_OPTIONS = {"--json", "--quiet", "--no-progress", "--yes", "--exec"}
 """Options that only control output, prompts or shell hooks."""
 CONSTRUCTOR_OPTIONS = {"--home": "home", "--no-start": "start", "--consistent": "consistent"}
 METHOD_OPTIONS = {
     ("ls", "--all"): "list_all",
+    ("ls", "--local"): "usage",
     ("ls", "--files"): "files",
     ("ls", "--tag"): "files",
     ("once", "--output"): "export",

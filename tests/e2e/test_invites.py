@@ -71,7 +71,7 @@ def test_job_replaces_its_names_when_it_has_moved_to_another_machine(
         etag = gateway("PUT", f"{upload}&partNumber=1", content).headers["etag"]
         assert complete(gateway, upload, etag).status == 200
         push_image(gateway, "latest", "job")
-        run(node, "cluster", "leave")
+        assert run(node, "cluster", "leave")["remaining_bytes"] > 0
     for name in ("job/cli", "job/http", "job/multipart"):
         copy = founder.home.path.parent / name.replace("/", "-")
         run(founder, "export", "-i", name, "-O", str(copy))

@@ -105,7 +105,9 @@ class Fleet:
             while not stop.wait(1.0):
                 with self._lock:
                     machine, name = self.live[count % len(self.live)], f"file-{count % FILE_COUNT}"
-                    is_held = name in [task["cid"] for task in run(machine, "ls")["tasks"]]
+                    is_held = name in [
+                        task["cid"] for task in run(machine, "ls", "--local")["tasks"]
+                    ]
                     assert not self.read(machine, name)
                     if not is_held:
                         machine.gossipcache("delete", "--local", "-i", name, exit_code=None)

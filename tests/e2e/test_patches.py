@@ -96,7 +96,7 @@ def test_replace_transfers_only_patch_and_delete_frees_it(tmp_path: Path) -> Non
         assert output.read_bytes() == new
 
         for node in nodes:
-            for words in (["ls"], ["ls", "--all"]):
+            for words in (["ls"], ["ls", "--local"]):
                 tasks = run_json(node, *words)["tasks"]
                 assert {(task["cid"], task["size"]) for task in tasks} == {("model", SIZE)}
             versions = run_json(node, "history", "model")["versions"]

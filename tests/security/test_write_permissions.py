@@ -7,8 +7,7 @@ import trio
 from msgspec.structs import replace
 
 from gossipcache.errors import Conflict, NotPermitted, TaskNotFound
-from gossipcache.gateway.mirror.names import MIRROR_PREFIX
-from gossipcache.model.ids import derive_task_id
+from gossipcache.model.ids import MIRROR_PREFIX, derive_task_id
 from gossipcache.protocol.index import compute_sha256_cid
 from gossipcache.protocol.manifest import SignedManifest, renew_manifest, sign_manifest
 from gossipcache.protocol.messages.membership import SyncPush

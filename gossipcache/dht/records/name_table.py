@@ -170,6 +170,7 @@ class NameTable:
             manifest.digest,
             dict(manifest.metadata).get("etag", "")[:MAX_LISTED_ETAG_BYTES],
             manifest.retention,
+            manifest.upstream,
         )
 
     def _merge_unsorted(self) -> None:
@@ -184,5 +185,5 @@ class NameTable:
 
 def _estimate_row_size(task: ListedTask) -> int:
     """Return an upper bound on the encoded size of `task`, in bytes."""
-    name_bytes = len(task.name.cid.encode()) + len((task.name.tag + task.etag).encode())
+    name_bytes = len((task.name.cid + task.name.tag + task.etag + task.upstream).encode())
     return name_bytes + len(task.holders) * (NODE_ID_BYTES + 1) + _ROW_OVERHEAD_BYTES

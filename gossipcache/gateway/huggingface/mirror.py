@@ -109,7 +109,7 @@ class HubMirror:
         down. It depends on the token, because a private repository is hidden from other callers.
         """
         token = hub_token.get()
-        key = ("hub-absent", repository.path, token)
+        key = ("hub-absent", "", repository.path, token)  # The upstream has no such name.
 
         async def confirm() -> bytes:
             if await origin.has_repository(repository, token):
@@ -257,6 +257,7 @@ class HubMirror:
         )
         mirrored = MirroredFile(
             build_file_key(file, repository if commit.is_restricted else None),
+            repository.path,
             file.size,
             f'"{file.etag}"',
             OriginChecksum(create_hasher, bytes.fromhex(file.etag)),

@@ -126,7 +126,9 @@ class FileFetcher:
 
         spool_key = file.task_id if file.is_spooled else None
         async with aclosing(iter_verified()) as chunks:
-            await store_entry(self._context, file.key, chunks, spool_key=spool_key)
+            await store_entry(
+                self._context, file.key, chunks, upstream=file.upstream, spool_key=spool_key
+            )
         signed = await find_entry(self._context, file.key)
         if signed is None:
             raise Conflict("the cached file has been deleted")

@@ -32,6 +32,8 @@ class MirroredFile:
 
     It must therefore change with the content, and differ between origins.
     """
+    upstream: str
+    """The name of the model, image or bucket."""
     size: int
     etag: str
     checksum: OriginChecksum | None

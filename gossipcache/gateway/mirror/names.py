@@ -16,16 +16,18 @@ from msgspec.structs import replace
 from gossipcache.errors import TimedOut
 from gossipcache.gateway.frontend import FrontendContext
 from gossipcache.gateway.objects import CACHE_TTL_S
-from gossipcache.model.ids import INTERNAL_PREFIX, TaskId
-from gossipcache.protocol.manifest import SignedManifest
+from gossipcache.model.ids import MIRROR_PREFIX, TaskId
+from gossipcache.protocol.manifest import UPSTREAM_KEY, SignedManifest
 from gossipcache.requests import ImportRequest, Metadata, TaskQuery
 from gossipcache.system.filesystem import Buffer
 
-MIRROR_PREFIX = f"{INTERNAL_PREFIX}mirror/"
 PRIVATE_TAG = "private"
 
 MirrorKey = tuple[str, ...]
-"""Identifies a file or a response. Only its hash is stored, so it may contain a secret."""
+"""Identifies a file or a response. Only its hash is stored, so it may contain a secret.
+
+The exception is the second item of a response's key, which is its upstream name.
+"""
 
 
 def build_mirror_name(key: MirrorKey) -> TaskQuery:
@@ -53,11 +55,16 @@ async def store_entry(
     key: MirrorKey,
     content: bytes | AsyncIterator[Buffer],
     *,
+    upstream: str,
     metadata: Metadata = (),
     spool_key: TaskId | None = None,
 ) -> None:
-    """Publish `content` for `key`, or keep a private copy if this node is not trusted."""
+    """Publish `content` for `key`, or keep a private copy if this node is not trusted.
+
+    Users see it as a part of `upstream`, which is the name of a model, an image or a bucket.
+    """
     cid = build_mirror_name(key).cid
+    metadata = (*metadata, (UPSTREAM_KEY, upstream))
     request = ImportRequest(
         None, cid, "", CACHE_TTL_S, replace=True, no_wait=True, retention="cache", metadata=metadata
     )

@@ -114,7 +114,7 @@ class ResponseCache:
         """Cache a response for all gateways, if possible."""
         metadata = ((RECEIVED_AT_KEY, str(int(self._get_cluster_time() * 1000))),)
         with suppress(GossipcacheError):  # For example, the disk is full.
-            await store_entry(self._context, key, response, metadata=metadata)
+            await store_entry(self._context, key, response, upstream=key[1], metadata=metadata)
 
     def get_age_s(self, signed: SignedManifest) -> float:
         """Return the time since a response was received."""

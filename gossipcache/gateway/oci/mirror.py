@@ -106,7 +106,8 @@ class RegistryMirror(OriginClient):
     ) -> None:
         """Respond to GET or HEAD for a digest or a tag of the repository `name`."""
         name = self._expand_name(name)
-        prefix = ("oci", self.address, name, kind)
+        upstream = f"{self.host}/{name}"
+        prefix = ("oci", upstream, self.address, kind)
         describe = partial(self._describe, name, kind, reference)
         revalidate = partial(self._responses.revalidate, (*prefix, reference), describe)
         data = await revalidate(max_age_s=math.inf if ":" in reference else 0.0)
@@ -116,6 +117,7 @@ class RegistryMirror(OriginClient):
         path = f"/v2/{name}/{kind}/{found.digest}"
         file = MirroredFile(
             ("oci-file", self.address, found.digest, str(found.size)),
+            upstream,
             found.size,
             f'"{found.digest}"',
             OriginChecksum(hashlib.sha256, bytes.fromhex(found.digest.removeprefix("sha256:"))),

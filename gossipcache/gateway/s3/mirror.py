@@ -138,7 +138,7 @@ class BucketMirror(OriginClient):
                     raise
                 request.exchange.response_headers.pop("content-range", None)  # From a 416.
         data = await self._responses.revalidate(
-            ("s3", self.address, path), partial(self._head, path)
+            ("s3", self.bucket, self.address, path), partial(self._head, path)
         )
         await self._send_object(request, path, decode_json(data, _ObjectVersion))
 
@@ -156,6 +156,7 @@ class BucketMirror(OriginClient):
             checksum = OriginChecksum(CHECKSUM_FACTORIES[name], digest)
         file = MirroredFile(
             ("s3-file", self.address, path, version.etag, str(version.size)),
+            self.bucket,
             version.size,
             version.etag,
             checksum,

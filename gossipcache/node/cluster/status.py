@@ -105,7 +105,7 @@ class StatusReporter:
             message = (
                 f"writes were kept under another tag, because their names had changed: {listed}"
             )
-            hint = "export or delete them; 'gossipcache ls --all' lists them"
+            hint = "export or delete them; 'gossipcache ls' lists them"
             problems.append(JoinFailure(Conflict.code, message, hint))
         if self.replay_failures:
             listed = format_truncated_list(

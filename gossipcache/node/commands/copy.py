@@ -208,5 +208,5 @@ def _fail_after(timeout_s: float | None, action: str, query: TaskQuery) -> Itera
         raise TimedOut(
             f"cannot {action} {format_task_name(query.cid, query.tag)}: timed out after"
             f" {timeout_s:g} s",
-            "run 'gossipcache ls --all' to see whether it took effect",
+            "run 'gossipcache ls' to see whether it took effect",
         ) from None

@@ -139,7 +139,7 @@ class Importer:
         raise TimedOut(
             f"imported {format_task_name(published.cid, published.tag)}, but timed out after"
             f" {request.timeout_s:g} s waiting for {published.copies} copies",
-            "replication continues in the background; run 'gossipcache ls --all' to check on it",
+            "replication continues in the background; run 'gossipcache ls' to check on it",
         )
 
     async def import_private(

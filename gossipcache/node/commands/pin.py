@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import json
 import logging
+import math
 from collections.abc import Iterable
 from contextlib import closing
 from dataclasses import dataclass, field
@@ -31,6 +32,7 @@ from gossipcache.errors import (
 from gossipcache.model.config import NodeConfig
 from gossipcache.model.ids import TaskId, derive_task_id, format_task_name
 from gossipcache.model.results import PinnedTask
+from gossipcache.node.commands.mirrored import MirroredContent
 from gossipcache.node.commands.stat import Inspector
 from gossipcache.node.content.confirmations import CopyConfirmer
 from gossipcache.node.content.fetcher import Fetcher
@@ -53,6 +55,8 @@ MAX_PINS = 1000
 """Each pin keeps a long poll open at two schedulers."""
 RECHECK_INTERVAL_S = 60.0
 """How often to verify that the latest version is still stored, even if nothing has changed."""
+MIRROR_CHECK_INTERVAL_S = 3600.0
+"""How often to look for mirrored content under a name that has no file. That takes a listing."""
 RECONCILE_TIMEOUT_S = 10.0
 ANNOUNCE_TIMEOUT_S = 1.0
 INITIAL_BACKOFF_S, MAX_BACKOFF_S = 1.0, 60.0
@@ -74,6 +78,8 @@ class _Pin:
     """For the fields from `state` to here, see `PinnedTask`."""
     version: int = 0
     """The last record version that the loop has seen."""
+    mirrored_bytes: int = 0
+    mirror_check_at: float = -math.inf
     scope: trio.CancelScope = field(default_factory=trio.CancelScope)
     """Cancelled by `unpin`."""
     fetch_lock: trio.Lock = field(default_factory=trio.Lock)
@@ -100,6 +106,7 @@ class PinService:
     fetcher: Fetcher
     indexes: IndexService
     inspector: Inspector
+    mirrored: MirroredContent
 
     def __post_init__(self) -> None:
         self._path = self.config.home / PINS_FILE_NAME
@@ -125,6 +132,7 @@ class PinService:
         """
         [task_id] = await self.add([request.task])
         pin = self._pins[task_id]
+        pin.mirror_check_at = -math.inf
         error = None if request.no_wait else await self._try_update(pin, tracker)
         if error is not None:
             raise from_code(
@@ -185,7 +193,7 @@ class PinService:
         return tuple(sorted(found, key=lambda pin: (pin.cid, pin.tag)))
 
     def _describe(self, pin: _Pin) -> PinnedTask:
-        if pin.state == "complete" and not self.catalog.get_references(pin.task_id):
+        if pin.digest and pin.state == "complete" and not self.catalog.get_references(pin.task_id):
             return PinnedTask(pin.cid, pin.tag, "waiting", "")  # It was deleted a moment ago.
         return PinnedTask(
             pin.cid, pin.tag, pin.state, pin.digest, pin.cause, pin.size, pin.network_bytes
@@ -251,6 +259,7 @@ class PinService:
         pin.size = 0 if current is None else current.manifest.reported_size
         pin.state, pin.cause = "waiting" if current is None else "fetching", ""
         if current is None:
+            await self._retain_mirrored(pin)
             return
         is_cached = self.catalog.has_complete_blob(current.blob_id)
         if self.confirmer.is_draining and not is_cached:
@@ -261,6 +270,13 @@ class PinService:
         pin.network_bytes += await self.indexes.retain_members(reference)
         await self.announcer.flush_all([pin.task_id], ANNOUNCE_TIMEOUT_S)
         pin.state = "complete"
+
+    async def _retain_mirrored(self, pin: _Pin) -> None:
+        if not pin.tag and trio.current_time() >= pin.mirror_check_at:
+            pin.mirrored_bytes = await self.mirrored.retain(pin.cid)
+            pin.mirror_check_at = trio.current_time() + MIRROR_CHECK_INTERVAL_S
+        if pin.mirrored_bytes:
+            pin.state, pin.size = "complete", pin.mirrored_bytes
 
     async def _fetch_or_displace(
         self, reference: Reference, tracker: ProgressTracker | None

@@ -1,4 +1,4 @@
-"""Read-only commands: `stat`, `history`, `follow`, `ls --all`, cluster activity and diagnosis."""
+"""Read-only commands: `stat`, `history`, `follow`, `ls`, cluster activity and diagnosis."""
 
 from __future__ import annotations
 
@@ -413,6 +413,7 @@ class Inspector:
             digest=task.digest,
             etag=task.etag,
             retention=task.retention,
+            upstream=task.upstream,
         )
 
     def _describe_node(self, node: bytes) -> NamedNode:

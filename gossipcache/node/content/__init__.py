@@ -13,4 +13,5 @@ uses only those after it:
     inline_fetch, spool             Transfer small files, and imports that are still arriving.
     stalls, availability            Rescue or abort stalled downloads. Explain failures.
     replicator                      Ask other nodes for copies.
+    usage                           Explain what takes space.
 """

@@ -425,9 +425,9 @@ def _suggest_correction(cid: str) -> str | None:
     if scheme in ("sha256", "tree"):
         return None if is_hex_digest(digits) else "use the full digest of 64 lowercase hex digits"
     if set(cid) & set("*?["):
-        return "wildcards are not supported; run 'gossipcache ls --all' to list the names"
+        return "wildcards are not supported; run 'gossipcache ls' to list the names"
     if cid.startswith(("/", "./", "../")):
-        return "specify a name, not a path; run 'gossipcache ls --all' to list the names"
+        return "specify a name, not a path; run 'gossipcache ls' to list the names"
     if match := _NAME_AND_TAG.fullmatch(cid):
         return f"if {match[2]} is the tag, use {match[1]} -t {match[2]}"
     return None

@@ -226,6 +226,16 @@ class Deleter:
         self.audit.log_task_event("delete local copy", current.signed.manifest)
         with suppress(TimedOut):
             await self.announcer.flush(task_id, RPC_TIMEOUT_S)
+        return self._describe_local_deletion()
+
+    async def drop_local_copies(self, task_ids: list[TaskId]) -> DeleteResult:
+        """Remove this node's copies of some tasks, even if they are the last ones."""
+        await self.reconciler.update(task_ids, lambda item: item if item.is_pending else "deleted")
+        with suppress(TimedOut):
+            await self.announcer.flush_all(task_ids, RPC_TIMEOUT_S)
+        return self._describe_local_deletion()
+
+    def _describe_local_deletion(self) -> DeleteResult:
         return _build_delete_result(
             (self._describe_deleted_copy(self.members.node_id),), record_copies=0
         )

@@ -137,11 +137,12 @@ class Evictor:
         return not eviction.wanted_bytes
 
     async def collect_garbage(
-        self, dry_run: bool = False, *, is_exhaustive: bool = True
+        self, dry_run: bool = False, *, is_exhaustive: bool = True, evict_all: bool = False
     ) -> GcResult:
         """Evict what has expired, is idle, or exceeds the quota or `min_free`.
 
-        If `is_exhaustive`, every blob is considered rather than a sample.
+        If `is_exhaustive`, every blob is considered rather than a sample. With `evict_all`, every
+        blob counts as idle, and the last two classes are evicted too.
         """
         catalog = self.catalog
         if catalog.has_expiring_tasks or catalog.superseded_tasks or self.config.idle_ttl_s:
@@ -149,9 +150,17 @@ class Evictor:
                 await self.records.sync_clock(RPC_TIMEOUT_S)
         eviction = _Eviction(self, 0, dry_run=dry_run, is_exhaustive=is_exhaustive)
         async with self._lock:
-            await eviction.run(_Class.SPARE, self.config.idle_ttl_s)
+            if evict_all:
+                await eviction.run(_Class.LAST_CACHE, math.inf)
+            else:
+                await eviction.run(_Class.SPARE, self._find_idle_cutoff())
         removed = tuple(task_id.hex() for task_id in eviction.removed)
         return GcResult(removed, eviction.freed_bytes, len(eviction.refused), dry_run)
+
+    def _find_idle_cutoff(self) -> float:
+        """Return the time before which a blob must have been last used to count as idle."""
+        idle_ttl_s = self.config.idle_ttl_s
+        return -math.inf if idle_ttl_s is None else self.records.clock.confirmed_time() - idle_ttl_s
 
     def list_retained_members(self) -> list[frozenset[TaskId]]:
         """Return the members of each index that is still pinned, and drop the rest."""
@@ -210,15 +219,13 @@ class _Eviction:
         """How much must still be freed to also keep `min_free`."""
         return max(self.required_bytes, self._size_bytes + self._min_free_bytes - self.free_bytes)
 
-    async def run(self, last_class: _Class, idle_ttl_s: float | None = None) -> None:
+    async def run(self, last_class: _Class, idle_before_s: float = -math.inf) -> None:
         if self._catalog.linkable_blobs or self._catalog.exported_blobs:
             await self._evictor.env.workers.run(self._store.find_exported_blobs)
         await self._remove_expired()
         if not self._size_bytes:
             await self._remove_idle_superseded()
         await self.measure_disk()
-        now_s = self._evictor.records.clock.confirmed_time()
-        idle_before_s = -math.inf if idle_ttl_s is None else now_s - idle_ttl_s
         for eviction_class in (item for item in _Class if item <= last_class):
             await self._evict_class(eviction_class, idle_before_s)
 

@@ -10,6 +10,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from operator import attrgetter
+from pathlib import PurePath
 
 import trio
 
@@ -21,6 +22,7 @@ from gossipcache.model.config import StoreConfig
 from gossipcache.model.ids import BlobId, TaskId
 from gossipcache.model.results import (
     CorruptTask,
+    DiskUsage,
     LocalTask,
     StoreLookup,
     UncheckedTask,
@@ -31,6 +33,7 @@ from gossipcache.node.content.evictor import Evictor
 from gossipcache.node.content.fetcher import Fetcher
 from gossipcache.node.content.reconciler import Reconciler
 from gossipcache.node.content.resolver import Resolver
+from gossipcache.node.content.usage import UsageMeter
 from gossipcache.requests import TaskQuery
 from gossipcache.system.concurrency import for_each_concurrent, log_errors, result_or_error
 from gossipcache.system.env import Env
@@ -77,6 +80,11 @@ class StoreMaintainer:
             if (blob := catalog.find_blob(item.blob_id)) is not None
         ]
         return tuple(sorted(tasks, key=attrgetter("cid", "tag")))
+
+    async def measure_usage(self, home: PurePath, checkout_roots: list[PurePath]) -> DiskUsage:
+        """Measure what takes space, and why. This takes time in proportion to the files."""
+        meter = UsageMeter(self.env.disk, self.store, self.reconciler.is_pinned)
+        return await self.env.workers.run(partial(meter.measure, home, checkout_roots))
 
     async def look_up(self, hex_ids: Sequence[str]) -> StoreLookup:
         """Report which of these tasks are stored, and which others were deleted."""

@@ -30,7 +30,7 @@ from gossipcache.dht.records.reads import (
 )
 from gossipcache.dht.records.task_record import TaskRecord
 from gossipcache.errors import GossipcacheError
-from gossipcache.model.ids import BlobId, NodeId, TaskId
+from gossipcache.model.ids import BlobId, NodeId, TaskId, derive_task_id
 from gossipcache.node.content.reference_rules import Plan, plan_degraded_references, plan_references
 from gossipcache.node.content.replay import MAX_CONCURRENT_REPLAYS, Replayer
 from gossipcache.protocol.manifest import SignedManifest, SignedTombstone
@@ -313,8 +313,10 @@ class Reconciler:
         return self._catalog.get_last_use(blob)
 
     def is_pinned(self, reference: Reference) -> bool:
-        """Return whether this is the newest complete content of a pinned task."""
-        if reference.task_id not in self.pinned_tasks:
+        """Return whether this is the newest complete content of a pinned task or upstream name."""
+        upstream = reference.upstream if self.pinned_tasks else ""
+        name_id = derive_task_id(upstream, "") if upstream else reference.task_id
+        if name_id not in self.pinned_tasks:
             return False
         for item in self._catalog.get_references(reference.task_id):
             if item.is_published_version and self._catalog.has_complete_blob(item.blob_id):

@@ -337,7 +337,7 @@ class Resolver:
         """Return the current local reference that matches `query`, or raise `TaskNotFound`."""
         current = self.find_local(query)
         if current is None:
-            hint = "run 'gossipcache ls' to list the files on this node"
+            hint = "run 'gossipcache ls --local' to list the files on this node"
             raise not_found_error(query, "it is not cached on this node", hint)
         return current
 

@@ -85,7 +85,9 @@ class Sweeper:
             scheduler_count = len(self.membership.ring().members)
             await trio.sleep(SWEEP_INTERVAL_S * max(1, scheduler_count / 3))
 
-    async def sweep_and_collect_garbage(self, dry_run: bool = False) -> GcResult:
+    async def sweep_and_collect_garbage(
+        self, dry_run: bool = False, *, evict_all: bool = False
+    ) -> GcResult:
         """Run the `gc` command. The result counts only what is removed from this node."""
         catalog = self.catalog
         references = map(catalog.find_current, catalog.indexed_tasks)
@@ -93,7 +95,7 @@ class Sweeper:
         digests: list[str] = []
         if sizes or self.record_server.has_index_members:
             digests = await self._try_sweep(GC_SWEEP_TIMEOUT_S, dry_run=dry_run)
-        result = await self.evictor.collect_garbage(dry_run)
+        result = await self.evictor.collect_garbage(dry_run, evict_all=evict_all)
         removed, freed_bytes = dict.fromkeys(result.removed), result.freed_bytes
         for digest in digests:
             task_id = derive_task_id(digest, "")

@@ -39,7 +39,7 @@ from gossipcache.protocol.codec import (
     Message,
     NodeIdBytes,
 )
-from gossipcache.protocol.manifest import Digest, TaskIdBytes
+from gossipcache.protocol.manifest import MAX_UPSTREAM_CHARS, Digest, TaskIdBytes
 from gossipcache.protocol.signing import Signed
 from gossipcache.protocol.versions import Context
 from gossipcache.requests import Retention
@@ -332,6 +332,8 @@ class ListedTask(CompactRecord, frozen=True):
     etag: Annotated[str, Meta(max_length=MAX_LISTED_ETAG_BYTES)] = ""
     """The "etag" in the manifest's metadata, if any."""
     retention: Retention = "keep"
+    upstream: Annotated[str, Meta(max_length=MAX_UPSTREAM_CHARS)] = ""
+    """The model, image or bucket that a mirror fetched the task for, if any."""
 
 
 class ListTasksResponse(Message, frozen=True, kw_only=True, tag="tasks_listed"):

@@ -11,7 +11,7 @@ from gossipcache.model.units import format_size, parse_size_or_percentage
 from gossipcache.system.filesystem import Disk
 
 _DELETE_HINT = (
-    "imported files stay until you delete them: pick one from 'gossipcache ls' and run"
+    "imported files stay until you delete them: pick one from 'gossipcache ls --local' and run"
     " 'gossipcache delete NAME' (with --local, other machines keep it)"
 )
 

@@ -13,7 +13,7 @@ from typing import Literal
 from msgspec import Struct
 from msgspec.structs import replace
 
-from gossipcache.model.ids import BlobId, TaskId
+from gossipcache.model.ids import MIRROR_PREFIX, BlobId, TaskId
 from gossipcache.protocol.bitmap import PieceSet
 from gossipcache.protocol.blob import BlobInfo
 from gossipcache.protocol.manifest import (
@@ -247,6 +247,11 @@ class Reference(Struct, frozen=True, kw_only=True, array_like=True, gc=False):
         if self.state != "patch":
             return signed
         return signed.find_blob(self.blob_id) or signed
+
+    @property
+    def upstream(self) -> str:
+        """See `Manifest.upstream`. This decodes only the manifests of mirrored content."""
+        return self.signed.manifest.upstream if self.cid.startswith(MIRROR_PREFIX) else ""
 
     @property
     def manifest_hash(self) -> bytes:

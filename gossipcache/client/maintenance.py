@@ -1,0 +1,64 @@
+"""The caller's part of `status` and `gc`."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from functools import partial
+
+from msgspec.structs import replace
+
+from gossipcache import requests
+from gossipcache.client.api import ControlClient
+from gossipcache.client.checkout_cache import CheckoutCache, look_up_tasks
+from gossipcache.client.scratch import remove_abandoned_scratch
+from gossipcache.errors import NodeUnreachable, NotPermitted, TimedOut
+from gossipcache.model.ids import derive_task_id
+from gossipcache.model.results import GcResult, StatusResult, TransferInfo
+
+STATUS_TIMEOUT_S = 5.0
+
+
+def collect_status(client: ControlClient) -> StatusResult:
+    """Describe the node and its cluster, leaving out what a slow disk or member holds up."""
+    send = partial(client.send, timeout_s=STATUS_TIMEOUT_S)
+    node = send(requests.StatusRequest())
+    members = send(requests.MembersRequest()).members
+    problems = send(requests.OverviewRequest(schedulers_only=True)).problems
+    disk = None
+    with suppress(TimedOut):
+        disk = send(requests.UsageRequest(summary=True))
+    transfers: tuple[TransferInfo, ...] = ()
+    with suppress(NodeUnreachable, TimedOut):
+        transfers = send(requests.TransfersRequest()).transfers
+    return StatusResult(node, members, disk, transfers, problems)
+
+
+def collect_garbage(
+    client: ControlClient, checkouts: CheckoutCache, request: requests.GcRequest
+) -> tuple[GcResult, NotPermitted | None]:
+    """Free space in the node and among the user's own files.
+
+    The users of a system-wide node may do only the latter, so its refusal is returned as well.
+    """
+    dry_run = request.dry_run
+    scratch_bytes = remove_abandoned_scratch(checkouts.path, dry_run=dry_run)
+    removed = set()
+    if request.all:
+        # These go first, because the node keeps the content that a checkout has hard links to.
+        rows = client.send(requests.UsageRequest()).rows
+        kept = [row for row in rows if row.pinned or row.reason == "imported"]
+        kept_ids = {derive_task_id(row.cid, row.tag).hex() for row in kept}
+        removed.update(checkouts.remove_all_except(kept_ids, dry_run=dry_run))
+    result, refusal = GcResult((), 0, 0, dry_run), None
+    try:
+        result = client.send(request)
+    except NotPermitted as error:
+        refusal = error
+    removed.update(checkouts.remove_orphans(partial(look_up_tasks, client), dry_run=dry_run))
+    result = replace(
+        result,
+        removed_outputs=len(removed),
+        removed_outputs_bytes=sum(checkout.size_bytes for checkout in removed),
+        removed_scratch_bytes=scratch_bytes,
+    )
+    return result, refusal

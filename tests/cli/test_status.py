@@ -1,0 +1,108 @@
+"""Tests for `status`, and that every byte on the disk is accounted for and can be freed."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from gossipcache import Cache
+from gossipcache.errors import NodeUnreachable
+from gossipcache.home.directory import Home
+from tests.cli.conftest import RunCli
+from tests.embedded import EmbeddedDaemon
+
+MIB = 2**20
+
+
+@pytest.fixture
+def crowded(daemon: EmbeddedDaemon, tmp_path: Path) -> EmbeddedDaemon:
+    """Return the second of two nodes, which stores content for most of the reasons."""
+    peer = daemon.add_peer()
+    for name, size in (("cached", 2 * MIB), ("pinned", MIB), ("partial", 40 * MIB)):
+        daemon.put(name, os.urandom(size))
+    for _ in range(2):
+        peer.put("own", os.urandom(MIB))
+    peer.put("packed", b"small")
+    peer.cache.copy("own", "same")
+    (tmp_path / "linked").write_bytes(os.urandom(MIB))
+    peer.cache.import_file(tmp_path / "linked", "linked", link=True)
+    for name in ("cached", "pinned", "packed"):
+        peer.cache.get(name)
+    peer.cache.pin("pinned")
+    with peer.cache.open("partial", whole=False) as file:
+        file.read(1)
+    return peer
+
+
+def measure_with_du(path: Path) -> int:
+    return int(subprocess.check_output(["du", "-sB1", path]).split()[0])
+
+
+@pytest.mark.slow
+def test_usage_adds_up_to_du(crowded: EmbeddedDaemon) -> None:
+    # The node may write in the background, but then it does so between the two runs of du.
+    for _ in range(10):
+        before = measure_with_du(crowded.home.path)
+        usage = crowded.cache.usage()
+        if measure_with_du(crowded.home.path) == before:
+            break
+    assert usage.total_bytes == before
+    assert sum(row.disk_bytes for row in usage.rows) == sum(usage.by_reason.values()) == before
+    sizes = {(row.cid, row.reason): row.disk_bytes // MIB for row in usage.rows}
+    assert sizes["own", "imported"] + sizes["same", "imported"] == 1
+    assert sizes["own", "previous"] == sizes["linked", "imported"] == 1
+    assert (sizes["cached", "cached"], sizes["cached", "checkout"]) == (2, 0)
+    assert sizes["partial", "partial"] < 40
+
+
+@pytest.mark.slow
+def test_gc_all_leaves_only_imported_and_pinned_files(crowded: EmbeddedDaemon) -> None:
+    kept = crowded.cache.get("pinned")
+    crowded.cache.gc(all=True, dry_run=True)
+    assert "cached" in [task.cid for task in crowded.cache.tasks()]
+    crowded.cache.gc(all=True)
+    rows = [row for row in crowded.cache.usage().rows if row.reason not in ("metadata", "checkout")]
+    assert [(row.cid, row.reason) for row in rows if row.reason != "partial"] == [
+        ("linked", "imported"),
+        ("own", "imported"),
+        ("packed", "imported"),
+        ("pinned", "cached"),
+        ("same", "imported"),
+    ]
+    assert kept.exists()
+
+
+def test_gc_all_keeps_download_when_it_is_last_copy(daemon: EmbeddedDaemon) -> None:
+    peer = daemon.add_peer()
+    daemon.put("model", os.urandom(MIB))
+    peer.cache.read("model")
+    daemon.cache.delete("model", local=True, force=True)
+    assert peer.cache.gc(all=True).kept_last_copies == 1
+    assert [task.cid for task in peer.cache.tasks()] == ["model"]
+
+
+def test_status_uses_plain_words_when_all_is_well(run: RunCli, daemon: EmbeddedDaemon) -> None:
+    daemon.add_peer()
+    daemon.put("model", os.urandom(MIB))
+    result = run("status")
+    assert (result.code, result.err) == (0, "")
+    for word in ("main", "peer", "1.0 MiB  imported"):
+        assert word in result.out
+    for word in ("scheduler", "quorum", "record", "epoch", "digest", "zone"):
+        assert word not in result.out.lower()
+
+
+def test_status_agrees_with_local_listing(run: RunCli, daemon: EmbeddedDaemon) -> None:
+    daemon.put("model", os.urandom(MIB))
+    [row] = run("--json", "ls", "--local", "model").json["rows"]
+    assert run("--json", "status").json["disk"]["by_reason"]["imported"] == row["disk_bytes"]
+
+
+def test_status_does_not_start_node(run: RunCli, home: Home) -> None:
+    assert run("status").code == 4
+    with pytest.raises(NodeUnreachable):
+        Cache(home.path).status()
+    assert not home.is_locked()
