@@ -162,6 +162,8 @@ async def _serve_until_stopped(
 
     def on_signal(signum: int) -> None:
         if stopping.is_set() or draining.is_set():
+            if signum == signal.SIGHUP:
+                return  # At shutdown, systemd sends a login session's processes both signals.
             _exit_now(128 + signum)
         should_drain = signum == signal.SIGTERM and drain_timeout_s and serving.is_set()
         (draining if should_drain else stopping).set()
