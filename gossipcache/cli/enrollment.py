@@ -60,6 +60,7 @@ from gossipcache.requests import DrainRequest, InviteRequest, MembersRequest, Us
 
 MEMBERS_TIMEOUT_S = 10.0
 DEFAULT_PORT = 7101
+_ENABLE_HINT = "run 'gossipcache node enable' to start this node whenever the machine boots"
 
 listen_option = click.option(
     "--listen",
@@ -104,6 +105,7 @@ def init_command(
     if recovery.exists():
         raise Conflict(f"{recovery} already exists", "choose another path with --recovery-file")
     check_restartable(home)
+    can_be_enabled = home.find_autostart_obstacle() is None  # A service has its own way to start.
     root_seed = os.urandom(KEY_SEED_BYTES)
     credentials = create_cluster(
         root_seed, os.urandom(KEY_SEED_BYTES), Identity(home.ensure_node_key_seed())
@@ -134,6 +136,8 @@ def init_command(
         join=join_line,
         recovery_file=str(recovery),
     )
+    if can_be_enabled:
+        options.print_hint(_ENABLE_HINT)
     address = parse_address(ready["listen"])
     if address.is_loopback:
         options.warn(
@@ -176,6 +180,7 @@ def join_command(
     # Fail early with `Conflict` if the home belongs to another cluster.
     read_credentials_for_invite(home, invite)
     check_restartable(home)
+    can_be_enabled = home.find_autostart_obstacle() is None  # A service has its own way to start.
     credentials, seeds = request_admission(home, invite)
     current = home.read_credentials()
     node = Identity(home.ensure_node_key_seed()).node_id
@@ -200,6 +205,8 @@ def join_command(
     )  # fmt: skip
     if credentials.is_trusted:
         options.notify(f"as a trusted member, it {TRUST_NOTICE}")
+    if can_be_enabled and current is None:
+        options.print_hint(_ENABLE_HINT)
     options.warn_about_problems(result.problems)
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import shutil
 import signal
+import time
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from datetime import timedelta
@@ -32,6 +33,7 @@ from gossipcache.errors import (
     NotFound,
     QuorumLost,
     TimedOut,
+    UsageError,
     from_code,
     normalize_error,
 )
@@ -72,6 +74,8 @@ _FLAG_TO_SETTING_KEY = {
 STATUS_TIMEOUT_S = 5.0
 STOP_TIMEOUT_S = 6.0
 KILL_TIMEOUT_S = 2.0
+BOOT_TIMEOUT_S = 300.0
+BOOT_RETRY_INTERVAL_S = 5.0
 _SOCKET_REASONS = {
     "machine": "system-wide node",
     "user": "default home",
@@ -323,6 +327,93 @@ def _start_node(options: GlobalOptions, overrides: dict[str, object]) -> None:
 
 def _is_rejection(problem: JoinFailure) -> bool:
     return problem.code not in _NON_FATAL_PROBLEM_CODES
+
+
+@node_group.command("enable", epilog=format_examples("node enable"))
+@global_options
+def enable_command(options: GlobalOptions) -> None:
+    """Start the node now and whenever this machine boots.
+
+    This needs no root. It installs a systemd user unit and enables lingering, or else adds an
+    @reboot line to your crontab. At boot, the node takes its settings only from config.toml.
+    """
+    from gossipcache.cli.boot import BootEntry
+
+    check_system_node_not_hidden(options.home, "enable the node")
+    _start_unless_running(options)
+    obstacle = options.home.find_autostart_obstacle()
+    if obstacle:
+        raise HomeInUse(
+            f"cannot enable the node: {obstacle}",
+            "run 'gossipcache node stop', then try again",
+        )
+    entry = BootEntry(options.home)
+    method = entry.install()
+    source = f"the systemd user unit {entry.name}" if method == "systemd" else "your crontab"
+    options.print_result(
+        {"enabled": True, "method": method, "name": entry.name},
+        lambda: [f"the node is running, and will start at boot from {source}"],
+    )
+
+
+@node_group.command("disable", epilog=format_examples("node disable"))
+@global_options
+def disable_command(options: GlobalOptions) -> None:
+    """Do not start the node at boot any more.
+
+    A running node keeps running.
+    """
+    from gossipcache.cli.boot import BootEntry
+
+    was_enabled = BootEntry(options.home).remove()
+    message = "the node will no longer start at boot" if was_enabled else "the node is not enabled"
+    options.print_result({"enabled": False, "was_enabled": was_enabled}, lambda: [message])
+
+
+@node_group.command("boot", hidden=True, epilog=format_examples("node boot"))
+@global_options
+def boot_command(options: GlobalOptions) -> None:
+    """Start an enabled node at boot.
+
+    Waits up to five minutes for the home directory and the node's address to appear. A node that
+    was drained, or that 'gossipcache node run' last started, stays stopped.
+    """
+    # Neither a user unit nor a cron job can be ordered after the network or a mount.
+    deadline = time.monotonic() + BOOT_TIMEOUT_S
+    while True:
+        try:
+            _start_at_boot(options)
+            return
+        except (NotFound, UsageError):
+            if time.monotonic() >= deadline:
+                raise
+        time.sleep(BOOT_RETRY_INTERVAL_S)
+
+
+def _start_at_boot(options: GlobalOptions) -> None:
+    home = options.home
+    if not home.key_path.exists():
+        raise NotFound(
+            f"cannot start the node: {home.path} is missing or empty",
+            "mount its disk, or run 'gossipcache node disable'",
+        )
+    obstacle = home.find_autostart_obstacle()
+    if obstacle:
+        options.notify(f"not starting the node, because {obstacle}")
+    else:
+        _start_unless_running(options)
+
+
+def _start_unless_running(options: GlobalOptions) -> None:
+    from gossipcache.client.autostart import (
+        find_matching_node,
+        read_settings,
+        start_background_node,
+    )
+
+    with options.lock_home(Home.lock_startup) as home:
+        if find_matching_node(home, read_settings(home, {})) is None:
+            start_background_node(home, "background", {})
 
 
 @node_group.command("stop", epilog=format_examples("node stop"))
