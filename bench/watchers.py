@@ -24,7 +24,7 @@ WATCH_TIMEOUT_S = 60.0
 
 
 def measure_watchers(job: BenchmarkParams) -> Report:
-    """Measure the notification latency of 50 `gossipcache watch` processes on five nodes.
+    """Measure the notification latency of 50 `gossipcache follow` processes on five nodes.
 
     Latency is measured from when the new version is signed, so it includes writing the record.
     """
@@ -58,7 +58,7 @@ def _start_watchers(nodes: Sequence[LocalNode]) -> Iterator[list[int]]:
         for number in range(WATCHER_COUNT):
             home = str(nodes[number % len(nodes)].home)
             command = [sys.executable, "-P", "-m", "gossipcache", "--home", home]
-            command += ["--json", "watch", "policy"]
+            command += ["--json", "follow", "policy"]
             started.append(subprocess.Popen(command, stdout=subprocess.PIPE))
         yield [process.stdout.fileno() for process in started if process.stdout is not None]
     finally:

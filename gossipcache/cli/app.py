@@ -29,7 +29,7 @@ COMMAND_SECTIONS = {
         "delete": "objects:delete_command",
         "history": "history:history_command",
         "rollback": "names:rollback_command",
-        "watch": "history:watch_command",
+        "follow": "follow:follow_command",
     },
     "Sharing": {
         "send": "direct:send_command",

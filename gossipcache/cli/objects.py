@@ -266,7 +266,7 @@ def print_export_result(
     for warning in result.warnings:
         options.warn(warning)
     print_beside_content(
-        options, target, result, lambda: _format_export_result(result, dry_run=dry_run), **more
+        options, target, result, lambda: format_export_result(result, dry_run=dry_run), **more
     )
 
 
@@ -626,7 +626,8 @@ def _format_stat_result(info: StatResult) -> list[str]:
     return format_fields(fields)
 
 
-def _format_export_result(result: ExportResult, *, dry_run: bool) -> Iterator[str]:
+def format_export_result(result: ExportResult, *, dry_run: bool) -> Iterator[str]:
+    """Yield the lines that say what an export changed, and where the content came from."""
     for change in result.changes:
         yield f"{change.action:7} {change.path}"
     if not (result.added or result.updated or result.deleted):

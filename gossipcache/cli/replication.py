@@ -6,7 +6,7 @@ from typing import Any
 
 import click
 
-from gossipcache.cli.history import warn_if_task_missing
+from gossipcache.cli.follow import warn_if_task_missing
 from gossipcache.cli.options import (
     GlobalOptions,
     format_examples,

@@ -13,6 +13,7 @@ from gossipcache.cli.app import COMMAND_SECTIONS, load_command
 METHOD_BY_COMMAND = {
     "import": "import_file",
     "ls": "list_all",
+    "follow": "watch",
     "cp": "copy",
     "mv": "move",
     "once": "get_or_create",
@@ -30,6 +31,8 @@ METHOD_OPTIONS = {
     ("ls", "--tag"): "files",
     ("once", "--output"): "export",
     ("once", "--overwrite"): "export",
+    ("follow", "--output"): "export",
+    ("follow", "--delete"): "export",
     ("pin", "--list"): "pins",
     ("delete", "--prefix"): "delete_prefix",
     ("delete", "--keep-last"): "delete_prefix",

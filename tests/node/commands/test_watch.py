@@ -1,4 +1,4 @@
-"""Tests for `watch`, which reports new versions of a task."""
+"""Tests for `wait_for_version`, which reports new versions of a task."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""End-to-end tests for `watch` and `follow`."""
+"""End-to-end tests for `follow` and `pin`."""
 
 from __future__ import annotations
 
@@ -6,6 +6,8 @@ import os
 import signal
 import subprocess
 import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 
@@ -26,13 +28,24 @@ from tests.e2e.cluster import (
 pytestmark = pytest.mark.slow
 
 
-def test_watch_runs_command_for_each_version_across_node_restart(tmp_path: Path) -> None:
+@contextmanager
+def follow(node: Node, *words: str) -> Iterator[subprocess.Popen[str]]:
+    command = [sys.executable, "-m", "gossipcache", "--home", str(node.home.path), "follow", *words]
+    pipe = subprocess.PIPE
+    with subprocess.Popen(command, stdout=pipe, stderr=pipe, text=True) as process:
+        try:
+            yield process
+        finally:
+            process.kill()
+
+
+def test_follow_runs_command_for_each_version_across_node_restart(tmp_path: Path) -> None:
     with create_cluster(tmp_path / "nodes") as cluster:
         here, there = cluster.start(2)
         file, seen = tmp_path / "file", tmp_path / "seen"
         command = [sys.executable, "-m", "gossipcache", "--home", str(there.home.path), "--quiet"]
-        command += ["watch", "model", "-t", "latest", "--exec", f'echo "$DIGEST" >> "{seen}"']
-        watching = subprocess.Popen(
+        command += ["follow", "model", "-t", "latest", "--exec", f'echo "$DIGEST" >> "{seen}"']
+        following = subprocess.Popen(
             command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True
         )
         told = []
@@ -46,25 +59,66 @@ def test_watch_runs_command_for_each_version_across_node_restart(tmp_path: Path)
                     cluster.restart(there)
                 wait_until(lambda: seen.exists() and seen.read_text().split() == told, "it ran")
         finally:
-            os.kill(watching.pid, signal.SIGINT)
-            output, errors = watching.communicate()
-        assert (watching.returncode, errors) == (130, "")
+            os.kill(following.pid, signal.SIGINT)
+            output, errors = following.communicate()
+        assert (following.returncode, errors) == (130, "")
         assert [line.split()[-1] for line in output.splitlines()] == told
 
 
-def test_watch_for_missing_name_survives_node_restart(tmp_path: Path) -> None:
+def test_follow_survives_node_restart_when_name_is_missing(tmp_path: Path) -> None:
     with create_cluster(tmp_path / "nodes") as cluster:
         (node,) = cluster.start(1)
-        command = [sys.executable, "-m", "gossipcache", "--home", str(node.home.path), "watch", "x"]
-        with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as watching:
-            assert watching.stdout is not None
-            assert watching.stderr is not None
-            assert watching.stderr.readline().startswith(b"waiting for content")
+        with follow(node, "x") as following:
+            assert following.stdout is not None
+            assert following.stderr is not None
+            assert following.stderr.readline().startswith("waiting for content")
             node.kill()
             cluster.restart(node)
             digest = node.import_file(random_file(tmp_path / "file", 10), "x")["digest"]
-            assert watching.stdout.readline().decode().split()[-1:] == [digest]
-            watching.terminate()
+            assert following.stdout.readline().split()[-1:] == [digest]
+
+
+def test_follow_updates_directory_before_it_runs_command(tmp_path: Path) -> None:
+    source, output, seen = tmp_path / "source", tmp_path / "output", tmp_path / "seen"
+    source.mkdir()
+    seen.touch()
+    with create_cluster(tmp_path / "nodes") as cluster:
+        here, there = cluster.start(2)
+        cache = Cache(here.home.path)
+        record_and_fail = f'ls "{output}" >> "{seen}"; false'
+        with follow(there, "data", str(output), "--delete", "--exec", record_and_fail):
+            (source / "one").write_text("1")
+            cache.import_file(source, "data")
+            wait_until(lambda: seen.read_text() == "one\n", "it ran")
+            cache.delete("data")
+            (source / "one").rename(source / "two")
+            cache.import_file(source, "data")
+            wait_until(lambda: seen.read_text() == "one\ntwo\n", "it ran again")
+
+
+@pytest.mark.parametrize("signum", [signal.SIGKILL, signal.SIGTERM])
+def test_follow_completes_path_when_node_restarts_during_download(
+    tmp_path: Path, signum: int
+) -> None:
+    source = random_file(tmp_path / "source", LARGE_FILE_BYTES)
+    output, seen = tmp_path / "output", tmp_path / "seen"
+    output.write_text("old")
+    seen.touch()
+    with create_cluster(tmp_path / "nodes", MANY_SMALL_PIECES) as cluster:
+        here, there = cluster.start(2)
+        with follow(there, "model", str(output), "--exec", f'echo $DIGEST >> "{seen}"') as process:
+            with throttle_uploads(here):
+                digest = here.import_file(source, "model")["digest"]
+                wait_until(lambda: there.metric("pieces_received") > 0, "it has begun")
+                os.kill(there.pid, signum)
+                wait_until(lambda: not there.is_running, "it has stopped")
+            assert (output.read_text(), seen.read_text()) == ("old", "")
+            cluster.restart(there)
+            wait_until(lambda: seen.read_text().split() == [digest], "it ran")
+            process.send_signal(signal.SIGINT)
+            printed, _ = process.communicate()
+        assert (process.returncode, len(printed.splitlines())) == (130, 1)
+        assert output.read_bytes() == source.read_bytes()
 
 
 def test_pin_catches_up_after_being_killed(tmp_path: Path) -> None:

@@ -1,0 +1,155 @@
+"""The `follow` command, which acts on each new version of a file."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import time
+from contextlib import suppress
+from functools import partial
+
+import click
+
+from gossipcache.cli.objects import format_export_result
+from gossipcache.cli.options import (
+    GlobalOptions,
+    format_examples,
+    global_options,
+    no_start_option,
+    request_options,
+    task_argument,
+)
+from gossipcache.client.api import ControlClient
+from gossipcache.client.exports import build_export_request, check_destination, export, is_stdout
+from gossipcache.errors import (
+    Conflict,
+    GossipcacheError,
+    Interrupted,
+    NotPermitted,
+    PartialFailure,
+    UsageError,
+)
+from gossipcache.model.results import ExportResult, TaskVersion
+from gossipcache.model.units import format_utc
+from gossipcache.requests import ExportRequest, StatRequest, TaskQuery
+
+INITIAL_BACKOFF_S, MAX_BACKOFF_S = 1.0, 30.0
+
+
+@click.command(
+    "follow",
+    epilog=format_examples(
+        "follow model -t latest",
+        "follow model /srv/model --delete --exec 'systemctl reload inference'",
+    ),
+)
+@task_argument(path_option="target")
+@click.option("-O", "--output", "target", metavar="PATH", help="Same as PATH.")
+@request_options(ExportRequest, "delete")
+@click.option(
+    "--exec",
+    "command",
+    metavar="CMD",
+    help="Shell command to run for each version, with $CID, $TAG, $VERSION and $DIGEST set.",
+)
+@no_start_option
+@global_options
+def follow_command(
+    options: GlobalOptions, task: TaskQuery, target: str | None, delete: bool, command: str | None
+) -> int:
+    """Keep a path up to date with a file or directory.
+
+    Prints each version, writes it to PATH as 'export --overwrite' does, and then runs CMD. Without
+    PATH, nothing is downloaded.
+
+    Starts with the current version and runs until Ctrl-C. NAME does not have to exist yet. Versions
+    that are replaced quickly may be skipped, but the latest never is. If NAME is deleted, PATH
+    stays as it is.
+
+    A failed download is retried, also across a restart of the node. The command exits if PATH
+    cannot be written, but not if CMD fails.
+    """
+    request = _build_request(task, target, delete=delete)
+    client = options.connect()
+    warn_if_task_missing(options, client, task)
+    handled, printed, backoff_s = 0, None, INITIAL_BACKOFF_S
+    with suppress(KeyboardInterrupt):  # Ctrl-C is the normal way to stop, not an error.
+        while True:
+            version = client.wait_for_version(task, handled)
+            if version != printed:
+                render = partial(map, _format_version, [version])
+                options.print_result(version, render, cid=task.cid, tag=task.tag)
+                printed = version
+            # The name may move again meanwhile, so CMD gets the version that is really in PATH.
+            content = version if request is None else _try_export(options, client, request, version)
+            if content is None:
+                time.sleep(backoff_s)
+                backoff_s = min(2 * backoff_s, MAX_BACKOFF_S)
+                continue
+            handled, backoff_s = version.version, INITIAL_BACKOFF_S
+            if command is not None:
+                _run_command(options, command, task, content)
+    return Interrupted.exit_code
+
+
+def warn_if_task_missing(options: GlobalOptions, client: ControlClient, task: TaskQuery) -> None:
+    """Warn if `task` does not exist yet, because the user may have mistyped its name or tag.
+
+    Raises `UsageError` if it is a path inside a directory, which has no versions of its own.
+    """
+    try:
+        found = client.send(StatRequest(task))
+    except GossipcacheError as error:
+        options.notify(f"waiting for content: {error.message}")
+        options.print_hint(error.hint)
+        return
+    if found.path:
+        raise UsageError(
+            f"cannot follow {task.cid!r}: it is part of a directory",
+            f"follow {found.cid!r} instead",
+        )
+
+
+def _build_request(task: TaskQuery, target: str | None, *, delete: bool) -> ExportRequest | None:
+    if target is None:
+        if delete:
+            raise click.UsageError("--delete requires PATH")
+        return None
+    if not target or is_stdout(target):
+        raise click.UsageError(f"invalid output path: {target!r}")
+    request = build_export_request(task, target, overwrite=True, delete=delete)
+    check_destination(str(request.path), overwrite=True)  # The first version may be hours away.
+    return request
+
+
+def _try_export(
+    options: GlobalOptions, client: ControlClient, request: ExportRequest, version: TaskVersion
+) -> ExportResult | None:
+    """Update the output, or return None after a failure that may pass by itself."""
+    try:
+        with options.create_progress_bar("export") as bar:
+            result = export(client, request, bar)
+    except (Conflict, NotPermitted, PartialFailure, UsageError):
+        raise  # Only the user can fix the output.
+    except GossipcacheError as error:
+        options.warn(f"cannot export version {version.version} yet: {error.message}")
+        return None
+    for warning in result.warnings:
+        options.warn(warning)
+    for line in format_export_result(result, dry_run=False):
+        options.notify(line)
+    return result
+
+
+def _run_command(
+    options: GlobalOptions, command: str, task: TaskQuery, content: TaskVersion | ExportResult
+) -> None:
+    variables = {"CID": task.cid, "TAG": task.tag}
+    variables |= {"VERSION": str(content.version), "DIGEST": content.digest}
+    process = subprocess.run(["/bin/sh", "-c", command], env=os.environ | variables, check=False)
+    if process.returncode:
+        options.notify(f"warning: --exec command exited with status {process.returncode}")
+
+
+def _format_version(version: TaskVersion) -> str:
+    return f"{version.version}  {format_utc(version.at)}  {version.name}  {version.digest}"

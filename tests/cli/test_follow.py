@@ -1,0 +1,23 @@
+"""Tests for the ways in which `follow` ends. `tests/e2e/test_follow.py` lets it run."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from gossipcache.errors import Conflict, UsageError
+from tests.cli.conftest import RunCli
+from tests.embedded import EmbeddedDaemon
+
+
+@pytest.mark.parametrize("argument", ["--delete", "-", "", "/missing/output"])
+def test_follow_fails_before_waiting_when_path_is_unusable(run: RunCli, argument: str) -> None:
+    assert run("follow", "--no-start", "x", argument).code == UsageError.exit_code
+
+
+def test_follow_fails_when_path_is_directory_but_name_is_file(
+    run: RunCli, daemon: EmbeddedDaemon, tmp_path: Path
+) -> None:
+    daemon.cache.import_bytes(b"data", "x")
+    assert run("follow", "x", str(tmp_path)).code == Conflict.exit_code
