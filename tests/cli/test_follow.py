@@ -21,3 +21,15 @@ def test_follow_fails_when_path_is_directory_but_name_is_file(
 ) -> None:
     daemon.cache.import_bytes(b"data", "x")
     assert run("follow", "x", str(tmp_path)).code == Conflict.exit_code
+
+
+@pytest.mark.parametrize("command", ["follow", "pin"])
+def test_command_fails_when_name_is_path_inside_directory(
+    run: RunCli, daemon: EmbeddedDaemon, tmp_path: Path, command: str
+) -> None:
+    source = tmp_path / "source"
+    source.mkdir()
+    (source / "file").write_text("data")
+    daemon.cache.import_file(source, "x")
+    assert run(command, "x/file").code == UsageError.exit_code
+    assert daemon.cache.pins() == ()

@@ -27,6 +27,7 @@ from gossipcache.errors import (
     NoSpace,
     NotPermitted,
     TaskNotFound,
+    UsageError,
     from_code,
 )
 from gossipcache.model.config import NodeConfig
@@ -130,6 +131,8 @@ class PinService:
 
         Raises the errors of `add`, and those of the download. After the latter, the pin stays.
         """
+        if not request.no_wait:
+            await self._reject_inner_path(request.task)
         [task_id] = await self.add([request.task])
         pin = self._pins[task_id]
         pin.mirror_check_at = -math.inf
@@ -142,6 +145,16 @@ class PinService:
                 "the node keeps trying; run 'gossipcache pin --list' to check on it",
             )
         return self._describe(pin)
+
+    async def _reject_inner_path(self, task: TaskQuery) -> None:
+        """Raise `UsageError` for a path inside a directory, whose pin would wait forever."""
+        if "/" not in task.cid:
+            return
+        found = await result_or_error(partial(self.inspector.stat_path, task))
+        if not isinstance(found, GossipcacheError) and found.path:
+            raise UsageError(
+                f"cannot pin {task.cid!r}: it is part of a directory", f"pin {found.cid!r} instead"
+            )
 
     async def add(self, tasks: Iterable[TaskQuery]) -> list[TaskId]:
         """Durably pin names, update them in the background, and return their ids.
