@@ -17,7 +17,6 @@ from typing import Annotated, Any, NoReturn, TypeVar, get_args
 
 import cbor2
 import msgspec
-import msgspec.inspect
 
 from gossipcache.errors import EncodeError, ProtocolError
 from gossipcache.model.ids import NODE_ID_BYTES
@@ -35,14 +34,6 @@ Count = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
 NodeIdBytes = Annotated[bytes, msgspec.Meta(min_length=NODE_ID_BYTES, max_length=NODE_ID_BYTES)]
 
 T = TypeVar("T")
-_SCALAR_TYPES = (
-    msgspec.inspect.BoolType,
-    msgspec.inspect.BytesType,
-    msgspec.inspect.IntType,
-    msgspec.inspect.LiteralType,
-    msgspec.inspect.NoneType,
-    msgspec.inspect.StrType,
-)
 
 
 class Message(msgspec.Struct, frozen=True, tag_field="t"):
@@ -96,9 +87,7 @@ def encode(message: msgspec.Struct) -> bytes:
 
     Raises `EncodeError` if a field is out of bounds, since the receiver would reject it.
     """
-    return _encode_in_key_order(
-        to_validated_builtins(message), _get_canonical_key_order(type(message))
-    )
+    return encode_builtins(to_validated_builtins(message))
 
 
 def encode_unchecked(message: msgspec.Struct) -> bytes:
@@ -106,7 +95,7 @@ def encode_unchecked(message: msgspec.Struct) -> bytes:
 
     Use this on hot paths and for size estimates.
     """
-    return _encode_in_key_order(_to_builtins(message), _get_canonical_key_order(type(message)))
+    return encode_builtins(_to_builtins(message))
 
 
 def decode(data: bytes, kind: type[T], limit_bytes: int = MAX_MESSAGE_BYTES) -> T:
@@ -116,16 +105,8 @@ def decode(data: bytes, kind: type[T], limit_bytes: int = MAX_MESSAGE_BYTES) -> 
     """
     plain = _load_cbor(data, limit_bytes)
     message: T = convert(plain, _select_union_member(kind, plain))
-    message_type: Any = type(message)
-    keys = _get_canonical_key_order(message_type)
-    if keys is not None:
-        # The sender may omit fields that have a default.
-        present_keys = (
-            keys if len(keys) == len(plain) else tuple(key for key in keys if key in plain)
-        )
-        if _encode_in_key_order(_to_builtins(message), present_keys) == data:
-            return message
-    _check_canonical(data, encode_builtins(plain))
+    if encode_builtins(plain) != data:
+        raise ProtocolError("CBOR is not in canonical form")
     return message
 
 
@@ -168,13 +149,6 @@ def _to_builtins(message: object) -> Any:
     return msgspec.to_builtins(message, builtin_types=(bytes,))
 
 
-def _encode_in_key_order(plain: Any, keys: tuple[str, ...] | None) -> bytes:
-    """Encode like `encode_builtins`, but three times as fast when the key order is precomputed."""
-    if keys is None:
-        return encode_builtins(plain)
-    return cbor2.dumps({key: plain[key] for key in keys} if keys else plain)
-
-
 def _load_cbor(data: bytes, limit_bytes: int) -> Any:
     if len(data) > limit_bytes:
         raise ProtocolError(f"message too large: {len(data)} bytes (limit {limit_bytes})")
@@ -188,52 +162,7 @@ def _load_cbor(data: bytes, limit_bytes: int) -> Any:
             allow_duplicate_keys=False,
         )
     except (cbor2.CBORError, ValueError, TypeError, RecursionError, MemoryError) as error:
-        raise _make_invalid_cbor_error(error) from error
-
-
-def _make_invalid_cbor_error(error: Exception) -> ProtocolError:
-    return ProtocolError(f"invalid CBOR ({type(error).__name__})")
-
-
-def _check_canonical(data: bytes, canonical: bytes) -> None:
-    if canonical != data:
-        raise ProtocolError("CBOR is not in canonical form")
-
-
-@cache
-def _get_canonical_key_order(kind: Any) -> tuple[str, ...] | None:
-    """Return the keys of `kind` in canonical order, or an empty tuple if it is an array.
-
-    Returns None if `kind` contains values that can only be canonicalized during encoding.
-    """
-    info = msgspec.inspect.type_info(kind)
-    if not isinstance(info, msgspec.inspect.StructType):
-        return None
-    if info.array_like:
-        return () if _has_unique_encoding(info) else None
-    if not all(_has_unique_encoding(field.type) for field in info.fields):
-        return None
-    keys = [field.encode_name for field in info.fields]
-    if info.tag_field is not None:
-        keys.append(info.tag_field)
-    return tuple(sorted(keys, key=encode_builtins))
-
-
-def _has_unique_encoding(kind: msgspec.inspect.Type) -> bool:
-    """Return whether each value of `kind` has exactly one encoding. Maps and floats do not."""
-    match kind:
-        case msgspec.inspect.StructType():
-            return kind.array_like and all(
-                _has_unique_encoding(field.type) for field in kind.fields
-            )
-        case msgspec.inspect.VarTupleType():
-            return _has_unique_encoding(kind.item_type)
-        case msgspec.inspect.TupleType():
-            return all(map(_has_unique_encoding, kind.item_types))
-        case msgspec.inspect.UnionType():
-            return all(_has_unique_encoding(member) for member in kind.types)
-        case _:
-            return isinstance(kind, _SCALAR_TYPES)
+        raise ProtocolError(f"invalid CBOR ({type(error).__name__})") from error
 
 
 def _select_union_member(kind: Any, plain: Any) -> Any:

@@ -43,7 +43,7 @@ OPEN = SyncOpenRequest(cluster_id=b"cluster!", digest=b"d" * 16, record=RECORD, 
 
 
 class MapMessage(Message, frozen=True, kw_only=True, tag="holds"):
-    """A message containing a map, whose key order cannot be precomputed from the schema."""
+    """A message containing a map, whose key order the schema does not determine."""
 
     later: dict[str, int]
     e: int = 0
