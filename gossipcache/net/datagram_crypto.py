@@ -12,12 +12,12 @@ updates are signed and versioned.
 
 from __future__ import annotations
 
-from collections import OrderedDict
 from collections.abc import Callable
 from functools import lru_cache
 
 import nacl.exceptions
 import nacl.public
+from cachetools import LRUCache
 
 from gossipcache.errors import IntegrityError
 from gossipcache.protocol.signing import Identity, PublicKey
@@ -28,6 +28,7 @@ REPLAY_WINDOW_SIZE = 1024
 """A datagram is rejected if its sequence number is at least this far behind the highest seen."""
 _MAX_REPLAY_WINDOWS = 4096
 _BOX_CACHE_SIZE = 1024
+_SenderRun = tuple[PublicKey, bytes]
 
 
 class DatagramCipher:
@@ -40,7 +41,7 @@ class DatagramCipher:
         self._get_box: Callable[[PublicKey], nacl.public.Box] = lru_cache(_BOX_CACHE_SIZE)(
             identity.make_nacl_box
         )
-        self._replay_windows: OrderedDict[tuple[PublicKey, bytes], tuple[int, int]] = OrderedDict()
+        self._replay_windows = LRUCache[_SenderRun, tuple[int, int]](_MAX_REPLAY_WINDOWS)
         """Maps (sender, run ID) to the highest sequence number and a bitmap of recent ones."""
 
     def encrypt_datagram(self, data: bytes, receiver: PublicKey) -> bytes:
@@ -76,10 +77,8 @@ class DatagramCipher:
         """Return a nonce byte that differs per direction, since both directions use one key."""
         return b"\1" if sender > receiver else b"\0"
 
-    def _update_replay_window(
-        self, sender_run: tuple[PublicKey, bytes], sequence_number: int
-    ) -> None:
-        highest, seen = self._replay_windows.pop(sender_run, (0, 0))
+    def _update_replay_window(self, sender_run: _SenderRun, sequence_number: int) -> None:
+        highest, seen = self._replay_windows.get(sender_run, (0, 0))
         ahead = max(0, sequence_number - highest)
         highest += ahead
         seen = seen << min(ahead, REPLAY_WINDOW_SIZE) & (1 << REPLAY_WINDOW_SIZE) - 1
@@ -88,7 +87,5 @@ class DatagramCipher:
         if is_new:
             seen |= 1 << age
         self._replay_windows[sender_run] = highest, seen
-        if len(self._replay_windows) > _MAX_REPLAY_WINDOWS:
-            self._replay_windows.popitem(last=False)
         if not is_new:
             raise IntegrityError("datagram was replayed or is too old")

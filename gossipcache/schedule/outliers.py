@@ -6,7 +6,8 @@ deviation (MAD), because a few extreme values would distort the mean and standar
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection
+from statistics import median
 
 MIN_SAMPLES = 5
 """Smaller samples have no outliers."""
@@ -24,8 +25,7 @@ def compute_slow_threshold(rates: Collection[float]) -> float:
     """
     if len(rates) < MIN_SAMPLES:
         return 0.0
-    ordered = sorted(rates)
-    return min(_hampel_lower_bound(ordered), SLOW_RATE_FRACTION * _median(ordered))
+    return min(_hampel_lower_bound(rates), SLOW_RATE_FRACTION * median(rates))
 
 
 def compute_straggler_threshold(counts: Collection[float]) -> float:
@@ -35,15 +35,10 @@ def compute_straggler_threshold(counts: Collection[float]) -> float:
     """
     if len(counts) < MIN_SAMPLES:
         return 0.0
-    return _hampel_lower_bound(sorted(counts))
+    return _hampel_lower_bound(counts)
 
 
-def _hampel_lower_bound(ascending: Sequence[float]) -> float:
-    median = _median(ascending)
-    sigma = MAD_TO_SIGMA * _median(sorted(abs(value - median) for value in ascending))
-    return max(0.0, median - OUTLIER_SIGMAS * sigma)
-
-
-def _median(ascending: Sequence[float]) -> float:
-    half = len(ascending) // 2
-    return ascending[half] if len(ascending) % 2 else (ascending[half - 1] + ascending[half]) / 2
+def _hampel_lower_bound(values: Collection[float]) -> float:
+    center = median(values)
+    sigma = MAD_TO_SIGMA * median(abs(value - center) for value in values)
+    return max(0.0, center - OUTLIER_SIGMAS * sigma)

@@ -5,8 +5,8 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
+from functools import lru_cache
 from heapq import nsmallest
-from typing import TypeVar
 
 from gossipcache.errors import IntegrityError, NotPermitted
 from gossipcache.model.ids import Address, NodeId, is_connectable_host
@@ -31,9 +31,6 @@ from gossipcache.protocol.messages.membership import (
 from gossipcache.protocol.policy import decode_unverified_admission
 from gossipcache.protocol.signing import Identity, Signed
 from gossipcache.protocol.signing import verify as verify_signature
-
-K = TypeVar("K")
-T = TypeVar("T")
 
 DIGEST_BYTES = 16
 RoleAuthorizer = Callable[[NodeId, frozenset[str], bytes], frozenset[str]]
@@ -212,9 +209,8 @@ class GossipVerifier:
     ) -> None:
         self.cluster_id = cluster_id
         self._authorize_roles = authorize_roles
-        self._verified_accusations: dict[tuple[Accusation, bytes], None] = {}
-        self._verified_members: dict[Signed, Member] = {}
-        self._cache_size = cache_size
+        self.verify_record = lru_cache(cache_size)(self._verify_record)
+        self.verify_accusation = lru_cache(cache_size)(self._verify_accusation)
         self.verify_count = 0
         """The number of signature verifications performed, excluding cache hits."""
 
@@ -223,7 +219,7 @@ class GossipVerifier:
         self.verify_count += 1
         verify_signature(signed, domain)
 
-    def verify_record(self, signed: Signed) -> Member:
+    def _verify_record(self, signed: Signed) -> Member:
         """Verify a member record and return the member, in state "alive" or "left".
 
         Call `authorize` next, which reduces its roles to those that it was granted.
@@ -232,13 +228,6 @@ class GossipVerifier:
             IntegrityError: The signature, cluster ID, address or name is invalid.
             ProtocolError: The payload cannot be decoded.
         """
-        member = self._verified_members.get(signed)
-        if member is None:
-            member = self._parse_record(signed)
-            _insert_with_eviction(self._verified_members, signed, member, self._cache_size)
-        return member
-
-    def _parse_record(self, signed: Signed) -> Member:
         self.verify(signed, MEMBER_DOMAIN)
         payload = decode(signed.payload, MemberRecord, MAX_MEMBER_RECORD_BYTES)
         if payload.cluster_id != self.cluster_id:
@@ -263,21 +252,12 @@ class GossipVerifier:
         except NotPermitted:
             return replace(me, roles=frozenset())
 
-    def verify_accusation(self, accusation: Accusation, accuser_key: bytes) -> None:
+    def _verify_accusation(self, accusation: Accusation, accuser_key: bytes) -> None:
         """Raise `IntegrityError` unless `accusation` was signed with `accuser_key`."""
-        cache_key = accusation, accuser_key
-        if cache_key not in self._verified_accusations:
-            payload = _encode_accusation(
-                self.cluster_id, accusation.subject, accusation.incarnation, accusation.verdict
-            )
-            self.verify(Signed(payload, accuser_key, accusation.signature), ACCUSATION_DOMAIN)
-            _insert_with_eviction(self._verified_accusations, cache_key, None, self._cache_size)
-
-
-def _insert_with_eviction(cache: dict[K, T], key: K, value: T, limit: int) -> None:
-    if len(cache) >= limit:
-        del cache[next(iter(cache))]
-    cache[key] = value
+        payload = _encode_accusation(
+            self.cluster_id, accusation.subject, accusation.incarnation, accusation.verdict
+        )
+        self.verify(Signed(payload, accuser_key, accusation.signature), ACCUSATION_DOMAIN)
 
 
 def sign_accusation(

@@ -11,6 +11,7 @@ from typing import Literal
 
 import trio
 from blake3 import blake3
+from cachetools import LRUCache
 
 from gossipcache.errors import (
     Conflict,
@@ -103,7 +104,7 @@ class TaskReader:
         self._archive: VirtualTar | None = None
         self._archive_member: TaskByteRange | None = None
         """The selected file, when reading a single file from a directory."""
-        self._tree = factory.read_cache.find_tree(signed.blob_id)
+        self._tree = factory.read_cache.trees.get(signed.blob_id)
         self._file: DiskFile | None = None
         self._blob: Blob | None = None
         """The blob's row at the time when `_file` was opened."""
@@ -294,11 +295,11 @@ class TaskReader:
     async def _buffer_cached_leaf(self, leaf: int) -> None:
         """Buffer one leaf, which is read and verified only if it is not in the read cache."""
         cache, blob_id = self._factory.read_cache, self.signed.blob_id
-        data = cache.find_leaf(blob_id, leaf)
+        data = cache.leaves.get((blob_id, leaf))
         if data is None:
             read = partial(self._read_leaves, range(leaf, leaf + 1))
             data = await self._factory.env.workers.run(read)
-            cache.add_leaf(blob_id, leaf, data)
+            cache.leaves[blob_id, leaf] = data
         self._buffer, self._buffer_offset = memoryview(data), leaf * self._manifest.leaf_size
 
     async def _buffer_leaves(self, start: int, stop: int) -> None:
@@ -425,15 +426,11 @@ class TaskReader:
     async def _load_archive(self, size: int) -> VirtualTar:
         """Parse the listing. It is cached, because clients read an archive in many requests."""
         cache, key = self._factory.archive_cache, self.signed.hash
-        if (archive := cache.pop(key, None)) is None:
+        archive = cache.get(key)
+        if archive is None:
             data = b"".join([chunk async for chunk in self._iter_content(0, size)])
             archive = await self._factory.env.workers.run(partial(self._build_archive, data))
-        cache[key] = archive
-        while (
-            len(cache) > 1
-            and sum(len(a.entries) for a in cache.values()) > MAX_CACHED_ARCHIVE_ENTRIES
-        ):
-            del cache[next(iter(cache))]
+            cache[key] = archive
         return archive
 
     def _build_archive(self, data: bytes) -> VirtualTar:
@@ -467,7 +464,7 @@ class TaskReader:
 
     async def _close(self) -> None:
         if self._tree is not None and self._tree.leaf_count > 1:
-            self._factory.read_cache.add_tree(self.signed.blob_id, self._tree)
+            self._factory.read_cache.trees[self.signed.blob_id] = self._tree
         if self._file is not None:
             await self._run_cleanup(self._file.close)
 
@@ -503,7 +500,10 @@ class ReaderFactory:
 
     def __post_init__(self) -> None:
         self.read_cache = ReadCache()
-        self.archive_cache: dict[bytes, VirtualTar] = {}
+        self.archive_cache = LRUCache[bytes, VirtualTar](
+            MAX_CACHED_ARCHIVE_ENTRIES,
+            lambda tar: min(len(tar.entries), MAX_CACHED_ARCHIVE_ENTRIES),
+        )
         """An LRU cache of directory archives, keyed by manifest hash."""
 
     @asynccontextmanager

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import OrderedDict
+from cachetools import LRUCache
 
 from gossipcache.model.ids import BlobId
 from gossipcache.transfer.merkle import DigestTree
@@ -14,15 +14,20 @@ MAX_TREE_BYTES = 16 * 2**20
 MAX_LEAVES = 32
 
 
+def _weigh_tree(tree: DigestTree) -> int:
+    """Return a size with which at least one tree fits, and at most `MAX_TREES`."""
+    return min(max(len(tree.digests), MAX_TREE_BYTES // MAX_TREES), MAX_TREE_BYTES)
+
+
 class ReadCache:
     """What earlier reads have loaded and verified. For the event loop only."""
 
     def __init__(self) -> None:
         self._buffer_bytes: dict[object, int] = {}
         """The size of each reader's buffer."""
-        self._trees: dict[BlobId, DigestTree] = {}
-        self._leaves: OrderedDict[tuple[BlobId, int], bytes] = OrderedDict()
-        """The verified content of leaves, least recently used first."""
+        self.trees = LRUCache[BlobId, DigestTree](MAX_TREE_BYTES, _weigh_tree)
+        self.leaves = LRUCache[tuple[BlobId, int], bytes](MAX_LEAVES)
+        """The verified content of leaves."""
 
     def reserve_buffer(self, reader: object, wanted_bytes: int, cpu_count: int) -> int:
         """Return how much `reader` may buffer from now on, which may be 0.
@@ -37,28 +42,3 @@ class ReadCache:
 
     def release_buffer(self, reader: object) -> None:
         self._buffer_bytes.pop(reader, None)
-
-    def find_tree(self, blob_id: BlobId) -> DigestTree | None:
-        return self._trees.get(blob_id)
-
-    def add_tree(self, blob_id: BlobId, tree: DigestTree) -> None:
-        """Cache a tree, evicting the least recently added ones if necessary."""
-        trees = self._trees
-        trees.pop(blob_id, None)
-        trees[blob_id] = tree
-        while len(trees) > MAX_TREES or (
-            len(trees) > 1 and sum(len(item.digests) for item in trees.values()) > MAX_TREE_BYTES
-        ):
-            del trees[next(iter(trees))]
-
-    def find_leaf(self, blob_id: BlobId, leaf: int) -> bytes | None:
-        data = self._leaves.get((blob_id, leaf))
-        if data is not None:
-            self._leaves.move_to_end((blob_id, leaf))
-        return data
-
-    def add_leaf(self, blob_id: BlobId, leaf: int, data: bytes) -> None:
-        """Cache a verified leaf, evicting the least recently used one if necessary."""
-        self._leaves[blob_id, leaf] = data
-        if len(self._leaves) > MAX_LEAVES:
-            self._leaves.popitem(last=False)
