@@ -1,8 +1,8 @@
 """Token-bucket rate limiters for bandwidth and for work triggered by remote nodes.
 
 `TokenBucket` (compare RFC 2697) lets a consumer overdraw and then wait for the debt to be repaid.
-Debts are repaid in FIFO order, so no consumer starves. `BandwidthLimiter` shares one such bucket
-among all of a node's transfers in one direction.
+Debts are repaid in FIFO order, so no consumer starves. A `BandwidthLimiter` is shared by all of a
+node's transfers in one direction.
 
 `PerSourceRateLimiter` bounds the CPU time that one remote source can consume, mainly through
 signature checks, which take about 100 µs each. Invalid signatures cost extra, and nothing from a
@@ -50,13 +50,6 @@ class TokenBucket:
     def is_overdrawn(self, now: float) -> bool:
         return self.ready_at(self.consumed) > now
 
-    def set_rate(self, rate: float | None, burst: float, now: float) -> None:
-        """Change the rate and burst size, keeping any outstanding debt."""
-        self._refill(now)
-        self.rate, self._burst = rate, burst
-        if rate is None:
-            self._refilled = max(self._refilled, self.consumed)
-
     def _refill(self, now: float) -> None:
         if self._refilled_at is not None and self.rate is not None:
             self._refilled += (now - self._refilled_at) * self.rate
@@ -64,47 +57,20 @@ class TokenBucket:
         self._refilled = min(self._refilled, self.consumed + self._burst)
 
 
-class RateLimiter:
-    """One transfer's place in the queue of a shared bucket."""
+class BandwidthLimiter(TokenBucket):
+    """The node's limit for one direction, in bytes per second for all transfers combined."""
 
-    def __init__(self, bucket: TokenBucket) -> None:
-        self._bucket = bucket
-        self._watermark = 0.0
-
-    @property
-    def is_limited(self) -> bool:
-        """Whether the bucket has a rate limit."""
-        return self._bucket.rate is not None
-
-    def consume(self, size_bytes: int, now: float) -> None:
-        """Consume `size_bytes` tokens."""
-        self._bucket.consume(size_bytes, now)
-        self._watermark = self._bucket.consumed
-
-    def ready_at(self) -> float:
-        """Return the time at which the transfer may continue, given the current rate."""
-        return self._bucket.ready_at(self._watermark)
-
-
-class BandwidthLimiter:
-    """The node's bandwidth limit for one direction (upload or download).
-
-    Rates are in bytes per second, and None means unlimited.
-    """
+    rate: int | None
 
     def __init__(self, rate: int | None = None) -> None:
-        self.rate = rate
-        """The limit for all transfers combined. Use `set_rate` to change it."""
-        self._bucket = TokenBucket(rate, _compute_burst_bytes(rate))
-
-    def create_limiter(self) -> RateLimiter:
-        """Create the limiter for a new transfer."""
-        return RateLimiter(self._bucket)
+        super().__init__(rate, _compute_burst_bytes(rate))
 
     def set_rate(self, rate: int | None, now: float) -> None:
-        """Set the limit, including for transfers in progress."""
-        self.rate = rate
-        self._bucket.set_rate(rate, _compute_burst_bytes(rate), now)
+        """Set the limit, including for transfers in progress, which keep their debt."""
+        self._refill(now)
+        self.rate, self._burst = rate, _compute_burst_bytes(rate)
+        if rate is None:
+            self._refilled = max(self._refilled, self.consumed)
 
 
 def _compute_burst_bytes(rate: int | None) -> float:

@@ -14,7 +14,7 @@ import trio
 from gossipcache.model.config import TransferConfig
 from gossipcache.model.ids import NodeId
 from gossipcache.requests import LimitsChange
-from gossipcache.system.rate_limit import BandwidthLimiter, RateLimiter
+from gossipcache.system.rate_limit import BandwidthLimiter
 from gossipcache.transfer.upload.slots import UploadSlots
 
 MAX_TRANSFER_THREADS = 16
@@ -57,11 +57,12 @@ class TransferLimits:
         self._changed.set()
         self._changed = trio.Event()
 
-    async def throttle(self, limiter: RateLimiter, size_bytes: int) -> None:
+    async def throttle(self, limiter: BandwidthLimiter, size_bytes: int) -> None:
         """Sleep until the rate limiter allows `size_bytes` to be transferred."""
         limiter.consume(size_bytes, trio.current_time())
-        while (allowed_at := limiter.ready_at()) > trio.current_time():
-            with trio.move_on_at(allowed_at):
+        watermark = limiter.consumed
+        while limiter.ready_at(watermark) > trio.current_time():
+            with trio.move_on_at(limiter.ready_at(watermark)):
                 await self.wait_for_change()
 
     @asynccontextmanager

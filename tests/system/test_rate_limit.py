@@ -12,7 +12,6 @@ from gossipcache.system.rate_limit import (
     THROTTLED_SLICE_BYTES,
     BandwidthLimiter,
     PerSourceRateLimiter,
-    RateLimiter,
     TokenBucket,
 )
 
@@ -31,46 +30,41 @@ def test_token_bucket_never_exceeds_burst_plus_rate(
         assert consumed <= 20 + 10 * now + 1e-6
 
 
-def send(limiter: RateLimiter, size_bytes: int, now: float) -> float:
+def send(limiter: BandwidthLimiter, size_bytes: int, now: float) -> float:
     """Simulate sending `size_bytes` in slices, and return the time of completion."""
     for _ in range(size_bytes // THROTTLED_SLICE_BYTES):
-        limiter.consume(THROTTLED_SLICE_BYTES, now)
-        now = max(now, limiter.ready_at())
+        now += limiter.consume(THROTTLED_SLICE_BYTES, now)
     return now
 
 
 def test_limiter_enforces_node_rate() -> None:
-    limiter = BandwidthLimiter(rate=MIB).create_limiter()
+    limiter = BandwidthLimiter(rate=MIB)
     assert send(limiter, 100 * MIB, now=0.0) == pytest.approx(100 - MAX_BURST_S)
 
 
 def test_limiter_does_not_delay_when_unlimited() -> None:
-    limiter = BandwidthLimiter().create_limiter()
-    assert not limiter.is_limited
+    limiter = BandwidthLimiter()
     assert send(limiter, 100 * MIB, now=5.0) == 5.0
 
 
-def test_limiters_are_served_in_fifo_order() -> None:
-    limits = BandwidthLimiter(rate=MIB)
-    first, second = limits.create_limiter(), limits.create_limiter()
-    first.consume(MIB, 0.0)
-    second.consume(2 * MIB, 0.0)
-    first_at = first.ready_at()
-    assert [first_at, second.ready_at()] == pytest.approx([1 - MAX_BURST_S, 3 - MAX_BURST_S])
-    first.consume(MIB, first_at)
-    assert first.ready_at() == pytest.approx(4 - MAX_BURST_S), "should queue behind the second"
+def test_transfers_are_served_in_fifo_order() -> None:
+    limiter = BandwidthLimiter(rate=MIB)
+    limiter.consume(MIB, 0.0)
+    limiter.consume(2 * MIB, 0.0)
+    first_at, second_at = limiter.ready_at(MIB), limiter.ready_at(3 * MIB)
+    assert [first_at, second_at] == pytest.approx([1 - MAX_BURST_S, 3 - MAX_BURST_S])
+    assert limiter.consume(MIB, first_at) == pytest.approx(3), "should queue behind the second"
 
 
 def test_rate_change_reschedules_pending_delay() -> None:
-    limits = BandwidthLimiter(rate=MIB)
-    limiter = limits.create_limiter()
+    limiter = BandwidthLimiter(rate=MIB)
     limiter.consume(10 * MIB, 0.0)
-    assert limiter.ready_at() == pytest.approx(10 - MAX_BURST_S)
-    limits.set_rate(9 * MIB, now=1 - MAX_BURST_S)
-    assert limiter.ready_at() == pytest.approx(2 - MAX_BURST_S), "9 MiB should remain"
-    limits.set_rate(None, now=1.0)
-    assert limiter.ready_at() < 1.0
-    limits.set_rate(MIB, now=50.0)
+    assert limiter.ready_at(10 * MIB) == pytest.approx(10 - MAX_BURST_S)
+    limiter.set_rate(9 * MIB, now=1 - MAX_BURST_S)
+    assert limiter.ready_at(10 * MIB) == pytest.approx(2 - MAX_BURST_S), "9 MiB should remain"
+    limiter.set_rate(None, now=1.0)
+    assert limiter.ready_at(10 * MIB) < 1.0
+    limiter.set_rate(MIB, now=50.0)
     assert send(limiter, 10 * MIB, now=50.0) == pytest.approx(60), "no tokens should have accrued"
 
 

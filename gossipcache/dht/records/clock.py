@@ -36,11 +36,6 @@ class ClusterClock:
         if is_confirmed or now - self._confirmed_at > CLOCK_CONFIRMATION_TIMEOUT_S:
             self._confirmed_offset_s = self._offset_s
 
-    @property
-    def is_synced(self) -> bool:
-        """Whether any scheduler has reported its time."""
-        return self._offset_s is not None
-
     def now(self) -> float:
         """Return the cluster time, falling back to the local wall clock until it is known."""
         return self._local_time() if self._offset_s is None else self._monotonic() + self._offset_s

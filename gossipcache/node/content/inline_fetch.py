@@ -115,7 +115,7 @@ class InlineFetcher:
                 yield remaining.popleft(), entry
 
     async def throttle_download(self, size_bytes: int) -> None:
-        await self.limits.throttle(self.limits.download.create_limiter(), size_bytes)
+        await self.limits.throttle(self.limits.download, size_bytes)
 
     def verify_entry(
         self, signed: SignedManifest, source: NodeId, entry: InlineContentEntry
@@ -146,7 +146,7 @@ class InlineFetcher:
         if stored:
             async with limits.upload_slot(peer.node_id):
                 page_bytes = sum(reference.size for reference in stored)
-                await limits.throttle(limits.upload.create_limiter(), page_bytes)
+                await limits.throttle(limits.upload, page_bytes)
                 found = await self.env.workers.run(lambda: self.read_small_blobs(stored))
             size = sum(map(len, found.values()))
             metrics.inline_sent_bytes.inc(size)

@@ -90,7 +90,7 @@ class SpoolRegistry:
             response = await self.members.request_while_alive(node, request, SpoolReadResponse)
             data = response.data[:count]
             self.metrics.received.add(len(data))
-            await self.limits.throttle(self.limits.download.create_limiter(), len(data))
+            await self.limits.throttle(self.limits.download, len(data))
             return data
         await trio.sleep(RPC_RETRY_INTERVAL_S)
         return b""
@@ -99,7 +99,7 @@ class SpoolRegistry:
         """Respond with part of a spool, within the upload limits."""
         key = TaskId(request.key)
         data = await self._read_local(key, request.offset, request.count)
-        await self.limits.throttle(self.limits.upload.create_limiter(), len(data))
+        await self.limits.throttle(self.limits.upload, len(data))
         self.metrics.sent.add(len(data))
         return SpoolReadResponse(data=data)
 

@@ -32,7 +32,7 @@ from gossipcache.protocol.bitmap import find_first_piece, range_to_bitmap
 from gossipcache.protocol.blob import BlobInfo
 from gossipcache.protocol.messages.schedule import PieceNeed
 from gossipcache.protocol.messages.transfer import MAX_PIECES_PER_REQUEST
-from gossipcache.system.rate_limit import BandwidthLimiter, RateLimiter
+from gossipcache.system.rate_limit import BandwidthLimiter, TokenBucket
 from gossipcache.transfer.download.events import (
     BufferBudgetChanged,
     BytesReceived,
@@ -303,7 +303,7 @@ class DownloadCore:
         blob: BlobInfo,
         budget: int,
         rng: random.Random,
-        limiter: RateLimiter | None = None,
+        limiter: TokenBucket | None = None,
         now: float = 0.0,
         receiver_threads: int = 2,
     ) -> None:
@@ -316,7 +316,9 @@ class DownloadCore:
         self._budget = budget
         self._receiver_threads = receiver_threads
         self._rng = rng
-        self._limiter = limiter or BandwidthLimiter().create_limiter()
+        self._limiter = limiter or BandwidthLimiter()
+        self._limiter_watermark = 0.0
+        """This download's place in the queue of the limiter, which all downloads share."""
         self._throttled_until: float | None = None
         """When the rate limiter will allow the next request, if it is blocking one."""
         self._picker = PiecePicker(blob.piece_count, rng)
@@ -640,6 +642,7 @@ class DownloadCore:
         if parent.is_queued or parent.is_late:
             self._allow_hedging(request)
         self._limiter.consume(size, now)
+        self._limiter_watermark = self._limiter.consumed
         return FetchPiece(parent.node, slot, index, request.request_id, count)
 
     def _remove_request(self, request: InFlightRequest) -> None:
@@ -751,7 +754,7 @@ class DownloadCore:
         """
         if not self._has_buffer_budget():
             return False
-        allowed_at = self._limiter.ready_at()
+        allowed_at = self._limiter.ready_at(self._limiter_watermark)
         if allowed_at <= now:
             return True
         self._throttled_until = allowed_at
@@ -786,7 +789,7 @@ class DownloadCore:
 
     def _coalesce(self, parent: ParentState, index: int) -> int:
         """Pick the pieces to request along with `index`, and return their total number."""
-        if self._demand.may_seek or self._limiter.is_limited or not parent.throughput.is_measured:
+        if self._demand.may_seek or self._limiter.rate or not parent.throughput.is_measured:
             return 1
         connection_rate = (parent.throughput.rate or 0.0) / len(parent.slots)
         count = min(

@@ -326,14 +326,12 @@ class _DownloadRunner:
         self._signed = reference.signed
         self._blob = self._signed.manifest.blob
         self._budget = downloader.compute_request_budget(self._blob)
-        limiter = downloader.limits.download.create_limiter()
-        rng = downloader.env.rng
         self._core = DownloadCore(
             self._config,
             self._blob,
             self._budget,
-            rng,
-            limiter,
+            downloader.env.rng,
+            downloader.limits.download,
             trio.current_time(),
             downloader.limits.thread_count,
         )

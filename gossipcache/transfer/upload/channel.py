@@ -148,7 +148,6 @@ class UploadSession:
         self._child = channel.peer.node_id
         self._workers = workers
         self._limits = limits
-        self._limiter = limits.upload.create_limiter()
         self._metrics = metrics
         self._requested_pages: deque[tuple[int, int]] = deque()
         self._requests: dict[int, range] = {}
@@ -303,7 +302,7 @@ class UploadSession:
         timeout_s = PIECE_TIMEOUT_S + min(count, info.piece_size) / MIN_UPLOAD_BYTES_PER_S
         started_at = trio.current_time()
         with trio.move_on_after(timeout_s) as scope:
-            throttle = partial(self._throttle, scope) if self._limiter.is_limited else None
+            throttle = partial(self._throttle, scope) if self._limits.upload.rate else None
             await self._channel.send_piece(request_id, self._blob.file, offset, count, throttle)
         if scope.cancelled_caught:
             raise NodeUnreachable("timed out sending a piece to a child")
@@ -314,7 +313,7 @@ class UploadSession:
     async def _throttle(self, scope: trio.CancelScope, size_bytes: int) -> None:
         """Wait for our own rate limit, without counting the wait against the child's timeout."""
         remaining_s, scope.deadline = scope.deadline - trio.current_time(), math.inf
-        await self._limits.throttle(self._limiter, size_bytes)
+        await self._limits.throttle(self._limits.upload, size_bytes)
         scope.deadline = trio.current_time() + remaining_s
 
     async def _announce_pieces(self) -> None:

@@ -11,7 +11,7 @@ from gossipcache.model.ids import NodeId
 from gossipcache.model.timeouts import PIECE_TIMEOUT_S
 from gossipcache.protocol.messages.schedule import PieceNeed
 from gossipcache.protocol.swarm import CrossZonePlan
-from gossipcache.system.rate_limit import RateLimiter, TokenBucket
+from gossipcache.system.rate_limit import TokenBucket
 from gossipcache.transfer.download.core import (
     PARENT_OPEN_TIMEOUT_S,
     PARENT_QUEUE_TIMEOUT_S,
@@ -216,7 +216,7 @@ def test_request_window_exceeds_bandwidth_delay_product_by_one(piece_s: float, o
 
 
 def test_next_piece_is_requested_as_soon_as_rate_limit_allows() -> None:
-    limiter = RateLimiter(TokenBucket(PIECE / 100, burst=0.0))
+    limiter = TokenBucket(PIECE / 100, burst=0.0)
     manifest = SwarmSimulation(4, {}).manifest.manifest
     core = DownloadCore(TransferConfig(), manifest.blob, BUDGET, random.Random(0), limiter)
     core.handle_event(StoreReady(0), 0.0)
