@@ -36,7 +36,7 @@ class StartPushPull(msgspec.Struct, frozen=True):
 
 
 class StartJoin(msgspec.Struct, frozen=True):
-    """Start a push/pull with the node at `address`, then call `SwimCore.record_seed_node`."""
+    """Start a push/pull with the node at `address`, then call `record_seed_node`."""
 
     address: Address
 

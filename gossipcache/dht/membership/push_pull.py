@@ -192,7 +192,7 @@ class PushPull:
                     target, request, SyncOpenResponse, SYNC_REQUEST_TIMEOUT_S
                 )
                 node = peer.node_id
-                core.record_seed_node(target, node)
+                core.anti_entropy.record_seed_node(target, node)
             else:
                 node = target
                 opened = await self._rpc.request(
@@ -290,7 +290,7 @@ class PushPull:
     def _drop_own_address_from_seeds(self, seed: Address) -> None:
         """Stop trying to join a seed address that turned out to be our own."""
         if self._core is not None:
-            self._core.record_seed_node(seed, self._core.me.node_id)
+            self._core.anti_entropy.record_seed_node(seed, self._core.me.node_id)
         self._remove_join_target(seed)
 
     def _remove_join_target(self, seed: Address) -> None:

@@ -343,13 +343,12 @@ class MembershipService:
     def update_admission(self, admission: bytes) -> None:
         """Announce this node's renewed admission to the cluster."""
         self._admission = admission
-        if self._core is not None:
-            self._apply_effects(self._core.update_admission(admission, trio.current_time()))
+        self._update_profile(admission=admission)
 
     def update_disk_fault(self, fault: DiskFault) -> None:
         """Announce why this node cannot write its journal, or that it can again."""
-        if self._core is not None:
-            self._apply_effects(self._core.update_disk_fault(fault, trio.current_time()))
+        if self._core is not None and fault != self._core.me.disk_fault:
+            self._update_profile(disk_fault=fault)
 
     def preload_members(self, members: Sequence[Member]) -> None:
         """Add live members directly, so that large simulations can skip the join phase."""
@@ -362,9 +361,11 @@ class MembershipService:
 
     def update_address(self, address: Address, alternate_hosts: tuple[str, ...] = ()) -> None:
         """Announce this node's new addresses to the cluster."""
+        self._update_profile(address=address, alternate_hosts=alternate_hosts)
+
+    def _update_profile(self, **changes: Any) -> None:
         if self._core is not None:
-            now = trio.current_time()
-            self._apply_effects(self._core.update_address(address, now, alternate_hosts))
+            self._apply_effects(self._core.update_profile(trio.current_time(), **changes))
 
     async def leave(self) -> None:
         """Announce a graceful leave, and wait up to `LEAVE_TIMEOUT_S` for it to propagate."""
@@ -448,7 +449,7 @@ class MembershipService:
 
         They are missing from `members`, because gossip does not tell us who was already down.
         """
-        saved = () if self._core is None else self._core.unseen_saved_members
+        saved = () if self._core is None else self._core.anti_entropy.unseen_saved_members
         return [member.node_id for member in saved]
 
     def list_recently_down(self, stop_period_s: float, crash_period_s: float) -> list[NodeId]:
@@ -511,7 +512,9 @@ class MembershipService:
         """
         member = self.get_member(node_id)
         if member is None:
-            return () if self._core is None else self._core.get_saved_addresses(node_id)
+            return (
+                () if self._core is None else self._core.anti_entropy.get_saved_addresses(node_id)
+            )
         if member.address.port == 0:
             return ()
         host = self._rpc.get_remote_host(node_id)
@@ -543,7 +546,7 @@ class MembershipService:
         if self._core is None:
             return ()
         saved = select_members_to_save(
-            self._identity.node_id, self._core.table, self._core.unseen_saved_members
+            self._identity.node_id, self._core.table, self._core.anti_entropy.unseen_saved_members
         )
         return tuple(member for member in saved if not self.is_forgotten(member.node_id))
 

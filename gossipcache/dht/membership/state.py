@@ -11,6 +11,7 @@ import random
 from collections import Counter
 from collections.abc import Callable, Iterable
 from dataclasses import replace
+from typing import Any
 
 from gossipcache.dht.membership.broadcast import GOSSIP_PERIOD_INTERVALS, BroadcastQueue
 from gossipcache.dht.membership.effects import (
@@ -34,8 +35,8 @@ from gossipcache.dht.membership.table import MemberTable
 from gossipcache.dht.membership.timers import TimerHeap
 from gossipcache.errors import NotPermitted
 from gossipcache.model.config import SwimConfig
-from gossipcache.model.ids import Address, NodeId, derive_node_id
-from gossipcache.protocol.messages.membership import Accusation, DiskFault, MemberPhase, Verdict
+from gossipcache.model.ids import NodeId, derive_node_id
+from gossipcache.protocol.messages.membership import Accusation, MemberPhase, Verdict
 from gossipcache.protocol.signing import Identity, Signed
 from gossipcache.system.metrics import Metrics
 
@@ -300,25 +301,10 @@ class MembershipState:
             self._store_member(current.with_state("left"))
         self.reap_member(node)
 
-    def update_admission(self, admission: bytes) -> None:
-        """Publish a new record with a renewed admission."""
-        self._profile = replace(self._profile, admission=admission)
-        self.set_phase(self.me.phase)
-
-    def update_disk_fault(self, fault: DiskFault) -> None:
-        """Publish a new record that says whether this node can write its journal."""
-        self._profile = replace(self._profile, disk_fault=fault)
-        self.set_phase(self.me.phase)
-
-    def update_address(self, address: Address, alternate_hosts: tuple[str, ...]) -> None:
-        """Publish a new record with changed addresses."""
-        self._profile = replace(self._profile, address=address, alternate_hosts=alternate_hosts)
-        self.set_phase(self.me.phase)
-
-    def update_roles(self, roles: frozenset[str]) -> None:
-        """Publish a new record with other roles, in which this node is not active yet."""
-        self._profile = replace(self._profile, roles=roles)
-        self.set_phase("joining")
+    def update_profile(self, phase: MemberPhase, **changes: Any) -> None:
+        """Publish a new record in `phase`, with other values for fields of `MemberProfile`."""
+        self._profile = replace(self._profile, **changes)
+        self.set_phase(phase)
 
     def set_phase(self, phase: MemberPhase) -> None:
         """Publish a new record with the given phase and the next incarnation."""

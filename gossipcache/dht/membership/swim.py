@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Hashable, Iterable
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from gossipcache.dht.membership import push_pull_codec
 from gossipcache.dht.membership.anti_entropy import MAX_GOSSIP_BACKLOG, AntiEntropy
@@ -30,7 +30,6 @@ from gossipcache.protocol.messages.membership import (
     Accusation,
     Ack,
     Datagram,
-    DiskFault,
     Gossip,
     IndirectPing,
     LeaseRenewalRequest,
@@ -133,7 +132,7 @@ class SwimCore:
         """The number of consecutive lease renewals after which the digests still differed."""
         self._renewed_at = now
         """When this peer last renewed its lease."""
-        self._anti_entropy = AntiEntropy(
+        self.anti_entropy = AntiEntropy(
             config, self.table, self._queue, self._timers, rng, self._prober.start_probe, emit,
             seeds, saved_members, is_authenticated, now,
         )  # fmt: skip
@@ -206,7 +205,7 @@ class SwimCore:
         records = tuple(records)
         rebroadcast = rebroadcast and len(records) <= MAX_GOSSIP_BACKLOG
         self._apply_updates(records, accusations, now, sender, rebroadcast=rebroadcast)
-        self._anti_entropy.on_records_pulled(len(records), now)
+        self.anti_entropy.on_records_pulled(len(records), now)
         if sender is not None:
             self._on_own_record_delivered(sender)
         return self._drain_effects(now)
@@ -291,7 +290,7 @@ class SwimCore:
             self._on_own_record_delivered(node)
         if response.digest == self.table.digest():
             self._digest_mismatches = 0
-            self._anti_entropy.on_digest_match()
+            self.anti_entropy.on_digest_match()
         else:
             self._digest_mismatches += 1
         if not response.is_known or self._digest_mismatches >= MAX_DIGEST_MISMATCHES:
@@ -329,19 +328,6 @@ class SwimCore:
             if member is not None and member.state == "alive":
                 self._start_probe(peer, now)
 
-    @property
-    def unseen_saved_members(self) -> tuple[SavedMember, ...]:
-        """The members saved by the previous run that we have not heard from yet."""
-        return self._anti_entropy.unseen_saved_members
-
-    def get_saved_addresses(self, node: NodeId) -> tuple[Address, ...]:
-        """Return the addresses saved for `node` by the previous run."""
-        return self._anti_entropy.get_saved_addresses(node)
-
-    def record_seed_node(self, address: Address, node: NodeId) -> None:
-        """Remember the node ID at a seed address, so that the seed is skipped while it is alive."""
-        self._anti_entropy.record_seed_node(address, node)
-
     def set_phase(self, phase: MemberPhase, now: float) -> list[SwimEffect]:
         """Change this node's phase and announce it."""
         if self.me.phase != phase:
@@ -358,35 +344,22 @@ class SwimCore:
         self.state.reauthorize_members()
         return self._drain_effects(now)
 
-    def update_admission(self, admission: bytes, now: float) -> list[SwimEffect]:
-        """Announce this node's renewed admission."""
-        self.state.update_admission(admission)
-        return self._drain_effects(now)
-
-    def update_disk_fault(self, fault: DiskFault, now: float) -> list[SwimEffect]:
-        """Announce why this node cannot write its journal, or that it can again."""
-        if fault != self.me.disk_fault:
-            self.state.update_disk_fault(fault)
+    def update_profile(self, now: float, **changes: Any) -> list[SwimEffect]:
+        """Announce other values for fields of this node's `MemberProfile`."""
+        self.state.update_profile(self.me.phase, **changes)
+        self._timers.set("gossip-tick", now)
         return self._drain_effects(now)
 
     def update_roles(self, roles: frozenset[str], now: float) -> list[SwimEffect]:
         """Announce that this node has become a scheduler, or has ceased to be one."""
         # Without a live scheduler, peers would never hear of the new one.
         recipients = list(self.table.live_peers) if self.is_isolated(now) else []
-        self.state.update_roles(roles)
+        self.state.update_profile("joining", roles=roles)
         self._renewed_at = self._last_received_at = now
         for node in (*recipients, *self.table.get_lease_schedulers(self.me.node_id)):
             self._emit(StartPushPull(node))
         for member in self.table.sample_schedulers(self.table.live_count) if recipients else ():
             self._start_probe(member.node_id, now)
-        return self._drain_effects(now)
-
-    def update_address(
-        self, address: Address, now: float, alternate_hosts: tuple[str, ...] = ()
-    ) -> list[SwimEffect]:
-        """Announce this node's new addresses."""
-        self.state.update_address(address, alternate_hosts)
-        self._timers.set("gossip-tick", now)
         return self._drain_effects(now)
 
     @property
@@ -489,9 +462,9 @@ class SwimCore:
         if reached is not None:
             self.state.extend_suspicion(reached, now)
         if message.differs:
-            self._anti_entropy.on_digest_mismatch(sender, now)
+            self.anti_entropy.on_digest_mismatch(sender, now)
         elif reached is not None:
-            self._anti_entropy.on_digest_match()
+            self.anti_entropy.on_digest_match()
 
     def _handle_ping(
         self,
@@ -503,7 +476,7 @@ class SwimCore:
         if ping.target != self.table.me.node_id:
             return
         outdated = sender is None or sender.incarnation < ping.incarnation
-        differs = ping.view != self.table.short_digest() and self._anti_entropy.needs_push_pull
+        differs = ping.view != self.table.short_digest() and self.anti_entropy.needs_push_pull
         self._writer.send(
             Ack,
             source,
@@ -546,11 +519,11 @@ class SwimCore:
             case "gossip-tick":
                 self._on_gossip_tick()
             case "catch-up":
-                self._anti_entropy.start_catch_up_sync()
+                self.anti_entropy.start_catch_up_sync()
             case "sync-tick":
-                self._anti_entropy.on_sync_tick(now)
+                self.anti_entropy.on_sync_tick(now)
             case "reconnect-tick":
-                self._anti_entropy.on_reconnect_tick(now, is_isolated=self.is_isolated(now))
+                self.anti_entropy.on_reconnect_tick(now, is_isolated=self.is_isolated(now))
 
     def _on_probe_tick(self, now: float) -> None:
         if not self.me.is_scheduler:

@@ -128,7 +128,7 @@ class VirtualCluster:
         address = make_profile(number, port).address
         self._numbers = {a: n for a, n in self._numbers.items() if n != number}
         self._numbers[address] = number
-        self._apply_effects(number, self.cores[number].update_address(address, self.now))
+        self._apply_effects(number, self.cores[number].update_profile(self.now, address=address))
 
     def crash(self, number: int) -> None:
         del self.cores[number]
@@ -198,7 +198,7 @@ class VirtualCluster:
                 case StartJoin(address):
                     peer = self._connect(number, address)
                     if peer is not None:
-                        self.cores[number].record_seed_node(address, node_id(peer))
+                        self.cores[number].anti_entropy.record_seed_node(address, node_id(peer))
                         self._run_push_pull(number, peer)
         self._schedule(number)
 
