@@ -26,7 +26,7 @@ from pathlib import PurePath
 from typing import NamedTuple
 
 from gossipcache.errors import IntegrityError, NoSpace, UnsupportedVersion, UsageError
-from gossipcache.system.filesystem import Disk, DiskFile
+from gossipcache.system.filesystem import Disk, DiskFile, write_file_atomically
 
 FORMAT_VERSION = 1
 MAX_KEY_BYTES = 2**16 - 1
@@ -97,7 +97,8 @@ class Journal:
         disk.make_dirs(path.parent)
         disk.remove(_append_suffix(path, ".new"))
         if disk.stat(path) is None:
-            journal = cls(disk, path, _create_empty_log(disk, path))
+            write_file_atomically(disk, path, _FILE_HEADER)
+            journal = cls(disk, path, disk.open(path, "write"))
         else:
             journal = cls._open_existing(disk, path, MAX_READ_ATTEMPTS)
         if reserve:
@@ -145,10 +146,6 @@ class Journal:
     def put(self, key: bytes, value: bytes, sync: bool = True) -> None:
         """Set `key` to `value`. With `sync=False`, this is not durable until the next sync."""
         self.write(((key, value),), sync)
-
-    def delete(self, key: bytes, sync: bool = True) -> None:
-        """Delete `key` if it exists."""
-        self.write(((key, None),), sync)
 
     def write(self, changes: Iterable[JournalChange], sync: bool = True) -> None:
         """Apply `changes` in order, with a single write and at most one sync.
@@ -353,20 +350,6 @@ class Journal:
 
 def _append_suffix(path: PurePath, suffix: str) -> PurePath:
     return path.with_name(path.name + suffix)
-
-
-def _create_empty_log(disk: Disk, path: PurePath) -> DiskFile:
-    new_path = _append_suffix(path, ".new")
-    file = disk.open(new_path, "create")
-    try:
-        file.write_at(0, _FILE_HEADER)
-        file.sync()
-        disk.rename(new_path, path)
-        disk.sync_dir(path.parent)
-    except BaseException:
-        file.close()
-        raise
-    return file
 
 
 def _encode_entry(key: bytes, value: bytes | None, durable: int) -> bytes:

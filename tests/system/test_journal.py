@@ -44,8 +44,8 @@ def test_entries_persist_after_reopen() -> None:
     first.put(b"a", b"1")
     first.put(b"b", b"2")
     first.put(b"a", b"3")
-    first.delete(b"b")
-    first.delete(b"never there")
+    first.write([(b"b", None)])
+    first.write([(b"never there", None)])
     first.close()
 
     reopened = open_journal(disk)
