@@ -73,7 +73,7 @@ MEMBERSHIP_MUTANTS = (
         name="accusation-not-verified",
         breaks="a member can kill any other by forging accusations from third parties",
         module="gossipcache.dht.membership.member",
-        old="            self.verify(Signed(payload, accuser_key, accusation.signature), "
+        old="        self.verify(Signed(payload, accuser_key, accusation.signature), "
         "ACCUSATION_DOMAIN)\n",
         new="",
         scenarios=("false-accuser",),
