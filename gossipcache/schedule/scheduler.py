@@ -31,8 +31,6 @@ from gossipcache.protocol.messages.schedule import (
     AssignParents,
     CopiesRequest,
     CopiesResponse,
-    HeartbeatRequest,
-    HeartbeatResponse,
     HolderEntry,
     HoldersResponse,
     LeaveTask,
@@ -97,15 +95,15 @@ class Scheduler:
     ) -> None:
         self._node_id = node_id
         self._cluster = cluster
-        self._holder_table = HolderTable(node_id, cluster, rng)
-        self._assigner = ParentAssigner(cluster, self._holder_table, rng)
+        self.holders = HolderTable(node_id, cluster, rng)
+        self._assigner = ParentAssigner(cluster, self.holders, rng)
         self._sessions = SessionTable()
         self._reassignments: list[tuple[float, NodeId, SwarmKey]] = []
         """A heap of scheduled reassignments. Entries that disagree with `reassign_at` are stale."""
 
     def on_announce(self, batch: AnnounceBatch, sender: NodeId, now: float) -> AnnounceResponse:
         """Apply a batch of announcements, and reschedule children that could use the sender."""
-        response = self._holder_table.on_announce(batch, sender, now)
+        response = self.holders.on_announce(batch, sender, now)
         refused = set(response.refused)
         accepted = [held for held in batch.held if held.task_id not in refused]
         for task_id in (*(held.task_id for held in accepted), *batch.withdrawn):
@@ -118,11 +116,6 @@ class Scheduler:
                 self._on_new_uploader((TaskId(held.task_id), BlobId(blob_id)), sender, now)
         return response
 
-    def on_heartbeat(
-        self, heartbeat: HeartbeatRequest, sender: NodeId, now: float
-    ) -> HeartbeatResponse:
-        return self._holder_table.on_heartbeat(heartbeat, sender, now)
-
     def find_holders(self, task_id: TaskId, blob_id: BlobId | None = None) -> HoldersResponse:
         """Return the live nodes that have pieces of a blob, including those still downloading.
 
@@ -133,7 +126,7 @@ class Scheduler:
         missing_everywhere = -1
         found = {
             node_id: HolderEntry(node_id, held.pieces, held.complete)
-            for node_id, held in self._holder_table.iter_holders(task_id, blob_id)
+            for node_id, held in self.holders.iter_holders(task_id, blob_id)
         }
         if blob_id is None:
             signed = self._cluster.get_manifest(task_id)
@@ -175,10 +168,10 @@ class Scheduler:
         current = self._cluster.get_manifest(task_id)
         if current is None:
             return ()
-        copies = self.list_copies(task_id, current.blob_id)
+        copies = self.holders.list_copies(task_id, current.blob_id)
         copies.sort(key=lambda node_id: (node_id != current.publisher, node_id))
         if only_counted:
-            copies = self._holder_table.select_counted_copies(current, copies)
+            copies = self.holders.select_counted_copies(current, copies)
         limit = max(MIN_COPIES_LIMIT, current.manifest.copies + SURPLUS_COPIES_LISTED)
         limit = min(limit, MAX_HOLDERS_PER_MESSAGE)
         if len(copies) > limit:
@@ -191,8 +184,8 @@ class Scheduler:
         self, message: SampleTasksRequest, sender: NodeId, now: float
     ) -> SampleTasksResponse:
         if message.kind == "spare":
-            return SampleTasksResponse(task_ids=self._holder_table.sample_spare(sender))
-        task_ids, total = self._holder_table.sample_under_replicated(sender, now)
+            return SampleTasksResponse(task_ids=self.holders.sample_spare(sender))
+        task_ids, total = self.holders.sample_under_replicated(sender, now)
         return SampleTasksResponse(task_ids=task_ids, total=total)
 
     def list_transfers(self) -> tuple[RunningTransfer, ...]:
@@ -218,20 +211,12 @@ class Scheduler:
                 child.piece_count,
             )
 
-    def list_copies(self, task_id: TaskId, blob_id: bytes) -> list[NodeId]:
-        return self._holder_table.list_copies(task_id, blob_id)
-
     def list_complete_holders(self, task_id: TaskId) -> list[NodeId]:
         """Return the nodes that have every piece, or an empty list if we are not a replica."""
         if self._is_replica(task_id) and not self._sessions.list_swarms(task_id):
-            return [
-                node for node, held in self._holder_table.iter_holders(task_id) if held.complete
-            ]
+            return [node for node, held in self.holders.iter_holders(task_id) if held.complete]
         holders = self.find_holders(task_id).holders
         return [NodeId(entry.node_id) for entry in holders if entry.complete]
-
-    def list_offline_holders(self, task_id: TaskId) -> tuple[NodeId, ...]:
-        return self._holder_table.list_offline_holders(task_id)
 
     def on_register(
         self, message: RegisterPeerRequest, sender: NodeId, now: float
@@ -344,7 +329,7 @@ class Scheduler:
 
     def on_member_down(self, node_id: NodeId, now: float) -> list[SchedulerEffect]:
         """Remove a member that died or left, and reassign its children."""
-        self._holder_table.mark_offline(node_id)
+        self.holders.mark_offline(node_id)
         self._assigner.scores.remove_node(node_id)
         for child in self._sessions.get_peer_sessions(node_id):
             self._close_session(child)
@@ -352,7 +337,7 @@ class Scheduler:
 
     def on_record_changed(self, task_id: TaskId) -> list[SchedulerEffect]:
         """Queue change notices for the task's holders, and end the sessions of deleted versions."""
-        self._holder_table.on_record_changed(task_id)
+        self.holders.on_record_changed(task_id)
         return [
             effect
             for swarm in self._sessions.list_swarms(task_id)
@@ -366,15 +351,15 @@ class Scheduler:
         while self._reassignments and self._get_scheduled_child(self._reassignments[0]) is None:
             heapq.heappop(self._reassignments)
         reassignment = self._reassignments[0][0] if self._reassignments else None
-        expiry = self._holder_table.next_timeout()
+        expiry = self.holders.next_timeout()
         return min((at for at in (reassignment, expiry) if at is not None), default=None)
 
     def handle_timeout(self, now: float) -> list[SchedulerEffect]:
         """Expire holders and sessions, and run the reassignments that are due."""
         effects: list[SchedulerEffect] = []
-        self._holder_table.recount_next_batch()
-        for node_id in self._holder_table.list_expired(now):
-            self._holder_table.mark_offline(node_id)
+        self.holders.recount_next_batch()
+        for node_id in self.holders.list_expired(now):
+            self.holders.mark_offline(node_id)
             effects += self._reassign_children(self._assigner.get_children(node_id), now)
         while self._reassignments and self._reassignments[0][0] <= now:
             child = self._get_scheduled_child(heapq.heappop(self._reassignments))

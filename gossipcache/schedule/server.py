@@ -127,11 +127,11 @@ class SchedulerServer:
 
     def list_offline_holders(self, task_id: TaskId) -> tuple[NodeId, ...]:
         """Return the nodes that had a complete copy of the task when they went offline."""
-        return self._scheduler.list_offline_holders(task_id)
+        return self._scheduler.holders.list_offline_holders(task_id)
 
     def list_copies(self, task_id: TaskId, blob_id: bytes) -> list[NodeId]:
         """Return the live nodes that have announced the blob as complete and current."""
-        return self._scheduler.list_copies(task_id, blob_id)
+        return self._scheduler.holders.list_copies(task_id, blob_id)
 
     def sample_holders(self, task_id: TaskId, requester: NodeId) -> tuple[NodeId, ...]:
         """Return a random sample of complete holders, preferring the requester's zone.
@@ -163,7 +163,7 @@ class SchedulerServer:
 
     async def _on_heartbeat(self, peer: Peer, message: HeartbeatRequest) -> HeartbeatResponse:
         self._wakeup.notify()
-        return self._scheduler.on_heartbeat(message, peer.node_id, trio.current_time())
+        return self._scheduler.holders.on_heartbeat(message, peer.node_id, trio.current_time())
 
     async def _on_holders_request(self, peer: Peer, message: HoldersRequest) -> HoldersResponse:
         blob_id = None if message.blob_id is None else BlobId(message.blob_id)

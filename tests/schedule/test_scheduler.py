@@ -96,7 +96,7 @@ def send_heartbeat(
     for entry in held:
         announced.put(entry)
     heartbeat = HeartbeatRequest(entries=len(announced), set_digest=announced.digest)
-    return replica.scheduler.on_heartbeat(heartbeat, node.node_id, replica.now)
+    return replica.scheduler.holders.on_heartbeat(heartbeat, node.node_id, replica.now)
 
 
 def send_report(
@@ -236,25 +236,27 @@ class TestAnnouncements:
     def test_lost_holders_are_kept_when_record_is_renewed(self, replica: SchedulerHarness) -> None:
         replica.scheduler.on_member_down(SEED.node_id, replica.now)
         replica.write_record(TASK.task_id, FakeRecord(TASK, renewals=1))
-        assert replica.scheduler.list_offline_holders(TASK.task_id) == (SEED.node_id,)
+        assert replica.scheduler.holders.list_offline_holders(TASK.task_id) == (SEED.node_id,)
 
     def test_fresh_batch_replaces_previous_entries(self, replica: SchedulerHarness) -> None:
         other = make_signed_manifest("b")
         replica.announce(SEED, make_entry(other), fresh=True)
         assert (list_holders(replica), list_holders(replica, other)) == ([], [(SEED.node_id, 8)])
-        assert replica.scheduler.list_offline_holders(TASK.task_id) == (), "the node is online"
+        assert replica.scheduler.holders.list_offline_holders(TASK.task_id) == (), (
+            "the node is online"
+        )
 
     @pytest.mark.parametrize("has_copy", [True, False])
     def test_returning_holder_is_no_longer_lost(
         self, replica: SchedulerHarness, has_copy: bool
     ) -> None:
         replica.scheduler.on_member_down(SEED.node_id, replica.now)
-        assert replica.scheduler.list_offline_holders(TASK.task_id) == (SEED.node_id,)
+        assert replica.scheduler.holders.list_offline_holders(TASK.task_id) == (SEED.node_id,)
         if has_copy:
             replica.announce(SEED, make_entry(TASK))
         else:
             replica.announce(SEED, withdrawn=(TASK.task_id,))
-        assert replica.scheduler.list_offline_holders(TASK.task_id) == ()
+        assert replica.scheduler.holders.list_offline_holders(TASK.task_id) == ()
 
     @pytest.mark.parametrize(
         "later",
@@ -269,7 +271,7 @@ class TestAnnouncements:
         replica.scheduler.on_member_down(SEED.node_id, replica.now)
         replica.records[TASK.task_id] = later
         replica.scheduler.on_record_changed(TASK.task_id)
-        assert replica.scheduler.list_offline_holders(TASK.task_id) == ()
+        assert replica.scheduler.holders.list_offline_holders(TASK.task_id) == ()
 
     def test_full_index_enforces_equal_quota_but_accepts_updates(
         self, replica: SchedulerHarness, monkeypatch: pytest.MonkeyPatch
@@ -299,7 +301,7 @@ class TestAnnouncements:
         lost = [
             task
             for task in (TASK, partial, deleted, *complete)
-            if replica.scheduler.list_offline_holders(task.task_id)
+            if replica.scheduler.holders.list_offline_holders(task.task_id)
         ]
         assert lost == complete[1:], "only the most recent tasks are remembered"
 
@@ -380,7 +382,7 @@ class TestCopies:
         self, replica: SchedulerHarness, entry: AnnouncedTask
     ) -> None:
         replica.announce(OTHER_SEED, entry)
-        assert replica.scheduler.list_copies(TASK.task_id, TASK.blob_id) == [SEED.node_id]
+        assert replica.scheduler.holders.list_copies(TASK.task_id, TASK.blob_id) == [SEED.node_id]
         assert sample(replica, "spare", SEED) == ()
 
     def test_original_is_not_spare(self, replica: SchedulerHarness) -> None:
@@ -1191,5 +1193,5 @@ def test_lost_holders_per_task_are_bounded() -> None:
     for holder in holders:
         replica.announce(holder, make_entry(TASK))
         replica.scheduler.on_member_down(holder.node_id, replica.now)
-    lost = replica.scheduler.list_offline_holders(TASK.task_id)
+    lost = replica.scheduler.holders.list_offline_holders(TASK.task_id)
     assert lost == tuple(one.node_id for one in holders[:MAX_OFFLINE_HOLDERS_PER_TASK])
