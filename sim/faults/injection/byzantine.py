@@ -71,7 +71,7 @@ async def _inject_lying_parent(injection: Injection, fault: LyingParent) -> HitC
         tampered_count[0] += 1
         return bytes(((data[0] + 1) % 256,)) + data[1:]
 
-    handlers = _get_connection_manager(instance.node)._handlers._handlers
+    handlers = _get_connection_manager(instance.node)._handlers.handlers
     honest = handlers[InlineContentRequest]
 
     async def handle_inline_request(

@@ -100,7 +100,7 @@ def wrap_inline_handler(
     world: SimCluster, machine: str, wrap: Callable[[Handler], Handler]
 ) -> None:
     transport: Any = world.node(machine).services.transport
-    handlers = transport._transport._handlers._handlers
+    handlers = transport._transport._handlers.handlers
     handlers[InlineContentRequest] = wrap(handlers[InlineContentRequest])
 
 
