@@ -12,7 +12,9 @@ import hashlib
 import ipaddress
 import math
 import os
+import signal
 import socket
+import threading
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
@@ -416,9 +418,27 @@ def listen_and_run(
 
 def _run_trio(work: Callable[[], Awaitable[R]]) -> R:
     try:
-        return trio.run(work)
+        return trio.run(_run_until_signal, work)
     except BaseExceptionGroup as group:
         raise unwrap_single_error(group) from None
+
+
+async def _run_until_signal(work: Callable[[], Awaitable[R]]) -> R:
+    """Run `work`, and raise `KeyboardInterrupt` for the signals that the CLI treats like Ctrl-C.
+
+    Trio protects its own loop only from SIGINT. Another handler that raises would abandon the loop.
+    """
+    candidates = (signal.SIGTERM, signal.SIGHUP)
+    signums = [item for item in candidates if signal.getsignal(item) is signal.default_int_handler]
+    if not signums or threading.current_thread() is not threading.main_thread():
+        return await work()
+
+    async def interrupt() -> None:
+        await anext(received)
+        raise KeyboardInterrupt
+
+    with trio.open_signal_receiver(*signums) as received:
+        return await run_with_background(interrupt, work)
 
 
 def _create_tls_from_secret(secret: bytes, seed: bytes) -> TlsSecurity:

@@ -49,7 +49,10 @@ def test_get_reads_command_line_from_file(run: RunCli, tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_send_reports_cancellation_without_error_when_interrupted(tmp_path: Path) -> None:
+@pytest.mark.parametrize("signum", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP])
+def test_send_reports_cancellation_without_error_when_interrupted(
+    tmp_path: Path, signum: signal.Signals
+) -> None:
     command = [sys.executable, "-m", "gossipcache", "--home", str(tmp_path), "send", __file__]
     with subprocess.Popen(
         [*command, "--listen", "127.0.0.1:0"],
@@ -57,11 +60,11 @@ def test_send_reports_cancellation_without_error_when_interrupted(tmp_path: Path
         stderr=subprocess.PIPE,
         text=True,
         # SIGINT is ignored if pytest itself runs as a background job.
-        preexec_fn=lambda: signal.signal(signal.SIGINT, signal.SIG_DFL),
+        preexec_fn=lambda: signal.signal(signum, signal.SIG_DFL),
     ) as sender:
         assert sender.stdout is not None
         assert sender.stdout.readline().startswith("gossipcache get gs1-")
-        sender.send_signal(signal.SIGINT)
+        sender.send_signal(signum)
         _, stderr = sender.communicate(timeout=30)
     assert sender.returncode == 130
     assert stderr.splitlines()[1:] == ["cancelled"]
