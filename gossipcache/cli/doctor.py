@@ -24,12 +24,19 @@ from gossipcache.cli.options import GlobalOptions, format_examples, global_optio
 from gossipcache.cli.output import format_record_health, insert_home_flag
 from gossipcache.client.api import ControlClient
 from gossipcache.client.autostart import read_settings
-from gossipcache.errors import GossipcacheError, IntegrityError, NotPermitted, normalize_error
+from gossipcache.errors import (
+    GossipcacheError,
+    IntegrityError,
+    NotPermitted,
+    UnsupportedVersion,
+    normalize_error,
+)
 from gossipcache.home.directory import Home
 from gossipcache.home.settings import check_network_settings
 from gossipcache.model.ids import parse_address
 from gossipcache.model.results import NodeStatus, ProbedNode
 from gossipcache.model.units import format_size, format_time
+from gossipcache.model.version import __version__
 from gossipcache.requests import (
     ClocksRequest,
     ContentRequest,
@@ -241,6 +248,11 @@ def _fetch_status(client: ControlClient) -> NodeStatus:
 
 def _check_node_running(client: ControlClient) -> str:
     status = _fetch_status(client)
+    if status.version != __version__:
+        raise UnsupportedVersion(
+            f"the node runs version {status.version}, but this command is version {__version__}",
+            "run 'gossipcache node restart'",
+        )
     return f"{status.name} ({status.id}) is running, pid {status.pid}"
 
 

@@ -33,6 +33,7 @@ from gossipcache.errors import (
     NotFound,
     QuorumLost,
     TimedOut,
+    UnsupportedVersion,
     UsageError,
     from_code,
     normalize_error,
@@ -612,7 +613,7 @@ def stop_node(home: Home, *, report_sole_copies: bool = False) -> UnreplicatedTa
     try:
         result = client.send(StopRequest(report_sole_copies), timeout_s=STOP_TIMEOUT_S)
         sole_copies = result.unreplicated
-    except (NodeUnreachable, TimedOut):
+    except (NodeUnreachable, TimedOut, UnsupportedVersion):
         _signal_node(home, signal.SIGTERM)
     _wait_for_exit_or_kill(home)
     return sole_copies

@@ -35,6 +35,7 @@ from gossipcache.errors import (
     QuorumLost,
     TaskNotFound,
     TimedOut,
+    UnsupportedVersion,
     UsageError,
     from_code,
 )
@@ -732,4 +733,7 @@ def _decode_result(request_type: type[Request[R]], response: Fields) -> R:
     try:
         return request_type.decode_result(response)
     except msgspec.ValidationError as error:
-        raise NodeUnreachable(f"invalid response on the control socket: {error}") from error
+        raise UnsupportedVersion(
+            f"cannot read the node's response: it runs another version of gossipcache ({error})",
+            "run 'gossipcache node restart'",
+        ) from error

@@ -12,6 +12,7 @@ from gossipcache.cli.doctor import DoctorFinding, format_report
 from gossipcache.errors import TimedOut
 from gossipcache.home.directory import Home
 from gossipcache.model.results import ClockOffset
+from gossipcache.requests import StatusRequest
 from tests.cli.conftest import RunCli
 from tests.embedded import DOWNLOADED_BYTES, EmbeddedDaemon
 
@@ -29,6 +30,17 @@ def test_doctor_passes_when_node_is_healthy(run: RunCli, daemon: EmbeddedDaemon)
     result = run("--json", "doctor")
     assert [check["check"] for check in result.json["checks"] if not check["ok"]] == []
     assert not daemon.read_all(), "the test file was not deleted"
+
+
+@pytest.mark.parametrize("change", [{"version": "0.0.1"}, {"pid": "of another type"}])
+def test_doctor_suggests_restart_when_node_has_another_version(
+    run: RunCli, daemon: EmbeddedDaemon, monkeypatch: pytest.MonkeyPatch, change: dict[str, str]
+) -> None:
+    decode = StatusRequest.decode_result
+    monkeypatch.setattr(StatusRequest, "decode_result", lambda body: decode(body | change))
+    (failure,) = [check for check in run("--json", "doctor").json["checks"] if not check["ok"]]
+    assert failure["check"] == "node"
+    assert "node restart" in failure["hint"]
 
 
 def test_report_summarizes_passes_when_cluster_is_large() -> None:

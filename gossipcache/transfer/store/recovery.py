@@ -10,6 +10,7 @@ No path contains anything that a user or another node chose.
 from __future__ import annotations
 
 import errno
+import shlex
 from collections.abc import Callable, Collection
 from contextlib import closing, suppress
 from pathlib import PurePath
@@ -101,9 +102,16 @@ def _load_format(disk: Disk, root: PurePath) -> StoreFormat:
             raise
         return StoreFormat(FORMAT_VERSION)  # The disk is failing. The journal has a version too.
     if found.format != FORMAT_VERSION:
+        # The rest of the home is just as old, so a new store alone would not work.
+        move = shlex.join(("mv", str(root.parent), f"{root.parent}.old"))
+        start_over = (
+            f"export what you need with the previous version, run '{move}', and then create or"
+            " join a cluster again"
+        )
         raise UnsupportedVersion(
             f"cannot open the store {root}: it has format {found.format}, "
-            f"but this version supports only format {FORMAT_VERSION}"
+            f"but this version supports only format {FORMAT_VERSION}",
+            start_over if found.format < FORMAT_VERSION else None,
         )
     return found
 

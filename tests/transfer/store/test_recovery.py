@@ -383,10 +383,11 @@ def test_default_quota_is_computed_once(sim: SimHarness) -> None:
     assert sim.store.quota.limit_bytes > sim.store.catalog.used_bytes > 0
 
 
-def test_open_store_leaves_other_format_untouched(sim: SimHarness) -> None:
-    sim.write_source("store/format.json", b'{"format": 99, "more": true}')
+@pytest.mark.parametrize(("version", "hint"), [(99, "upgrade"), (1, f"mv {HOME} {HOME}.old")])
+def test_open_store_leaves_other_format_untouched(sim: SimHarness, version: int, hint: str) -> None:
+    sim.write_source("store/format.json", b'{"format": %d, "more": true}' % version)
     operations = sim.disk.operations
-    with pytest.raises(UnsupportedVersion):
+    with pytest.raises(UnsupportedVersion, match=hint):
         sim.reopen()
     assert sim.disk.operations == operations
 
