@@ -111,9 +111,9 @@ class TaskQuery(Struct, frozen=True, omit_defaults=True):
     ] = None
     blob_id: HexDigest | None = None
     """Continue an earlier read of this blob, even if the name has moved since."""
-    consistent: Annotated[
-        bool, Flag("Fail rather than warn if no quorum of schedulers is reachable.")
-    ] = False
+    consistent: Annotated[bool, Flag("Fail rather than warn if the result may be out of date.")] = (
+        False
+    )
 
 
 _SELECTORS = ("version", "blob_id")
@@ -350,7 +350,7 @@ class DrainRequest(Request[results.DrainResult], frozen=True):
     action = "drain the node"
     reports_progress = True
 
-    force: Annotated[bool, Flag("Proceed even if no scheduler can take over the records.")] = False
+    force: Annotated[bool, Flag("Proceed even if no trusted machine can take over.")] = False
     leave: bool = False
 
 
@@ -464,7 +464,7 @@ class InviteRequest(Request[results.InviteInfo], frozen=True):
     addresses: Annotated[
         tuple[str, ...],
         Flag(
-            "Address or DNS name that new nodes contact (default: the current schedulers)."
+            "Address or DNS name that new nodes contact (default: those of trusted machines)."
             " Can be repeated.",
             "--address",
             "HOST:PORT",
@@ -629,7 +629,7 @@ class ImportRequest(Request[results.ImportResult], frozen=True):
         bool, Flag("Hard-link the file, or a directory's large files, instead of copying.")
     ] = False
     follow_links: Annotated[bool, Flag("Follow symbolic links inside a directory.")] = False
-    times: Annotated[bool, Flag("Record modification times, which exports restore.")] = False
+    times: Annotated[bool, Flag("Keep modification times, which exports restore.")] = False
     checksum: Annotated[bool, Flag("Read every file, even those that seem unchanged.")] = False
     replace: Annotated[bool, Flag("Replace the content if the name already exists.")] = False
     if_digest: Annotated[

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 import time
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import click
@@ -55,10 +56,7 @@ def members_command(options: GlobalOptions, expect: int | None, timeout: float |
         wait_until_listening(client, timeout)
         timeout = max(MIN_REQUEST_TIMEOUT_S, deadline - time.monotonic())
     result = client.send(MembersRequest(expect, timeout or 0), timeout_s=timeout)
-    header = ("NAME", "STATE", "ADDRESS", "ROLES", "ZONE", "ID")
-    options.print_result(
-        result, lambda: format_table(header, sorted(map(_format_member_row, result.members)))
-    )
+    options.print_result(result, lambda: _format_members(result.members))
     options.warn_about_problems(result.problems)
 
 
@@ -89,9 +87,9 @@ def cluster_group() -> None:
 def forget_command(options: GlobalOptions, names: tuple[str, ...], yes: bool) -> None:
     """Declare that offline machines are gone for good.
 
-    If records have lost their quorum, the remaining schedulers carry on from the records that they
-    have. Should the machines be running elsewhere, their deletions may be undone, and their writes
-    may become conflict copies. A forgotten machine that returns is a member again.
+    The remaining machines carry on with the names and versions that they know. Should the others be
+    running elsewhere, their deletions may be undone, and their writes may become conflict copies. A
+    forgotten machine that returns is a member again.
 
     A name selects every offline member that has it, so it also works after a reinstall.
     """
@@ -160,16 +158,25 @@ def _format_cluster_settings(result: ClusterInfo) -> list[str]:
     )
 
 
-def _format_member_row(member: MemberInfo) -> tuple[object, ...]:
+def _format_members(members: Sequence[MemberInfo]) -> list[str]:
+    """Return the table of members. It has roles and zones only if they tell the members apart."""
+    columns: dict[str, Callable[[MemberInfo], str]] = {
+        "NAME": lambda member: member.name,
+        "STATE": lambda member: f"disk {member.disk_fault}" if member.disk_fault else member.state,
+        "ADDRESS": lambda member: format_address(member.address),
+    }
+    if any(len(member.roles) == 1 for member in members):
+        columns["ROLES"] = _format_roles
+    if any(member.zone for member in members):
+        columns["ZONE"] = lambda member: member.zone or "-"
+    columns["ID"] = lambda member: member.id
+    rows = [tuple(format_cell(member) for format_cell in columns.values()) for member in members]
+    return format_table(tuple(columns), sorted(rows))
+
+
+def _format_roles(member: MemberInfo) -> str:
     is_standby = member.is_trusted and member.invite and "scheduler" not in member.roles
-    return (
-        member.name,
-        f"disk {member.disk_fault}" if member.disk_fault else member.state,
-        format_address(member.address),
-        ",".join((*member.roles, "trusted") if is_standby else member.roles),
-        member.zone or "-",
-        member.id,
-    )
+    return ",".join((*member.roles, "trusted") if is_standby else member.roles)
 
 
 def _format_ring(result: RingResult, *, with_task: bool) -> list[str]:

@@ -272,9 +272,9 @@ def _check_cluster(client: ControlClient) -> Iterator[DoctorFinding]:
     overview = client.send(OverviewRequest(schedulers_only=True), timeout_s=CHECK_TIMEOUT_S)
     for problem in overview.problems:
         yield DoctorFinding("cluster", False, problem.message, problem.hint)
-    ok = overview.degraded is False
-    hint = "" if ok else "run 'gossipcache members' to check the schedulers"
-    yield DoctorFinding("records", ok, format_record_health(overview), hint)
+    if overview.degraded is not False:
+        hint = "run 'gossipcache members' to check for offline machines"
+        yield DoctorFinding("records", False, format_record_health(overview), hint)
 
 
 def _check_members(client: ControlClient) -> Iterator[DoctorFinding]:

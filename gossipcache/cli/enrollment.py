@@ -161,7 +161,7 @@ def join_command(
     contains it, or - for stdin. Without it, the command prompts for the token, which keeps it out
     of the shell's history. The command starts the node, and cached files stay available.
 
-    The exit code is 4 if no scheduler is reachable, and 10 if the token is rejected.
+    The exit code is 4 if no trusted machine is reachable, and 10 if the token is rejected.
     """
     from gossipcache.auth.invites import parse_invite_token
     from gossipcache.client.enroll import (

@@ -78,5 +78,4 @@ def _copy(options: GlobalOptions, source: str, tag: str, **fields: Any) -> None:
 def _print_result(options: GlobalOptions, result: ImportResult, summary: str) -> None:
     for warning in result.warnings:
         options.warn(warning)
-    lines = [f"{summary}: {format_size(result.size)}", f"digest: {result.digest}"]
-    options.print_result(result, lambda: lines)
+    options.print_result(result, lambda: [f"{summary}: {format_size(result.size)}"])

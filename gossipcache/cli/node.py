@@ -124,7 +124,7 @@ _setting_options = combine_decorators(
     click.option("--max-uploads", metavar="N", hidden=True,
                  help="Maximum number of concurrent piece uploads (default: 64)."),
     click.option("--drain-timeout", "drain_timeout_s", metavar="DURATION",
-                 help="On SIGTERM, spend up to this long handing off records and last copies."),
+                 help="On SIGTERM, spend up to this long handing files over to other machines."),
     click.option("--insecure-plaintext", is_flag=True, hidden=True,
                  help="Allow --gateway on a non-loopback address without TLS."),
     click.option("--log-level", metavar="LEVEL",
@@ -472,7 +472,7 @@ def drain_command(options: GlobalOptions, force: bool) -> None:
     fails or is interrupted. Several nodes can be drained at the same time. A drained node
     stays stopped until 'gossipcache node start'.
 
-    The last scheduler cannot be drained while other members remain (exit code 10).
+    The last trusted machine cannot be drained while other members remain (exit code 10).
     """
     result = drain_and_stop(options, DrainRequest(force))
     options.print_result(result, lambda: [f"drained and stopped: {format_drain_result(result)}"])
@@ -660,11 +660,12 @@ def _format_status(
         ("uptime", str(timedelta(seconds=int(status.uptime_s)))),
         ("socket", f"{local.control} ({_SOCKET_REASONS[local.chosen]})"),
         ("address", status.listen or "none (standalone)"),
-        ("roles", ", ".join(status.roles)),
         ("members", f"{status.members_alive} alive"),
         ("cache", usage),
     ]
-    if overview is not None:
+    if len(status.roles) == 1:
+        fields.append(("role", status.roles[0]))
+    if overview is not None and overview.degraded is not False:
         fields.append(("records", format_record_health(overview)))
     if status.quota_bytes:  # A node that is still running an older version omits it.
         free_bytes = max(0, status.quota_bytes - used_bytes)

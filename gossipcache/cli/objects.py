@@ -174,7 +174,7 @@ def stat_command(options: GlobalOptions, /, **fields: Any) -> None:
     """Show a file's details and the nodes that have it.
 
     Checks that the first eight nodes with a copy are reachable. The exit code is 3 if NAME does not
-    exist, and 4 if no copy is reachable.
+    exist, and 4 if no copy is reachable. --json adds further details, such as the content's hash.
     """
     request = StatRequest(**fields)
     info = options.connect().send(request)
@@ -604,13 +604,10 @@ def _format_import_result(result: ImportResult, source: str | None) -> str:
 
 
 def _format_stat_result(info: StatResult) -> list[str]:
-    publisher_id = info.publisher  # Shown in full, because --publisher takes it.
-    publisher_name = info.names.get(publisher_id)
     fields = [
         ("name", format_task_name(info)),
         ("size", f"{format_size(info.size)} ({format_count(info.size, 'byte')})"),
-        ("digest", info.digest),
-        ("publisher", f"{publisher_name} ({publisher_id})" if publisher_name else publisher_id),
+        ("written by", info.names.get(info.publisher, info.publisher)),
     ]
     if info.path:
         fields.insert(1, ("path", info.path))

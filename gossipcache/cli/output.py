@@ -217,10 +217,8 @@ def _format_sources(event: Progress) -> str:
 
 
 def format_record_health(overview: ClusterOverview) -> str:
-    """Describe whether the records have a quorum, and their epoch."""
-    state = {
-        False: "all have a quorum",
-        True: "degraded, because schedulers are offline",
-        None: "unknown, because no scheduler responded",
-    }[overview.degraded]
+    """Describe why the records may lack a quorum, and their epoch."""
+    state = "unknown, because no scheduler responded"
+    if overview.degraded:
+        state = "degraded, because schedulers are offline"
     return f"{state} (epoch {overview.epoch})" if overview.epoch else state

@@ -34,9 +34,16 @@ def test_members_lists_nodes_and_times_out_on_unmet_expect(
     assert run("members", "--expect", "3", "--timeout", "100ms").code == 5
 
 
-def test_members_table_omits_incarnation(run: RunCli, daemon: EmbeddedDaemon) -> None:
-    header = run("members").out.splitlines()[0]
-    assert header.split() == ["NAME", "STATE", "ADDRESS", "ROLES", "ZONE", "ID"]
+@pytest.mark.parametrize(
+    ("settings", "columns"),
+    [({}, []), ({"zone": "east"}, ["ZONE"]), ({"roles": ("scheduler",)}, ["ROLES"])],
+)
+def test_members_shows_roles_and_zones_only_when_set(
+    run: RunCli, home: Home, settings: dict[str, object], columns: list[str]
+) -> None:
+    with EmbeddedDaemon(home, settings):
+        header = run("members").out.splitlines()[0]
+    assert header.split() == ["NAME", "STATE", "ADDRESS", *columns, "ID"]
 
 
 def test_members_exits_4_when_node_never_starts(run: RunCli) -> None:

@@ -253,7 +253,7 @@ def test_stat_json_has_documented_keys(
 def test_stat_text_lists_copies_but_not_schedulers(run: RunCli, daemon: EmbeddedDaemon) -> None:
     daemon.put("x", b"12345")
     labels = [line.partition(":")[0] for line in run("stat", "x").out.splitlines()]
-    assert labels == ["name", "size", "digest", "publisher", "copy"]
+    assert labels == ["name", "size", "written by", "copy"]
 
 
 def test_stat_marks_unreachable_holder(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import time
 from pathlib import Path
 
@@ -57,7 +58,7 @@ def test_status_doctor_log_and_metrics_report_degraded_records_and_epoch(tmp_pat
         peer = cluster.add("--role", "peer")
         (tmp_path / "file").write_bytes(b"data")
         peer.import_file(tmp_path / "file", "model")
-        assert "ok   records: all have a quorum (epoch 1)" in peer.run("doctor").stdout
+        assert "records" not in peer.run("doctor").stdout
 
         lost.kill()
         wait_until(lambda: is_degraded(peer) is True, "the records are degraded")
@@ -70,7 +71,8 @@ def test_status_doctor_log_and_metrics_report_degraded_records_and_epoch(tmp_pat
 
         scheduler.client.call("POST", "/v1/forget", body={"names": [lost.name]})
         wait_until(lambda: is_degraded(peer) is False, "the records have a quorum")
-        assert "all have a quorum (epoch 2)" in peer.run("node", "status").stdout
+        assert "records" not in peer.run("node", "status").stdout
+        assert json.loads(peer.run("node", "status", "--json").stdout)["epoch"] == 2
         assert "gossipcache_records_epoch 2.0" in read_metrics(scheduler.home)
         log = scheduler.home.log_path.read_text()
         assert "records are degraded" in log
