@@ -613,7 +613,8 @@ def stop_node(home: Home, *, report_sole_copies: bool = False) -> UnreplicatedTa
     try:
         result = client.send(StopRequest(report_sole_copies), timeout_s=STOP_TIMEOUT_S)
         sole_copies = result.unreplicated
-    except (NodeUnreachable, TimedOut, UnsupportedVersion):
+    except (NodeUnreachable, TimedOut, UnsupportedVersion, UsageError):
+        # The node is stuck, or has another version and does not understand us.
         _signal_node(home, signal.SIGTERM)
     _wait_for_exit_or_kill(home)
     return sole_copies
