@@ -340,6 +340,8 @@ class PushPull:
         message = f"cannot join the cluster yet, running standalone and retrying: {summary}"
         if seeds:
             hint = "start a node at that address, or check the firewall (TCP and UDP)"
+        elif self._trust.cluster.requires_admission:
+            hint = "start the other machines, or check the network"
         else:
             hint = "start the other nodes, or restart this one with --forget-members"
         return NodeUnreachable(message, hint)

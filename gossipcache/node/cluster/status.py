@@ -12,6 +12,7 @@ import trio
 from msgspec.structs import replace
 
 from gossipcache.auth.trust import TrustStore
+from gossipcache.dht.membership.member import SavedMember
 from gossipcache.dht.membership.service import MembershipService
 from gossipcache.dht.records.client import RecordClient
 from gossipcache.dht.records.server import RecordServer
@@ -68,7 +69,7 @@ class StatusReporter:
 
     def list_members(self) -> tuple[MemberInfo, ...]:
         """Return all known members, including this node, sorted by id."""
-        return tuple(
+        members = [
             MemberInfo(
                 id=member.node_id.hex(),
                 name=member.name,
@@ -86,7 +87,12 @@ class StatusReporter:
                 disk_fault=member.disk_fault,
             )
             for member in self.membership.members()
-        )
+        ]
+        # Gossip does not tell a restarted node about the members that are still down.
+        unseen = set(self.membership.list_unseen())
+        saved = self.membership.take_snapshot()
+        members += [_describe_unseen_member(item) for item in saved if item.node_id in unseen]
+        return tuple(sorted(members, key=lambda member: member.id))
 
     def list_problems(self) -> tuple[JoinFailure, ...]:
         """Return warnings about joins, duplicate keys, degraded records, disks and conflicts."""
@@ -288,3 +294,16 @@ class StatusReporter:
             return await self.env.workers.run(lambda: self.env.disk.free_bytes(self.config.home))
         except OSError:
             return None
+
+
+def _describe_unseen_member(saved: SavedMember) -> MemberInfo:
+    return MemberInfo(
+        id=saved.node_id.hex(),
+        name=saved.name,
+        address=str(saved.addresses[0]),
+        state="dead" if saved.was_alive else "left",
+        roles=(),
+        incarnation=0,
+        reachable=False,
+        addresses=tuple(map(str, saved.addresses)),
+    )

@@ -63,11 +63,15 @@ def test_offline_member_keeps_its_name_when_node_restarts() -> None:
         problems = world.node("n0").list_problems()
         (lost,) = (problem for problem in problems if problem.code == QuorumLost.code)
         assert "n1" in lost.message
-        assert "forget" not in lost.hint, "the other machine may still be booting"
+        for problem in problems:
+            assert "forget" not in problem.hint, "the other machine may still be booting"
+        reachable = {member.name: member.reachable for member in world.node("n0").members()}
+        assert reachable == {"n0": True, "n1": False}
         await trio.sleep(REJOIN_PERIOD_S)
         assert any("forget n1'" in problem.hint for problem in world.node("n0").list_problems())
         result = await world.run_on_node("n0", lambda node: node.forget(["n1"]))
         assert [node.name for node in result.forgotten] == ["n1"]
+        assert [member.name for member in world.node("n0").members()] == ["n0"]
 
     run_in_cluster(test, nodes=2)
 
