@@ -103,7 +103,7 @@ def unpin_command(options: GlobalOptions, task: TaskQuery) -> None:
 
 def _format_pin_row(task: PinnedTask) -> tuple[object, ...]:
     state = f"{task.state} ({task.cause})" if task.cause else task.state
-    size = format_transfer_size(task.size, task.network_bytes) if task.digest else "-"
+    size = format_transfer_size(task.size, task.network_bytes) if task.size or task.digest else "-"
     return task.cid, task.tag or "-", state, size, task.digest or "-"
 
 

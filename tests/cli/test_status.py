@@ -9,9 +9,10 @@ from pathlib import Path
 import pytest
 
 from gossipcache import Cache
-from gossipcache.errors import NodeUnreachable
+from gossipcache.errors import NodeUnreachable, NoSpace
 from gossipcache.home.directory import Home
 from tests.cli.conftest import RunCli
+from tests.e2e.cluster import wait_until
 from tests.embedded import EmbeddedDaemon
 
 MIB = 2**20
@@ -99,6 +100,16 @@ def test_status_agrees_with_local_listing(run: RunCli, daemon: EmbeddedDaemon) -
     daemon.put("model", os.urandom(MIB))
     [row] = run("--json", "ls", "--local", "model").json["rows"]
     assert run("--json", "status").json["disk"]["by_reason"]["imported"] == row["disk_bytes"]
+
+
+def test_status_warns_when_pinned_file_does_not_fit(daemon: EmbeddedDaemon) -> None:
+    peer = daemon.add_peer()
+    daemon.put("model", os.urandom(2 * MIB))
+    peer.node.services.store.set_quota(MIB)
+    with pytest.raises(NoSpace):
+        peer.cache.pin("model")
+    # There is nothing to warn about during the node's next attempt.
+    wait_until(lambda: "'model'" in str(peer.cache.status().problems), "the warning")
 
 
 def test_status_does_not_start_node(run: RunCli, home: Home) -> None:
