@@ -903,8 +903,11 @@ class Cache:
         The pin survives restarts, and the entry does not have to exist yet. The node retains the
         previous version until the new one has downloaded.
 
-        Unless `no_wait` is set, this waits for the current version, and raises the error of a
-        failed download. The pin stays in that case, and the node keeps trying.
+        This waits for the current version, and raises the error of a failed download. The pin stays
+        in that case, and the node keeps trying.
+
+        Args:
+            no_wait: Return before the download is complete.
         """
         return self._send(requests.PinRequest(TaskQuery(cid, tag), no_wait), progress)
 
