@@ -152,4 +152,4 @@ def _run_command(
 
 
 def _format_version(version: TaskVersion) -> str:
-    return f"{version.version}  {format_utc(version.at)}  {version.name}  {version.digest}"
+    return f"{version.version}  {format_utc(version.at)}  {version.name}"

@@ -62,7 +62,10 @@ def test_follow_runs_command_for_each_version_across_node_restart(tmp_path: Path
             os.kill(following.pid, signal.SIGINT)
             output, errors = following.communicate()
         assert (following.returncode, errors) == (130, "")
-        assert [line.split()[-1] for line in output.splitlines()] == told
+        history = Cache(here.home.path).history("model", "latest").versions
+        assert [int(line.split()[0]) for line in output.splitlines()] == [
+            item.version for item in history
+        ]
 
 
 def test_follow_survives_node_restart_when_name_is_missing(tmp_path: Path) -> None:
@@ -74,8 +77,8 @@ def test_follow_survives_node_restart_when_name_is_missing(tmp_path: Path) -> No
             assert following.stderr.readline().startswith("waiting for content")
             node.kill()
             cluster.restart(node)
-            digest = node.import_file(random_file(tmp_path / "file", 10), "x")["digest"]
-            assert following.stdout.readline().split()[-1:] == [digest]
+            version = node.import_file(random_file(tmp_path / "file", 10), "x")["version"]
+            assert following.stdout.readline().split()[0] == str(version)
 
 
 def test_follow_updates_directory_before_it_runs_command(tmp_path: Path) -> None:
