@@ -23,7 +23,7 @@ from gossipcache.gateway.objects import check_public_name
 from gossipcache.httpd.exchange import JSON_HEADER, Exchange, HttpRequest
 
 ALLOWED_API_PATHS = frozenset(
-    ("changes", "members", "overview", "ring", "status", "tasks", "transfers")
+    ("changes", "members", "mirrored", "overview", "ring", "status", "tasks", "transfers", "usage")
 )
 """The control API paths under `/v1/` that the console exposes."""
 ALLOWED_TASK_PATHS = frozenset(((), ("files",), ("history",), ("pin",), ("push",), ("rollback",)))

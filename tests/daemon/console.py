@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import random
 import re
+import sys
 import time
 from collections.abc import Iterator
 from functools import partial
@@ -20,6 +21,7 @@ from tests.e2e.cluster import BackgroundCall, Node, create_cluster, wait_until
 from tests.e2e.test_overview import create_conflict
 from tests.e2e.test_patches import DOWNLOAD_RATE, make_training_step
 from tests.fakes.origin import FakeHub
+from tests.forkserver import run_forked
 from tests.gateway.conftest import READ_TOKEN, WRITE_TOKEN, GatewayClient, write_token_file
 
 IMAGES = Path(__file__).parents[2] / "docs" / "images"
@@ -163,7 +165,7 @@ def test_overview_shows_traffic_conflicts_and_failures(window: Page, tmp_path: P
         assert running is not None
         window.set_viewport(*LAPTOP)
         window.open(f"http://{parse_ready_line(running.ready)['gateway']}/")
-        window.wait_until(f"{read_tile('Machines up')}.includes('8\\n')")
+        window.wait_until(f"{read_tile('Machines online')}.includes('8\\n')")
         window.wait_for_text("runs/best")
 
         peers[-1].kill()
@@ -178,7 +180,7 @@ def test_overview_shows_traffic_conflicts_and_failures(window: Page, tmp_path: P
                 BackgroundCall(partial(peer.export, f"shard-{number}", tmp_path / f"{number}"))
             )
             time.sleep(12)
-        window.wait_until(f"{read_tile('Health')}.includes('1 dead')")
+        window.wait_until(f"{read_tile('Health')}.includes('1 offline')")
         window.wait_until(f"/\\n[0-9.]+ MiB/.test({read_tile('Throughput')})")
         assert window.evaluate("document.querySelector('tbody tr').innerText").startswith("gpu-06")
         assert are_all_machines_visible(window)
@@ -209,6 +211,37 @@ def test_overview_shows_what_mirrors_have_saved(window: Page) -> None:
             window.open(f"http://{one.address}/")
             window.wait_for_text("of 3 downloads")
             assert "9.0 MiB and fetched 3.0 MiB" in window.evaluate(read_tile("Mirrors"))
+            window.open("about:blank")
+
+
+def test_files_and_sizes_agree_with_commands(window: Page) -> None:
+    content = random.Random(1).randbytes(3 * 2**20)  # Zeros would take no space.
+    with FakeHub({"model.bin": content}) as hub:
+        settings = {"gateway.listen": "127.0.0.1:0", "gateway.hub_origin": hub.address}
+        with cluster(nodes=1, settings=settings) as (node,):
+            gateway = GatewayClient(node)
+            assert gateway("GET", "/me/model/resolve/main/model.bin").status == 200
+            node.import_bytes(content * 40, "weights")
+            command = [sys.executable, "-P", "-m", "gossipcache", "--home", str(node.home)]
+            window.open(f"http://{gateway.address}/")
+            window.wait_for_text("MiB mirrored")
+
+            def has_sizes_of_status() -> bool:
+                status = run_forked([*command, "status"]).stdout
+                sizes = re.findall(r"([\d.]+ MiB) +(used|imported|mirrored)", status)
+                assert len(sizes) == 3
+                text = window.evaluate("document.querySelector('main').innerText")
+                return all(re.search(rf"{size}\s+{reason}", text) for size, reason in sizes)
+
+            # The log keeps growing, so one of the two may be ahead for a moment.
+            wait_until(has_sizes_of_status, "the console shows the sizes that status prints")
+
+            window.click("Files")
+            window.wait_for_text("2 files")
+            _header, *rows = run_forked([*command, "ls"]).stdout.splitlines()
+            assert len(rows) == 2
+            for row in rows:
+                window.wait_for_text(row.split()[0])
             window.open("about:blank")
 
 

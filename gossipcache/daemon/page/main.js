@@ -58,7 +58,7 @@ async function showHealth() {
   document.title = `${status.name} · gossipcache`;
   show(document.querySelector("#health"),
     h("span", { class: `dot ${state}` }),
-    h("span", {}, away.length ? `${alive} of ${formatCount(alive + away.length, "machine")} alive` : `${formatCount(alive, "machine")} alive`),
+    h("span", {}, away.length ? `${alive} of ${formatCount(alive + away.length, "machine")} online` : `${formatCount(alive, "machine")} online`),
     h("span", { class: "here" }, "on ", node({ node: status.id, name: status.name })));
   show(document.querySelector("#notes"),
     ...problems.map((one) => h("p", { class: "note" }, h("strong", {}, name(one.message)), name(one.hint))));

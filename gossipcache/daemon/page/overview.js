@@ -13,6 +13,7 @@ const CONFLICT_NOTICE_DURATION_S = 3600;
 const MAX_CONFLICTS = 50;
 const MAX_CHART_POINTS = 61;
 const MAX_USAGE_AGE_S = 60; // In a large cluster, the members take turns to report.
+const DISK_INTERVAL_MS = 10000; // Measuring the disk takes a `stat` of every file.
 const MIN_FREE_DISK_BYTES = 2 ** 30; // As in `doctor`.
 
 // Each column sorts by its key, in descending order unless the key is a string.
@@ -20,7 +21,7 @@ const COLUMNS = {
   Machine: (one) => one.name,
   Status: (one) => one.status.rank,
   Version: (one) => one.usage?.version ?? "",
-  "Cache used": (one) => (one.usage ? one.usage.store_bytes / (one.usage.quota_bytes || 1) : -1),
+  "Quota used": (one) => (one.usage ? one.usage.store_bytes / (one.usage.quota_bytes || 1) : -1),
   "Disk free": (one) => -(one.usage?.disk_free_bytes ?? Number.MAX_VALUE),
   Sent: (one) => one.sent[0],
   Received: (one) => one.received[0],
@@ -31,6 +32,8 @@ const collator = new Intl.Collator("en", { numeric: true });
 
 let tiles, cards, toolbar, search, summary, head, rows, rest, members, points;
 let sortedBy = "Status";
+let disk = null;
+let isDiskDue = true;
 
 export function frame() {
   tiles = h("div", { class: "tiles" });
@@ -49,6 +52,7 @@ export function frame() {
 }
 
 export async function refresh() {
+  if (isDiskDue) measureDisk(); // We do not wait for it, because a hung disk must not hide the machines.
   const overview = await call("GET", "overview");
   const interval = overview.traffic_interval_s;
   members = overview.members.map((one) => describe(one, interval));
@@ -57,10 +61,16 @@ export async function refresh() {
   points = Math.min(MAX_CHART_POINTS, (Math.ceil(((oldest + 1) * interval) / 60) * 60) / interval + 1);
   const conflicts = listConflicts();
   const schedulers = countSchedulers();
-  show(tiles, healthTile(overview, schedulers, conflicts), machinesTile(), cacheTile(), throughputTile());
-  show(cards, schedulersCard(overview, schedulers), conflictsCard(conflicts), mirrorsCard(), patchesCard());
+  show(tiles, healthTile(overview, schedulers, conflicts), machinesTile(), diskTile(), throughputTile());
+  show(cards, schedulersCard(overview, schedulers), conflictsCard(conflicts), diskCard(), mirrorsCard(), patchesCard());
   toolbar.hidden = members.length <= MAX_ROWS_WITHOUT_FILTER && !search.value;
   showRows();
+}
+
+async function measureDisk() {
+  isDiskDue = false;
+  disk = await call("GET", "usage", { query: { summary: true } }).catch(() => null);
+  setTimeout(() => { isDiskDue = true; }, DISK_INTERVAL_MS);
 }
 
 function describe(member, interval) {
@@ -75,13 +85,14 @@ function describe(member, interval) {
   return { ...member, isResponding, sent, received, silence, status: classify(member) };
 }
 
+// The words are those of `gossipcache status`.
 function classify({ state, failure, usage }) {
-  if (state === "left") return { rank: 0, level: "off", text: "left" };
-  if (state === "dead") return { rank: 5, level: "bad", text: "dead" };
-  if (state === "suspect") return { rank: 4, level: "warn", text: "suspect" };
+  if (state === "left") return { rank: 0, level: "off", text: "stopped" };
+  if (state === "dead") return { rank: 5, level: "bad", text: "offline" };
+  if (state === "suspect") return { rank: 4, level: "warn", text: "not responding" };
   if (failure) return { rank: 3, level: "warn", text: "unreachable" };
   if ((usage?.disk_free_bytes ?? Infinity) < MIN_FREE_DISK_BYTES) return { rank: 2, level: "warn", text: "low on disk" };
-  return { rank: 1, level: "good", text: "alive" };
+  return { rank: 1, level: "good", text: "online" };
 }
 
 // Several holders report the same conflict copy, and each lists only its latest ones.
@@ -121,13 +132,13 @@ function machinesTile() {
   const present = members.filter((one) => one.state !== "left");
   const versions = new Set(members.filter((one) => one.isResponding).map((one) => one.usage.version));
   const mixed = versions.size > 1 ? `, running ${versions.size} versions` : "";
-  return tile("Machines up", null, present.filter(isUp).length.toLocaleString("en"), `of ${present.length.toLocaleString("en")}${mixed}`);
+  return tile("Machines online", null, present.filter(isUp).length.toLocaleString("en"), `of ${present.length.toLocaleString("en")}${mixed}`);
 }
 
-function cacheTile() {
-  const usages = members.filter((one) => one.isResponding).map((one) => one.usage);
-  const [used, quota] = ["store_bytes", "quota_bytes"].map((key) => sum(usages.map((one) => one[key])));
-  return tile("Cache used", null, bytes(used), `of ${bytes(quota)} on ${formatCount(usages.length, "machine")}`);
+function diskTile() {
+  const title = "This machine's disk";
+  if (disk === null) return tile(title, null, "–", "not measured yet");
+  return tile(title, null, bytes(disk.total_bytes), `used, ${bytes(disk.free_bytes)} free`);
 }
 
 function throughputTile() {
@@ -154,6 +165,11 @@ function conflictsCard({ names, count }) {
   if (!count) return null;
   const items = [...names].slice(0, MAX_CONFLICTS).map(([key, task]) => h("li", { "data-key": key }, named(task)));
   return card("Conflicts", "These writes lost their name during a partition. Download or delete them.", h("ul", { class: "conflicts" }, ...items));
+}
+
+function diskCard() {
+  const parts = Object.entries(disk?.by_reason ?? {}).map(([reason, size]) => `${bytes(size)} ${reason === "previous" ? "previous version" : reason}`);
+  return parts.length ? card("What takes space here", parts.join(", ")) : null;
 }
 
 function mirrorsCard() {

@@ -58,7 +58,7 @@ export async function refresh(query) {
 
 async function load() {
   const typed = isComplete ? "" : search.value.trim();
-  const found = [];
+  const { tasks: found } = await call("GET", "mirrored", { query: { prefix: prefix + typed } });
   let page = { next: ["", ""] };
   for (let after = {}; page.next && found.length < MAX_TASKS; after = { after_cid: page.next[0], after_tag: page.next[1] }) {
     page = await call("GET", "tasks", { query: { all: true, prefix: prefix + typed, ...after } });
@@ -92,7 +92,9 @@ function onSort(event) {
 // The arrow keys move between rows, and Escape closes the details panel.
 function onKey(event) {
   const step = { ArrowDown: "nextElementSibling", ArrowUp: "previousElementSibling" }[event.key];
-  const link = event.target.closest("tbody a") && event.target.closest("tr")[step]?.querySelector("a");
+  let next = event.target.closest("tbody a") && event.target.closest("tr")[step];
+  while (next && !next.querySelector("a")) next = next[step];
+  const link = next?.querySelector("a");
   if (!link) return;
   event.preventDefault();
   link.focus();
@@ -174,8 +176,11 @@ function directoryRow({ cid, size, copies, members, publisher, created_at: creat
 
 function row(task) {
   const isChosen = chosen !== null && address(task) === address(chosen);
-  return h("tr", { "data-key": task.task_id, class: isChosen && "chosen" },
-    h("th", { scope: "row" }, named(task, { "aria-current": isChosen && "true" }, prefix)),
+  // A mirrored model, image or bucket stands for many files, so it has no details to link to.
+  const title = task.kind === "mirror" ? h("div", { class: "named" }, name(task.cid.slice(prefix.length)), name("mirrored", { class: "tag" }))
+    : named(task, { "aria-current": isChosen && "true" }, prefix);
+  return h("tr", { "data-key": `${task.kind} ${task.task_id}`, class: isChosen && "chosen" },
+    h("th", { scope: "row" }, title),
     h("td", { class: "size number" }, bytes(task.size)),
     h("td", { class: "copies" }, h("span", { class: `number${task.copies < 2 ? " few" : ""}` }, task.copies), " ",
       h("span", { class: "holders" }, ...task.holders.flatMap((one, at) => [at ? ", " : "", node(one)]))),
