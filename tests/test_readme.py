@@ -8,84 +8,34 @@ import re
 import shutil
 import subprocess
 import sys
-from collections.abc import Iterator
-from dataclasses import dataclass
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
+from tests.transcripts import (
+    COMMAND_TIMEOUT_S,
+    Machines,
+    create_environment,
+    find_blocks,
+    normalize,
+    parse_steps,
+    run_shell,
+)
+
 ROOT = Path(__file__).resolve().parent.parent
 README = (ROOT / "README.md").read_text()
-COMMAND_TIMEOUT_S = 60
 MIB = 2**20
 
 
-@dataclass(frozen=True)
-class Step:
-    """A command from a console block, with its machine and expected output."""
-
-    machine: str
-    command: str
-    output: list[str]
-
-
-def find_blocks(language: str) -> list[str]:
-    return re.findall(rf"^```{language}\n(.*?)^```", README, re.DOTALL | re.MULTILINE)
-
-
-def parse_steps(block: str) -> Iterator[Step]:
-    step: Step | None = None
-    for line in block.splitlines():
-        prompt = re.fullmatch(r"([\w-]*)\$ (.*)", line)
-        if prompt is not None:
-            if step is not None:
-                yield step
-            step = Step(prompt[1], prompt[2], [])
-        else:
-            assert step is not None, "output before the first command"
-            step.output.append(line)
-    if step is not None:
-        yield step
-
-
-def normalize(lines: list[str]) -> list[str]:
-    """Mask what varies between runs: numbers, digests, tokens, paths and the set of parents."""
-    text = "\n".join(lines)
-    for pattern, mask in (
-        (r"~?/[\w./-]+", "PATH"),
-        (r"g[cs]1-\w+", "TOKEN"),
-        (r"\b[0-9a-f]{8,}\b", "HEX"),
-        (r"\d+(\.\d+)*", "N"),
-        (r"N ([KMGT]iB|B)", "SIZE"),
-        (r" {2,}", " "),
-        (r"(\n SIZE from machine-N)+", "\nPARENTS"),
-    ):
-        text = re.sub(pattern, mask, text)
-    return text.splitlines()
-
-
-INSTALL, CLUSTER, MODEL, SEND = (list(parse_steps(block)) for block in find_blocks("console"))
+INSTALL, CLUSTER, MODEL, SEND = (
+    list(parse_steps(block)) for block in find_blocks(README, "console")
+)
 
 
 @pytest.fixture
 def env(tmp_path: Path) -> dict[str, str]:
-    """Return an environment in which `gossipcache` runs the code under test."""
-    (tmp_path / "bin").mkdir()
-    command = tmp_path / "bin" / "gossipcache"
-    command.write_text(f'#!/bin/sh\nexec "{sys.executable}" -P -m gossipcache "$@"\n')
-    command.chmod(0o755)
-    base = {key: text for key, text in os.environ.items() if not key.startswith("GOSSIPCACHE_")}
-    path = f"{command.parent}:{base.get('PATH', '/usr/bin:/bin')}"
-    return base | {"PATH": path, "XDG_DATA_HOME": str(tmp_path), "GOSSIPCACHE_STORE_MIN_FREE": "0"}
-
-
-def run_shell(command: str, cwd: Path, env: dict[str, str]) -> list[str]:
-    result = subprocess.run(
-        command, shell=True, cwd=cwd, env=env, timeout=COMMAND_TIMEOUT_S, check=False,
-        stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True,
-    )  # fmt: skip
-    assert result.returncode == 0, f"{command}: {result.stdout}"
-    return result.stdout.splitlines()
+    return create_environment(tmp_path)
 
 
 @pytest.mark.soak  # Downloads the dependencies.
@@ -108,7 +58,7 @@ def test_recording_matches_demo_output(tmp_path: Path, env: dict[str, str]) -> N
 
 
 def test_make_targets_install_dependencies_first(tmp_path: Path) -> None:
-    (block,) = find_blocks("sh")
+    (block,) = find_blocks(README, "sh")
     commands = [line.partition("#")[0].split() for line in block.splitlines()]
     assert commands == [["make", "demo"], ["make", "test"]]
     plan = subprocess.run(
@@ -142,44 +92,22 @@ def test_send_example_transfers_file(tmp_path: Path, env: dict[str, str]) -> Non
 
 @pytest.mark.slow
 def test_model_example_reaches_every_machine(tmp_path: Path, env: dict[str, str]) -> None:
-    # The example uses a fixed port, so pick a loopback subnet that no parallel test shares.
-    subnet = ".".join(["127", *map(str, os.urandom(2))])
-    machines = {
-        name: env
-        | {
-            "GOSSIPCACHE_HOME": str(tmp_path / name / "home"),
-            "GOSSIPCACHE_NAME": name,
-            "GOSSIPCACHE_LISTEN": f"{subnet}.{name[-1]}:7101",
-        }
-        for name in sorted({step.machine for step in CLUSTER})
-    }
-    for name in machines:
-        (tmp_path / name).mkdir()
     # Tests stay off the internet, so random data stands in for the download.
     download, *steps = MODEL
     assert download.command.startswith("hf download")
     weights = os.urandom(9 * MIB)
-    (tmp_path / download.machine / "minilm").mkdir()
+    (tmp_path / download.machine / "minilm").mkdir(parents=True)
     (tmp_path / download.machine / "minilm/model.safetensors").write_bytes(weights)
-    token = ""
-    try:
+    with closing(Machines(tmp_path, env)) as machines:
         for step in CLUSTER + steps:
-            command = re.sub(r"gc1-\w+", token, step.command)
-            output = run_shell(command, tmp_path / step.machine, machines[step.machine])
-            # On loopback, `cluster init` warns that other machines cannot connect.
-            output = [line for line in output if not line.startswith(("warning:", "hint:"))]
-            token = token or "".join(re.findall(r"gc1-\w+", "".join(output)))
-            assert normalize(output) == normalize(step.output), command
-    finally:
-        for machine_env in machines.values():
-            run_shell("gossipcache node stop", tmp_path, machine_env)
-    for name in machines:
+            machines.check(step)
+    for name in {step.machine for step in CLUSTER}:
         assert (tmp_path / name / "minilm/model.safetensors").read_bytes() == weights
 
 
 @pytest.mark.slow
 def test_python_example_returns_imported_file(tmp_path: Path, env: dict[str, str]) -> None:
-    (example,) = find_blocks("python")
+    (example,) = find_blocks(README, "python")
     (tmp_path / "weights.bin").write_bytes(b"weights")
     env |= {"GOSSIPCACHE_HOME": str(tmp_path / "home"), "PYTHONPATH": str(ROOT)}
     try:

@@ -1,0 +1,99 @@
+"""Run the tutorial and the guide for a small lab, and keep their vocabulary small."""
+
+from __future__ import annotations
+
+import os
+import re
+from contextlib import closing
+from pathlib import Path
+from urllib.request import urlopen
+
+import pytest
+
+from tests.fakes.origin import FakeHub
+from tests.transcripts import (
+    COMMAND_TIMEOUT_S,
+    Machines,
+    Step,
+    create_environment,
+    find_blocks,
+    normalize,
+    parse_steps,
+    run_shell,
+)
+
+ROOT = Path(__file__).resolve().parent.parent
+README = (ROOT / "README.md").read_text()
+TUTORIAL = (ROOT / "docs/tutorial.md").read_text()
+GUIDE = (ROOT / "docs/how-to/small-lab.md").read_text()
+MAX_CONCEPTS = 14
+MIB = 2**20
+CHANGES_HOST = ("pipx ", "rm ", "gossipcache node enable", "gossipcache node disable")
+"""Commands that would change the machine that runs the tests."""
+
+
+def list_steps(page: str) -> list[Step]:
+    return [step for block in find_blocks(page, "console") for step in parse_steps(block)]
+
+
+@pytest.mark.parametrize("page", [README, TUTORIAL, GUIDE], ids=["readme", "tutorial", "guide"])
+def test_first_pages_need_no_words_of_large_clusters(page: str) -> None:
+    prose = page.replace("terminal recording", "")
+    assert not re.findall("scheduler|quorum|record|epoch|zone", prose, re.IGNORECASE)
+
+
+def test_readme_and_guide_use_few_concepts() -> None:
+    glossary = (ROOT / "docs/reference/glossary.md").read_text()
+    user_terms = glossary.split("\n## ")[1].partition("|---|---|")[2]
+    terms = re.findall(r"^\| (.+?) \|", user_terms, re.MULTILINE)
+    used = [
+        term for term in terms if re.search(rf"\b{term}(s|es)?\b", README + GUIDE, re.IGNORECASE)
+    ]
+    assert 0 < len(used) <= MAX_CONCEPTS, used
+
+
+@pytest.mark.slow
+def test_tutorial_prints_documented_output(tmp_path: Path) -> None:
+    env = create_environment(tmp_path)
+    # The tutorial uses fixed ports, so pick a loopback address that no parallel test shares.
+    address = ".".join(["127", *map(str, os.urandom(2)), "1"])
+    make_directory, *steps = list_steps(TUTORIAL)
+    assert make_directory.command.startswith("mkdir")
+    token = ""
+    try:
+        for step in steps:
+            command = re.sub(r"gc1-\S+", token, step.command).replace("127.0.0.1", address)
+            output = run_shell(command, tmp_path, env)
+            token = token or "".join(re.findall(r"gc1-\w+", "\n".join(output)))
+            assert normalize(output) == normalize(step.output), command
+    finally:
+        for home in ("a", "b"):
+            run_shell(f"gossipcache --home {home} node stop", tmp_path, env)
+
+
+@pytest.mark.slow
+def test_small_lab_guide_prints_documented_output(tmp_path: Path) -> None:
+    weights = os.urandom(17 * MIB)  # Only files of 16 MiB or more are shared between versions.
+    (tmp_path / "gpu1/chatbot").mkdir(parents=True)
+    (tmp_path / "gpu1/chatbot/model.safetensors").write_bytes(weights)
+    machines = Machines(tmp_path, create_environment(tmp_path))
+    with FakeHub({"model.safetensors": weights[: 5 * MIB]}) as hub, closing(machines):
+        # Tests stay off the internet, so a fake stands in for the Hub and its model.
+        guide = GUIDE.replace("https://huggingface.co", hub.address)
+        guide = guide.replace("sentence-transformers/all-MiniLM-L6-v2", "me/model")
+        for step in list_steps(guide):
+            if step.command.startswith(CHANGES_HOST):
+                continue
+            if "hf download" in step.command:
+                gateway = f"http://{machines.get_address(step.machine)}:7811"
+                url = f"{gateway}/me/model/resolve/main/model.safetensors"
+                with urlopen(url, timeout=COMMAND_TIMEOUT_S) as response:
+                    assert response.read() == weights[: 5 * MIB]
+                continue
+            if "cluster forget" in step.command:
+                machines.run(step.command.split()[-1], "gossipcache node stop")
+            machines.check(step)
+        # The model outlives the machines that were forgotten or left.
+        machines.run("gpu4", "gossipcache export chatbot")
+    assert (tmp_path / "gpu4/chatbot/model.safetensors").read_bytes() == weights
+    assert (tmp_path / "gpu4/chatbot/generation_config.json").exists()
