@@ -664,14 +664,14 @@ class MemberOverview(Struct, frozen=True):
 
     id: str
     name: str
-    zone: str
     state: str
-    is_scheduler: bool
-    failure: str
+    zone: str = ""
+    is_scheduler: bool = False
+    failure: str = ""
     """Why the latest request for its status failed, if it did."""
-    offline_s: float | None
+    offline_s: float | None = None
     """How long ago it was declared dead or left."""
-    usage: MemberUsage | None
+    usage: MemberUsage | None = None
     """None if it has not responded yet."""
 
 

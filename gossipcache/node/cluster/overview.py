@@ -72,11 +72,15 @@ class StatusPoller:
             if member.is_scheduler and poll.status and _is_responding(member, poll)
         ]
         degraded = [report for report in reports if report.is_degraded]
+        members = [self._describe_member(*item) for item in polls]
+        if not schedulers_only:
+            unseen = self.status.list_unseen_members()
+            members += [MemberOverview(item.id, item.name, item.state) for item in unseen]
         return ClusterOverview(
             epoch=max([self.records.epoch_counter, *(report.epoch for report in reports)]),
             degraded=bool(degraded) if reports else None,
             problems=self._add_degraded_records(problems, degraded),
-            members=tuple(self._describe_member(*item) for item in polls),
+            members=tuple(members),
             traffic_interval_s=TRAFFIC_INTERVAL_S,
         )
 

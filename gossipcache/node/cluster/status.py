@@ -88,11 +88,17 @@ class StatusReporter:
             )
             for member in self.membership.members()
         ]
-        # Gossip does not tell a restarted node about the members that are still down.
+        members += self.list_unseen_members()
+        return tuple(sorted(members, key=lambda member: member.id))
+
+    def list_unseen_members(self) -> list[MemberInfo]:
+        """Return the members that have been down since before this node restarted.
+
+        Gossip does not tell a restarted node about them.
+        """
         unseen = set(self.membership.list_unseen())
         saved = self.membership.take_snapshot()
-        members += [_describe_unseen_member(item) for item in saved if item.node_id in unseen]
-        return tuple(sorted(members, key=lambda member: member.id))
+        return [_describe_unseen_member(item) for item in saved if item.node_id in unseen]
 
     def list_problems(self) -> tuple[JoinFailure, ...]:
         """Return warnings about joins, duplicate keys, degraded records, disks and conflicts."""

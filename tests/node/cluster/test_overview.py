@@ -61,6 +61,18 @@ def test_overview_reports_traffic_from_before_first_request() -> None:
     run_in_cluster(test)
 
 
+def test_overview_lists_offline_member_when_node_restarts() -> None:
+    async def test(world: SimCluster) -> None:
+        await trio.sleep(5.0)
+        await world.stop("n1")
+        await world.stop("n0")
+        await world.start("n0")
+        member = find(await collect(world), "n1")
+        assert (member.state, member.usage) == ("left", None)
+
+    run_in_cluster(test, nodes=2)
+
+
 @pytest.mark.slow
 def test_overview_keeps_last_status_when_member_is_unreachable() -> None:
     async def test(world: SimCluster) -> None:
