@@ -317,7 +317,10 @@ class _DrainOperation:
             if not references:
                 return
         for item in await self._filter_current(references):
-            self._failures[_format_name(item)] = causes[item.task_id]
+            if item.retention == "cache":  # It can be fetched from its origin again.
+                self.released[item.task_id] = item.generation
+            else:
+                self._failures[_format_name(item)] = causes[item.task_id]
 
     def _create_check(self, reference: Reference, goal: CopyGoal) -> CopyCheck:
         # A node that has refused a copy is asked too, because it may be draining.

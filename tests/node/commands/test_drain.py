@@ -328,6 +328,15 @@ def test_find_unreplicated_lists_tasks_without_other_copies() -> None:
     run_in_cluster(test)
 
 
+def test_drain_succeeds_when_only_mirrored_files_have_no_destination() -> None:
+    async def test(world: SimCluster) -> None:
+        await world.import_content("n0", "mirrored", SIZE, retention="cache")
+        result = await world.run_on_node("n0", lambda node: node.drain())
+        assert result.copied == 0
+
+    run_in_cluster(test, 1)
+
+
 async def add_peer(world: SimCluster) -> str:
     peer = world.add_machine(roles=frozenset(("peer",)))
     await world.start(peer.name)
