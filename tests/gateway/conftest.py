@@ -77,3 +77,19 @@ def token_gateway(tmp_path_factory: pytest.TempPathFactory) -> Iterator[GatewayC
     settings = {"gateway.listen": "127.0.0.1:0", "gateway.tokens": str(tokens)}
     with cluster(nodes=1, settings=settings) as (node,):
         yield GatewayClient(node)
+
+
+def check_mirrored_row(node: LocalNode, name: str, min_size_bytes: int) -> None:
+    """Check that `node` can list, pin and then delete what has been mirrored under `name`."""
+
+    def is_listed() -> bool:
+        sizes = [task.size for task in node.list_all(name).tasks]
+        return len(sizes) == 1 and sizes[0] >= min_size_bytes
+
+    wait_until(is_listed, f"{name} is one row")
+    node.pin(name)
+    [row] = node.usage(name).rows
+    assert (row.cid, row.reason, row.pinned) == (name, "mirrored", True)
+    assert row.size >= min_size_bytes
+    node.delete(name, local=True)
+    assert node.usage(name).rows == ()

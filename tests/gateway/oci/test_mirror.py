@@ -16,7 +16,7 @@ import pytest
 from gossipcache.model.warnings import WARNING_HEADER
 from gossipcache.testing import cluster
 from tests.fakes.origin import FakeOrigin, OriginRequest, OriginResponse
-from tests.gateway.conftest import GatewayClient
+from tests.gateway.conftest import GatewayClient, check_mirrored_row
 from tests.gateway.oci.test_api import IMAGE, digest_of, error_code, make_manifest
 
 LOGIN = b64encode(b"user:password").decode()
@@ -230,3 +230,13 @@ def test_mirror_does_not_stream_blob_of_other_registry_when_digests_are_equal() 
                         "GET", build_path(registry, endpoint), None, {"Range": "bytes=0-9"}
                     )
     assert part.body == layer[:10]
+
+
+@pytest.mark.slow
+def test_mirrored_image_is_one_row_that_can_be_pinned_and_deleted(
+    registry: FakeRegistry, gateways: list[GatewayClient]
+) -> None:
+    manifest, layer = registry.push("listed")
+    assert gateways[0]("GET", build_path(registry, "manifests/listed")).body == manifest
+    assert gateways[0]("GET", build_path(registry, f"blobs/{digest_of(layer)}")).body == layer
+    check_mirrored_row(gateways[1].node, f"{registry.host}/team/app", len(layer))

@@ -24,6 +24,7 @@ from tests.gateway.conftest import (
     WRITE_TOKEN,
     GatewayClient,
     GatewayResponse,
+    check_mirrored_row,
     write_token_file,
 )
 
@@ -251,3 +252,13 @@ def test_mirror_sends_no_credentials_when_origin_redirects(
     sent = {name for request in other.log for name in request.headers}
     assert "host" in sent
     assert sent.isdisjoint(("authorization", "x-amz-security-token"))
+
+
+@pytest.mark.slow
+def test_mirrored_bucket_is_one_row_that_can_be_pinned_and_deleted(
+    bucket: FakeBucket, gateways: list[GatewayClient]
+) -> None:
+    data = os.urandom(2**20 + 1)
+    bucket.put("listed", data)
+    assert send(gateways[0], "data/listed").body == data
+    check_mirrored_row(gateways[1].node, "data", len(data))
