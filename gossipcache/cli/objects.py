@@ -341,6 +341,8 @@ def _delete_task(options: GlobalOptions, request: DeleteRequest, should_prompt: 
     result = client.send(request)
     options.open_checkouts().remove_task(request.task)
     summary = f"deleted the local copy of {name}" if request.local else f"deleted {name}"
+    if result.unpinned:
+        summary += ", and unpinned it"
     options.print_result(result, lambda: [summary])
     # A provisional deletion has its warning. No other node may drop its copy yet.
     if not result.record_copies:

@@ -366,6 +366,8 @@ class DeleteResult(Struct, frozen=True):
     """How many schedulers store the tombstone, at least. 0 if it is provisional or local."""
     copies: tuple[DeletedCopy, ...]
     """A node that has not confirmed, perhaps because it is offline, drops its copy later."""
+    unpinned: bool = False
+    """Whether a local deletion has also removed this node's pin."""
 
 
 class LocalTask(Struct, frozen=True):

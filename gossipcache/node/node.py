@@ -248,9 +248,10 @@ class Node:
         with time_command(self.metrics, "delete"):
             deleter = self.services.mirrored if or_mirrored else self.services.deleter
             result = await deleter.delete(request)
-            if request.local:
-                await self.services.pins.discard(derive_task_id(request.task.cid, request.task.tag))
-            return result
+            if not request.local:
+                return result
+            task_id = derive_task_id(request.task.cid, request.task.tag)
+            return replace(result, unpinned=await self.services.pins.discard(task_id))
 
     async def open_export(
         self,

@@ -191,14 +191,15 @@ class PinService:
             )
         await self.discard(task_id)
 
-    async def discard(self, task_id: TaskId) -> None:
-        """Durably remove a pin, if it exists."""
+    async def discard(self, task_id: TaskId) -> bool:
+        """Durably remove a pin, and return whether it existed."""
         async with self._lock:
             if task_id not in self._pins:
-                return
+                return False
             await self._write_state_file(pin for key, pin in self._pins.items() if key != task_id)
             self._pins.pop(task_id).scope.cancel()
             self.reconciler.pinned_tasks.discard(task_id)
+            return True
 
     def list_pins(self) -> tuple[PinnedTask, ...]:
         """Return the pins, sorted by cid and tag."""

@@ -252,7 +252,8 @@ def test_local_delete_removes_pin_and_superseded_version() -> None:
         await import_latest(world, "n0", make_content(1, LONG))
         await trio.sleep(2)
         assert list_states(world, "n1") == ["current", "previous"]
-        await world.delete("n1", "latest", local=True, force=True)
+        result = await world.delete("n1", "latest", local=True, force=True)
+        assert result.unpinned
         await trio.sleep(2 * RECHECK_INTERVAL_S)
         assert world.node("n1").list_pins() == ()
         assert list_references(world, "n1") == []
