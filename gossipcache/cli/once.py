@@ -41,7 +41,7 @@ PLACEHOLDER_PATTERN = r"([\w-]+=)?\{\}"
     context_settings={"allow_interspersed_args": False},
     epilog=format_examples('once -i data/train -O train.tar -- curl -fo {} "$URL"'),
 )
-@click.option("-i", "--cid", metavar="NAME", required=True, help="Name of the entry.")
+@click.option("-i", "--cid", metavar="NAME", required=True, help="Name of the file.")
 @click.option("-O", "--output", "target", metavar="PATH", required=True, help="Where to save it.")
 @request_options(ImportRequest, "tag", "ttl_s", "copies", "times")
 @request_options(ExportRequest, "overwrite", "timeout_s")

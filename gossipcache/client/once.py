@@ -93,7 +93,7 @@ def _create_output(home: Home, name: TaskQuery, create: Callable[[Path], object]
         if not path.exists():
             raise GossipcacheError(
                 f"cannot create {name.cid!r}: nothing was written to the output path",
-                "write a file or directory to the path that is passed ({} or $GOSSIPCACHE_OUTPUT)",
+                "pass {} as an argument of its own, or write to $GOSSIPCACHE_OUTPUT in a script",
             )
         yield path
 

@@ -430,6 +430,8 @@ def _suggest_correction(cid: str) -> str | None:
         return "specify a name, not a path; run 'gossipcache ls' to list the names"
     if match := _NAME_AND_TAG.fullmatch(cid):
         return f"if {match[2]} is the tag, use {match[1]} -t {match[2]}"
+    if "/" in cid:
+        return "run 'gossipcache ls' to list the names; read a mirrored one through the gateway"
     return None
 
 
