@@ -116,7 +116,8 @@ def gc_command(options: GlobalOptions, /, **flags: bool) -> None:
 
     With --all, it also removes copies that other machines have, previous versions, partial
     downloads and mirrored content. Their checkouts go too, even if a program is using them.
-    Imported and pinned files stay, and so does the last copy of a file.
+    Imported and pinned files stay, and so does the last copy of a file, or the last N after
+    'import --copies N'. A previous version goes even if no other machine has it.
 
     The users of a system-wide node can remove only their own checkouts (exit code 10).
     """
@@ -129,7 +130,8 @@ def gc_command(options: GlobalOptions, /, **flags: bool) -> None:
         raise refusal
     lines = [_format_removals(result)]
     if result.kept_last_copies:
-        lines.append(f"kept {format_count(result.kept_last_copies, 'file')} that no other node has")
+        files = format_count(result.kept_last_copies, "file")
+        lines.append(f"kept {files} with too few copies on other machines")
     options.print_result(result, lambda: lines)
 
 
@@ -146,7 +148,12 @@ def _format_removals(result: GcResult) -> str:
     if not parts:
         return "up to date: nothing to remove"
     verb = "would remove" if result.dry_run else "removed"
-    return f"{verb} {', '.join(parts)}"
+    summary = f"{verb} {', '.join(parts)}"
+    if result.removed_previous_versions:
+        summary += (
+            f", including {format_count(result.removed_previous_versions, 'previous version')}"
+        )
+    return summary
 
 
 @click.command("verify", epilog=format_examples("verify model -t v2"))

@@ -536,7 +536,10 @@ class GcResult(Struct, frozen=True):
     removed: tuple[str, ...]
     freed_bytes: int
     kept_last_copies: int
+    """The number of files that stay because other machines have fewer copies than required."""
     dry_run: bool
+    removed_previous_versions: int = 0
+    """The number of entries in `removed` that lost the version that `rollback` restores."""
     removed_outputs: int = 0
     """The number of checkouts. Like the next two fields, this is filled in by the client."""
     removed_outputs_bytes: int = 0

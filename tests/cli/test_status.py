@@ -85,6 +85,20 @@ def test_gc_all_keeps_download_when_it_is_last_copy(daemon: EmbeddedDaemon) -> N
     assert [task.cid for task in peer.cache.tasks()] == ["model"]
 
 
+@pytest.mark.slow
+def test_gc_all_counts_previous_versions(crowded: EmbeddedDaemon) -> None:
+    assert crowded.cache.gc().removed_previous_versions == 0
+    assert crowded.cache.gc(all=True, dry_run=True).removed_previous_versions == 1
+    assert crowded.cache.gc(all=True).removed_previous_versions == 1
+
+
+def test_gc_all_reports_too_few_copies_when_file_needs_two(
+    run: RunCli, daemon: EmbeddedDaemon
+) -> None:
+    daemon.add_peer().cache.import_bytes(os.urandom(MIB), "model", copies=2)
+    assert "kept 1 file with too few copies" in run("gc", "--all").out
+
+
 def test_status_uses_plain_words_when_all_is_well(run: RunCli, daemon: EmbeddedDaemon) -> None:
     daemon.add_peer()
     daemon.put("model", os.urandom(MIB))

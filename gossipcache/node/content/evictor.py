@@ -155,7 +155,13 @@ class Evictor:
             else:
                 await eviction.run(_Class.SPARE, self._find_idle_cutoff())
         removed = tuple(task_id.hex() for task_id in eviction.removed)
-        return GcResult(removed, eviction.freed_bytes, len(eviction.refused), dry_run)
+        return GcResult(
+            removed,
+            eviction.freed_bytes,
+            kept_last_copies=len(eviction.refused),
+            dry_run=dry_run,
+            removed_previous_versions=eviction.previous_version_count,
+        )
 
     def _find_idle_cutoff(self) -> float:
         """Return the time before which a blob must have been last used to count as idle."""
@@ -191,6 +197,7 @@ class _Eviction:
         self._evicted: set[BlobId] = set()
         self._retained = evictor.list_retained_members()
         self.removed: dict[TaskId, None] = {}
+        self.previous_version_count = 0
         self.refused: set[BlobId] = set()
         """The blobs that stay because too few other copies exist."""
 
@@ -413,7 +420,9 @@ class _Eviction:
             for blob in blobs:
                 if blob.blob_id in blob_ids:
                     self._count_evicted(blob)
-                    self.removed |= {item.task_id: None for item in plans[blob.blob_id]}
+                    plan = plans[blob.blob_id]
+                    self.removed |= {item.task_id: None for item in plan}
+                    self.previous_version_count += sum(item.state == "previous" for item in plan)
 
         required_counts = {
             item: removal.required_copies
