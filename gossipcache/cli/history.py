@@ -36,7 +36,8 @@ def history_command(options: GlobalOptions, /, **fields: Any) -> None:
 
 
 def _format_history(history: HistoryResult) -> list[str]:
-    states = {history.current: "current", history.previous: "previous (restorable)"}
+    availability = "restorable" if history.is_restorable else "no online machine has it"
+    states = {history.current: "current", history.previous: f"previous ({availability})"}
     rows = []
     for item in history.versions:
         state = states.get(item.version, "") if item.digest else "deleted"

@@ -74,7 +74,9 @@ class HistoryResult(Struct, frozen=True):
     current: int | None
     """The current version, or None if the entry was deleted or has expired."""
     previous: int | None
-    """The version that `rollback` restores, unless all of its copies have been evicted."""
+    """The version that was current before."""
+    is_restorable: bool
+    """Whether an online machine has the previous version, which `rollback` needs."""
 
 
 class NamedNode(Struct, frozen=True):

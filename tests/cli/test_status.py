@@ -99,6 +99,18 @@ def test_gc_all_reports_too_few_copies_when_file_needs_two(
     assert "kept 1 file with too few copies" in run("gc", "--all").out
 
 
+def test_history_is_not_restorable_when_gc_removed_last_copy(
+    run: RunCli, daemon: EmbeddedDaemon
+) -> None:
+    peer = daemon.add_peer()
+    for _ in range(2):
+        daemon.put("model", os.urandom(MIB))
+    wait_until(lambda: peer.cache.history("model").is_restorable, "the copy is announced")
+    assert "including 1 previous version" in run("gc", "--all").out
+    assert "restorable" not in run("history", "model").out
+    wait_until(lambda: not peer.cache.history("model").is_restorable, "the removal is announced")
+
+
 def test_status_uses_plain_words_when_all_is_well(run: RunCli, daemon: EmbeddedDaemon) -> None:
     daemon.add_peer()
     daemon.put("model", os.urandom(MIB))

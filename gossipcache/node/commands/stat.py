@@ -336,6 +336,19 @@ class Inspector:
             versions=tuple(self._describe_version(revision) for revision in record.history),
             current=None if current is None else record.get_version(current),
             previous=None if previous is None else record.get_version(previous),
+            is_restorable=previous is not None and await self._has_online_copy(previous),
+        )
+
+    async def _has_online_copy(self, signed: SignedManifest) -> bool:
+        if self.catalog.has_complete_blob(signed.blob_id):
+            return True
+        try:
+            found = await self.announcer.find_holders(signed.task_id, RPC_TIMEOUT_S, signed.blob_id)
+        except (NodeUnreachable, TimedOut):
+            return False
+        # The schedulers may not have heard yet that we have removed our own copy.
+        return any(
+            holder.complete and holder.node_id != self.members.node_id for holder in found.online
         )
 
     async def wait_for_version(
