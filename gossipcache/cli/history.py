@@ -14,7 +14,7 @@ from gossipcache.cli.options import (
     request_options,
     task_argument,
 )
-from gossipcache.cli.output import format_table
+from gossipcache.cli.output import format_machine_name, format_table
 from gossipcache.model.results import HistoryResult
 from gossipcache.model.units import format_utc
 from gossipcache.requests import HistoryRequest
@@ -41,5 +41,6 @@ def _format_history(history: HistoryResult) -> list[str]:
     rows = []
     for item in history.versions:
         state = states.get(item.version, "") if item.digest else "deleted"
-        rows.append((item.version, format_utc(item.at), item.name, state))
+        machine = format_machine_name(item.name, item.publisher)
+        rows.append((item.version, format_utc(item.at), machine, state))
     return format_table(("VERSION", "TIME", "MACHINE", "STATE"), rows)

@@ -23,6 +23,11 @@ if TYPE_CHECKING:
 _LOCAL_COMMAND_PATTERN = r"(['`])gossipcache (?!--home)(?![^'`]*\1 (?:there\b|print|on (?!this\b)))"
 
 
+def format_machine_name(name: str, node_id_hex: str) -> str:
+    """Return `name`, unless it is the id that a node reports for a machine it has never seen."""
+    return "(unknown)" if name == node_id_hex else name
+
+
 def print_stderr(line: str) -> None:
     """Print `line` to stderr, ignoring write errors so that they cannot fail the command."""
     with suppress(OSError):

@@ -14,7 +14,12 @@ from gossipcache.cli.options import (
     request_options,
     task_argument,
 )
-from gossipcache.cli.output import format_reason, format_table, format_task_name
+from gossipcache.cli.output import (
+    format_machine_name,
+    format_reason,
+    format_table,
+    format_task_name,
+)
 from gossipcache.client.api import ControlClient
 from gossipcache.errors import IntegrityError, PartialFailure, from_code
 from gossipcache.model.results import ClusterTask, ClusterTasks, GcResult, UsageRow, VerifyResult
@@ -201,6 +206,7 @@ def _format_usage_row(row: UsageRow) -> tuple[object, ...]:
 def _format_cluster_row(task: ClusterTask, now: float) -> tuple[object, ...]:
     names = [node.name for node in task.holders]
     more = task.copies - len(names)
+    publisher = format_machine_name(task.publisher.name, task.publisher.node)
     return (
         task.cid,
         task.tag or "-",
@@ -208,7 +214,7 @@ def _format_cluster_row(task: ClusterTask, now: float) -> tuple[object, ...]:
         task.copies,
         (", ".join(names) or "-") + (f" +{more}" if more else ""),
         format_age(now - task.created_at),
-        "(mirrored)" if task.kind == "mirror" else task.publisher.name,
+        "(mirrored)" if task.kind == "mirror" else publisher,
     )
 
 

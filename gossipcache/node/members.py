@@ -139,6 +139,10 @@ class Members:
             return member.name
         return self._membership.last_names.get(node, node.hex())
 
+    def has_name(self, node: NodeId) -> bool:
+        """Return whether we know `node` by more than its id."""
+        return self.get_name(node) != node.hex()
+
     def describe_offline(self, nodes: Sequence[NodeId]) -> tuple[str, str]:
         """Return the names of schedulers that count as offline, and how to get them back."""
         names = list(map(self.get_name, nodes))

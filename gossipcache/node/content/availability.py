@@ -334,11 +334,16 @@ class AvailabilityChecker:
 
     async def _guess_offline_copies(self, signed: SignedManifest) -> list[UnavailableCopy]:
         """Return the offline copies. If the replicas remember none, assume the publisher's."""
-        offline = await self.list_offline_copies(signed.manifest.cid, signed.manifest.tag)
+        known = await self.query_replicas(signed.manifest.cid, signed.manifest.tag)
         publisher = signed.publisher
         is_online = publisher == self.members.node_id or self.membership.is_alive(publisher)
-        if offline or is_online or self.membership.is_forgotten(publisher):
-            return offline
+        if known.offline or is_online:
+            return self._describe_offline_copies(known)
+        if known.is_publisher_forgotten or self.membership.is_forgotten(publisher):
+            return []
+        # Once every node has restarted, all that remains of a forgotten machine is its ID.
+        if not (self.members.has_name(publisher) or self.trust.is_node_revoked(publisher)):
+            return []
         return [self._describe_offline_copy(publisher)]
 
     def describe_faults(self, faults: Iterable[ParentFault]) -> list[UnavailableCopy]:
@@ -352,7 +357,9 @@ class AvailabilityChecker:
 
     async def list_offline_copies(self, cid: str, tag: str) -> list[UnavailableCopy]:
         """Return the complete copies on offline nodes, as far as the replicas remember them."""
-        known = await self.query_replicas(cid, tag)
+        return self._describe_offline_copies(await self.query_replicas(cid, tag))
+
+    def _describe_offline_copies(self, known: AvailabilityResponse) -> list[UnavailableCopy]:
         now = self.env.wall_time()
         return [
             UnavailableCopy(

@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 import trio
 
-from gossipcache.errors import Conflict, NotPermitted, QuorumLost
+from gossipcache.errors import Conflict, NodeUnreachable, NotPermitted, QuorumLost
 from gossipcache.node.members import REJOIN_PERIOD_S
 from gossipcache.protocol.messages.records import ForgetRequest, ForgetResponse
 from tests.node.content.helpers import list_complete
@@ -172,6 +172,26 @@ def test_members_forget_node_when_it_leaves() -> None:
         assert all(copy.dropped for copy in (await world.delete("n1", "from-n3")).copies)
 
     run_in_cluster(test, peers=1, prefixes=["from-"])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("restarts", [False, True])
+def test_export_does_not_wait_for_forgotten_member_when_reader_joined_later(restarts: bool) -> None:
+    async def test(world: SimCluster) -> None:
+        await world.import_content("n1", "report", 300_000)
+        await world.kill("n1")
+        await trio.sleep(30.0)
+        await world.run_on_node("n0", lambda node: node.forget(["n1"]))
+        if restarts:
+            await world.stop("n0")
+            await world.start("n0")
+        reader = world.add_machine().name
+        await world.start(reader)
+        await trio.sleep(15.0)
+        with trio.fail_after(15.0), pytest.raises(NodeUnreachable):
+            await world.export(reader, "report")
+
+    run_in_cluster(test, nodes=2)
 
 
 def test_forget_request_is_refused_when_peer_names_another_node() -> None:
