@@ -5,7 +5,7 @@ from __future__ import annotations
 import shlex
 import sys
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Literal
@@ -181,27 +181,27 @@ def _matches_any_selector(selectors: Iterable[str], node_id_hex: str, name: str)
     return any(selector_matches_node(selector, node_id_hex, name) for selector in selectors)
 
 
-def _warn_about_sole_copies(
-    options: GlobalOptions, client: ControlClient, leaving: set[str]
-) -> bool:
-    """Warn about tasks that only the nodes in `leaving` hold, and return whether any exist.
-
-    The search is best-effort, because an error or a slow listing must not delay a revocation.
-    """
-    lost: list[ClusterTask] = []
+def iter_tasks_briefly(client: ControlClient) -> Iterator[ClusterTask]:
+    """Yield the cluster's tasks for a warning, and stop early rather than fail or take long."""
     deadline = time.monotonic() + SOLE_COPY_SEARCH_TIMEOUT_S
     with suppress(GossipcacheError):
         for page in client.iter_cluster_task_pages():
-            for task in page.tasks:
-                leaving_holders = [
-                    node
-                    for node in task.holders
-                    if _matches_any_selector(leaving, node.node, node.name)
-                ]
-                if leaving_holders and len(leaving_holders) == task.copies:
-                    lost.append(task)
+            yield from page.tasks
             if time.monotonic() > deadline:
-                break
+                return
+
+
+def _warn_about_sole_copies(
+    options: GlobalOptions, client: ControlClient, leaving: set[str]
+) -> bool:
+    """Warn about tasks that only the nodes in `leaving` hold, and return whether any exist."""
+    lost: list[ClusterTask] = []
+    for task in iter_tasks_briefly(client):
+        leaving_holders = [
+            node for node in task.holders if _matches_any_selector(leaving, node.node, node.name)
+        ]
+        if leaving_holders and len(leaving_holders) == task.copies:
+            lost.append(task)
     if lost:
         options.warn(
             f"{format_task_names(lost)} will become unavailable: the only copies are on"

@@ -9,8 +9,14 @@ from typing import Any
 
 import click
 
-from gossipcache.cli.access import invite_command, recover_command, revoke_command
+from gossipcache.cli.access import (
+    invite_command,
+    iter_tasks_briefly,
+    recover_command,
+    revoke_command,
+)
 from gossipcache.cli.enrollment import MEMBERS_TIMEOUT_S, init_command, leave_command
+from gossipcache.cli.node import format_task_names
 from gossipcache.cli.options import (
     DURATION,
     GlobalOptions,
@@ -100,8 +106,21 @@ def forget_command(options: GlobalOptions, names: tuple[str, ...], yes: bool) ->
         )
         if not click.confirm(question, err=True):
             raise Interrupted("cancelled", "pass --yes to skip the prompt")
-    result = ControlClient(options.home).send(ForgetRequest(names))
+    client = ControlClient(options.home)
+    result = client.send(ForgetRequest(names))
     options.print_result(result, lambda: [f"forgot {node.name}" for node in result.forgotten])
+    _warn_about_lost_files(options, client)
+
+
+def _warn_about_lost_files(options: GlobalOptions, client: ControlClient) -> None:
+    missing = [task for task in iter_tasks_briefly(client) if not task.copies]
+    # An empty file needs no copy, and cached content is expected to disappear.
+    lost = [task for task in missing if task.size and task.retention != "cache"]
+    if lost:
+        options.warn(
+            f"no online machine has {format_task_names(lost)}",
+            "import each again, or remove its name with 'gossipcache delete NAME'",
+        )
 
 
 @cluster_group.group("settings")

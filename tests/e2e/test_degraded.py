@@ -112,3 +112,17 @@ def test_gateway_puts_and_deletes_with_one_warning(path: str) -> None:
             assert response.status < 300
             assert response.headers[WARNING_HEADER].count(" is offline") == 1
         assert gateway("GET", path).status == 404
+
+
+@pytest.mark.slow
+def test_forget_warns_about_files_that_only_lost_machine_had(tmp_path: Path) -> None:
+    with create_cluster(tmp_path / "nodes") as cluster:
+        lost, survivor = cluster.start(2)
+        wait_until(lambda: len(lost.ring("model")["schedulers"]) == 2, "both keep records")
+        lost.import_file(random_file(tmp_path / "a", 200_000), "single")
+        lost.import_file(random_file(tmp_path / "b", 200_000), "double", copies=2)
+        lost.kill()
+        forgotten = survivor.run("cluster", "forget", lost.name)
+        assert forgotten.returncode == 0
+        assert "single" in forgotten.stderr
+        assert "double" not in forgotten.stderr
