@@ -92,6 +92,7 @@ def test_gc_all_counts_previous_versions(crowded: EmbeddedDaemon) -> None:
     assert crowded.cache.gc(all=True).removed_previous_versions == 1
 
 
+@pytest.mark.slow
 def test_gc_all_reports_too_few_copies_when_file_needs_two(
     run: RunCli, daemon: EmbeddedDaemon
 ) -> None:
@@ -99,6 +100,7 @@ def test_gc_all_reports_too_few_copies_when_file_needs_two(
     assert "kept 1 file with too few copies" in run("gc", "--all").out
 
 
+@pytest.mark.slow
 def test_history_is_not_restorable_when_gc_removed_last_copy(
     run: RunCli, daemon: EmbeddedDaemon
 ) -> None:
