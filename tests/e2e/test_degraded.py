@@ -122,6 +122,7 @@ def test_forget_warns_about_files_that_only_lost_machine_had(tmp_path: Path) -> 
         lost.import_file(random_file(tmp_path / "a", 200_000), "single")
         lost.import_file(random_file(tmp_path / "b", 200_000), "double", copies=2)
         lost.kill()
+        wait_until(lambda: "offline" in survivor.run("status").stdout, "the loss is noticed")
         forgotten = survivor.run("cluster", "forget", lost.name)
         assert forgotten.returncode == 0
         assert "single" in forgotten.stderr
