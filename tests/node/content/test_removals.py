@@ -41,6 +41,8 @@ def test_only_known_callers_remove_tasks() -> None:
     assert set(callers) == {
         "node.content.deleter:_delete_local_copy",
         "node.content.deleter:drop",
+        "node.content.deleter:drop_local_copies",  # The user has deleted a mirrored name.
+        "node.commands.mirrored:retain",  # It only ends an expiry.
         "node.commands.pin:_fetch_or_displace",
         "node.content.evictor:_remove_blobs",
         "node.content.evictor:_remove_expired_degraded",
