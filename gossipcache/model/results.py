@@ -204,6 +204,8 @@ class DownloadSource(Struct, frozen=True):
     node: str
     name: str
     size_bytes: int
+    interface: str = ""
+    """The local network interface that carried the data: "lo" for loopback, "" if unknown."""
 
 
 class FetchResult(Struct, frozen=True):
