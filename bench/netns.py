@@ -14,10 +14,11 @@ from __future__ import annotations
 
 import os
 import shutil
+import stat
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Literal, NamedTuple
@@ -50,6 +51,15 @@ while found:
             os.kill(pid, signal.SIGKILL)
         except ProcessLookupError:
             pass
+"""
+# Replaces the directory $1 with one that everyone may enter, and that contains only $2.
+_EXPOSE_SCRIPT = """
+set -e
+mkdir -p /run/kept
+mount --bind "$2" /run/kept
+mount -t tmpfs -o mode=755 none "$1"
+mkdir -p "$2"
+mount --move /run/kept "$2"
 """
 
 
@@ -119,6 +129,28 @@ class Machine:
         table = Path(f"/proc/{self.holder_pid}/net/dev").read_text()
         fields = table.partition(" eth0:")[2].split()
         return TrafficCounters(int(fields[0]), int(fields[8]))
+
+    def list_processes(self) -> dict[int, str]:
+        """Return the command line of each process on the machine, by its ID."""
+        namespace = os.readlink(f"/proc/{self.holder_pid}/ns/net")
+        processes = {}
+        for directory in Path("/proc").glob("[0-9]*"):
+            with suppress(OSError):  # The process has exited.
+                if os.readlink(directory / "ns/net") == namespace:
+                    command = (directory / "cmdline").read_text(errors="replace")
+                    processes[int(directory.name)] = command.replace("\0", " ")
+        del processes[self.holder_pid]
+        return processes
+
+    def expose_installation(self) -> None:
+        """Let other users run gossipcache, even if it is inside a directory that is private."""
+        checkout = Path(__file__).resolve().parents[1]
+        # The checkout comes first: exposing a virtual environment inside it would hide it.
+        for needed in (Path(sys.base_prefix), checkout, Path(sys.prefix)):
+            for parent in reversed(needed.parents):
+                mode = int(self.run("stat", "-c", "%a", parent).stdout, 8)
+                if not mode & stat.S_IXOTH:
+                    self.run("sh", "-c", _EXPOSE_SCRIPT, "sh", parent, needed)
 
     def _kill_processes(self) -> None:
         for process in self._processes:

@@ -14,7 +14,6 @@ from pathlib import Path
 
 import pytest
 
-import gossipcache
 from bench.netns import COMMAND_TIMEOUT_S, GOSSIPCACHE_COMMAND, Machine, create_network
 
 UNIT = Path(__file__).parents[2] / "deploy/systemd/gossipcache.service"
@@ -95,8 +94,7 @@ def unit_arguments() -> list[str]:
     return start.split()[1:]
 
 
-# These scripts run as root in a private mount namespace. The second is needed because the
-# interpreter may be inside a directory that other users cannot enter.
+# This script runs as root in a private mount namespace.
 _SET_UP = """
 set -e
 mount -t tmpfs -o mode=755 none /run
@@ -106,14 +104,6 @@ for user in 0 "$@"; do install -d -m 700 -o $user -g $user /home/$user; done
 install -d -m 700 -o $1 -g $1 /var/lib/gossipcache
 install -d -m 755 -o $1 -g $1 /run/gossipcache
 """
-_EXPOSE_PATH = """
-set -e
-mkdir -p /run/kept
-mount --bind "$2" /run/kept
-mount -t tmpfs -o mode=755 none "$1"
-mkdir -p "$2"
-mount --move /run/kept "$2"
-"""
 
 
 @pytest.fixture
@@ -121,15 +111,7 @@ def shared(tmp_path: Path) -> Iterator[SharedMachine]:
     with create_network(tmp_path, 1) as network:
         (machine,) = network.machines
         machine.run("sh", "-c", _SET_UP, "sh", *map(str, (NODE, ALICE, BOB, CAROL)))
-        for needed in (
-            Path(sys.base_prefix),
-            # The checkout comes first: exposing a virtual environment inside it would hide it.
-            Path(gossipcache.__file__).parents[1],
-            Path(sys.prefix),
-        ):
-            for folder in reversed(needed.parents):
-                if not machine.run("stat", "-c", "%a", folder).stdout.strip().endswith(("5", "7")):
-                    machine.run("sh", "-c", _EXPOSE_PATH, "sh", folder, needed)
+        machine.expose_installation()
         shared = SharedMachine(machine)
         shared.start()
         yield shared
