@@ -14,7 +14,7 @@ from pathlib import Path
 import click
 
 import gossipcache
-from bench import delta, directories, everyday, readers
+from bench import delta, directories, everyday, readers, ssh
 from bench.columns import measure_columns
 from bench.delta import MAX_RUNS, measure_delta
 from bench.delta_data import DATA_LAYOUT
@@ -33,12 +33,14 @@ from bench.readers import measure_readers
 from bench.report import BenchmarkParams, Report
 from bench.seek import measure_seek
 from bench.small_files import measure_small_files
+from bench.ssh import measure_ssh
 from bench.stat import measure_latency
 from bench.transfers import measure_one_to_four, measure_one_to_twenty, measure_two_hosts
 from bench.wan import measure_wan
 from bench.watchers import measure_watchers
 
 BENCHMARKS: dict[str, Callable[[BenchmarkParams], Report]] = {
+    "ssh": measure_ssh,
     "everyday": measure_everyday,
     "directories": measure_directories,
     "gil": measure_gil,
@@ -63,6 +65,7 @@ BENCHMARKS: dict[str, Callable[[BenchmarkParams], Report]] = {
     "long-partition": measure_long_partition,
 }
 NEEDS_NAMESPACES = {
+    "ssh",
     "everyday",
     "directories",
     "gil",
@@ -77,6 +80,7 @@ NEEDS_NAMESPACES = {
     "long-partition",
 }
 PARTS = {
+    "ssh": ssh.PARTS,
     "everyday": everyday.PARTS,
     "directories": directories.PARTS,
     "delta": delta.PARTS,
@@ -104,7 +108,7 @@ optional pairs are generated if they are missing.
 @click.option(
     "--size-mib",
     type=int,
-    help="File size, with which all inputs of everyday and directories scale.  "
+    help="File size, with which all inputs of ssh, everyday and directories scale.  "
     "[default: 1024; 96 for delta; 128 for readers; 256 for one-to-twenty; 4096 for columns; "
     "8192 for gil]",
 )

@@ -7,6 +7,7 @@ the last receiver has the file. Outputs are removed outside the timed section.
 from __future__ import annotations
 
 import os
+import shlex
 import shutil
 import subprocess
 import time
@@ -189,6 +190,19 @@ def start_sshd(
             name: partial(_time_download, ssh.process, output, [*receiver.enter, *command])
             for name, command in commands.items()
         }
+
+
+def build_ssh_chain(hops: Sequence[tuple[Sequence[str], str]]) -> str:
+    """Build a shell command that streams its stdin through a chain of machines.
+
+    Each hop is an `ssh` command and a script, which reads the stream while it is passed on.
+    """
+    forward = ""
+    for ssh, script in reversed(hops):
+        if forward:
+            script = f"{{ tee /dev/fd/3 | {{ {script}; }}; }} 3>&1 | {forward}"
+        forward = shlex.join([*ssh, script])
+    return forward
 
 
 @contextmanager

@@ -23,7 +23,7 @@ from pathlib import Path
 from statistics import median
 
 from bench import directory_data as data
-from bench.contenders import NODE_PORT, SshServer, run_sshd, time_disk_write
+from bench.contenders import NODE_PORT, SshServer, build_ssh_chain, run_sshd, time_disk_write
 from bench.measure import (
     MIB,
     Contender,
@@ -95,13 +95,12 @@ class _Testbed:
 
     def time_tar_chain(self, source: Path) -> Sample:
         """Time `tar | ssh`, where each receiver also forwards the stream to the next one."""
-        forward = ""
-        for ssh, output in reversed(list(zip(self.ssh_servers[1:], self.outputs, strict=True))):
+        hops = []
+        for ssh, output in zip(self.ssh_servers[1:], self.outputs, strict=True):
             path = shlex.quote(str(output))
             script = f"mkdir {path} && tar -xC {path}" if source.is_dir() else f"tar -xO > {path}"
-            if forward:
-                script = f"{{ tee /dev/fd/3 | {{ {script}; }}; }} 3>&1 | {forward}"
-            forward = shlex.join(["ssh", *ssh.options, ssh.destination, script])
+            hops.append((["ssh", *ssh.options, ssh.destination], script))
+        forward = build_ssh_chain(hops)
         directory, member = (source, ".") if source.is_dir() else (source.parent, source.name)
         pack = shlex.join(["tar", "-cC", str(directory), member])
         command = [*self.network.machines[0].enter, "sh", "-c", f"{pack} | {forward}"]

@@ -149,17 +149,18 @@ def run_interleaved(
     log: Callable[[str], None],
     *,
     warm_bytes: int | None = None,
+    warm_up: bool = True,
 ) -> dict[str, list[Sample]]:
     """Run every contender `runs` times, interleaved so that machine drift affects all equally.
 
-    The order is shuffled in each round, and an extra warm-up round is discarded. Before each run,
-    dirty pages are flushed and `warm_bytes` of free memory (default: half) are touched. Some
-    hypervisors reclaim free guest memory, which makes the first access to a page several times
-    slower than a copy.
+    The order is shuffled in each round. With `warm_up`, an extra first round is discarded. Before
+    each run, dirty pages are flushed and `warm_bytes` of free memory (default: half) are touched.
+    Some hypervisors reclaim free guest memory, which makes the first access to a page several
+    times slower than a copy.
     """
     samples: dict[str, list[Sample]] = {name: [] for name in contenders}
     order = random.Random(0)
-    for run in range(1 + runs):
+    for run in range(0 if warm_up else 1, 1 + runs):
         for name in order.sample(list(contenders), len(contenders)):
             os.sync()
             _prefault_memory(_get_free_memory_bytes() // 2 if warm_bytes is None else warm_bytes)

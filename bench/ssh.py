@@ -1,0 +1,244 @@
+"""Compare `send --hosts` with a parallel rsync loop and a chain of `tar | ssh`.
+
+An ordinary user runs each tool with its default flags and OpenSSH's default cipher. A run lasts
+from the start of the command to its exit, and every output is then compared with the source.
+The sizes below are those of the default `--size-mib`, and scale with it. `bench/chart.py` draws
+the results of a broadcast.
+"""
+
+from __future__ import annotations
+
+import shlex
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from random import Random
+from statistics import median
+
+from bench import directory_data as data
+from bench.contenders import build_ssh_chain
+from bench.measure import (
+    MIB,
+    Sample,
+    compute_speedup,
+    run_interleaved,
+    time_concurrent_commands,
+    write_random_file,
+)
+from bench.netns import GOSSIPCACHE_COMMAND, TrafficCounters
+from bench.report import BenchmarkParams, Figure, Report
+from bench.ssh_hosts import HOME, SshNetwork, create_ssh_network
+
+SEND, RSYNC, TAR = "gossipcache send", "parallel rsync loop", "chained tar over SSH"
+LINK_MBIT_PER_S = 100
+SMALL_FILE_COUNT, SMALL_FILE_BYTES = 5000, 4000
+CHANGED_FILE_COUNT = 100
+_NAME = "model"
+_OUTPUT_DIRECTORIES = {SEND: "send", RSYNC: "rsync", TAR: "tar"}
+
+_Samples = Mapping[str, Sequence[Sample]]
+
+
+class _Testbed:
+    """A sender and its hosts, on which each tool has an output directory of its own."""
+
+    def __init__(self, machines: SshNetwork) -> None:
+        self._network, self._sender, self._hosts = machines
+        self.source = self._sender.directory / _NAME
+        self.traffic: dict[str, list[list[TrafficCounters]]] = defaultdict(list)
+        """For each tool and run, the traffic of the sender and then that of each host."""
+        for host in self._hosts:
+            host.run("mkdir", *_OUTPUT_DIRECTORIES.values())
+
+    def limit_links(self) -> None:
+        for machine in self._network.machines:
+            self._network.limit_bandwidth(machine, LINK_MBIT_PER_S * 1_000_000 // 8)
+
+    def time_update(self, tool: str) -> Sample:
+        """Time one run of `tool` over its earlier outputs, and verify them."""
+        machines = self._network.machines
+        commands = [[*self._sender.enter, *command] for command in self._build_commands(tool)]
+        counters = [machine.read_traffic() for machine in machines]
+        sample = time_concurrent_commands(commands)
+        traffic = []
+        for machine, before in zip(machines, counters, strict=True):
+            after = machine.read_traffic()
+            received_bytes = after.received_bytes - before.received_bytes
+            traffic.append(TrafficCounters(received_bytes, after.sent_bytes - before.sent_bytes))
+        self.traffic[tool].append(traffic)
+        for output in self._list_outputs(tool):
+            data.verify_copy(self.source, output)
+        return sample
+
+    def time_copy(self, tool: str) -> Sample:
+        """Time one run of `tool`, and remove its outputs so that the next one starts afresh."""
+        sample = self.time_update(tool)
+        for output in self._list_outputs(tool):
+            data.remove(output)
+        return sample
+
+    def _list_outputs(self, tool: str) -> list[Path]:
+        return [host.directory / _OUTPUT_DIRECTORIES[tool] / _NAME for host in self._hosts]
+
+    def _build_commands(self, tool: str) -> list[list[str]]:
+        names = [host.name for host in self._hosts]
+        directory = f"{HOME}/{_OUTPUT_DIRECTORIES[tool]}"
+        if tool == SEND:
+            destination = ["--hosts", ",".join(names), "--to", directory]
+            return [[*GOSSIPCACHE_COMMAND, "send", "-q", _NAME, *destination]]
+        if tool == RSYNC:
+            return [["rsync", "-a", _NAME, f"{name}:{directory}"] for name in names]
+        unpack = shlex.join(["tar", "-xC", directory])
+        chain = build_ssh_chain([(["ssh", name], unpack) for name in names])
+        return [["sh", "-c", f"tar -c {_NAME} | {chain}"]]
+
+
+@contextmanager
+def _create_testbed(job: BenchmarkParams, host_count: int) -> Iterator[_Testbed]:
+    directory = job.directory / "machines"
+    with create_ssh_network(directory, host_count) as machines:
+        yield _Testbed(machines)
+    data.remove(directory)
+
+
+def measure_ssh(job: BenchmarkParams) -> Report:
+    """Compare `send --hosts` with a parallel rsync loop and a chain of `tar | ssh`."""
+    figures = []
+    for part in job.parts or PARTS:
+        job.log(part)
+        figures += _MEASURE_PART[part](job)
+    return Report(figures)
+
+
+def _measure_broadcast(
+    job: BenchmarkParams,
+    *,
+    host_count: int,
+    nominal_mib: int,
+    max_tar_ratio: float,
+    min_rsync_speedup: float | None = None,
+    max_copies: float | None = None,
+) -> list[Figure]:
+    size_bytes = _scale(job, nominal_mib * MIB)
+    with _create_testbed(job, host_count) as testbed:
+        # The links set the pace, so a tiny file warms up as well as a round of several minutes.
+        testbed.source.write_text("hello\n")
+        testbed.time_copy(SEND)
+        testbed.traffic.clear()
+        write_random_file(testbed.source, size_bytes)
+        testbed.limit_links()
+        contenders = {tool: partial(testbed.time_copy, tool) for tool in (SEND, RSYNC, TAR)}
+        warm_bytes = 2 * host_count * size_bytes
+        samples = run_interleaved(
+            contenders, job.runs, job.log, warm_bytes=warm_bytes, warm_up=False
+        )
+    case = f"{size_bytes / MIB:g} MiB to {host_count} hosts at {LINK_MBIT_PER_S} Mbit/s"
+    figures = _summarize_times(case, samples, min_rsync_speedup=min_rsync_speedup)
+    tar_ratio = 1 / compute_speedup(samples, SEND, TAR)
+    figures.append(Figure(f"{case}: duration against tar", tar_ratio, "times", None, max_tar_ratio))
+    for tool in contenders:
+        copies = median(sender.sent_bytes for sender, *_ in testbed.traffic[tool]) / size_bytes
+        goal = max_copies if tool == SEND else None
+        figures.append(Figure(f"{case}: source's upload, {tool}", copies, "copies", at_most=goal))
+    return figures
+
+
+def _measure_large_file(job: BenchmarkParams) -> list[Figure]:
+    size_bytes = _scale(job, 4096 * MIB)
+    with _create_testbed(job, 1) as testbed:
+        write_random_file(testbed.source, size_bytes)
+        samples = _time_tools(job, testbed.time_copy, (SEND, RSYNC, TAR), size_bytes)
+    case = f"{size_bytes / MIB:g} MiB to 1 host, unlimited"
+    return _summarize_times(case, samples, min_rsync_speedup=1.0)
+
+
+def _measure_tiny_file(job: BenchmarkParams) -> list[Figure]:
+    with _create_testbed(job, 1) as testbed:
+        testbed.source.write_text("hello\n")
+        samples = _time_tools(job, testbed.time_copy, (SEND, RSYNC, TAR))
+    return _summarize_times("6 bytes to 1 host", samples, max_s=2.5)
+
+
+def _measure_unchanged_model(job: BenchmarkParams) -> list[Figure]:
+    with _create_testbed(job, 4) as testbed:
+        data.create_model(testbed.source, job.size_bytes)
+        # The warm-up round makes the first copies.
+        samples = _time_tools(job, testbed.time_update, (SEND, RSYNC))
+    case = f"unchanged model of {job.size_bytes / MIB:g} MiB on 4 hosts"
+    return _summarize_times(case, samples, max_s=2.0)
+
+
+def _measure_changed_files(job: BenchmarkParams) -> list[Figure]:
+    file_count = max(CHANGED_FILE_COUNT, _scale(job, SMALL_FILE_COUNT))
+    with _create_testbed(job, 2) as testbed:
+        data.create_dataset(testbed.source, file_count, SMALL_FILE_BYTES)
+        changed = Random(0).sample(sorted(data.walk_files(testbed.source)), CHANGED_FILE_COUNT)
+        random = Random(1)
+
+        def change_and_update(tool: str) -> Sample:
+            # rsync would overlook a file that has the same size and changed in the same second.
+            size_bytes = SMALL_FILE_BYTES + len(testbed.traffic[tool])
+            for path in changed:
+                path.write_bytes(random.randbytes(size_bytes))
+            return testbed.time_update(tool)
+
+        # The warm-up round makes the first copies.
+        samples = _time_tools(job, change_and_update, (SEND, RSYNC))
+    case = f"{CHANGED_FILE_COUNT} of {file_count} small files changed on 2 hosts"
+    figures = _summarize_times(case, samples)
+    max_mib = round(1 + CHANGED_FILE_COUNT * SMALL_FILE_BYTES / MIB, 2)
+    for tool in samples:
+        downloads_mib = []
+        for _, *hosts in testbed.traffic[tool][1:]:
+            downloads_mib.append(max(host.received_bytes for host in hosts) / MIB)
+        figure = Figure(f"{case}: a host's download, {tool}", median(downloads_mib), "MiB")
+        figures.append(replace(figure, at_most=max_mib) if tool == SEND else figure)
+    return figures
+
+
+def _scale(job: BenchmarkParams, nominal: int) -> int:
+    return nominal * job.size_bytes // data.FULL_SIZE_BYTES
+
+
+def _time_tools(
+    job: BenchmarkParams, run: Callable[[str], Sample], tools: Sequence[str], size_bytes: int = 0
+) -> _Samples:
+    contenders = {tool: partial(run, tool) for tool in tools}
+    return run_interleaved(contenders, job.runs, job.log, warm_bytes=size_bytes + 512 * MIB)
+
+
+def _summarize_times(
+    case: str,
+    samples: _Samples,
+    *,
+    max_s: float | None = None,
+    min_rsync_speedup: float | None = None,
+) -> list[Figure]:
+    """Report each tool's median time and range, and our speedup over rsync."""
+    figures = []
+    for tool, runs in samples.items():
+        times_s = [run.seconds for run in runs]
+        unit = f"s ({min(times_s):.3g} to {max(times_s):.3g})"
+        goal = max_s if tool == SEND else None
+        figures.append(Figure(f"{case}: {tool}", median(times_s), unit, at_most=goal))
+    speedup = compute_speedup(samples, SEND, RSYNC)
+    figures.append(Figure(f"{case}: speedup over rsync", speedup, "times", min_rsync_speedup))
+    return figures
+
+
+_MEASURE_PART: Mapping[str, Callable[[BenchmarkParams], list[Figure]]] = {
+    "eight-hosts": partial(
+        _measure_broadcast, host_count=8, nominal_mib=256, max_tar_ratio=1.25, min_rsync_speedup=5
+    ),
+    "four-hosts": partial(
+        _measure_broadcast, host_count=4, nominal_mib=128, max_tar_ratio=1.3, max_copies=1.15
+    ),
+    "large-file": _measure_large_file,
+    "unchanged": _measure_unchanged_model,
+    "tiny-file": _measure_tiny_file,
+    "changed-files": _measure_changed_files,
+}
+PARTS = tuple(_MEASURE_PART)
