@@ -6,6 +6,7 @@ import fcntl
 import os
 import select
 import shlex
+import socket
 import stat
 import sys
 import termios
@@ -645,7 +646,11 @@ def format_export_result(result: ExportResult, *, dry_run: bool) -> Iterator[str
         rate = f", {format_size(result.size / seconds)}/s" if seconds > 0 else ""
     yield f"wrote {result.path}: {size} in {seconds:.2f} s{rate}; {counts}"
     for source in sorted(result.sources, key=lambda source: source.name):
-        yield f"  {format_size(source.size_bytes)} from {source.name}"
+        line = f"  {format_size(source.size_bytes)} from {source.name}"
+        # A machine with only loopback and one other interface had no choice.
+        if source.interface not in ("", "lo") and len(socket.if_nameindex()) > 2:
+            line += f" over {source.interface}"
+        yield line
     if result.resumed_bytes:
         origin = "reused from the cache" if network_bytes else "already cached"
         yield f"  {format_size(result.resumed_bytes)} {origin}"

@@ -150,6 +150,9 @@ class NodeConfig:
     join: tuple[Address, ...] = ()
     advertise: Address | None = None
     """The address or host name at which other nodes reach this one, for example behind NAT."""
+    interface: str | None = None
+    """The network interface through which to download, such as `eth1`, from the machines that it
+    reaches. Defaults to the one with the highest nominal speed."""
     roles: frozenset[Role] = ALL_ROLES
     zone: str = ""
     """The node's rack, site or availability zone. Nodes prefer to download within their zone."""

@@ -7,6 +7,7 @@ bulk data, so that a large transfer never delays an RPC.
 Start with `interface`, which defines the protocols that the rest of the node depends on. The
 implementation, from the top down:
 
+- `address_ranking`: chooses among the addresses of a node, so that pieces take the fastest link.
 - `pool`: dials, accepts, reuses and closes connections. `handshake_limiter` caps new ones.
 - `rpc`: requests, responses, notifications and keepalive.
 - `connection`: the handshake, and piece channels.

@@ -204,6 +204,12 @@ class RpcTransport(Protocol):
     def get_remote_host(self, node: NodeId) -> str | None:
         """Return the IP address at the other end of our connection with `node`, if there is one."""
 
+    def find_interface_name(self, node: NodeId) -> str:
+        """Return the local interface of our latest piece channel to `node`, or "" if unknown.
+
+        If there has been none, returns that of the RPC connection, which carries small files.
+        """
+
     async def notify(self, node: NodeId, message: Message) -> None:
         """Send a one-way message to `node`. Raises `NodeUnreachable`."""
 

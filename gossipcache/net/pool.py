@@ -25,6 +25,7 @@ from gossipcache.errors import (
     TimedOut,
 )
 from gossipcache.model.ids import Address, NodeId
+from gossipcache.net.address_ranking import AddressRanking
 from gossipcache.net.connection import (
     HANDSHAKE_TIMEOUT_S,
     ConnectionLayers,
@@ -67,6 +68,8 @@ MAX_INBOUND_CONNECTIONS_PER_NODE = 8
 MAX_CHANNELS_PER_NODE = 128
 REVERSE_DIAL_DELAY_S = 0.5
 """How long the direct dials run alone before we also request a reverse dial."""
+LOOPBACK_DIAL_DELAY_S = 0.2
+"""How much longer to wait for a node's other addresses before we dial it through a tunnel."""
 ALTERNATE_DIAL_TIMEOUT_S = 1.0
 """How long to wait for a node's other addresses after its first one has refused us."""
 REVERSE_DIAL_REQUEST_TIMEOUT_S = 1.0
@@ -91,6 +94,25 @@ class NodeResolver(Protocol):
         """Report that a dial was refused or reset, which suggests that the node has died."""
 
 
+class _DialAttempt:
+    """The progress of a dial to one address."""
+
+    def __init__(self, address: Address) -> None:
+        self.address = address
+        self.tcp_done = trio.Event()
+        self.failed = trio.Event()
+
+
+async def _wait_for_attempts(attempts: Sequence[_DialAttempt], timeout_s: float) -> None:
+    """Give `attempts` `timeout_s` to connect, then wait until those that did have failed."""
+    with trio.move_on_after(timeout_s):
+        for attempt in attempts:
+            await attempt.tcp_done.wait()
+    for attempt in attempts:
+        if attempt.tcp_done.is_set():
+            await attempt.failed.wait()
+
+
 class ConnectionManager:
     """The `RpcTransport` that owns a node's connections. It can be used only while `serve` runs.
 
@@ -98,6 +120,7 @@ class ConnectionManager:
         trust: Authorizes peers and determines their roles.
         signature_limiter: Limits how many invalid signatures one node can make us verify.
         enrollment_handler: Serves joining nodes, which have no certificate yet.
+        interface: The network interface to prefer for piece channels, instead of the fastest.
     """
 
     members: NodeResolver
@@ -112,6 +135,7 @@ class ConnectionManager:
         metrics: Metrics,
         signature_limiter: PerSourceRateLimiter | None = None,
         enrollment_handler: EnrollmentHandler | None = None,
+        interface: str | None = None,
     ) -> None:
         self._signature_limiter = signature_limiter or PerSourceRateLimiter()
         self._env, self._metrics = env, metrics
@@ -143,6 +167,9 @@ class ConnectionManager:
         ] = {}
         """Callers waiting for a firewalled node to open a piece channel to us."""
         self._firewalled_until: dict[NodeId, float] = {}
+        self._ranking = AddressRanking(env.network, interface)
+        self._channel_hosts: dict[NodeId, str] = {}
+        """The remote IP address of the latest piece channel to each parent."""
         self._dial_limiter = PerSourceRateLimiter(TRIGGERED_DIALS_BURST, TRIGGERED_DIALS_PER_S)
         self.register_handler(ReverseDialRequest, self._forward_dial_request)
         self.register_handler(ReverseDialNotification, self._on_reverse_dial_notification)
@@ -215,16 +242,23 @@ class ConnectionManager:
         rpc = self._find_open_connection(node)
         return None if rpc is None else rpc.peer.remote.host
 
+    def find_interface_name(self, node: NodeId) -> str:
+        host = self._channel_hosts.get(node) or self.get_remote_host(node)
+        return "" if host is None else self._ranking.find_interface(host).name
+
     async def notify(self, node: NodeId, message: Message) -> None:
         await (await self._connect_to_node(node)).notify(message)
 
     async def open_channel(self, node: NodeId) -> PieceChannel:
         addresses = self._require_addresses(node)
         if self._firewalled_until.get(node, 0.0) > trio.current_time():
-            return await self._open_reverse_channel(node)
-        dial = partial(self._require_nursery().start, self._run_outbound, "pieces", node)
-        reverse_dial = partial(self._open_reverse_channel, node)
-        return await self._race_dials(node, addresses, dial, reverse_dial)
+            channel = await self._open_reverse_channel(node)
+        else:
+            dial = partial(self._require_nursery().start, self._run_outbound, "pieces", node)
+            reverse_dial = partial(self._open_reverse_channel, node)
+            channel = await self._race_dials(node, addresses, dial, reverse_dial, by_speed=True)
+        self._channel_hosts[node] = channel.peer.remote.host
+        return channel
 
     # Revocation and eviction
 
@@ -362,34 +396,44 @@ class ConnectionManager:
         addresses: Sequence[Address],
         dial: Callable[[Address, trio.Event], Awaitable[T]],
         reverse_dial: Callable[[], Awaitable[T]] | None = None,
+        *,
+        by_speed: bool = False,
     ) -> T:
         """Dial `addresses` with staggered starts (RFC 8305), and return the first result.
 
         `dial` includes the handshake, because a private address such as that of `docker0` may lead
         to another node. `reverse_dial` starts last, if the node appears to be firewalled. If all
-        attempts fail, raises the error for the first address.
+        attempts fail, raises the error for `addresses[0]`, wherever `AddressRanking` has put it.
         """
         results: list[T] = []
         failures: dict[Address, GossipcacheError] = {}
+        attempts: list[_DialAttempt] = []
 
-        async def try_dial(address: Address, tcp_done: trio.Event, failed: trio.Event) -> None:
+        async def try_dial(attempt: _DialAttempt) -> None:
             try:
-                results.append(await dial(address, tcp_done))
-                nursery.cancel_scope.cancel()
+                results.append(await dial(attempt.address, attempt.tcp_done))
             except GossipcacheError as error:
-                failures[address] = error
-                failed.set()
+                failures[attempt.address] = error
+                attempt.failed.set()
+                return
+            for earlier in attempts[: attempts.index(attempt)]:
+                if earlier.failed.is_set() or not earlier.tcp_done.is_set():
+                    self._ranking.record_failure(node, earlier.address)
+            nursery.cancel_scope.cancel()
 
+        ranked = self._ranking.sort(node, addresses, trio.current_time(), by_speed=by_speed)
         async with trio.open_nursery() as nursery:
-            for position, address in enumerate(addresses):
-                if position:  # The previous address has failed, and may be a third party's.
+            for address in ranked:
+                if address.is_loopback:
+                    # A tunnel connects at once, so it could win while a busy machine is still
+                    # connecting to a better address.
+                    await _wait_for_attempts(attempts, LOOPBACK_DIAL_DELAY_S)
+                if attempts:  # The previous address has failed, and may be a third party's.
                     self._dial_limiter.charge(node, 1, trio.current_time())
-                tcp_done, failed = trio.Event(), trio.Event()
-                nursery.start_soon(try_dial, address, tcp_done, failed)
-                with trio.move_on_after(REVERSE_DIAL_DELAY_S / len(addresses)):
-                    await tcp_done.wait()
-                if tcp_done.is_set():
-                    await failed.wait()
+                attempt = _DialAttempt(address)
+                attempts.append(attempt)
+                nursery.start_soon(try_dial, attempt)
+                await _wait_for_attempts([attempt], REVERSE_DIAL_DELAY_S / len(addresses))
             failure = failures.get(addresses[0])
             if failure is not None and _is_refusal(failure):
                 nursery.cancel_scope.deadline = trio.current_time() + ALTERNATE_DIAL_TIMEOUT_S
@@ -568,7 +612,7 @@ class ConnectionManager:
         try:
             with self._reserve_channel_slot(node), self._limit_failed_dials(node):
                 dial = partial(self._require_nursery().start, self._run_outbound, "upload", node)
-                channel = await self._race_dials(node, addresses, dial)
+                channel = await self._race_dials(node, addresses, dial, by_speed=True)
                 try:
                     await self._serve_channel(channel)
                 finally:
@@ -735,6 +779,9 @@ class LoopbackTransport:
 
     def get_remote_host(self, node: NodeId) -> str | None:
         return self._transport.get_remote_host(node)
+
+    def find_interface_name(self, node: NodeId) -> str:
+        return self._transport.find_interface_name(node)
 
     async def notify(self, node: NodeId, message: Message) -> None:
         if node == self._local_peer.node_id:

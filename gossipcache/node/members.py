@@ -165,8 +165,9 @@ class Members:
         self, bytes_by_source: Mapping[NodeId, int]
     ) -> tuple[DownloadSource, ...]:
         """Convert per-node byte counts to `DownloadSource` objects, adding the node names."""
+        find_interface_name = self._transport.find_interface_name
         return tuple(
-            DownloadSource(node.hex(), self.get_name(node), count)
+            DownloadSource(node.hex(), self.get_name(node), count, find_interface_name(node))
             for node, count in bytes_by_source.items()
         )
 

@@ -142,6 +142,7 @@ class NodeServices:
             metrics,
             rate_limiter,
             enrollment_handler=lambda stream: self.enrollment.serve_connection(stream),
+            interface=config.interface,
         )
         me = Peer(
             identity.node_id,

@@ -122,6 +122,16 @@ class BoundPort(Protocol):
         """Stop listening. Connections that were already accepted stay open."""
 
 
+@dataclass(frozen=True, slots=True)
+class Interface:
+    """A local network interface. The defaults describe an unknown one."""
+
+    name: str = ""
+    speed_mbit: int = 0
+    """The nominal speed in Mbit/s: 0 for a tunnel or container bridge, and 1 if not reported."""
+    has_default_route: bool = False
+
+
 class Network(Protocol):
     """A factory for stream and datagram sockets."""
 
@@ -136,6 +146,9 @@ class Network(Protocol):
 
     async def resolve(self, address: Address) -> list[Address]:
         """Resolve `address` to all of its IP addresses, raising `OSError` on failure."""
+
+    def find_interface(self, host: str) -> Interface:
+        """Return the interface that routes to `host`, which is unknown for a host name."""
 
 
 class SerialWorker(Protocol):

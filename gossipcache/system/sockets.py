@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import array
 import errno
 import fcntl
 import ipaddress
@@ -18,7 +19,7 @@ from functools import lru_cache, partial
 import trio
 
 from gossipcache.model.ids import Address, is_ip_address
-from gossipcache.system.env import DatagramRefused, DatagramSocket
+from gossipcache.system.env import DatagramRefused, DatagramSocket, Interface
 from gossipcache.system.fork_safety import close_in_forked_children
 from gossipcache.system.tcp_stream import ClosedSocketTranslator, TcpStream, sockaddr_to_address
 
@@ -30,7 +31,11 @@ MAX_DNS_THREADS = 16
 """Separate from Trio's default limit, so that a member's slow name server cannot block file I/O."""
 _dns_limiter = trio.lowlevel.RunVar[trio.CapacityLimiter]("dns_limiter")
 
-_SIOCGIFADDR = 0x8915
+_SIOCGIFADDR, _SIOCGIFHWADDR, _SIOCETHTOOL = 0x8915, 0x8927, 0x8946
+_ETHTOOL_GSET = 1
+_ETHTOOL_CMD = struct.Struct("I8xH14xH14x")
+"""The fields `cmd`, `speed` and `speed_hi` of `struct ethtool_cmd`, from linux/ethtool.h."""
+_HARDWARE_LINK_TYPES = (1, 32)  # linux/if_arp.h: ARPHRD_ETHER, ARPHRD_INFINIBAND
 _CONTAINER_INTERFACE = re.compile(r"docker|br-[0-9a-f]{12}|podman|cni|kube-|lx[cd]br|virbr")
 """Matched by name, because a bridge such as `br0` can also be a machine's main interface."""
 _LISTEN_BACKLOG = 1024
@@ -89,10 +94,7 @@ class TrioPort:
             return [self._bound.host]
         family = self._family
         routed = [_find_source_ip(family, host) for host in remote_hosts if is_ip_address(host)]
-        if family == socket.AF_INET6:
-            interfaces = {host: name for name, host in _iter_global_ipv6_addresses()}
-        else:
-            interfaces = {str(host): name for name, host in iter_interface_addresses()}
+        interfaces = _map_hosts_to_interfaces(family)
 
         def rank(host: str) -> tuple[bool, bool, bool]:
             is_internal = bool(_CONTAINER_INTERFACE.match(interfaces.get(host, "")))
@@ -165,6 +167,37 @@ class TrioNetwork:
 
     async def resolve(self, address: Address) -> list[Address]:
         return [Address(host, address.port) for _, host in await resolve_host(address)]
+
+    def find_interface(self, host: str) -> Interface:
+        if not is_ip_address(host):
+            return Interface()
+        if ipaddress.ip_address(host).is_loopback:
+            return Interface("lo")
+        family = socket.AF_INET6 if ":" in host else socket.AF_INET
+        # The other node may use IPv6, while this machine cannot even create such a socket.
+        with suppress(OSError):
+            source = _find_source_ip(family, host)
+            name = _map_hosts_to_interfaces(family).get(source or "")
+            if name is not None:
+                return Interface(name, _read_speed_mbit(name), source == find_external_ip(family))
+        return Interface()
+
+
+def _read_speed_mbit(name: str) -> int:
+    """Return `Interface.speed_mbit`. We avoid sysfs, which may show another network namespace."""
+    settings = array.array("B", _ETHTOOL_CMD.pack(_ETHTOOL_GSET, 0, 0))
+    ifreq = struct.pack("16sP16x", name.encode(), settings.buffer_info()[0])
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
+        (link_type,) = struct.unpack_from("16xH", fcntl.ioctl(probe, _SIOCGIFHWADDR, ifreq))
+        # Virtual devices claim 10 Gbit/s, whatever carries their packets.
+        if link_type not in _HARDWARE_LINK_TYPES or _CONTAINER_INTERFACE.match(name):
+            return 0
+        with suppress(OSError):
+            fcntl.ioctl(probe, _SIOCETHTOOL, ifreq)
+    _, low, high = _ETHTOOL_CMD.unpack(settings)
+    speed_mbit: int = high << 16 | low
+    # Wi-Fi and the adapters of many virtual machines report no speed, but still beat a tunnel.
+    return 1 if speed_mbit in (0, 0xFFFF, 0xFFFFFFFF) else speed_mbit
 
 
 def _wrap_connected_socket(established: trio.socket.SocketType) -> TcpStream:
@@ -244,6 +277,13 @@ def find_external_ip(family: int) -> str | None:
     if family == socket.AF_INET6:
         return next((host for _, host in _iter_global_ipv6_addresses()), None)
     return next((str(host) for _, host in iter_interface_addresses() if not host.is_loopback), None)
+
+
+def _map_hosts_to_interfaces(family: int) -> dict[str, str]:
+    """Map each of this machine's IP addresses to the name of its interface."""
+    if family == socket.AF_INET6:
+        return {host: name for name, host in _iter_global_ipv6_addresses()}
+    return {str(host): name for name, host in iter_interface_addresses()}
 
 
 def _iter_global_ipv6_addresses() -> Iterator[tuple[str, str]]:

@@ -20,7 +20,7 @@ from dataclasses import dataclass
 import trio
 
 from gossipcache.model.ids import Address
-from gossipcache.system.env import ByteStream, DatagramSocket
+from gossipcache.system.env import ByteStream, DatagramSocket, Interface
 from gossipcache.system.filesystem import DiskFile
 from sim.kernel.clock import SimClock
 from sim.kernel.entropy import RandomStreams
@@ -30,6 +30,7 @@ from sim.network.impairment import Carrier, Impairment, Packet, Sampler
 from sim.network.pipe import SEGMENT_BYTES, Pipe
 from sim.network.stream import SimStream
 
+DEFAULT_INTERFACE = Interface("eth0", speed_mbit=1000, has_default_route=True)
 _CONTROL_PACKET_BYTES = 64
 _BULK_PACKET_BYTES = 2**17
 """Larger packets represent a burst and use a separate queue, so small packets can interleave."""
@@ -264,7 +265,9 @@ class SimHost:
 
     def __init__(self, fabric: Fabric, ip: str) -> None:
         self.alternate_ips: tuple[str, ...] = ()
-        """Further addresses that the host reports, but that have no route."""
+        """Further addresses that the host reports. Only those in `Fabric.hosts` are reachable."""
+        self.routes: dict[str, Interface] = {}
+        """The interfaces that lead to particular addresses, instead of `DEFAULT_INTERFACE`."""
         self.fabric = fabric
         self.ip = ip
         self.ports: dict[int, SimPort] = {}
@@ -341,6 +344,9 @@ class SimHost:
         """Return `address` unchanged, because the simulation has no DNS."""
         await trio.lowlevel.checkpoint()
         return [address]
+
+    def find_interface(self, host: str) -> Interface:
+        return self.routes.get(host, DEFAULT_INTERFACE)
 
     def allocate_port(self) -> int:
         """Return an unused ephemeral port number."""

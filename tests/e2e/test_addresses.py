@@ -33,6 +33,11 @@ def list_addresses(viewer: Machine, machine: Machine) -> list[str]:
     return [text for m in members if m["name"] == machine.name for text in m["addresses"]]
 
 
+def count_received_bytes(machine: Machine, device: str) -> int:
+    (link,) = json.loads(machine.run("ip", "-json", "-stats", "link", "show", device).stdout)
+    return int(link["stats64"]["rx"]["bytes"])
+
+
 def check_transfer(source: Machine, target: Machine, name: str, size: int = 3_000_000) -> None:
     file = random_file(source.directory / name, size)
     source.gossipcache("import", "-i", name, file)
@@ -72,6 +77,38 @@ def test_peers_reach_scheduler_when_each_shares_another_network_with_it(tmp_path
         check_transfer(peers[0], peers[1], "between-peers")
         for machine in network.machines:
             machine.gossipcache("doctor")  # This also checks UDP.
+
+
+def test_export_takes_direct_cable_unless_setting_or_firewall_prevents_it(tmp_path: Path) -> None:
+    size = 8_000_000
+    with create_network(tmp_path, 2) as network:
+        one, two = network.machines
+        network.link(one, two, "cable", "192.168.100")
+        two.gossipcache("join", run_json(one, "cluster", "init")["code"])
+
+        def export(name: str) -> tuple[str, bool]:
+            """Return the command's output, and whether the file crossed the cable."""
+            one.gossipcache("import", "-i", name, random_file(one.directory / name, size))
+            before = count_received_bytes(two, "cable")
+            output = two.gossipcache("export", name, name, "--timeout", "20s").stdout
+            return output, count_received_bytes(two, "cable") - before >= size
+
+        output, used_cable = export("default")
+        assert used_cable
+        assert "over cable" in output
+
+        two.gossipcache("config", "set", "interface", "eth0")
+        two.gossipcache("node", "restart")
+        output, used_cable = export("configured")
+        assert not used_cable
+        assert "over eth0" in output
+
+        two.gossipcache("config", "set", "interface", "cable")
+        one.run("ip", "route", "add", "blackhole", "192.168.100.2")
+        two.gossipcache("node", "restart")
+        output, used_cable = export("blocked")
+        assert not used_cable
+        assert "over eth0" in output
 
 
 def test_node_with_docker0_recovers_when_its_address_returns(tmp_path: Path) -> None:

@@ -152,6 +152,9 @@ class FakeTransport:
     def is_reachable(self, node: NodeId) -> bool:
         return False
 
+    def find_interface_name(self, node: NodeId) -> str:
+        return ""
+
     def get_remote_host(self, node: NodeId) -> str | None:
         return None
 

@@ -116,6 +116,7 @@ def make_node(
     env: Env | None = None,
     enrollment_handler: EnrollmentHandler | None = None,
     signature_limiter: PerSourceRateLimiter | None = None,
+    interface: str | None = None,
     **settings: Any,
 ) -> RpcNode:
     """Create a node whose key is derived from `number`.
@@ -128,7 +129,7 @@ def make_node(
     tls = make_tls(identity, credentials, env)
     metrics = Metrics()
     pool = ConnectionManager(
-        env, identity, tls.trust, tls, metrics, signature_limiter, enrollment_handler
+        env, identity, tls.trust, tls, metrics, signature_limiter, enrollment_handler, interface
     )
     pool.members = node = RpcNode(identity, pool, tls.trust, metrics, {})
     pool.register_handler(EchoRequest, node.handle_echo)

@@ -8,7 +8,13 @@ import trio
 from trio.testing import MemoryReceiveStream, MemorySendStream, memory_stream_pair
 
 from gossipcache.model.ids import Address
-from gossipcache.system.env import ByteStream, ChunkConsumer, DatagramSocket, ReceiveProgress
+from gossipcache.system.env import (
+    ByteStream,
+    ChunkConsumer,
+    DatagramSocket,
+    Interface,
+    ReceiveProgress,
+)
 from gossipcache.system.filesystem import DiskFile
 from sim.network.stream import receive_chunk
 
@@ -100,6 +106,9 @@ class MemoryNetwork:
     async def resolve(self, address: Address) -> list[Address]:
         await trio.lowlevel.checkpoint()
         return [address]
+
+    def find_interface(self, host: str) -> Interface:
+        return Interface()
 
     async def dial(self, address: Address) -> ByteStream:
         if address not in self._ports:

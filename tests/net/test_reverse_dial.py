@@ -21,7 +21,7 @@ from gossipcache.protocol.messages.rpc import (
     ReverseUploadNotification,
 )
 from gossipcache.protocol.messages.transfer import BlobRefused
-from gossipcache.system.env import BoundPort, ByteStream, Network
+from gossipcache.system.env import BoundPort, ByteStream, Interface, Network
 from gossipcache.system.sockets import TrioNetwork
 from tests.fakes.authority import FakeCluster
 from tests.net.harness import EchoRequest, EchoResponse, RpcNode, make_env, make_node, run_nodes
@@ -54,6 +54,9 @@ class FirewalledNetwork:
 
     async def resolve(self, address: Address) -> list[Address]:
         return await self._network.resolve(address)
+
+    def find_interface(self, host: str) -> Interface:
+        return self._network.find_interface(host)
 
 
 class FirewallTopology:

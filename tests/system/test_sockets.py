@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 import errno
 import fcntl
 import os
@@ -16,6 +17,7 @@ import trio
 
 from gossipcache.model.ids import Address
 from gossipcache.system import sockets
+from gossipcache.system.env import Interface
 from gossipcache.system.sockets import (
     TrioNetwork,
     TrioPort,
@@ -206,6 +208,50 @@ async def test_list_hosts_ranks_routed_host_first_and_container_bridge_last(
     async with aclosing(await TrioNetwork().bind(Address("0.0.0.0", 0))) as port:
         fake_network(monkeypatch, interfaces, routes)
         assert port.list_hosts(remote_hosts, current) == expected
+
+
+@pytest.mark.parametrize(
+    ("name", "link_type", "reported_mbit", "expected_mbit"),
+    [
+        ("eth1", 1, 100_000, 100_000),
+        ("ib0", 32, 56_000, 56_000),
+        ("ens3", 1, 0xFFFFFFFF, 1),
+        ("wlan0", 1, None, 1),
+        ("docker0", 1, 10_000, 0),
+        ("tun0", 0xFFFE, 10_000, 0),
+    ],
+)
+def test_find_interface_reports_nominal_speed_of_hardware_only(
+    monkeypatch: pytest.MonkeyPatch,
+    name: str,
+    link_type: int,
+    reported_mbit: int | None,
+    expected_mbit: int,
+) -> None:
+    routes = {"default": "10.0.2.15", "10.0.3.9": "10.0.3.1"}
+    fake_network(monkeypatch, {"eth0": "10.0.2.15", name: "10.0.3.1"}, routes)
+    read_address = fcntl.ioctl
+
+    def ioctl(probe: socket.socket, request: int, ifreq: bytes) -> bytes:
+        if request == sockets._SIOCGIFADDR:
+            return read_address(probe, request, ifreq)
+        if request == sockets._SIOCGIFHWADDR:
+            return struct.pack("16xH", link_type)
+        if reported_mbit is None:
+            raise OSError(errno.EOPNOTSUPP, os.strerror(errno.EOPNOTSUPP))
+        (pointer,) = struct.unpack_from("16xP", ifreq)
+        high, low = divmod(reported_mbit, 2**16)
+        ctypes.memmove(pointer, struct.pack("12xH14xH", low, high), 30)
+        return ifreq
+
+    monkeypatch.setattr(fcntl, "ioctl", ioctl)
+    assert TrioNetwork().find_interface("10.0.3.9") == Interface(name, expected_mbit)
+    assert TrioNetwork().find_interface("10.9.9.9").has_default_route
+
+
+@pytest.mark.parametrize(("host", "name"), [("127.0.0.1", "lo"), ("::1", "lo"), ("localhost", "")])
+def test_find_interface_names_loopback_and_resolves_no_host_name(host: str, name: str) -> None:
+    assert TrioNetwork().find_interface(host) == Interface(name)
 
 
 async def test_list_hosts_keeps_current_host_when_network_is_down(
