@@ -69,7 +69,7 @@ UNSIMULATED = (
     "__main__", "cli", "client", "daemon", "direct", "httpd", "testing",
     "home.config_file", "home.directory", "home.host", "home.system_node",
     "system.daemonize", "system.disk", "system.fd_passing", "system.fork_safety",
-    "system.real_env", "system.sockets", "system.tcp_stream",
+    "system.real_env", "system.signals", "system.sockets", "system.tcp_stream",
 )  # fmt: skip
 ALLOWED_SYSTEM_APIS = {
     # OpenSSL loads keys only from files.

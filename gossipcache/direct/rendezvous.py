@@ -12,9 +12,7 @@ import hashlib
 import ipaddress
 import math
 import os
-import signal
 import socket
-import threading
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
@@ -48,10 +46,11 @@ from gossipcache.protocol.messages.direct import (
     REFUSED,
 )
 from gossipcache.protocol.signing import SEED_BYTES, Identity
-from gossipcache.system.concurrency import run_with_background, unwrap_single_error
+from gossipcache.system.concurrency import run_with_background
 from gossipcache.system.env import ByteStream, ChunkConsumer
 from gossipcache.system.filesystem import BytesFile
 from gossipcache.system.real_env import create_real_env
+from gossipcache.system.signals import run_interruptibly
 from gossipcache.system.sockets import advertised_address, iter_interface_addresses
 from gossipcache.system.tcp_stream import TcpStream
 from gossipcache.transfer.files.chunks import CHUNK_BYTES
@@ -282,7 +281,7 @@ def connect_and_run(
                     raise error from None  # A hint about firewalls would be misleading here.
 
     key_path = _get_client_key_path(code, home)
-    result = _run_trio(
+    result = run_interruptibly(
         partial(run, _create_tls_from_secret(code.secret, _load_or_create_client_key(key_path)))
     )
     with suppress(OSError):
@@ -413,32 +412,7 @@ def listen_and_run(
             raise TimedOut(f"the transfer code expired before {first.name} finished", hint)
         return results[0]
 
-    return _run_trio(run)
-
-
-def _run_trio(work: Callable[[], Awaitable[R]]) -> R:
-    try:
-        return trio.run(_run_until_signal, work)
-    except BaseExceptionGroup as group:
-        raise unwrap_single_error(group) from None
-
-
-async def _run_until_signal(work: Callable[[], Awaitable[R]]) -> R:
-    """Run `work`, and raise `KeyboardInterrupt` for the signals that the CLI treats like Ctrl-C.
-
-    Trio protects its own loop only from SIGINT. Another handler that raises would abandon the loop.
-    """
-    candidates = (signal.SIGTERM, signal.SIGHUP)
-    signums = [item for item in candidates if signal.getsignal(item) is signal.default_int_handler]
-    if not signums or threading.current_thread() is not threading.main_thread():
-        return await work()
-
-    async def interrupt() -> None:
-        await anext(received)
-        raise KeyboardInterrupt
-
-    with trio.open_signal_receiver(*signums) as received:
-        return await run_with_background(interrupt, work)
+    return run_interruptibly(run)
 
 
 def _create_tls_from_secret(secret: bytes, seed: bytes) -> TlsSecurity:
