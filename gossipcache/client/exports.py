@@ -345,6 +345,7 @@ def write_output(
     *,
     token: str,
     is_scratch: bool,
+    has_writable_links: bool = False,
     wait_until_verified: Callable[[], None] = lambda: None,
     checker: OutputChecker | None = None,
 ) -> ExportResult:
@@ -363,6 +364,7 @@ def write_output(
         verified_mtime_ns=result.verified_mtime_ns,
         leaf_size=result.leaf_size,
         linkable_offsets=result.linkable_offsets,
+        has_writable_links=has_writable_links,
         movable_paths={offset: PurePath(path) for offset, path in result.movable_paths},
         wait_until_verified=wait_until_verified,
         checker=checker,

@@ -6,7 +6,6 @@ import os
 import time
 from contextlib import suppress
 from pathlib import Path, PurePath
-from typing import Literal
 
 import msgspec
 from blake3 import blake3
@@ -19,14 +18,12 @@ _CHECKSUM_BYTES = 32
 
 
 class StatCacheFile:
-    """The file that holds what `import` or `export` knows about `directory`.
+    """The file that holds what the command `purpose` knows about `directory`.
 
     It starts with a checksum, so it needs no sync and no lock: a torn file counts as empty.
     """
 
-    def __init__(
-        self, home: Home, purpose: Literal["import", "export"], directory: PurePath | str
-    ) -> None:
+    def __init__(self, home: Home, purpose: str, directory: PurePath | str) -> None:
         key = blake3(os.fsencode(os.path.realpath(directory))).hexdigest(16)
         self._path = find_checkout_root(home) / "stat-cache" / f"{purpose}-{key}"
 

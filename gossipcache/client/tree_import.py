@@ -17,7 +17,7 @@ from gossipcache.model.path_filter import PathFilter
 from gossipcache.model.results import ImportResult
 from gossipcache.protocol.blob import MAX_SEGMENTS
 from gossipcache.requests import ImportRequest
-from gossipcache.system.disk import OsDisk
+from gossipcache.system.disk import OsDisk, OsFile
 from gossipcache.system.filesystem import Buffer
 from gossipcache.transfer.files.ingest_tree import (
     PASSED,
@@ -92,17 +92,25 @@ def _send_tree(
         if cache.find(path, found.file_stat) is not None:
             marks[path] = UNCHANGED
     with ExitStack() as stack:
-        fds = []
-        for path in _choose_large_files(tree) if request.link else ():
-            if path not in marks:
-                found, marks[path] = tree.entries[path], PASSED
-                file = open_source_file(disk, found.path, found.file_stat)
-                descriptor = stack.enter_context(closing(file)).fileno()
-                assert descriptor is not None
-                fds.append(descriptor)
+        files = open_large_files(tree, marks, stack) if request.link else []
+        fds = [file.fileno() for file in files]
         request = replace(request, is_tree=True, base=cache.base.decode())
         parts = stack.enter_context(closing(_read_ahead(serialize_tree(disk, tree, marks))))
         return upload(request, parts, fds)
+
+
+def open_large_files(
+    tree: ScannedTree, marks: dict[bytes, bytes], stack: ExitStack
+) -> list[OsFile]:
+    """Open the unmarked files that a store may link, until `stack` closes, and mark them."""
+    files = []
+    for path in _choose_large_files(tree):
+        if path not in marks:
+            found, marks[path] = tree.entries[path], PASSED
+            file = open_source_file(OsDisk(), found.path, found.file_stat)
+            assert isinstance(file, OsFile)
+            files.append(stack.enter_context(closing(file)))
+    return files
 
 
 def _choose_large_files(tree: ScannedTree) -> list[bytes]:

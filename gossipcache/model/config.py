@@ -156,6 +156,8 @@ class NodeConfig:
     roles: frozenset[Role] = ALL_ROLES
     zone: str = ""
     """The node's rack, site or availability zone. Nodes prefer to download within their zone."""
+    is_temporary: bool = False
+    """Whether the node exists only for one `send`; see `gossipcache.ssh.temporary_node`."""
     swim: SwimConfig = field(default_factory=SwimConfig)
     records: RecordConfig = field(default_factory=RecordConfig)
     transfer: TransferConfig = field(default_factory=TransferConfig)

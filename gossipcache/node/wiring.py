@@ -21,7 +21,7 @@ from gossipcache.dht.records.server import RecordDependencies, RecordServer
 from gossipcache.dht.records.wal import format_journal_name
 from gossipcache.errors import UnsupportedVersion
 from gossipcache.model.config import NodeConfig
-from gossipcache.model.ids import MAX_MEMBER_ADDRESSES, Address, BlobId, NodeId
+from gossipcache.model.ids import MAX_MEMBER_ADDRESSES, Address, BlobId, NodeId, TaskId
 from gossipcache.net.connection import ConnectionLayers
 from gossipcache.net.interface import Peer
 from gossipcache.net.pool import ConnectionManager, LoopbackTransport
@@ -656,14 +656,8 @@ class NodeServices:
             nursery.start_soon(self._serve_roles)
             if self.membership.joined.is_set():
                 await self._ring_join_attempted.wait()
-            migrated = await migrate_local_tasks(
-                self.env,
-                self.identity,
-                self.cluster.cluster_id,
-                self.store,
-                self.catalog,
-                self.records,
-            )
+            # A temporary node resumes a download that it began in the previous run's cluster.
+            migrated = [] if self.config.is_temporary else await self._migrate_local_tasks()
             await self.pins.load()
             await self.indexes.load_retained_members()
             interrupted = self.reconciler.resume_publishes()
@@ -695,6 +689,11 @@ class NodeServices:
             self.pins.start()
             nursery.start_soon(self.policy.run)
             task_status.started()
+
+    async def _migrate_local_tasks(self) -> list[TaskId]:
+        return await migrate_local_tasks(
+            self.env, self.identity, self.cluster.cluster_id, self.store, self.catalog, self.records
+        )
 
     async def start_networking(self, nursery: trio.Nursery, port: BoundPort | None) -> None:
         """Start the connection manager and the membership protocol in `nursery`."""
@@ -755,7 +754,11 @@ class NodeServices:
         """Return the primary address and the alternate hosts to announce."""
         if self.config.advertise is not None:
             return self.config.advertise, ()
-        host, *alternates = port.list_hosts(remote_hosts, current)[:MAX_MEMBER_ADDRESSES]
+        hosts = port.list_hosts(remote_hosts, current)[:MAX_MEMBER_ADDRESSES]
+        if self.config.is_temporary and "scheduler" in self.config.roles:
+            # On each of the sender's hosts, this address leads to it through ssh.
+            hosts = list(dict.fromkeys((*hosts[: MAX_MEMBER_ADDRESSES - 1], "127.0.0.1")))
+        host, *alternates = hosts
         return Address(host, port.address.port), tuple(alternates)
 
     async def _watch_addresses(self, port: BoundPort) -> None:

@@ -145,7 +145,7 @@ class Importer:
     async def import_private(
         self,
         request: ImportRequest,
-        content: bytes | AsyncIterator[Buffer],
+        content: Source,
         *,
         spool_key: TaskId | None = None,
     ) -> None:

@@ -13,7 +13,7 @@ In place of a digest, a file may have a mark that says why the stream omits its 
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Generator, Iterable, Iterator, Mapping
 from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass, field
 from functools import cached_property
@@ -94,7 +94,7 @@ class ScannedTree:
 
 def serialize_tree(
     disk: Disk, tree: ScannedTree, marks: Mapping[bytes, bytes] = MappingProxyType({})
-) -> Iterator[Buffer]:
+) -> Generator[Buffer, None, None]:
     """Yield a scanned directory as a stream for `TreeStreamIngester`.
 
     The files in `marks`, which maps their paths to `UNCHANGED` or `PASSED`, are not read.

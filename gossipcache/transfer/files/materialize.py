@@ -74,6 +74,8 @@ class ContentFile:
     """See `Listing.locate_files`."""
     linkable_offsets: Collection[int] = ()
     """The offsets of the segments of a directory that may be hard-linked."""
+    has_writable_links: bool = False
+    """Whether the store is about to be removed, so that links can be ordinary files."""
     movable_paths: Mapping[int, PurePath] = field(default_factory=dict)
     """The paths from which the file or its segments may be moved to the output, by offset."""
     wait_until_verified: Callable[[], None] = lambda: None
@@ -304,8 +306,8 @@ class _MemberStager:
         """Keep an existing file if it has the content of `entry`, and return whether we did."""
         checker = self.content.checker
         is_linked = self.link and (start, entry.size) in self.segments
-        # A link has the time of the cached file.
-        attributes = FileAttributes(entry.executable, None if is_linked else entry.mtime_ns)
+        has_cached_time = is_linked and not self.content.has_writable_links
+        attributes = FileAttributes(entry.executable, None if has_cached_time else entry.mtime_ns)
 
         def has_content(file: DiskFile) -> bool:
             if checker is None:
@@ -368,7 +370,8 @@ class _MemberStager:
         content = self.content
         segment = self.segments.get((start, size))
         may_link = self.link and start in content.linkable_offsets
-        if segment and may_link and _try_hard_link(output, parts, segment, None):
+        link_attributes = attributes if content.has_writable_links else None
+        if segment and may_link and _try_hard_link(output, parts, segment, link_attributes):
             return "link"
         if segment:
             movable_path = content.movable_paths.get(start)
