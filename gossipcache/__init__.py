@@ -1,7 +1,8 @@
 """A peer-to-peer file cache with no central index.
 
 Start with `Cache`, or `AsyncCache` in async programs; `open_node` runs a node inside your process.
-These names are imported lazily, so that the CLI starts quickly.
+`send` copies files over SSH without a cluster. These names are imported lazily, so that the
+CLI starts quickly.
 """
 
 from __future__ import annotations
@@ -14,13 +15,15 @@ if TYPE_CHECKING:
     from gossipcache.client.async_cache import AsyncCache
     from gossipcache.client.cache import Cache
     from gossipcache.daemon.embedded import open_node
+    from gossipcache.ssh.sender import send
 
-__all__ = ["AsyncCache", "Cache", "__version__", "open_node"]
+__all__ = ["AsyncCache", "Cache", "__version__", "open_node", "send"]
 
 _LAZY_IMPORTS = {
     "Cache": "gossipcache.client.cache",
     "AsyncCache": "gossipcache.client.async_cache",
     "open_node": "gossipcache.daemon.embedded",
+    "send": "gossipcache.ssh.sender",
 }
 
 

@@ -21,7 +21,7 @@ LAYERS = [
     {"__main__"},
     {"cli"},
     {"testing"},
-    {"direct", "daemon"},
+    {"direct", "daemon", "ssh"},
     {"gateway"},
     {"node", "client"},
     {"transfer", "schedule", "dht"},
@@ -66,7 +66,7 @@ SYSTEM_APIS = {
     "input", "open", "print",
 }  # fmt: skip
 UNSIMULATED = (
-    "__main__", "cli", "client", "daemon", "direct", "httpd", "testing",
+    "__main__", "cli", "client", "daemon", "direct", "httpd", "ssh", "testing",
     "home.config_file", "home.directory", "home.host", "home.system_node",
     "system.daemonize", "system.disk", "system.fd_passing", "system.fork_safety",
     "system.real_env", "system.signals", "system.sockets", "system.tcp_stream",

@@ -645,6 +645,42 @@ class JoinFailure(Struct, frozen=True):
     hint: str
 
 
+class HostStatus(Struct, frozen=True):
+    """The progress or the outcome of `send` on one host."""
+
+    index: int
+    """The position among the destinations, since a host may have several directories."""
+    host: str
+    directory: str
+    state: Literal[
+        "connecting", "comparing", "hashing", "receiving", "waiting", "done", "failed"
+    ] = "connecting"
+    seconds: float = 0.0
+    done_bytes: int = 0
+    total_bytes: int = 0
+    """The size of the files that the host lacks, with some padding."""
+    network_bytes: int = 0
+    """How much of that it has downloaded in this run, once it is done."""
+    added: int = 0
+    updated: int = 0
+    deleted: int = 0
+    """Counted as in `ExportResult`. If all three are 0, the host was up to date."""
+    changes: tuple[FileChange, ...] = ()
+    """The files that were counted, relative to `directory`. Filled only in a dry run."""
+    is_resumed: bool = False
+    is_tunneled: bool = False
+    """Whether data had to travel inside the SSH connection, which is slower."""
+    shared_with: str = ""
+    """The host that has written this directory for both, because they share a file system."""
+    partial_path: str = ""
+    """Where the host keeps the download if it does not finish."""
+    error: JoinFailure | None = None
+
+    @property
+    def is_final(self) -> bool:
+        return self.state in ("done", "failed")
+
+
 class MemberList(Struct, frozen=True):
     """The result of `members`, and what this node has to warn about."""
 

@@ -1,0 +1,82 @@
+"""A host's end of the connection: stdin and stdout.
+
+This uses threads, because a host that is up to date finishes sooner than Trio can be imported.
+"""
+
+from __future__ import annotations
+
+import os
+import queue
+import select
+import threading
+import time
+from contextlib import suppress
+from typing import TypeVar
+
+from gossipcache.errors import Interrupted, ProtocolError
+from gossipcache.ssh import messages
+from gossipcache.ssh.messages import Message
+
+M = TypeVar("M", bound=Message)
+
+EXIT_TIMEOUT_S = 3.0
+"""How long the process may take to save its progress once the sender is gone."""
+_READ_BYTES = 2**16
+_STDIN, _STDOUT = 0, 1
+
+
+class SenderChannel:
+    """Exchanges messages with the sender, and ends the process soon after the sender is gone.
+
+    Attributes:
+        ended: Set when the sender has sent `Finish`, or is gone.
+    """
+
+    def __init__(self) -> None:
+        self.ended = threading.Event()
+        self._inbox: queue.SimpleQueue[Message] = queue.SimpleQueue()
+        self._send_lock = threading.Lock()
+        self.send(messages.Hello())
+        threading.Thread(target=self._read_messages, daemon=True).start()
+        threading.Thread(target=self._send_heartbeats, daemon=True).start()
+
+    def send(self, message: Message) -> None:
+        data = memoryview(messages.encode_message(message))
+        with self._send_lock, suppress(OSError):  # The reader notices that the sender is gone.
+            while data:
+                data = data[os.write(_STDOUT, data) :]
+
+    def receive(self, kind: type[M]) -> M:
+        """Return the next message. Raises `Interrupted` if the sender has ended the exchange."""
+        message = self._inbox.get()
+        if isinstance(message, messages.Finish):
+            raise Interrupted("the sender has stopped")
+        if not isinstance(message, kind):
+            raise messages.make_unexpected_error(message)
+        return message
+
+    def _read_messages(self) -> None:
+        parser = messages.MessageParser()
+        with suppress(OSError, ProtocolError):
+            while data := self._read_before_timeout():
+                for message in parser.feed(data):
+                    self._deliver(message)
+        self._deliver(messages.Finish())
+        # The main thread may be hashing a large file, or waiting for a disk.
+        time.sleep(EXIT_TIMEOUT_S)
+        os._exit(Interrupted.exit_code)
+
+    def _read_before_timeout(self) -> bytes:
+        is_readable, _, _ = select.select([_STDIN], [], [], messages.SILENCE_TIMEOUT_S)
+        return os.read(_STDIN, _READ_BYTES) if is_readable else b""
+
+    def _deliver(self, message: Message) -> None:
+        if isinstance(message, messages.Finish):
+            self.ended.set()
+        if not isinstance(message, messages.Heartbeat):
+            self._inbox.put(message)
+
+    def _send_heartbeats(self) -> None:
+        while True:
+            time.sleep(messages.HEARTBEAT_INTERVAL_S)
+            self.send(messages.Heartbeat())

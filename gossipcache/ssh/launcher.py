@@ -1,0 +1,261 @@
+"""Start `gossipcache remote` on a host, and exchange messages with it.
+
+A host is not trusted: whatever it prints is parsed within bounds, and is never executed.
+"""
+
+from __future__ import annotations
+
+import shlex
+import subprocess
+import sys
+from collections import deque
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TypeVar
+
+import trio
+
+from gossipcache.errors import (
+    GossipcacheError,
+    NodeUnreachable,
+    TimedOut,
+    UnsupportedVersion,
+    UsageError,
+    from_code,
+)
+from gossipcache.ssh import messages
+from gossipcache.ssh.messages import SILENCE_TIMEOUT_S, Message
+from gossipcache.system.concurrency import unwrap_single_error
+
+M = TypeVar("M", bound=Message)
+
+START_TIMEOUT_S = 60.0
+"""How long a host may take to log us in and start Python, perhaps from a slow file server."""
+FINISH_TIMEOUT_S = 60.0
+EXIT_TIMEOUT_S = 3.0
+MAX_STDERR_BYTES = 2000
+_SEND_CHUNK_BYTES = 64 * 1024
+_OTHER_BUILD_STATUS, _NOT_FOUND_STATUS = 126, 127
+_SSH_OPTIONS = (
+    "-T", "-o", "BatchMode=yes", "-o", "ConnectTimeout=10",
+    # These end ssh itself if the link is lost after we have been killed.
+    "-o", "ServerAliveInterval=5", "-o", "ServerAliveCountMax=3",
+)  # fmt: skip
+_SRUN_OPTIONS = ("--nodes=1", "--ntasks=1", "--overlap", "--whole", "--quiet")
+
+VENV_PATH = '"$HOME/.local/share/gossipcache-builds/{build_id}-$(uname -m)"'
+"""A shell word for the virtualenv of `--install`. Hosts of two architectures may share `$HOME`."""
+_LAUNCH_SCRIPT = (
+    "status={not_found}; for p in {candidates}; do "
+    'p=$(command -v "$p") || continue; '
+    # Another user of the host could have created a path such as our own.
+    '[ -O "$p" ] || [ "$(stat -Lc %u "$p")" = 0 ] || continue; '
+    # Another build reports a usage error before it reads stdin.
+    '"$p" remote {build_id}; s=$?; [ $s = 2 ] || exit $s; status={other_build}; '
+    "done; exit $status"
+)
+"""This is a single line, because the login shell that passes it to `sh` may be csh."""
+
+
+@dataclass(frozen=True)
+class Launcher:
+    """The way in which commands are run on hosts."""
+
+    rsh: str = "ssh"
+    remote_command: str | None = None
+    """The executable on the hosts. By default, we search the usual places."""
+    use_slurm: bool = False
+    tunnel_port: int | None = None
+    """A local port that ssh forwards from the same port on each host's loopback interface."""
+
+    def build_command(self, host: str, script: str) -> list[str]:
+        """Return the command that runs the `sh` script `script` on `host`."""
+        if self.use_slurm:
+            return ["srun", *_SRUN_OPTIONS, f"--nodelist={host}", "sh", "-c", script]
+        return [*self._build_ssh_command(host, *_SSH_OPTIONS), shlex.join(["sh", "-c", script])]
+
+    def _build_ssh_command(self, host: str, *options: str) -> list[str]:
+        try:
+            ssh = shlex.split(self.rsh)
+        except ValueError as error:
+            raise UsageError(f"invalid --rsh: {error}") from error
+        port = self.tunnel_port
+        tunnel = ("-R", f"127.0.0.1:{port}:127.0.0.1:{port}") if port else ()
+        return [*ssh, *options, *tunnel, "--", host]
+
+    def _build_launch_script(self) -> str:
+        build_id = messages.compute_build_id()
+        candidates = [
+            VENV_PATH.format(build_id=build_id) + "/bin/gossipcache",
+            shlex.quote(str(Path(sys.executable).with_name("gossipcache"))),
+            "gossipcache",
+            '"$HOME/.local/bin/gossipcache"',
+        ]
+        if self.remote_command:
+            candidates = [shlex.quote(self.remote_command)]
+        return _LAUNCH_SCRIPT.format(
+            candidates=" ".join(candidates),
+            build_id=build_id,
+            not_found=_NOT_FOUND_STATUS,
+            other_build=_OTHER_BUILD_STATUS,
+        )
+
+    @asynccontextmanager
+    async def connect(self, host: str) -> AsyncIterator[HostConnection]:
+        """Start `gossipcache remote` on `host` for the block. Its first message is `Hello`."""
+        command = self.build_command(host, self._build_launch_script())
+        try:
+            # In a session of its own, ssh does not get our Ctrl-C, so the host can save its work.
+            process = await trio.lowlevel.open_process(
+                command,
+                stdin=subprocess.PIPE,
+                stdout=subprocess.PIPE,
+                stderr=subprocess.PIPE,
+                start_new_session=True,
+            )
+        except OSError as error:
+            raise UsageError(
+                f"cannot run {command[0]}: {error.strerror}", "install it, or check --rsh"
+            ) from error
+        connection = HostConnection(host, process)
+        try:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(connection.send_heartbeats)
+                nursery.start_soon(connection.collect_stderr)
+                yield connection
+                nursery.cancel_scope.cancel()
+        except BaseExceptionGroup as group:
+            raise unwrap_single_error(group) from None
+        finally:
+            with trio.CancelScope(shield=True):
+                await connection.aclose()
+                await self._cancel_tunnel(host)
+
+    async def _cancel_tunnel(self, host: str) -> None:
+        """Close the forwarded port, which a `ControlMaster` would keep open."""
+        if self.tunnel_port and not self.use_slurm:
+            command = self._build_ssh_command(host, "-O", "cancel")
+            null = subprocess.DEVNULL
+            with trio.move_on_after(EXIT_TIMEOUT_S), suppress(OSError):
+                await trio.run_process(command, stdout=null, stderr=null, check=False)
+
+
+class HostConnection:
+    """The standard streams of the process that leads to a host."""
+
+    def __init__(self, host: str, process: trio.Process) -> None:
+        assert process.stdin is not None
+        assert process.stdout is not None
+        assert process.stderr is not None
+        self._host = host
+        self._process = process
+        self._stdin, self._stdout, self._stderr = process.stdin, process.stdout, process.stderr
+        self._send_lock = trio.Lock()
+        self._parser = messages.MessageParser()
+        self._inbox: deque[Message] = deque()
+        self._has_answered = trio.Event()
+        self._stderr_tail = b""
+        self._stderr_closed = trio.Event()
+
+    async def send(self, message: Message) -> None:
+        """Send a message. If the host is gone, the next `receive` explains why."""
+        data = memoryview(messages.encode_message(message))
+        async with self._send_lock:
+            for start in range(0, len(data), _SEND_CHUNK_BYTES):
+                with trio.move_on_after(SILENCE_TIMEOUT_S) as scope:
+                    try:
+                        await self._stdin.send_all(data[start : start + _SEND_CHUNK_BYTES])
+                    except trio.BrokenResourceError:
+                        return
+                if scope.cancelled_caught:
+                    raise self._make_timeout_error(SILENCE_TIMEOUT_S)
+
+    async def receive(self, kind: type[M]) -> M:
+        """Return the next message, which must be of this `kind`. See `receive_any` for errors."""
+        message = await self.receive_any()
+        if not isinstance(message, kind):
+            raise messages.make_unexpected_error(message)
+        return message
+
+    async def receive_any(self) -> Message:
+        """Return the next message that is not a heartbeat.
+
+        Raises:
+            GossipcacheError: The host's own error, or the reason why we have lost it.
+            UnsupportedVersion: The host has no executable of our build.
+        """
+        while True:
+            match await self._read_message():
+                case messages.Heartbeat():
+                    continue
+                case messages.Failed(code, text, hint):
+                    raise from_code(code, text, hint)
+                case message:
+                    return message
+
+    async def _read_message(self) -> Message:
+        timeout_s = SILENCE_TIMEOUT_S if self._has_answered.is_set() else START_TIMEOUT_S
+        with trio.move_on_after(timeout_s) as scope:
+            while not self._inbox:
+                data = await self._stdout.receive_some()
+                if not data:
+                    raise await self._explain_exit()
+                self._inbox += self._parser.feed(data)
+                if self._has_answered.is_set():  # A long message on a slow link is no silence.
+                    scope.relative_deadline = timeout_s
+            self._has_answered.set()
+            return self._inbox.popleft()
+        raise self._make_timeout_error(timeout_s)
+
+    def _make_timeout_error(self, timeout_s: float) -> TimedOut:
+        return TimedOut(
+            f"no response for {timeout_s:g} s", f"check that 'ssh {self._host}' still works"
+        )
+
+    async def _explain_exit(self) -> GossipcacheError:
+        with trio.move_on_after(EXIT_TIMEOUT_S):
+            await self._process.wait()
+            await self._stderr_closed.wait()
+        status = self._process.returncode
+        lines = self._stderr_tail.decode(errors="replace").strip().splitlines()
+        lines = [line for line in lines if not line.startswith("hint: ")]
+        cause = lines[-1].strip() if lines else f"the connection closed with status {status}"
+        if self._has_answered.is_set():
+            return NodeUnreachable(cause, "run the same command again to resume")
+        if status == _NOT_FOUND_STATUS:
+            return UnsupportedVersion("gossipcache is not installed", "add --install")
+        if status == _OTHER_BUILD_STATUS:
+            return UnsupportedVersion("another build of gossipcache is installed", "add --install")
+        return NodeUnreachable(cause, f"check that 'ssh {self._host}' works without a prompt")
+
+    async def finish(self) -> None:
+        """Let the host clean up, and wait until it has."""
+        with trio.move_on_after(FINISH_TIMEOUT_S), suppress(GossipcacheError):
+            await self.send(messages.Finish())
+            while True:  # The end of the stream raises an error.
+                await self._read_message()
+
+    async def send_heartbeats(self) -> None:
+        await self._has_answered.wait()
+        while True:
+            await trio.sleep(messages.HEARTBEAT_INTERVAL_S)
+            await self.send(messages.Heartbeat())
+
+    async def collect_stderr(self) -> None:
+        async for data in self._stderr:
+            self._stderr_tail = (self._stderr_tail + data)[-MAX_STDERR_BYTES:]
+        self._stderr_closed.set()
+
+    async def aclose(self) -> None:
+        """Close the host's stdin, give it a moment to exit, and then kill the local process."""
+        await self._stdin.aclose()
+        # We wait for the end of stdout, because ssh itself also waits for forwarded connections.
+        with trio.move_on_after(EXIT_TIMEOUT_S if self._has_answered.is_set() else 0):
+            async for _ in self._stdout:
+                pass
+        self._process.kill()
+        await self._process.wait()
+        await self._stdout.aclose()
+        await self._stderr.aclose()

@@ -1,0 +1,299 @@
+"""Bring a directory on each of several hosts up to date. A host that fails does so alone."""
+
+from __future__ import annotations
+
+import dataclasses
+import os
+import socket
+import zlib
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import AsyncExitStack
+from dataclasses import dataclass
+from functools import partial
+from importlib import import_module
+from typing import TYPE_CHECKING
+
+import trio
+from msgspec.structs import replace
+
+from gossipcache.errors import (
+    GossipcacheError,
+    PartialFailure,
+    ProtocolError,
+    UsageError,
+    from_code,
+    normalize_error,
+)
+from gossipcache.model.path_filter import PathFilter, Patterns
+from gossipcache.model.results import FileChange, HostStatus, JoinFailure
+from gossipcache.model.units import MAX_NAMES_IN_MESSAGE, format_count, format_truncated_list
+from gossipcache.ssh import messages
+from gossipcache.ssh.destinations import Destination, list_slurm_hosts, parse_destinations
+from gossipcache.ssh.launcher import HostConnection, Launcher
+from gossipcache.ssh.source import Selection, Source
+from gossipcache.system.filesystem import decode_path
+from gossipcache.system.signals import run_interruptibly
+from gossipcache.transfer.files.listing import encode_listing
+
+if TYPE_CHECKING:
+    from gossipcache.ssh.cluster import TemporaryCluster
+
+AnyPath = str | os.PathLike[str]
+StatusCallback = Callable[[HostStatus], None]
+
+MAX_CONCURRENT_LOGINS = 32
+
+
+def send(
+    path: AnyPath | Sequence[AnyPath],
+    to: str | Sequence[str],
+    *,
+    hosts: Iterable[str] = (),
+    slurm: bool = False,
+    delete: bool = False,
+    dry_run: bool = False,
+    checksum: bool = False,
+    times: bool = False,
+    follow_links: bool = False,
+    include: Patterns = (),
+    exclude: Patterns = (),
+    rsh: str = "ssh",
+    remote_command: str | None = None,
+    progress: StatusCallback = lambda _status: None,
+    warn: Callable[[str], None] = lambda _warning: None,
+) -> tuple[HostStatus, ...]:
+    """Copy files or directories to other machines over SSH, and return the outcome on each.
+
+    No node or cluster is needed. Each host receives only what it lacks, and passes it on to the
+    others. This blocks, so an async program must call it in a thread.
+
+    Args:
+        path: One path or several. Each is written to `DIR/NAME`, where NAME is its last component.
+        to: One or more of `HOST:DIR`, or a `DIR` on each of `hosts`.
+        hosts: Host names, as ssh accepts them.
+        slurm: Send to every node of the current Slurm job, using srun instead of ssh.
+        delete: Delete the other files under `DIR/NAME`.
+        dry_run: Only report what would change, in `HostStatus.changes`.
+        checksum: Read every file, even those that seem unchanged.
+        times: Preserve modification times.
+        follow_links: Follow symbolic links inside a directory.
+        include: Send only the files of a directory that match these glob patterns.
+        exclude: Neither send nor delete the files that match these.
+        rsh: The command to use instead of `ssh`. It must accept the same options.
+        remote_command: The path of `gossipcache` on the hosts.
+        progress: Called whenever the status of a host changes, including when it fails.
+        warn: Called with each warning.
+
+    Raises:
+        UsageError: A path, host or directory is invalid.
+        PartialFailure: Some hosts have failed. The others are complete.
+        GossipcacheError: All hosts have failed. The class is that of the first one's error.
+    """
+    paths = [os.fspath(item) for item in ([path] if isinstance(path, str | os.PathLike) else path)]
+    if not paths:
+        raise UsageError("cannot send: no path is named")
+    host_names = [hosts] if isinstance(hosts, str) else list(hosts)
+    if slurm:
+        host_names += list_slurm_hosts()
+    destinations = parse_destinations([to] if isinstance(to, str) else to, host_names)
+    path_filter = PathFilter.from_patterns(include, exclude)
+    source = Source(paths, path_filter, follow_links=follow_links, times=times, checksum=checksum)
+    if source.skipped:
+        skipped = format_truncated_list(source.skipped, MAX_NAMES_IN_MESSAGE)
+        warn(f"skipped {skipped}: only files, directories and symlinks can be sent")
+    listing = zlib.compress(encode_listing(source.listing), level=1)
+    request = messages.Compare(
+        os.urandom(8).hex(), "", b"", listing, delete, dry_run, checksum, path_filter
+    )
+    broadcast = _Broadcast(source, request, Launcher(rsh, remote_command, slurm), progress)
+    try:
+        statuses = run_interruptibly(partial(broadcast.run, destinations))
+    finally:
+        source.save_digests()
+    _raise_failures(source.names, statuses)
+    return statuses
+
+
+def _raise_failures(names: Sequence[str], statuses: Sequence[HostStatus]) -> None:
+    errors = [status.error for status in statuses if status.error is not None]
+    if not errors:
+        return
+    failed = [status.host for status in statuses if status.error is not None]
+    message = (
+        f"cannot send {format_truncated_list(names, MAX_NAMES_IN_MESSAGE)} to {len(failed)} of"
+        f" {format_count(len(statuses), 'host')}: {failed[0]}: {errors[0].message}"
+    )
+    code = errors[0].code if len(errors) == len(statuses) else PartialFailure.code
+    raise from_code(code, message, errors[0].hint)
+
+
+@dataclass
+class _Host:
+    """The part of a broadcast that concerns one destination."""
+
+    destination: Destination
+    status: HostStatus
+    on_change: StatusCallback
+    started_at: float = dataclasses.field(default_factory=trio.current_time)
+    finished: trio.Event = dataclasses.field(default_factory=trio.Event)
+
+    def update(self, **changes: object) -> None:
+        if self.finished.is_set():  # Its output is complete, whatever happens to it now.
+            return
+        self.status = replace(self.status, seconds=trio.current_time() - self.started_at, **changes)
+        self.on_change(self.status)
+        if self.status.is_final:
+            self.finished.set()
+
+    def complete(self, done: messages.Done) -> None:
+        self.update(
+            state="done",
+            deleted=done.deleted,
+            network_bytes=done.network_bytes,
+            is_resumed=done.is_resumed,
+            is_tunneled=done.is_tunneled,
+        )
+
+
+class _Broadcast:
+    """One run of `send`. It starts a node only if some host lacks something."""
+
+    def __init__(
+        self,
+        source: Source,
+        request: messages.Compare,
+        launcher: Launcher,
+        progress: StatusCallback,
+    ) -> None:
+        self._source = source
+        self._request = request
+        self._progress = progress
+        # ssh needs the port now, so we hold it until the node starts.
+        self._reserved_port = socket.socket()
+        self._reserved_port.bind(("", 0))
+        self._port: int = self._reserved_port.getsockname()[1]
+        self._launcher = dataclasses.replace(launcher, tunnel_port=self._port)
+        self._hosts: list[_Host] = []
+        self._logins = trio.CapacityLimiter(MAX_CONCURRENT_LOGINS)
+        self._source_lock = trio.Lock()
+        self._cluster_lock = trio.Lock()
+        self._cluster: TemporaryCluster | None = None
+
+    async def run(self, destinations: Sequence[Destination]) -> tuple[HostStatus, ...]:
+        for index, destination in enumerate(destinations):
+            self._hosts.append(_Host(destination, HostStatus(index, *destination), self._progress))
+            self._hosts[-1].update()
+        with self._reserved_port:
+            async with trio.open_nursery() as self._cluster_nursery:
+                async with trio.open_nursery() as nursery:
+                    for host in self._hosts:
+                        nursery.start_soon(self._serve_host, host)
+                self._cluster_nursery.cancel_scope.cancel()
+        return tuple(host.status for host in self._hosts)
+
+    async def _serve_host(self, host: _Host) -> None:
+        try:
+            async with AsyncExitStack() as stack:
+                async with self._logins:
+                    connecting = self._launcher.connect(host.destination.host)
+                    connection = await stack.enter_async_context(connecting)
+                    await connection.receive(messages.Hello)
+                await self._update_host(host, connection)
+                for other in self._hosts:  # They may be downloading from this one.
+                    await other.finished.wait()
+                await connection.finish()
+        except (GossipcacheError, OSError) as exception:
+            error = normalize_error(exception)
+            host.update(state="failed", error=JoinFailure(error.code, error.message, error.hint))
+
+    async def _update_host(self, host: _Host, connection: HostConnection) -> None:
+        name, directory = host.destination
+        host.update(state="comparing")
+        await connection.send(replace(self._request, host=name, directory=os.fsencode(directory)))
+        inventory = await connection.receive(messages.Inventory)
+        async with self._source_lock:  # Hosts mostly need the digests of the same files.
+            select = partial(self._source.select, inventory, trio.from_thread.check_cancelled)
+            selection = await trio.to_thread.run_sync(select)
+        added_count = len(inventory.missing.intersection(selection))
+        host.update(added=added_count, updated=len(selection) - added_count)
+        if self._request.dry_run:
+            changes = self._list_changes(inventory, selection)
+            host.update(state="done", deleted=len(inventory.extraneous), changes=changes)
+            return
+        await self._transfer(host, connection, selection)
+
+    def _list_changes(
+        self, inventory: messages.Inventory, selection: Selection
+    ) -> tuple[FileChange, ...]:
+        changes = []
+        for position in selection:
+            path = decode_path(self._source.listing.entries[position].path)
+            changes.append(
+                FileChange("added" if position in inventory.missing else "updated", path)
+            )
+        changes += (FileChange("deleted", decode_path(path)) for path in inventory.extraneous)
+        return tuple(changes)
+
+    async def _transfer(
+        self, host: _Host, connection: HostConnection, selection: Selection
+    ) -> None:
+        stats = [found.file_stat for found in self._source.build_tree(selection).entries.values()]
+        disk_bytes = sum(min(stat.size, stat.allocated_bytes) for stat in stats)
+        await connection.send(messages.Prepare(selection, disk_bytes))
+        if selection:
+            host.update(state="hashing")
+            await self._start_cluster()  # Meanwhile, the host loads its own node.
+        match await connection.receive_any():
+            case messages.Shared(writer_name):
+                await self._follow_writer(host, writer_name)
+            case messages.Ready(public_key, partial_path):
+                host.update(partial_path=os.fsdecode(partial_path))
+                host.complete(await self._download(host, connection, selection, public_key))
+            case messages.Done() as done if not selection:
+                host.complete(done)
+            case other:
+                raise messages.make_unexpected_error(other)
+
+    async def _download(
+        self, host: _Host, connection: HostConnection, selection: Selection, public_key: bytes
+    ) -> messages.Done:
+        cluster = await self._start_cluster()
+        published = await cluster.publish(selection)
+        await connection.send(cluster.admit(public_key, published))
+        host.update(state="receiving", total_bytes=published.size)
+        while True:
+            match await connection.receive_any():
+                case messages.Receiving(done_bytes, total_bytes):
+                    host.update(done_bytes=done_bytes, total_bytes=total_bytes)
+                case messages.Done() as done:
+                    return done
+                case other:
+                    raise messages.make_unexpected_error(other)
+
+    async def _follow_writer(self, host: _Host, writer_name: str) -> None:
+        """Give a host the outcome of the one that writes their shared directory."""
+        host.update(state="waiting")
+        for writer in self._hosts:
+            if writer.status.host == writer_name and writer.status.state != "waiting":
+                await writer.finished.wait()
+                outcome = writer.status
+                host.update(state=outcome.state, error=outcome.error, shared_with=writer_name)
+                return
+        raise ProtocolError(f"invalid message: unknown host {writer_name!r}")
+
+    async def _start_cluster(self) -> TemporaryCluster:
+        async def run_cluster(task_status: trio.TaskStatus[TemporaryCluster]) -> None:
+            # The import takes most of a second, during which we must keep sending heartbeats.
+            await trio.to_thread.run_sync(import_module, "gossipcache.ssh.cluster")
+            from gossipcache.ssh.cluster import run_temporary_cluster
+
+            self._reserved_port.close()
+            async with run_temporary_cluster(self._source, self._port) as cluster:
+                task_status.started(cluster)
+                await trio.sleep_forever()
+
+        async with self._cluster_lock:
+            if self._cluster is None:
+                self._cluster = await self._cluster_nursery.start(run_cluster)
+        assert self._cluster is not None
+        return self._cluster
