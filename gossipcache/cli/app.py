@@ -32,8 +32,9 @@ COMMAND_SECTIONS = {
         "follow": "follow:follow_command",
     },
     "Sharing": {
-        "send": "direct:send_command",
+        "send": "send:send_command",
         "get": "direct:get_command",
+        "remote": "remote:remote_command",
         "push": "replication:push_command",
         "pin": "replication:pin_command",
         "unpin": "replication:unpin_command",

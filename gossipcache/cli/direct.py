@@ -16,7 +16,6 @@ from gossipcache.cli.options import (
     GlobalOptions,
     format_examples,
     global_options,
-    path_filter_options,
     read_token_argument,
 )
 from gossipcache.cli.output import print_stderr
@@ -42,37 +41,8 @@ ttl_option = click.option(
 )
 
 
-@click.command(
-    "send",
-    epilog=format_examples("send weights.bin", "send config.json shards/", "send - < weights.bin"),
-)
-@click.argument("paths", metavar="PATH...", nargs=-1, required=True)
-@click.option(
-    "--listen",
-    metavar="HOST:PORT",
-    help="Address to listen on (default: port 7111 on all interfaces).",
-)
-@click.option(
-    "--to", "code", metavar="CODE", help="Connect to a receiver running 'gossipcache get --listen'."
-)
-@click.option("--follow-links", is_flag=True, help="Follow symbolic links inside a directory.")
-@click.option("--times", is_flag=True, help="Preserve modification times.")
-@path_filter_options
-@ttl_option
-@global_options
-def send_command(options: GlobalOptions, /, paths: tuple[str, ...], **flags: Any) -> int:
-    """Send files or directories directly to another machine.
-
-    Prints a command to run on the other machine, then waits until the transfer is complete. No node
-    or cluster is needed. Several paths arrive side by side, as with cp -r. Use - as PATH to read
-    from stdin.
-
-    The transfer is encrypted, and the transfer code works only for the first receiver that uses it.
-    If the connection drops, the receiver can run the same command again to resume.
-
-    Stdin is sent as it arrives, and only its last 64 MiB can be sent again. A producer that crashes
-    looks like the end of the input, so check its exit code too.
-    """
+def send_with_code(options: GlobalOptions, paths: tuple[str, ...], **flags: Any) -> int:
+    """Send `paths` to the machine that runs `get`, and return the exit code."""
     if "-" in paths and len(paths) > 1:
         raise UsageError("cannot send stdin together with other paths", "send them separately")
     try:

@@ -1,0 +1,230 @@
+"""The `send` command: to hosts over SSH or Slurm, or to one machine with a transfer code."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from gossipcache.cli.direct import send_with_code, ttl_option
+from gossipcache.cli.options import (
+    GlobalOptions,
+    format_examples,
+    global_options,
+    path_filter_options,
+)
+from gossipcache.errors import Interrupted, UsageError
+from gossipcache.model.path_filter import PathFilter
+from gossipcache.model.results import HostStatus
+from gossipcache.model.units import escape_control_chars, format_size
+
+if TYPE_CHECKING:
+    import rich.progress
+
+_HOST_OPTIONS = ("delete", "dry_run", "rsh", "remote_command")
+_CODE_OPTIONS = ("listen", "ttl_s")
+
+
+@click.command(
+    "send",
+    epilog=format_examples(
+        "send llama --hosts gpu1,gpu2,gpu3 --to /data",
+        "send llama --to gpu1:/data --to gpu2:/scratch --delete",
+        "send llama --slurm --to /tmp",
+        "send weights.bin",
+        "send - < weights.bin",
+    ),
+)
+@click.argument("paths", metavar="PATH...", nargs=-1, required=True)
+@click.option(
+    "--to",
+    "targets",
+    multiple=True,
+    metavar="[HOST:]DIR|CODE",
+    help="The directory to write to (repeatable), or the code from 'gossipcache get --listen'.",
+)
+@click.option("--hosts", multiple=True, metavar="A,B", help="The hosts that get --to DIR.")
+@click.option(
+    "--hostfile",
+    type=click.Path(exists=True, dir_okay=False),
+    help="Read those hosts from the first word of each line.",
+)
+@click.option("--slurm", is_flag=True, help="Send to every node of the current Slurm job.")
+@click.option("--delete", is_flag=True, help="Delete the other files under DIR/NAME.")
+@click.option("--dry-run", is_flag=True, help="List what would change, and change nothing.")
+@click.option("--rsh", default="ssh", metavar="COMMAND", help="Use this command instead of ssh.")
+@click.option("--remote-command", metavar="PATH", help="The path of gossipcache on the hosts.")
+@click.option("--checksum", is_flag=True, help="Read every file, even those that seem unchanged.")
+@click.option("--follow-links", is_flag=True, help="Follow symbolic links inside a directory.")
+@click.option("--times", is_flag=True, help="Preserve modification times.")
+@path_filter_options
+@click.option(
+    "--listen",
+    metavar="HOST:PORT",
+    help="Address to wait on for 'gossipcache get' (default: port 7111 on all interfaces).",
+)
+@ttl_option
+@global_options
+def send_command(
+    options: GlobalOptions,
+    /,
+    paths: tuple[str, ...],
+    targets: tuple[str, ...],
+    hosts: tuple[str, ...],
+    hostfile: str | None,
+    **flags: Any,
+) -> int:
+    """Copy files or directories to other machines, without a cluster.
+
+    With hosts, each PATH is written to DIR/NAME on all of them, where NAME is its last component.
+    SSH must work without a prompt. A host receives only the files that differ, and passes them on
+    to the other hosts. Nothing keeps running afterwards. If the transfer is interrupted, run the
+    same command again to resume. The exit code is 7 if only some hosts fail.
+
+    Without hosts, prints a command to run on one other machine, then waits until the transfer is
+    complete. The transfer code in it works only for the first receiver that uses it. If the
+    connection drops, the receiver can run the same command again to resume.
+
+    With a transfer code, PATH may be - for stdin. It is sent as it arrives, and only its last
+    64 MiB can be sent again. A producer that crashes looks like the end of the input, so check its
+    exit code too.
+    """
+    names_host = any(":" in target for target in targets)
+    if hosts or hostfile or flags["slurm"] or names_host:
+        _reject_options(flags, _CODE_OPTIONS, "a transfer code")
+        _send_to_hosts(options, paths, targets, _list_hosts(hosts, hostfile), **flags)
+        return 0
+    _reject_options(flags, _HOST_OPTIONS, "hosts")
+    if len(targets) > 1:
+        raise UsageError("cannot send to several transfer codes", "use --to HOST:DIR")
+    del flags["slurm"], flags["checksum"]  # A transfer with a code reads every file anyway.
+    return send_with_code(options, paths, code=targets[0] if targets else None, **flags)
+
+
+def _reject_options(flags: dict[str, Any], names: tuple[str, ...], purpose: str) -> None:
+    """Remove the options `names` from `flags`, and raise `UsageError` if the user has set one."""
+    context = click.get_current_context()
+    for parameter in context.command.params:
+        if parameter.name not in names:
+            continue
+        del flags[parameter.name]
+        if context.get_parameter_source(parameter.name) is click.core.ParameterSource.COMMANDLINE:
+            raise UsageError(f"cannot use {parameter.opts[0]}: it applies only to {purpose}")
+
+
+def _list_hosts(lists: tuple[str, ...], hostfile: str | None) -> list[str]:
+    from gossipcache.ssh.destinations import read_hostfile
+
+    hosts = ",".join(lists).replace(",", " ").split()
+    return hosts + read_hostfile(hostfile) if hostfile else hosts
+
+
+def _send_to_hosts(
+    options: GlobalOptions,
+    paths: tuple[str, ...],
+    targets: tuple[str, ...],
+    hosts: list[str],
+    path_filter: PathFilter,
+    **flags: Any,
+) -> None:
+    from gossipcache.ssh.sender import send
+
+    if "-" in paths:
+        raise UsageError("cannot send stdin to hosts", "save it to a file first")
+    table = _HostTable(is_live=sys.stderr.isatty() and not (options.quiet or options.no_progress))
+    try:
+        send(
+            paths,
+            targets,
+            hosts=hosts,
+            include=path_filter.include,
+            exclude=path_filter.exclude,
+            progress=table.update,
+            warn=options.warn,
+            **flags,
+        )
+    except KeyboardInterrupt:
+        raise Interrupted("interrupted", "run the same command again to resume") from None
+    finally:
+        table.close()
+        statuses = list(table.statuses.values())
+        if statuses:
+            options.print_result({"hosts": statuses}, lambda: _format_rows(statuses))
+
+
+class _HostTable:
+    """The latest status of each host, drawn on stderr as one progress bar each if `is_live`."""
+
+    def __init__(self, *, is_live: bool) -> None:
+        self.statuses: dict[int, HostStatus] = {}
+        self._is_live = is_live
+        self._display: rich.progress.Progress | None = None
+        self._rows: dict[int, rich.progress.TaskID] = {}
+
+    def update(self, status: HostStatus) -> None:
+        self.statuses[status.index] = status
+        if not self._is_live:
+            return
+        display = self._display or self._start_display()
+        if status.index not in self._rows:
+            self._rows[status.index] = display.add_task(status.host, total=None, outcome="")
+        row = self._rows[status.index]
+        if status.is_final:
+            outcome = escape_control_chars(_describe_outcome(status))
+            display.update(row, total=1, completed=int(status.error is None), outcome=outcome)
+        elif status.total_bytes:
+            outcome = f"{format_size(status.done_bytes)} of {format_size(status.total_bytes)}"
+            display.update(row, total=status.total_bytes, completed=status.done_bytes)
+            display.update(row, outcome=outcome)
+        else:
+            display.update(row, outcome=status.state)
+
+    def _start_display(self) -> rich.progress.Progress:
+        from rich.console import Console
+        from rich.progress import BarColumn, Progress, TextColumn
+
+        self._display = Progress(
+            TextColumn("{task.description}", markup=False),
+            BarColumn(bar_width=24),
+            TextColumn("{task.fields[outcome]}", markup=False),
+            console=Console(stderr=True),
+            transient=True,
+        )
+        self._display.start()
+        return self._display
+
+    def close(self) -> None:
+        if self._display is not None:
+            self._display.stop()
+
+
+def _format_rows(statuses: list[HostStatus]) -> Iterator[str]:
+    width = max(len(status.host) for status in statuses)
+    for status in statuses:
+        yield f"{status.host:<{width}}  {_describe_outcome(status)}"
+        for change in status.changes:
+            yield f"  {change.action:<7} {change.path}"
+
+
+def _describe_outcome(status: HostStatus) -> str:
+    if status.error is not None:
+        return f"failed  {status.error.message}"
+    if status.state == "receiving":
+        return f"stopped  the partial download stays in {status.partial_path}"
+    if not status.is_final:
+        return "stopped"
+    if status.shared_with:
+        return f"done    shares its directory with {status.shared_with}"
+    counts = {"added": status.added, "updated": status.updated, "deleted": status.deleted}
+    changes = ", ".join(f"{count} {action}" for action, count in counts.items() if count)
+    if not changes:
+        return "up to date"
+    if status.changes:
+        return f"would have {changes}"
+    notes = " (resumed)" if status.is_resumed else ""
+    if status.is_tunneled:
+        notes += " (through the SSH tunnel)"
+    size = format_size(status.network_bytes)
+    return f"done    {size} in {status.seconds:.1f} s{notes}; {changes}"

@@ -1,0 +1,237 @@
+"""Tests for `send`, with real processes behind a stand-in for ssh."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import subprocess
+import sys
+import time
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from gossipcache import send
+from gossipcache.errors import Conflict, PartialFailure, UnsupportedVersion, UsageError
+from gossipcache.model.results import HostStatus
+from gossipcache.ssh import messages
+from gossipcache.ssh.digests import DigestCache
+from gossipcache.transfer.files.stat_cache import CLOCK_TICK_NS
+from tests.ssh.conftest import FakeHosts
+
+MIB = 2**20
+
+
+@pytest.fixture
+def model(tmp_path: Path) -> Path:
+    model = tmp_path / "model"
+    (model / "sub").mkdir(parents=True)
+    (model / "empty").mkdir()
+    (model / "weights").write_bytes(os.urandom(20 * MIB))
+    (model / "sub/config").write_text("one")
+    (model / "run").write_text("#!/bin/sh\n")
+    (model / "run").chmod(0o755)
+    (model / "link").symlink_to("sub/config")
+    time.sleep(CLOCK_TICK_NS / 10**9)  # Younger files are not remembered.
+    return model
+
+
+def send_to_both(hosts: FakeHosts, path: Any, **options: Any) -> tuple[HostStatus, ...]:
+    return send(path, "data", hosts=["a", "b"], rsh=hosts.rsh, **options)
+
+
+def describe(root: Path) -> dict[Path, object]:
+    """Return everything about a directory that `send` preserves."""
+    found: dict[Path, object] = {}
+    for path in root.rglob("*"):
+        if path.is_symlink():
+            found[path.relative_to(root)] = path.readlink()
+        else:
+            content = path.read_bytes() if path.is_file() else None
+            found[path.relative_to(root)] = content, path.stat().st_mode
+    return found
+
+
+def count_changes(status: HostStatus) -> tuple[int, int, int]:
+    return status.added, status.updated, status.deleted
+
+
+@pytest.mark.slow
+def test_send_leaves_only_the_output_and_reads_nothing_twice(
+    hosts: FakeHosts, model: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    before = (model / "weights").stat()
+    assert list(map(count_changes, send_to_both(hosts, model))) == [(5, 0, 0)] * 2
+    for host in (hosts.a, hosts.b):
+        assert describe(host / "data/model") == describe(model)
+        assert os.listdir(host / "data") == ["model"]
+        assert (host / "data/model/weights").stat().st_nlink == 1
+    assert (model / "weights").stat().st_ctime_ns == before.st_ctime_ns
+    monkeypatch.delattr(DigestCache, "hash_file")
+    assert list(map(count_changes, send_to_both(hosts, model))) == [(0, 0, 0)] * 2
+
+
+@pytest.mark.slow
+def test_send_transfers_only_what_each_host_lacks(hosts: FakeHosts, model: Path) -> None:
+    send(model, "a:data", rsh=hosts.rsh)
+    (hosts.a / "data/model/weights").chmod(0o600)
+    with (model / "weights").open("r+b") as file:
+        file.write(b"changed")
+    (model / "weights").chmod(0o600)
+    (model / "sub/config").write_text("two")
+    (model / "run").chmod(0o644)
+    (model / "link").unlink()
+    (model / "link").symlink_to("run")
+    old_host, new_host = send_to_both(hosts, model)
+    assert count_changes(old_host) == (0, 4, 0)
+    assert old_host.network_bytes <= 4 * MIB
+    assert new_host.network_bytes >= 20 * MIB
+    assert describe(hosts.a / "data/model") == describe(model)
+
+
+@pytest.mark.slow
+def test_send_repairs_an_edit_that_kept_size_and_mtime(hosts: FakeHosts, model: Path) -> None:
+    send_to_both(hosts, model, times=True)
+    config = hosts.a / "data/model/sub/config"
+    before = config.stat()
+    config.write_text("eno")
+    os.utime(config, ns=(before.st_atime_ns, before.st_mtime_ns))
+    statuses = send_to_both(hosts, model, times=True)
+    assert list(map(count_changes, statuses)) == [(0, 1, 0), (0, 0, 0)]
+    assert config.read_text() == "one"
+
+
+@pytest.mark.slow
+def test_delete_removes_only_unselected_files_under_the_name(hosts: FakeHosts, model: Path) -> None:
+    output = hosts.a / "data/model"
+    (output / "run/inner").mkdir(parents=True)
+    (hosts.a / "elsewhere").mkdir()
+    (output / "sub").symlink_to(hosts.a / "elsewhere")
+    kept = [hosts.a / "data/other", hosts.a / "elsewhere/config", output / "notes.log"]
+    for path in (*kept, output / "extra"):
+        path.write_text("one")
+    with pytest.raises(Conflict):
+        send(model, "a:data", rsh=hosts.rsh)
+    before = describe(hosts.a / "data")
+
+    options: dict[str, Any] = {"delete": True, "exclude": "*.log"}
+    planned, _ = send_to_both(hosts, model, dry_run=True, **options)
+    deleted = [change.path for change in planned.changes if change.action == "deleted"]
+    assert deleted == ["model/extra", "model/run/inner", "model/sub"]
+    assert describe(hosts.a / "data") == before
+    assert not (hosts.b / "data").exists()
+
+    done, _ = send_to_both(hosts, model, **options)
+    assert count_changes(done) == count_changes(planned)
+    for path in kept:
+        path.unlink()
+    assert describe(output) == describe(model)
+
+
+@pytest.mark.slow
+def test_delete_works_when_nothing_has_to_be_sent(hosts: FakeHosts, tmp_path: Path) -> None:
+    (tmp_path / "empty").mkdir()
+    (hosts.a / "empty").mkdir()
+    (hosts.a / "empty/extra").touch()
+    [status] = send(tmp_path / "empty", "a:", delete=True, rsh=hosts.rsh)
+    assert count_changes(status) == (0, 0, 1)
+    assert not os.listdir(hosts.a / "empty")
+    assert not list(hosts.a.glob("*partial"))
+
+
+@pytest.mark.slow
+def test_send_treats_hostile_paths_as_data(hosts: FakeHosts, tmp_path: Path) -> None:
+    name = os.fsdecode(b"-$(touch pwned) `touch pwned`;'\"\n\xff")
+    paths = [tmp_path / name, tmp_path / "second"]
+    for path in paths:
+        path.write_text("content")
+    send(paths, f"a:{name}", rsh=hosts.rsh)
+    assert set(os.listdir(hosts.a / name)) == {name, "second"}
+    assert not list(tmp_path.rglob("pwned"))
+
+
+@pytest.mark.slow
+def test_send_writes_a_shared_directory_once(hosts: FakeHosts, model: Path, tmp_path: Path) -> None:
+    statuses = send(model, str(tmp_path / "nfs"), hosts=["a", "b"], rsh=hosts.rsh)
+    assert sum(bool(status.shared_with) for status in statuses) == 1
+    assert describe(tmp_path / "nfs/model") == describe(model)
+    assert os.listdir(tmp_path / "nfs") == ["model"]
+
+
+def print_messages(*sent: messages.Message) -> str:
+    data = b"".join(map(messages.encode_message, sent))
+    return f"printf %s {shlex.quote(data.decode())}"
+
+
+NOTHING_FOUND = messages.Inventory(frozenset((0, 10**9)), frozenset(), {}, ())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("profile", "code"),
+    [
+        ("echo 'Permission denied' >&2; exit 255", "unreachable"),
+        ("echo 'gossipcache-message:{'; exit", "protocol"),
+        (print_messages(messages.Hello(), messages.Finish()) + "; exit", "protocol"),
+        (print_messages(messages.Hello(), NOTHING_FOUND, messages.Done(0)) + "; exit", "protocol"),
+        (
+            print_messages(messages.Hello(), NOTHING_FOUND, messages.Shared("a")) + "; exit",
+            "protocol",
+        ),
+        ("touch data", "error"),
+    ],
+    ids=[
+        "refused",
+        "malformed",
+        "unexpected",
+        "done-early",
+        "shares-with-itself",
+        "not-a-directory",
+    ],
+)
+def test_host_fails_alone(hosts: FakeHosts, model: Path, profile: str, code: str) -> None:
+    (hosts.a / "profile").write_text(profile)
+    (hosts.b / "profile").write_text("printf 'Welcome!'")
+    latest: dict[str, HostStatus] = {}
+    with pytest.raises(PartialFailure):
+        send_to_both(hosts, model, progress=lambda status: latest.update({status.host: status}))
+    assert latest["a"].error is not None
+    assert latest["a"].error.code == code
+    assert describe(hosts.b / "data/model") == describe(model)
+
+
+@pytest.mark.slow
+def test_send_refuses_missing_or_different_build(
+    hosts: FakeHosts, model: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with pytest.raises(UnsupportedVersion):
+        send_to_both(hosts, model, remote_command="/missing/gossipcache")
+    monkeypatch.setattr(messages, "compute_build_id", lambda: "other")
+    with pytest.raises(UnsupportedVersion):
+        send_to_both(hosts, model)
+
+
+@pytest.mark.parametrize("paths", [[], ["missing"], [""], ["/"], ["/dev/null"], ["one", "./one"]])
+def test_send_rejects_unusable_paths(
+    paths: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "one").touch()
+    with pytest.raises(UsageError):
+        send(paths, "a:data", rsh="false")
+
+
+@pytest.mark.slow
+def test_command_escapes_the_output_of_a_host(hosts: FakeHosts, model: Path) -> None:
+    (hosts.a / "profile").write_text(r"printf '\033]0;title\007' >&2; exit 255")
+    arguments = ["send", str(model), "--hosts", "a,b", "--to", "data", "--rsh", hosts.rsh]
+    result = subprocess.run(
+        [sys.executable, "-m", "gossipcache", *arguments], capture_output=True, check=False
+    )
+    assert result.returncode == PartialFailure.exit_code
+    assert [line.split()[:2] for line in result.stdout.splitlines()] == [
+        [b"a", b"failed"],
+        [b"b", b"done"],
+    ]
+    assert b"\033" not in result.stdout + result.stderr
