@@ -195,6 +195,12 @@ class Network:
                 self._run_on_router("ip", "rule", "add", *rule.split())
                 self._rules.append(rule)
 
+    def allow_replies(self, target: Machine, port: int) -> None:
+        """Exempt the connections that `target` makes to a TCP port from the rules added so far."""
+        rule = f"to {target.address} ipproto tcp sport {port} table main"
+        self._run_on_router("ip", "rule", "add", *rule.split())
+        self._rules.append(rule)
+
     def heal(self) -> None:
         """Remove all rules added by `drop` and `block`."""
         while self._rules:

@@ -1,0 +1,320 @@
+"""End-to-end tests for `send` to hosts, as an ordinary user and through real sshd."""
+
+from __future__ import annotations
+
+import compileall
+import json
+import os
+import signal
+import subprocess
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+
+import gossipcache
+from bench.directory_data import verify_copy
+from bench.measure import MIB
+from bench.netns import COMMAND_TIMEOUT_S, GOSSIPCACHE_COMMAND, Machine
+from bench.ssh_hosts import HOME, TEMPORARY_DIRECTORY, USER_ID, SshNetwork, create_ssh_network
+from tests.e2e.cluster import random_file
+
+pytestmark = pytest.mark.slow
+
+NAME = "model"
+PARTIAL_NAME = f".{NAME}.gossipcache-partial"
+DESTINATION = f"{HOME}/data"
+LARGE_BYTES = 48 * MIB
+LINK_BYTES_PER_S = 20 * MIB
+"""Slow enough to interrupt a large file half-way."""
+SOME_HOSTS_FAILED = 7
+EXIT_LIMIT_S, LOST_LINK_LIMIT_S = 5.0, 20.0
+
+
+class Lab:
+    """A sender with a file to send, and two hosts."""
+
+    def __init__(self, machines: SshNetwork) -> None:
+        self.network, self.sender, self.hosts = machines
+        self.source = random_file(self.sender.directory / NAME, 1000)
+        self.permanent_pids: set[int] = set()
+        self.accept_running_processes()
+
+    def build_arguments(self, *flags: str) -> list[str]:
+        names = ",".join(host.name for host in self.hosts)
+        return ["send", NAME, "--hosts", names, "--to", DESTINATION, *flags]
+
+    def send(self, *flags: str, exit_code: int = 0) -> str:
+        """Send the source to both hosts, and return all that the command prints."""
+        result = self.sender.gossipcache(*self.build_arguments(*flags), exit_code=exit_code)
+        return result.stdout + result.stderr
+
+    def start_large_transfer(self) -> subprocess.Popen[str]:
+        """Start sending a large file, and return when each host has received a third of it."""
+        random_file(self.source, LARGE_BYTES)
+        self.network.limit_bandwidth(self.as_root(self.sender), LINK_BYTES_PER_S)
+        process = self.sender.start_process(*GOSSIPCACHE_COMMAND, *self.build_arguments())
+        deadline = time.monotonic() + COMMAND_TIMEOUT_S
+        while min(self.count_received_bytes()) < LARGE_BYTES // 3:
+            assert process.poll() is None, process.communicate()[0]
+            assert time.monotonic() < deadline
+            time.sleep(0.01)
+        return process
+
+    def count_received_bytes(self) -> list[int]:
+        return [host.read_traffic().received_bytes for host in self.hosts]
+
+    def as_root(self, machine: Machine) -> Machine:
+        return next(other for other in self.network.machines if other.name == machine.name)
+
+    def mount_disk(self, host: Machine, size_bytes: int) -> None:
+        """Give the destination a file system of its own."""
+        host.run("mkdir", DESTINATION)
+        options = f"size={size_bytes},uid={USER_ID}"
+        self.as_root(host).run("mount", "-t", "tmpfs", "-o", options, "none", DESTINATION)
+
+    def accept_running_processes(self) -> None:
+        for machine in self.network.machines:
+            self.permanent_pids.update(machine.list_processes())
+
+    def list_new_processes(self, machine: Machine) -> dict[int, str]:
+        processes = machine.list_processes()
+        return {pid: processes[pid] for pid in processes.keys() - self.permanent_pids}
+
+    def expect_no_processes(self, deadline: float) -> None:
+        """Assert that the commands of `send` end before `deadline`, on every machine."""
+        for machine in self.network.machines:
+            while processes := self.list_new_processes(machine):
+                assert time.monotonic() < deadline, f"{machine.name}: {processes}"
+                time.sleep(0.05)
+
+    def expect_only_output(self, hosts: Sequence[Machine]) -> None:
+        """Assert that `hosts` have a copy, and that no process or temporary file is left."""
+        self.expect_no_processes(time.monotonic() + EXIT_LIMIT_S)
+        for host in hosts:
+            destination = get_path(host, DESTINATION)
+            assert os.listdir(destination) == [NAME]
+            verify_copy(self.source, destination / NAME)
+        for machine in (self.sender, *hosts):
+            assert os.listdir(get_path(machine, TEMPORARY_DIRECTORY)) == []
+
+
+def get_path(machine: Machine, path: str) -> Path:
+    """Return where we see the file that `machine` sees at `path`."""
+    return Path(f"/proc/{machine.holder_pid}/root{path}")
+
+
+def find_row(output: str, host: Machine) -> str:
+    """Return the last line that reports on `host`, without the host's name."""
+    rows = [line for line in output.splitlines() if line.startswith(f"{host.name} ")]
+    assert rows, output
+    return rows[-1].removeprefix(host.name).strip()
+
+
+def expect_failure(output: str, host: Machine, cause: str) -> None:
+    row = find_row(output, host)
+    assert row.startswith("failed"), output
+    assert cause in row, output
+
+
+@pytest.fixture(scope="module", autouse=True)
+def bytecode() -> None:
+    """Compile the package, because the user may not write its bytecode."""
+    compileall.compile_dir(Path(gossipcache.__file__).parent, quiet=1)
+
+
+@pytest.fixture
+def lab(tmp_path: Path) -> Iterator[Lab]:
+    with create_ssh_network(tmp_path, 2) as machines:
+        yield Lab(machines)
+
+
+def test_send_leaves_only_output(lab: Lab) -> None:
+    lab.source.unlink()
+    lab.source.mkdir()
+    random_file(lab.source / "weights", 20 * MIB)
+    random_file(lab.source / "config.json", 100)
+
+    output = lab.send()
+
+    lab.expect_only_output(lab.hosts)
+    assert "tunnel" not in output
+    for host in lab.hosts:
+        assert find_row(output, host).startswith("done")
+        status = get_path(host, f"{DESTINATION}/{NAME}/weights").stat()
+        assert (status.st_uid, status.st_nlink, status.st_mode & 0o700) == (USER_ID, 1, 0o600)
+
+    output = lab.send()
+
+    lab.expect_only_output(lab.hosts)
+    assert [find_row(output, host) for host in lab.hosts] == ["up to date"] * 2
+
+
+def test_host_fails_alone_when_unreachable(lab: Lab) -> None:
+    healthy, unreachable = lab.hosts
+    lab.network.block_traffic(None, unreachable, response="error")
+
+    output = lab.send(exit_code=SOME_HOSTS_FAILED)
+
+    expect_failure(output, unreachable, "No route to host")
+    lab.expect_only_output([healthy])
+
+
+def test_host_needs_space_for_one_copy_and_fails_alone_without(lab: Lab) -> None:
+    tight, full = lab.hosts
+    random_file(lab.source, LARGE_BYTES)
+    lab.mount_disk(tight, LARGE_BYTES + 5 * MIB)
+    lab.mount_disk(full, LARGE_BYTES - MIB)
+
+    output = lab.send(exit_code=SOME_HOSTS_FAILED)
+
+    expect_failure(output, full, "space")
+    assert full.read_traffic().received_bytes < MIB
+    lab.expect_only_output([tight])
+
+
+def test_host_fails_alone_when_killed(lab: Lab) -> None:
+    healthy, killed = lab.hosts
+    process = lab.start_large_transfer()
+
+    for pid in lab.list_new_processes(killed):
+        with suppress(ProcessLookupError):
+            os.kill(pid, signal.SIGKILL)
+    output, _ = process.communicate(timeout=COMMAND_TIMEOUT_S)
+
+    assert process.returncode == SOME_HOSTS_FAILED, output
+    expect_failure(output, killed, "onnection")
+    lab.expect_only_output([healthy])
+
+    assert find_row(lab.send(), healthy) == "up to date"
+    lab.expect_only_output(lab.hosts)
+
+
+def test_host_fails_alone_and_stops_when_unplugged(lab: Lab) -> None:
+    healthy, unplugged = lab.hosts
+    process = lab.start_large_transfer()
+
+    lab.network.unplug(unplugged)
+    deadline = time.monotonic() + LOST_LINK_LIMIT_S
+    # Only TCP's timeout ends sshd's side of a dead connection.
+    for pid, command in lab.list_new_processes(unplugged).items():
+        if command.startswith("sshd"):
+            lab.permanent_pids.add(pid)
+    lab.expect_no_processes(deadline)
+    output, _ = process.communicate(timeout=COMMAND_TIMEOUT_S)
+
+    assert process.returncode == SOME_HOSTS_FAILED, output
+    expect_failure(output, unplugged, "respon")
+    lab.expect_only_output([healthy])
+
+    lab.network.plug(unplugged)
+    assert "resumed" in find_row(lab.send(), unplugged)
+    lab.expect_only_output(lab.hosts)
+
+
+@pytest.mark.parametrize("signal_number", [signal.SIGINT, signal.SIGKILL], ids=["int", "kill"])
+def test_send_stops_everywhere_and_resumes_when_interrupted(
+    lab: Lab, signal_number: signal.Signals
+) -> None:
+    process = lab.start_large_transfer()
+    kept_bytes = lab.count_received_bytes()
+
+    process.send_signal(signal_number)
+    lab.expect_no_processes(time.monotonic() + EXIT_LIMIT_S)
+
+    assert "Traceback" not in process.communicate()[0]
+    assert os.listdir(get_path(lab.sender, TEMPORARY_DIRECTORY)) == []
+    for host in lab.hosts:
+        assert os.listdir(get_path(host, DESTINATION)) == [PARTIAL_NAME]
+
+    counters = lab.count_received_bytes()
+    output = lab.send()
+
+    lab.expect_only_output(lab.hosts)
+    for host, kept, before in zip(lab.hosts, kept_bytes, counters, strict=True):
+        assert "resumed" in find_row(output, host)
+        fetched_bytes = host.read_traffic().received_bytes - before
+        assert fetched_bytes <= LARGE_BYTES - kept + 0.1 * LARGE_BYTES
+
+
+def test_send_uses_tunnel_when_sender_is_firewalled(lab: Lab) -> None:
+    random_file(lab.source, 20 * MIB)
+    lab.network.block_traffic(None, lab.sender)
+    lab.network.allow_replies(lab.sender, port=22)
+
+    output = lab.send()
+
+    assert "tunnel" in output
+    lab.expect_only_output(lab.hosts)
+
+
+def test_send_closes_tunnel_when_connection_is_shared(lab: Lab) -> None:
+    with (lab.sender.directory / ".ssh/config").open("a") as config:
+        config.write("Host *\nControlMaster auto\nControlPath ~/.ssh/%h\nControlPersist yes\n")
+    # One host has a master already, and `send` starts the other's.
+    lab.sender.run("ssh", lab.hosts[0].name, "true")
+
+    lab.send()
+
+    for host in lab.hosts:
+        listeners = host.run("ss", "--no-header", "--listening", "--tcp", "not sport = 22")
+        assert listeners.stdout == ""
+        lab.sender.run("ssh", "-O", "exit", host.name)
+    lab.expect_only_output(lab.hosts)
+
+
+def test_send_succeeds_when_forwarding_is_refused_or_profile_prints(lab: Lab) -> None:
+    strict, noisy = lab.hosts
+    authorized_key = strict.directory / ".ssh/id_ed25519.pub"
+    authorized_key.write_text(f"no-port-forwarding {authorized_key.read_text()}")
+    (noisy.directory / ".bashrc").write_text("echo '{}'; echo warning >&2; printf 'Welcome\\377'")
+    with (lab.sender.directory / ".ssh/config").open("a") as config:
+        config.write("Host *\nExitOnForwardFailure yes\n")
+
+    lab.send()
+
+    lab.expect_only_output(lab.hosts)
+
+
+def test_send_does_not_copy_source_when_it_is_read_only(lab: Lab) -> None:
+    random_file(lab.source, LARGE_BYTES)
+    changed_at_ns = lab.source.stat().st_ctime_ns
+    root = lab.as_root(lab.sender)
+    root.run("mount", "-o", "remount,bind,ro", HOME)
+    root.run("mount", "-t", "tmpfs", "-o", "size=4m", "none", TEMPORARY_DIRECTORY)
+
+    lab.send()
+
+    lab.expect_only_output(lab.hosts)
+    assert lab.source.stat().st_ctime_ns == changed_at_ns
+
+
+def test_send_succeeds_when_hosts_share_directory(lab: Lab) -> None:
+    first, second = lab.hosts
+    random_file(lab.source, 20 * MIB)
+    for host in lab.hosts:
+        host.run("mkdir", DESTINATION)
+    lab.as_root(second).run("mount", "--bind", first.directory / "data", DESTINATION)
+
+    output = lab.send()
+
+    assert "failed" not in output
+    lab.expect_only_output(lab.hosts)
+
+
+def test_send_leaves_permanent_nodes_untouched(lab: Lab) -> None:
+    member = lab.hosts[0]
+    founded = json.loads(lab.sender.gossipcache("--json", "cluster", "init").stdout)
+    member.gossipcache("join", founded["code"])
+    lab.accept_running_processes()
+    nodes = {machine.name: machine.list_processes() for machine in (lab.sender, member)}
+
+    lab.send()
+
+    lab.expect_only_output(lab.hosts)
+    for machine in (lab.sender, member):
+        assert machine.list_processes() == nodes[machine.name]
+        assert json.loads(machine.gossipcache("--json", "ls", "--local").stdout)["tasks"] == []
+    assert lab.hosts[1].name not in member.gossipcache("members").stdout
