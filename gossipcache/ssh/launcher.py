@@ -40,6 +40,8 @@ _SEND_CHUNK_BYTES = 64 * 1024
 _OTHER_BUILD_STATUS, _NOT_FOUND_STATUS = 126, 127
 _SSH_OPTIONS = (
     "-T", "-o", "BatchMode=yes", "-o", "ConnectTimeout=10",
+    # The tunnel is only a fallback, so a host may refuse it.
+    "-o", "ExitOnForwardFailure=no",
     # These end ssh itself if the link is lost after we have been killed.
     "-o", "ServerAliveInterval=5", "-o", "ServerAliveCountMax=3",
 )  # fmt: skip
