@@ -23,7 +23,7 @@ from gossipcache.model.units import escape_control_chars, format_size
 if TYPE_CHECKING:
     import rich.progress
 
-_HOST_OPTIONS = ("delete", "dry_run", "rsh", "remote_command")
+_HOST_OPTIONS = ("delete", "dry_run", "rsh", "remote_command", "install")
 _CODE_OPTIONS = ("listen", "ttl_s")
 
 
@@ -56,6 +56,7 @@ _CODE_OPTIONS = ("listen", "ttl_s")
 @click.option("--dry-run", is_flag=True, help="List what would change, and change nothing.")
 @click.option("--rsh", default="ssh", metavar="COMMAND", help="Use this command instead of ssh.")
 @click.option("--remote-command", metavar="PATH", help="The path of gossipcache on the hosts.")
+@click.option("--install", is_flag=True, help="Install this build on the hosts that lack it.")
 @click.option("--checksum", is_flag=True, help="Read every file, even those that seem unchanged.")
 @click.option("--follow-links", is_flag=True, help="Follow symbolic links inside a directory.")
 @click.option("--times", is_flag=True, help="Preserve modification times.")

@@ -653,7 +653,7 @@ class HostStatus(Struct, frozen=True):
     host: str
     directory: str
     state: Literal[
-        "connecting", "comparing", "hashing", "receiving", "waiting", "done", "failed"
+        "connecting", "installing", "comparing", "hashing", "receiving", "waiting", "done", "failed"
     ] = "connecting"
     seconds: float = 0.0
     done_bytes: int = 0

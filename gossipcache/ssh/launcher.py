@@ -10,7 +10,7 @@ import subprocess
 import sys
 from collections import deque
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, suppress
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TypeVar
@@ -69,6 +69,8 @@ class Launcher:
     remote_command: str | None = None
     """The executable on the hosts. By default, we search the usual places."""
     use_slurm: bool = False
+    install: bool = False
+    """Whether `--install` applies, whose virtualenv then takes over from `remote_command`."""
     tunnel_port: int | None = None
     """A local port that ssh forwards from the same port on each host's loopback interface."""
 
@@ -89,14 +91,17 @@ class Launcher:
 
     def _build_launch_script(self) -> str:
         build_id = messages.compute_build_id()
+        installed = VENV_PATH.format(build_id=build_id) + "/bin/gossipcache"
         candidates = [
-            VENV_PATH.format(build_id=build_id) + "/bin/gossipcache",
+            installed,
             shlex.quote(str(Path(sys.executable).with_name("gossipcache"))),
             "gossipcache",
             '"$HOME/.local/bin/gossipcache"',
         ]
         if self.remote_command:
             candidates = [shlex.quote(self.remote_command)]
+            if self.install:
+                candidates.append(installed)
         return _LAUNCH_SCRIPT.format(
             candidates=" ".join(candidates),
             build_id=build_id,
@@ -104,10 +109,14 @@ class Launcher:
             other_build=_OTHER_BUILD_STATUS,
         )
 
-    @asynccontextmanager
-    async def connect(self, host: str) -> AsyncIterator[HostConnection]:
+    def connect(self, host: str) -> AbstractAsyncContextManager[HostConnection]:
         """Start `gossipcache remote` on `host` for the block. Its first message is `Hello`."""
-        command = self.build_command(host, self._build_launch_script())
+        return self.run_script(host, self._build_launch_script())
+
+    @asynccontextmanager
+    async def run_script(self, host: str, script: str) -> AsyncIterator[HostConnection]:
+        """Run the `sh` script `script` on `host` for the block."""
+        command = self.build_command(host, script)
         try:
             # In a session of its own, ssh does not get our Ctrl-C, so the host can save its work.
             process = await trio.lowlevel.open_process(

@@ -50,6 +50,14 @@ class Hello(_Message, frozen=True):
     """The host has found an executable of our build."""
 
 
+class Install(_Message, frozen=True):
+    """Carries our build to a host that lacks it. The host runs `script`, which answers `Done`."""
+
+    script: str
+    wheel_name: str
+    wheel: bytes
+
+
 class Compare(_Message, frozen=True):
     """Asks which entries of a listing exist in `directory`."""
 
@@ -135,7 +143,7 @@ class Failed(_Message, frozen=True):
 
 Message = (
     Heartbeat | Hello | Compare | Inventory | Prepare | Ready | Shared | Download | Receiving | Done
-    | Finish | Failed
+    | Finish | Failed | Install
 )  # fmt: skip
 
 

@@ -59,6 +59,7 @@ def send(
     exclude: Patterns = (),
     rsh: str = "ssh",
     remote_command: str | None = None,
+    install: bool = False,
     progress: StatusCallback = lambda _status: None,
     warn: Callable[[str], None] = lambda _warning: None,
 ) -> tuple[HostStatus, ...]:
@@ -81,6 +82,7 @@ def send(
         exclude: Neither send nor delete the files that match these.
         rsh: The command to use instead of `ssh`. It must accept the same options.
         remote_command: The path of `gossipcache` on the hosts.
+        install: Install this build on the hosts that lack it, in a virtualenv that stays.
         progress: Called whenever the status of a host changes, including when it fails.
         warn: Called with each warning.
 
@@ -105,7 +107,8 @@ def send(
     request = messages.Compare(
         os.urandom(8).hex(), "", b"", listing, delete, dry_run, checksum, path_filter
     )
-    broadcast = _Broadcast(source, request, Launcher(rsh, remote_command, slurm), progress)
+    launcher = Launcher(rsh, remote_command, use_slurm=slurm, install=install)
+    broadcast = _Broadcast(source, request, launcher, progress)
     try:
         statuses = run_interruptibly(partial(broadcast.run, destinations))
     finally:
@@ -195,6 +198,8 @@ class _Broadcast:
         try:
             async with AsyncExitStack() as stack:
                 async with self._logins:
+                    if self._launcher.install:
+                        await self._install(host)
                     connecting = self._launcher.connect(host.destination.host)
                     connection = await stack.enter_async_context(connecting)
                     await connection.receive(messages.Hello)
@@ -205,6 +210,13 @@ class _Broadcast:
         except (GossipcacheError, OSError) as exception:
             error = normalize_error(exception)
             host.update(state="failed", error=JoinFailure(error.code, error.message, error.hint))
+
+    async def _install(self, host: _Host) -> None:
+        from gossipcache.ssh.install import ensure_installed
+
+        launcher = dataclasses.replace(self._launcher, tunnel_port=None)
+        on_install = partial(host.update, state="installing")
+        await ensure_installed(launcher, host.destination.host, on_install)
 
     async def _update_host(self, host: _Host, connection: HostConnection) -> None:
         name, directory = host.destination

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from pathlib import Path
 
 import pytest
@@ -11,8 +12,19 @@ FAKE_SSH = """\
 case "$*" in *"-O cancel"*) exit 255 ;; esac
 while [ "$1" != -- ]; do shift; done
 cd "$(dirname "$0")/$2" || exit 255
+PATH=$PWD/../bin:$PATH
 if [ -e profile ]; then . ./profile; fi
 HOME=$PWD XDG_CACHE_HOME=$PWD/.cache exec sh -c "$3"
+"""
+FAKE_UV = """\
+#!/bin/sh -e
+echo "$1" >>uv.log
+for last; do :; done
+if [ "$1" = venv ]; then exec {python} -m venv --without-pip "$last"; fi
+packages=$(echo "$(dirname "$last")"/lib/*/site-packages)
+{python} -m zipfile --extract "$last" "$packages"
+echo {dependencies} >"$packages/dependencies.pth"
+if [ -e after-pip ]; then . ./after-pip; fi
 """
 
 
@@ -27,6 +39,14 @@ class FakeHosts:
         ssh.write_text(FAKE_SSH)
         ssh.chmod(0o755)
         self.rsh = str(ssh)
+
+    def provide_uv(self) -> None:
+        """Let `--install` work without an index. It ends with the host's file `after-pip`."""
+        dependencies = Path(pytest.__file__).parent.parent
+        uv = self.a.parent / "bin/uv"
+        uv.parent.mkdir(exist_ok=True)
+        uv.write_text(FAKE_UV.format(python=sys.executable, dependencies=dependencies))
+        uv.chmod(0o755)
 
 
 @pytest.fixture
