@@ -5,6 +5,7 @@ from __future__ import annotations
 import importlib.metadata
 import io
 import shlex
+import tomllib
 import zipfile
 from collections.abc import Callable
 from contextlib import suppress
@@ -14,9 +15,11 @@ from pathlib import Path
 import trio
 
 from gossipcache.errors import UnsupportedVersion
+from gossipcache.model.version import __version__
 from gossipcache.ssh import install_script, messages
 from gossipcache.ssh.launcher import VENV_PATH, Launcher
 
+_PACKAGE = Path(__file__).parent.parent
 _WHEEL_FILE = "Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n"
 _BOOTSTRAP = (
     "import json, signal, sys; "
@@ -65,23 +68,33 @@ def build_wheel() -> tuple[str, bytes]:
 
     The wheel has no entry points, because `install_script` writes the command itself.
     """
-    try:
-        distribution = importlib.metadata.distribution("gossipcache")
-    except importlib.metadata.PackageNotFoundError:
-        raise UnsupportedVersion(
-            "cannot install gossipcache: this copy has no package metadata",
-            "install it on this machine with pip, pipx or uv",
-        ) from None
-    stem = f"gossipcache-{distribution.version}"
-    package, buffer = Path(__file__).parent.parent, io.BytesIO()
+    stem = f"gossipcache-{__version__}"
+    metadata = f"Metadata-Version: 2.1\nName: gossipcache\nVersion: {__version__}\n"
+    metadata += "".join(f"Requires-Dist: {requirement}\n" for requirement in _list_requirements())
+    buffer = io.BytesIO()
     with zipfile.ZipFile(buffer, "w", zipfile.ZIP_DEFLATED, strict_timestamps=False) as wheel:
         # An editable installation does not record its files, so we have to look for them.
-        for path in package.rglob("*"):
+        for path in _PACKAGE.rglob("*"):
             if path.is_file() and path.suffix != ".pyc":
-                wheel.write(path, path.relative_to(package.parent))
-        wheel.writestr(f"{stem}.dist-info/METADATA", distribution.read_text("METADATA") or "")
+                wheel.write(path, path.relative_to(_PACKAGE.parent))
+        wheel.writestr(f"{stem}.dist-info/METADATA", metadata)
         wheel.writestr(f"{stem}.dist-info/WHEEL", _WHEEL_FILE)
         record_name = f"{stem}.dist-info/RECORD"
         names = [*wheel.namelist(), record_name]
         wheel.writestr(record_name, "".join(f"{name},,\n" for name in names))
     return f"{stem}-py3-none-any.whl", buffer.getvalue()
+
+
+def _list_requirements() -> list[str]:
+    # The metadata of an editable installation may be older than the source.
+    with suppress(OSError, ValueError, KeyError):
+        project = tomllib.loads((_PACKAGE.parent / "pyproject.toml").read_text())["project"]
+        if project["name"] == "gossipcache":
+            return list(project["dependencies"])
+    try:
+        return importlib.metadata.requires("gossipcache") or []
+    except importlib.metadata.PackageNotFoundError:
+        raise UnsupportedVersion(
+            "cannot install gossipcache: this copy has no package metadata",
+            "install it on this machine with pip, pipx or uv",
+        ) from None

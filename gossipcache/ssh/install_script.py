@@ -58,10 +58,12 @@ def _install(venv: Path, wheel_name: str, wheel: bytes) -> None:
         pip = _create_venv(venv)
         (venv / wheel_name).write_bytes(wheel)
         _run(*pip, venv / wheel_name, hint="check that the host can reach its package index")
+        python = venv / "bin/python"
+        _run(python, "-I", "-c", "import gossipcache.daemon.process", hint="check the host's index")
         # The launcher takes the command as proof of a complete installation, so it comes last.
         draft = command.with_suffix(".new")
-        python = shlex.quote(str(venv / "bin/python"))
-        draft.write_bytes(os.fsencode(f'#!/bin/sh\nexec {python} -I -m gossipcache "$@"\n'))
+        script = f'#!/bin/sh\nexec {shlex.quote(str(python))} -I -m gossipcache "$@"\n'
+        draft.write_bytes(os.fsencode(script))
         draft.chmod(0o755)
         draft.rename(command)
 
