@@ -88,7 +88,7 @@ class _Download:
         seeds = tuple(map(parse_address, offer.seeds))
         is_resumed = partial.measure_download() > 0
         async with (
-            run_temporary_node(partial.path, host, identity, credentials, seeds=seeds) as node,
+            run_temporary_node(partial.home, host, identity, credentials, seeds=seeds) as node,
             trio.open_nursery() as nursery,
         ):
             nursery.start_soon(bind(self._export, node, offer.tag, is_resumed=is_resumed))
@@ -146,6 +146,7 @@ class _Download:
                 has_writable_links=True,
                 checker=checker,
             )
+        self._output.check_owners()  # A name may have been taken during the download.
         self.written = checker.cache
         self.received = decode_listing(file.read_at(0, result.listing_size))
         return deleted_count

@@ -8,6 +8,7 @@ import zlib
 from collections.abc import Iterable
 from contextlib import ExitStack, closing, suppress
 from pathlib import Path
+from stat import S_ISVTX
 
 from msgspec.structs import replace
 
@@ -15,6 +16,7 @@ from gossipcache.errors import Conflict, IntegrityError, NotPermitted, SourceCha
 from gossipcache.protocol.blob import LEAF_BYTES, MIN_SEGMENT_LEAVES
 from gossipcache.ssh.digests import DigestCache
 from gossipcache.ssh.messages import Compare, Inventory
+from gossipcache.ssh.partial import make_foreign_owner_error
 from gossipcache.system.disk import OsDisk
 from gossipcache.system.filesystem import FileStat, decode_path, encode_path
 from gossipcache.transfer.files.atomic_write import EntryKind, OutputOptions, PathParts
@@ -59,6 +61,7 @@ class Output:
 
     def take_inventory(self) -> Inventory:
         """Compare each entry. Raises `Conflict` if one of another type must not be deleted."""
+        self.check_owners()
         if self._request.delete:
             self._find_leftovers()
         missing, different, digests = set(), set(), {}
@@ -75,6 +78,19 @@ class Output:
         self._digests.save()
         extraneous = self.list_extraneous() if self._request.dry_run else ()
         return Inventory(frozenset(missing), frozenset(different), digests, extraneous)
+
+    def check_owners(self) -> None:
+        """Raise `NotPermitted` if another user has taken one of our names in a place like /tmp.
+
+        That user could change the output later. Linux's `protected_regular` has the same rule.
+        """
+        parent = self._disk.stat(Path(os.path.realpath(self.directory)))
+        if parent is None or not parent.mode & S_ISVTX:
+            return
+        for name in {_split_path(entry.path)[0] for entry in self._entries}:
+            stat = self._disk.stat(self.directory / name)
+            if stat is not None and stat.owner not in (os.geteuid(), parent.owner):
+                raise make_foreign_owner_error(self.directory / name)
 
     def _find_leftovers(self) -> None:
         expected: dict[str, list[tuple[PathParts, EntryKind]]] = {}

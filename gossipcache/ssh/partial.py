@@ -5,14 +5,16 @@ It is on the file system of the output, so that large files become the output wi
 
 from __future__ import annotations
 
+import os
 import shutil
 import time
 from contextlib import suppress
 from pathlib import Path
 
-from gossipcache.errors import Conflict, NoSpace
+from gossipcache.errors import Conflict, NoSpace, NotPermitted
 from gossipcache.home.directory import FileLock
 from gossipcache.model.units import format_size
+from gossipcache.system.disk import OsDirHandle
 
 SUFFIX = ".gossipcache-partial"
 MAX_NAME_CHARS = 50
@@ -21,19 +23,39 @@ OWNER_TIMEOUT_S = 1.0
 """How long the holder of the lock may take to write its name."""
 
 
-class PartialDirectory:
-    """`DIR/.NAME.gossipcache-partial`, which is the home of the host's temporary node."""
+def locate_partial_directory(directory: Path, name: str) -> Path:
+    return directory / f".{name[:MAX_NAME_CHARS]}{SUFFIX}"
 
-    def __init__(self, directory: Path, name: str) -> None:
-        self.path = directory / f".{name[:MAX_NAME_CHARS]}{SUFFIX}"
-        self._lock_path = self.path / "lock"
-        self._owner_path = self.path / "owner"
-        self._digest_path = self.path / "digest"
-        self._store_path = self.path / "store"
+
+class PartialDirectory:
+    """`DIR/.NAME.gossipcache-partial`, which is created if necessary. Always call `close`.
+
+    Attributes:
+        home: The home of the host's temporary node. It reaches the directory through a descriptor,
+            because another user who may write to `DIR` could replace `path` with a symlink.
+
+    Raises:
+        NotPermitted: The directory belongs to another user.
+    """
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        path.parent.mkdir(parents=True, exist_ok=True)
+        with suppress(FileExistsError):
+            path.mkdir(0o700)
+        descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
+        self._handle = OsDirHandle(descriptor, path)
+        if not self._handle.is_owned_by_user():
+            self.close()
+            raise make_foreign_owner_error(path)
+        self.home = Path(f"/proc/self/fd/{descriptor}")
+        self._lock_path = self.home / "lock"
+        self._owner_path = self.home / "owner"
+        self._digest_path = self.home / "digest"
+        self._store_path = self.home / "store"
 
     def open_lock(self) -> FileLock:
-        """Create the directory and its parents, and return its lock, which is not yet acquired."""
-        self.path.parent.mkdir(parents=True, exist_ok=True)
+        """Return the directory's lock, which is not yet acquired."""
         return FileLock(self._lock_path)
 
     def claim(self, lock: FileLock, run_id: str, host: str) -> str | None:
@@ -55,7 +77,7 @@ class PartialDirectory:
 
     def check_space(self, size_bytes: int) -> None:
         """Raise `NoSpace` unless a download of this size fits, counting what we have of it."""
-        disk = shutil.disk_usage(self.path)
+        disk = shutil.disk_usage(self.home)
         available_bytes = disk.free + self.measure_download()
         # Some FUSE file systems report no size.
         if disk.total and size_bytes > available_bytes:
@@ -75,7 +97,7 @@ class PartialDirectory:
         with suppress(FileNotFoundError):
             if self._digest_path.read_text() == digest:
                 kept.add(self._store_path)
-        for path in set(self.path.iterdir()) - kept:
+        for path in set(self.home.iterdir()) - kept:
             if path.is_dir():
                 shutil.rmtree(path)
             else:
@@ -85,3 +107,12 @@ class PartialDirectory:
     def remove(self) -> None:
         # On NFS, the open lock file keeps the directory from being removed until we exit.
         shutil.rmtree(self.path, ignore_errors=True)
+
+    def close(self) -> None:
+        self._handle.close()
+
+
+def make_foreign_owner_error(path: Path) -> NotPermitted:
+    return NotPermitted(
+        f"cannot write to {path}: it belongs to another user", "choose a directory of your own"
+    )

@@ -8,7 +8,7 @@ from gossipcache.errors import GossipcacheError, Interrupted, normalize_error
 from gossipcache.ssh import messages
 from gossipcache.ssh.channel import SenderChannel
 from gossipcache.ssh.output import Output
-from gossipcache.ssh.partial import PartialDirectory
+from gossipcache.ssh.partial import PartialDirectory, locate_partial_directory
 
 
 def serve_sender() -> None:
@@ -30,11 +30,11 @@ def serve_sender() -> None:
 def _update_output(channel: SenderChannel, request: messages.Compare, output: Output) -> None:
     channel.send(output.take_inventory())
     plan = channel.receive(messages.Prepare)
-    partial = PartialDirectory(output.directory, output.first_name)
-    if not (plan.positions or output.list_extraneous() or partial.path.exists()):
+    partial_path = locate_partial_directory(output.directory, output.first_name)
+    if not (plan.positions or output.list_extraneous() or partial_path.exists()):
         channel.send(messages.Done(deleted=0))
         return
-    with partial.open_lock() as lock:
+    with closing(PartialDirectory(partial_path)) as partial, partial.open_lock() as lock:
         writer = partial.claim(lock, request.run_id, request.host)
         if writer is not None:
             channel.send(messages.Shared(writer))

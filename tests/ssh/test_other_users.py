@@ -1,0 +1,95 @@
+"""Tests for `send` to a host on which other users may write to the same directories."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+import pytest
+
+from gossipcache import send
+from gossipcache.errors import GossipcacheError, NotPermitted
+from gossipcache.model.results import HostStatus
+from tests.ssh.conftest import FakeHosts
+
+OTHER_ID = 12345
+PARTIAL_NAME = ".model.gossipcache-partial"
+
+pytestmark = pytest.mark.slow
+requires_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a file away")
+
+
+@pytest.fixture
+def model(tmp_path: Path) -> Path:
+    model = tmp_path / "model"
+    model.mkdir()
+    (model / "config").write_text("one")
+    return model
+
+
+@pytest.fixture
+def public(hosts: FakeHosts) -> Path:
+    """Create a directory like /tmp on the host `a`."""
+    public = hosts.a / "public"
+    public.mkdir()
+    public.chmod(0o1777)
+    return public
+
+
+@pytest.fixture
+def private(hosts: FakeHosts) -> Path:
+    private = hosts.a / "private"
+    private.mkdir()
+    (private / "thesis").touch()
+    return private
+
+
+def plant_directory(path: Path) -> None:
+    path.mkdir()
+    path.chmod(0o777)
+    os.chown(path, OTHER_ID, OTHER_ID)
+
+
+def test_send_refuses_a_symlink_as_partial_directory(
+    hosts: FakeHosts, model: Path, public: Path, private: Path
+) -> None:
+    (public / PARTIAL_NAME).symlink_to(private)
+    with pytest.raises(GossipcacheError):
+        send(model, "a:public", rsh=hosts.rsh)
+    assert os.listdir(private) == ["thesis"]
+
+
+def test_send_keeps_its_partial_directory_when_a_symlink_replaces_it(
+    hosts: FakeHosts, model: Path, public: Path, private: Path
+) -> None:
+    def swap_when_ready(status: HostStatus) -> None:
+        if status.partial_path and not (public / "moved").exists():
+            (public / PARTIAL_NAME).rename(public / "moved")
+            (public / PARTIAL_NAME).symlink_to(private)
+
+    send(model, "a:public", rsh=hosts.rsh, progress=swap_when_ready)
+    assert os.listdir(private) == ["thesis"]
+    assert (public / "model/config").read_text() == "one"
+
+
+@requires_root
+@pytest.mark.parametrize("name", [PARTIAL_NAME, "model"])
+def test_send_refuses_a_planted_directory(
+    hosts: FakeHosts, model: Path, public: Path, name: str
+) -> None:
+    plant_directory(public / name)
+    with pytest.raises(NotPermitted):
+        send(model, "a:public", rsh=hosts.rsh)
+    assert not os.listdir(public / name)
+
+
+@requires_root
+def test_send_fails_when_the_output_is_planted_during_the_download(
+    hosts: FakeHosts, model: Path, public: Path
+) -> None:
+    def plant_when_ready(status: HostStatus) -> None:
+        if status.partial_path and not (public / "model").exists():
+            plant_directory(public / "model")
+
+    with pytest.raises(NotPermitted):
+        send(model, "a:public", rsh=hosts.rsh, progress=plant_when_ready)
