@@ -1,4 +1,4 @@
 """An OCI registry that serves pushed images and mirrors other registries.
 
-Start with `api`, the HTTP endpoints. `mirror` is the pull-through cache.
+Start with `api`, the HTTP endpoints. `mirror` is the read-through cache.
 """
