@@ -1,18 +1,18 @@
-"""Run the tutorial and the guide for a small lab, and keep their vocabulary small."""
+"""Run the tutorial and the first guides, and keep their vocabulary small."""
 
 from __future__ import annotations
 
 import os
 import re
+import subprocess
+import sys
 from contextlib import closing
 from pathlib import Path
-from urllib.request import urlopen
 
 import pytest
 
 from tests.fakes.origin import FakeHub
 from tests.transcripts import (
-    COMMAND_TIMEOUT_S,
     Machines,
     Step,
     create_environment,
@@ -26,6 +26,7 @@ ROOT = Path(__file__).resolve().parent.parent
 README = (ROOT / "README.md").read_text()
 TUTORIAL = (ROOT / "docs/tutorial.md").read_text()
 GUIDE = (ROOT / "docs/how-to/small-lab.md").read_text()
+SEND_GUIDE = (ROOT / "docs/how-to/send-to-hosts.md").read_text()
 MAX_CONCEPTS = 14
 MIB = 2**20
 CHANGES_HOST = ("pipx ", "rm ", "gossipcache node enable", "gossipcache node disable")
@@ -36,7 +37,9 @@ def list_steps(page: str) -> list[Step]:
     return [step for block in find_blocks(page, "console") for step in parse_steps(block)]
 
 
-@pytest.mark.parametrize("page", [README, TUTORIAL, GUIDE], ids=["readme", "tutorial", "guide"])
+@pytest.mark.parametrize(
+    "page", [README, TUTORIAL, GUIDE, SEND_GUIDE], ids=["readme", "tutorial", "lab", "send"]
+)
 def test_first_pages_need_no_words_of_large_clusters(page: str) -> None:
     prose = page.replace("terminal recording", "")
     assert not re.findall("scheduler|quorum|record|epoch|zone", prose, re.IGNORECASE)
@@ -85,10 +88,8 @@ def test_small_lab_guide_prints_documented_output(tmp_path: Path) -> None:
             if step.command.startswith(CHANGES_HOST):
                 continue
             if "hf download" in step.command:
-                gateway = f"http://{machines.get_address(step.machine)}:7811"
-                url = f"{gateway}/me/model/resolve/main/model.safetensors"
-                with urlopen(url, timeout=COMMAND_TIMEOUT_S) as response:
-                    assert response.read() == weights[: 5 * MIB]
+                path = "me/model/resolve/main/model.safetensors"
+                assert machines.read_gateway(step.machine, path) == weights[: 5 * MIB]
                 continue
             if "cluster forget" in step.command:
                 machines.run(step.command.split()[-1], "gossipcache node stop")
@@ -97,3 +98,44 @@ def test_small_lab_guide_prints_documented_output(tmp_path: Path) -> None:
         machines.run("gpu4", "gossipcache export chatbot")
     assert (tmp_path / "gpu4/chatbot/model.safetensors").read_bytes() == weights
     assert (tmp_path / "gpu4/chatbot/generation_config.json").exists()
+
+
+@pytest.mark.slow
+def test_send_guide_prints_documented_output(tmp_path: Path) -> None:
+    model = tmp_path / "laptop/model"
+    model.mkdir(parents=True)
+    (model / "config.json").write_text("{}")
+    (model / "model.safetensors").write_bytes(b"weights")
+    machines = Machines(tmp_path, create_environment(tmp_path))
+    machines.add("gpu1", "gpu2")
+    for step in list_steps(SEND_GUIDE):
+        if step.machine == "laptop":
+            machines.check(step)
+    (model / "model.safetensors").write_bytes(b"new weights")
+    (example,) = find_blocks(SEND_GUIDE, "python")
+    (tmp_path / "laptop/example.py").write_text(example.replace('"/mnt"', '"mnt"'))
+    assert machines.run("laptop", f"{sys.executable} example.py") == ["gpu1 done", "gpu2 done"]
+    for host in ("gpu1", "gpu2"):
+        assert sorted(os.listdir(tmp_path / host / "mnt/model")) == sorted(os.listdir(model))
+        assert (tmp_path / host / "mnt/model/model.safetensors").read_bytes() == b"new weights"
+
+
+@pytest.mark.slow
+def test_send_guide_transfers_file_with_code(tmp_path: Path) -> None:
+    env = create_environment(tmp_path)
+    send, get = list_steps(SEND_GUIDE)[-2:]
+    data = os.urandom(9 * MIB)
+    (tmp_path / "weights.bin").write_bytes(data)
+    (tmp_path / "data").mkdir()
+    with subprocess.Popen(
+        f"{send.command} --listen 127.0.0.1:0", shell=True, cwd=tmp_path, env=env,
+        stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True,
+    ) as sender:  # fmt: skip
+        assert sender.stdout is not None
+        send_output = [sender.stdout.readline(), sender.stdout.readline()]
+        code = send_output[1].split()[-1]
+        get_output = run_shell(re.sub(r"gs1-\w+", code, get.command), tmp_path / "data", env)
+        send_output += sender.stdout
+    assert normalize([line.rstrip() for line in send_output]) == normalize(send.output)
+    assert normalize(get_output) == normalize(get.output)
+    assert (tmp_path / "data" / "weights.bin").read_bytes() == data

@@ -13,6 +13,9 @@ from pathlib import Path
 
 import pytest
 
+from bench.netns import NamespacesUnavailable
+from docs.record_send import record_send
+from tests.fakes.origin import FakeHub
 from tests.transcripts import (
     COMMAND_TIMEOUT_S,
     Machines,
@@ -25,10 +28,11 @@ from tests.transcripts import (
 
 ROOT = Path(__file__).resolve().parent.parent
 README = (ROOT / "README.md").read_text()
+RECORDING = (ROOT / "docs/images/send.svg").read_text()
 MIB = 2**20
 
 
-INSTALL, CLUSTER, MODEL, SEND = (
+SEND, INSTALL, CLUSTER, MODEL, MIRROR = (
     list(parse_steps(block)) for block in find_blocks(README, "console")
 )
 
@@ -47,14 +51,24 @@ def test_install_puts_command_on_path(tmp_path: Path) -> None:
     assert output[-1] == f"{source}/.venv/bin/gossipcache"
 
 
+def read_recording(svg: str) -> list[str]:
+    texts = re.findall(r"<text [^>]*clip-path[^>]*>([^<]+)</text>", svg)
+    return [html.unescape(text).replace("\xa0", " ") for text in texts if text.strip()]
+
+
+def test_recording_shows_first_example() -> None:
+    (send,) = SEND
+    assert read_recording(RECORDING)[:2] == ["$", send.command]
+
+
 @pytest.mark.slow
-def test_recording_matches_demo_output(tmp_path: Path, env: dict[str, str]) -> None:
-    svg = (ROOT / "docs/images/demo.svg").read_text()
-    lines = re.findall(r'<text [^>]* x="0" [^>]*>([^<]+)</text>', svg)
-    prompt, *recorded = (html.unescape(line).replace("\xa0", " ") for line in lines)
-    assert prompt == "$"
-    output = run_shell("gossipcache demo --size 8MiB", tmp_path, env)
-    assert normalize(output) == normalize(recorded), "run python docs/record_demo.py"
+def test_recording_matches_real_run(tmp_path: Path) -> None:
+    try:
+        svg = record_send(tmp_path)
+    except NamespacesUnavailable as error:
+        pytest.skip(str(error))
+    hint = "run python -m docs.record_send > docs/images/send.svg"
+    assert normalize(read_recording(svg)) == normalize(read_recording(RECORDING)), hint
 
 
 def test_make_targets_install_dependencies_first(tmp_path: Path) -> None:
@@ -71,26 +85,6 @@ def test_make_targets_install_dependencies_first(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_send_example_transfers_file(tmp_path: Path, env: dict[str, str]) -> None:
-    send, get = SEND
-    data = os.urandom(9 * MIB)
-    (tmp_path / "weights.bin").write_bytes(data)
-    (tmp_path / "data").mkdir()
-    with subprocess.Popen(
-        f"{send.command} --listen 127.0.0.1:0", shell=True, cwd=tmp_path, env=env,
-        stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True,
-    ) as sender:  # fmt: skip
-        assert sender.stdout is not None
-        send_output = [sender.stdout.readline(), sender.stdout.readline()]
-        code = send_output[1].split()[-1]
-        get_output = run_shell(re.sub(r"gs1-\w+", code, get.command), tmp_path / "data", env)
-        send_output += sender.stdout
-    assert normalize([line.rstrip() for line in send_output]) == normalize(send.output)
-    assert normalize(get_output) == normalize(get.output)
-    assert (tmp_path / "data" / "weights.bin").read_bytes() == data
-
-
-@pytest.mark.slow
 def test_model_example_reaches_every_machine(tmp_path: Path, env: dict[str, str]) -> None:
     # Tests stay off the internet, so random data stands in for the download.
     download, *steps = MODEL
@@ -103,6 +97,17 @@ def test_model_example_reaches_every_machine(tmp_path: Path, env: dict[str, str]
             machines.check(step)
     for name in {step.machine for step in CLUSTER}:
         assert (tmp_path / name / "minilm/model.safetensors").read_bytes() == weights
+
+
+@pytest.mark.slow
+def test_mirror_example_serves_model_of_hub(tmp_path: Path, env: dict[str, str]) -> None:
+    *steps, download = MIRROR
+    assert "HF_ENDPOINT=http://127.0.0.1:7811 hf download" in download.command
+    with FakeHub({"model.safetensors": b"weights"}) as hub, closing(Machines(tmp_path, env)) as lab:
+        for step in steps:
+            lab.run(step.machine, step.command.replace("https://huggingface.co", hub.address))
+        path = "me/model/resolve/main/model.safetensors"
+        assert lab.read_gateway(download.machine, path) == b"weights"
 
 
 @pytest.mark.slow

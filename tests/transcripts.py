@@ -4,13 +4,21 @@ from __future__ import annotations
 
 import os
 import re
+import shlex
 import subprocess
 import sys
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
+from urllib.request import urlopen
 
 COMMAND_TIMEOUT_S = 60
+_FAKE_SSH = """\
+#!/bin/sh
+case "$*" in *"-O cancel"*) exit 255 ;; esac
+while [ "$1" != -- ]; do shift; done
+cd "$(dirname "$0")/$2" && . ./profile && exec sh -c "$3"
+"""
 
 
 @dataclass(frozen=True)
@@ -78,31 +86,49 @@ def run_shell(command: str, cwd: Path, env: dict[str, str]) -> list[str]:
 
 
 class Machines:
-    """A directory, a home and a loopback address for each machine that a prompt names."""
+    """A directory, a home and a loopback address for each machine that a page names.
+
+    They reach each other through a stand-in for ssh. Each has its own `/mnt`, as `mnt`.
+    """
 
     def __init__(self, directory: Path, env: dict[str, str]) -> None:
         self._directory = directory
-        self._env = env
+        self._env = env | {"PATH": f"{directory}:{env['PATH']}"}
         self._addresses: dict[str, str] = {}
         self._token = ""
         # The pages use fixed ports, so pick a loopback subnet that no parallel test shares.
         self._subnet = ".".join(["127", *map(str, os.urandom(2))])
+        (directory / "ssh").write_text(_FAKE_SSH)
+        (directory / "ssh").chmod(0o755)
 
-    def get_address(self, machine: str) -> str:
-        return self._addresses.setdefault(machine, f"{self._subnet}.{len(self._addresses) + 1}")
+    def add(self, *machines: str) -> None:
+        """Create the machines that do not exist yet."""
+        for machine in machines:
+            if machine in self._addresses:
+                continue
+            address = f"{self._subnet}.{len(self._addresses) + 1}"
+            self._addresses[machine] = address
+            directory = self._directory / machine
+            variables = [
+                f"GOSSIPCACHE_HOME={directory}/home",
+                f"GOSSIPCACHE_NAME={machine}",
+                f"GOSSIPCACHE_LISTEN={address}:7101",
+            ]
+            directory.mkdir(exist_ok=True)
+            (directory / "profile").write_text(shlex.join(["export", *variables]))
+
+    def read_gateway(self, machine: str, path: str) -> bytes:
+        url = f"http://{self._addresses[machine]}:7811/{path}"
+        with urlopen(url, timeout=COMMAND_TIMEOUT_S) as response:
+            return bytes(response.read())
 
     def run(self, machine: str, command: str) -> list[str]:
         """Run `command` with the latest invite token, and return its output."""
-        cwd, address = self._directory / machine, self.get_address(machine)
-        cwd.mkdir(exist_ok=True)
-        env = self._env | {
-            "GOSSIPCACHE_HOME": str(cwd / "home"),
-            "GOSSIPCACHE_NAME": machine,
-            "GOSSIPCACHE_LISTEN": f"{address}:7101",
-        }
+        self.add(machine)
         command = re.sub(r"gc1-\S+", self._token, command)
-        command = command.replace("127.0.0.1:7811", f"{address}:7811")
-        output = run_shell(command, cwd, env)
+        command = command.replace("127.0.0.1:7811", f"{self._addresses[machine]}:7811")
+        command = command.replace("--to /mnt", "--to mnt")
+        output = run_shell(f". ./profile; {command}", self._directory / machine, self._env)
         for token in re.findall(r"gc1-\w+", "\n".join(output)):
             self._token = token
         # On loopback, a warning and its hint say that other machines cannot use the token.
