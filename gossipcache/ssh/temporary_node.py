@@ -65,6 +65,10 @@ class TemporaryDisk(OsDisk):
         self._external.pop(path, None)
         super().remove(path)
 
+    def make_dirs(self, path: PurePath) -> None:
+        """Keep an inherited setgid bit, so that files which become the output have its group."""
+        os.makedirs(path, exist_ok=True)  # The home directory is private.
+
     def sync_all(self, paths: Iterable[PurePath]) -> None:
         """Do nothing. An export verifies whatever a previous run has left in the store."""
 

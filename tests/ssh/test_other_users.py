@@ -10,6 +10,7 @@ import pytest
 from gossipcache import send
 from gossipcache.errors import GossipcacheError, NotPermitted
 from gossipcache.model.results import HostStatus
+from gossipcache.ssh.output import MIN_REUSED_BYTES
 from tests.ssh.conftest import FakeHosts
 
 OTHER_ID = 12345
@@ -93,3 +94,14 @@ def test_send_fails_when_the_output_is_planted_during_the_download(
 
     with pytest.raises(NotPermitted):
         send(model, "a:public", rsh=hosts.rsh, progress=plant_when_ready)
+
+
+@requires_root
+def test_large_file_inherits_the_group_of_its_directory(
+    hosts: FakeHosts, model: Path, public: Path
+) -> None:
+    os.chown(public, -1, OTHER_ID)
+    public.chmod(0o2775)
+    (model / "weights").write_bytes(b"x" * MIN_REUSED_BYTES)
+    send(model, "a:public", rsh=hosts.rsh)
+    assert (public / "model/weights").stat().st_gid == OTHER_ID
