@@ -54,6 +54,9 @@ _LAUNCH_SCRIPT = (
     'p=$(command -v "$p") || continue; '
     # Another user of the host could have created a path such as our own.
     '[ -O "$p" ] || [ "$(stat -Lc %u "$p")" = 0 ] || continue; '
+    # That check follows symlinks, which the owner of a directory in /tmp could change afterwards.
+    'd=$p; until [ "$d" = "${{d%/*}}" ]; do e=$d; d=${{d%/*}}; [ -k "$d/" ] || continue; '
+    'case $(stat -c %u "$e") in 0|$(id -u)) ;; *) continue 2 ;; esac; done; '
     # Another build reports a usage error before it reads stdin.
     '"$p" remote {build_id}; s=$?; [ $s = 2 ] || exit $s; status={other_build}; '
     "done; exit $status"

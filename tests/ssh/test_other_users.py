@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from gossipcache import send
-from gossipcache.errors import GossipcacheError, NotPermitted
+from gossipcache.errors import GossipcacheError, NotPermitted, UnsupportedVersion
 from gossipcache.model.results import HostStatus
 from gossipcache.ssh.output import MIN_REUSED_BYTES
 from tests.ssh.conftest import FakeHosts
@@ -105,3 +105,15 @@ def test_large_file_inherits_the_group_of_its_directory(
     (model / "weights").write_bytes(b"x" * MIN_REUSED_BYTES)
     send(model, "a:public", rsh=hosts.rsh)
     assert (public / "model/weights").stat().st_gid == OTHER_ID
+
+
+@requires_root
+def test_send_runs_nothing_from_a_planted_directory(
+    hosts: FakeHosts, model: Path, public: Path
+) -> None:
+    plant_directory(public / "venv")
+    command = public / "venv/gossipcache"
+    command.symlink_to("/usr/bin/touch")
+    with pytest.raises(UnsupportedVersion):
+        send(model, "a:data", rsh=hosts.rsh, remote_command=str(command))
+    assert not (hosts.a / "remote").exists()
