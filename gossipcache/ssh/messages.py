@@ -62,6 +62,8 @@ class Compare(_Message, frozen=True):
     """Asks which entries of a listing exist in `directory`."""
 
     run_id: str
+    index: int
+    """Identifies the destination, since a host may have several."""
     host: str
     directory: bytes
     listing: bytes
@@ -101,7 +103,7 @@ class Ready(_Message, frozen=True):
 class Shared(_Message, frozen=True):
     """Another host of this run is writing the same directory, on a shared file system."""
 
-    host: Text
+    index: Count
 
 
 class Download(_Message, frozen=True):

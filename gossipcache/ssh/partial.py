@@ -20,7 +20,7 @@ SUFFIX = ".gossipcache-partial"
 MAX_NAME_CHARS = 50
 """Leaves room for the suffix within a file name's 255 bytes."""
 OWNER_TIMEOUT_S = 1.0
-"""How long the holder of the lock may take to write its name."""
+"""How long the holder of the lock may take to write its index."""
 
 
 def locate_partial_directory(directory: Path, name: str) -> Path:
@@ -58,17 +58,17 @@ class PartialDirectory:
         """Return the directory's lock, which is not yet acquired."""
         return FileLock(self._lock_path)
 
-    def claim(self, lock: FileLock, run_id: str, host: str) -> str | None:
-        """Acquire `lock`, or return the host of this run that has it. Raises `Conflict`."""
+    def claim(self, lock: FileLock, run_id: str, index: int) -> int | None:
+        """Acquire `lock`, or return the index of its holder in this run. Raises `Conflict`."""
         if lock.acquire(0) and lock.refers_to(self._lock_path):
-            self._owner_path.write_text(f"{run_id} {host}")
+            self._owner_path.write_text(f"{run_id} {index}")
             return None
         deadline = time.monotonic() + OWNER_TIMEOUT_S
         while time.monotonic() < deadline:
             with suppress(FileNotFoundError):
                 owner_run_id, _, owner = self._owner_path.read_text().partition(" ")
                 if owner_run_id == run_id:
-                    return owner
+                    return int(owner)
             time.sleep(0.05)
         raise Conflict(
             f"cannot write to {self.path.parent}: another transfer is using {self.path.name}",

@@ -35,7 +35,7 @@ def _update_output(channel: SenderChannel, request: messages.Compare, output: Ou
         channel.send(messages.Done(deleted=0))
         return
     with closing(PartialDirectory(partial_path)) as partial, partial.open_lock() as lock:
-        writer = partial.claim(lock, request.run_id, request.host)
+        writer = partial.claim(lock, request.run_id, request.index)
         if writer is not None:
             channel.send(messages.Shared(writer))
             return

@@ -105,7 +105,7 @@ def send(
         warn(f"skipped {skipped}: only files, directories and symlinks can be sent")
     listing = zlib.compress(encode_listing(source.listing), level=1)
     request = messages.Compare(
-        os.urandom(8).hex(), "", b"", listing, delete, dry_run, checksum, path_filter
+        os.urandom(8).hex(), 0, "", b"", listing, delete, dry_run, checksum, path_filter
     )
     launcher = Launcher(rsh, remote_command, use_slurm=slurm, install=install)
     broadcast = _Broadcast(source, request, launcher, progress)
@@ -221,7 +221,10 @@ class _Broadcast:
     async def _update_host(self, host: _Host, connection: HostConnection) -> None:
         name, directory = host.destination
         host.update(state="comparing")
-        await connection.send(replace(self._request, host=name, directory=os.fsencode(directory)))
+        request = replace(
+            self._request, index=host.status.index, host=name, directory=os.fsencode(directory)
+        )
+        await connection.send(request)
         inventory = await connection.receive(messages.Inventory)
         async with self._source_lock:  # Hosts mostly need the digests of the same files.
             select = partial(self._source.select, inventory, trio.from_thread.check_cancelled)
@@ -256,8 +259,8 @@ class _Broadcast:
             host.update(state="hashing")
             await self._start_cluster()  # Meanwhile, the host loads its own node.
         match await connection.receive_any():
-            case messages.Shared(writer_name):
-                await self._follow_writer(host, writer_name)
+            case messages.Shared(writer_index):
+                await self._follow_writer(host, writer_index)
             case messages.Ready(public_key, partial_path):
                 host.update(partial_path=os.fsdecode(partial_path))
                 host.complete(await self._download(host, connection, selection, public_key))
@@ -282,16 +285,16 @@ class _Broadcast:
                 case other:
                     raise messages.make_unexpected_error(other)
 
-    async def _follow_writer(self, host: _Host, writer_name: str) -> None:
+    async def _follow_writer(self, host: _Host, writer_index: int) -> None:
         """Give a host the outcome of the one that writes their shared directory."""
         host.update(state="waiting")
         for writer in self._hosts:
-            if writer.status.host == writer_name and writer.status.state != "waiting":
+            if writer.status.index == writer_index and writer.status.state != "waiting":
                 await writer.finished.wait()
                 outcome = writer.status
-                host.update(state=outcome.state, error=outcome.error, shared_with=writer_name)
+                host.update(state=outcome.state, error=outcome.error, shared_with=outcome.host)
                 return
-        raise ProtocolError(f"invalid message: unknown host {writer_name!r}")
+        raise ProtocolError(f"invalid message: unknown destination {writer_index}")
 
     async def _start_cluster(self) -> TemporaryCluster:
         async def run_cluster(task_status: trio.TaskStatus[TemporaryCluster]) -> None:

@@ -159,6 +159,25 @@ def test_send_writes_a_shared_directory_once(hosts: FakeHosts, model: Path, tmp_
     assert os.listdir(tmp_path / "nfs") == ["model"]
 
 
+@pytest.mark.slow
+def test_shared_directory_has_its_writers_outcome_when_a_host_has_several(
+    hosts: FakeHosts, model: Path, tmp_path: Path
+) -> None:
+    (hosts.a / "file").touch()
+    shared = tmp_path / "nfs"
+    owner = shlex.quote(str(shared / ".model.gossipcache-partial/owner"))
+    (hosts.b / "profile").write_text(f"until [ -e {owner} ]; do sleep 0.05; done")
+    latest: dict[int, str] = {}
+    with pytest.raises(PartialFailure):
+        send(
+            model,
+            ["a:file", f"a:{shared}", f"b:{shared}"],
+            rsh=hosts.rsh,
+            progress=lambda status: latest.update({status.index: status.state}),
+        )
+    assert latest == {0: "failed", 1: "done", 2: "done"}
+
+
 def print_messages(*sent: messages.Message) -> str:
     data = b"".join(map(messages.encode_message, sent))
     return f"printf %s {shlex.quote(data.decode())}"
@@ -176,7 +195,7 @@ NOTHING_FOUND = messages.Inventory(frozenset((0, 10**9)), frozenset(), {}, ())
         (print_messages(messages.Hello(), messages.Finish()) + "; exit", "protocol"),
         (print_messages(messages.Hello(), NOTHING_FOUND, messages.Done(0)) + "; exit", "protocol"),
         (
-            print_messages(messages.Hello(), NOTHING_FOUND, messages.Shared("a")) + "; exit",
+            print_messages(messages.Hello(), NOTHING_FOUND, messages.Shared(0)) + "; exit",
             "protocol",
         ),
         ("touch data", "error"),
