@@ -18,6 +18,7 @@ from msgspec.structs import replace
 
 from gossipcache.errors import (
     GossipcacheError,
+    IntegrityError,
     PartialFailure,
     ProtocolError,
     UsageError,
@@ -235,7 +236,12 @@ class _Broadcast:
             changes = self._list_changes(inventory, selection)
             host.update(state="done", deleted=len(inventory.extraneous), changes=changes)
             return
-        await self._transfer(host, connection, selection)
+        try:
+            await self._transfer(host, connection, selection)
+        except IntegrityError:
+            # To a host, a file that has changed since we hashed it looks corrupt.
+            await trio.to_thread.run_sync(self._source.check_unchanged, selection)
+            raise
 
     def _list_changes(
         self, inventory: messages.Inventory, selection: Selection

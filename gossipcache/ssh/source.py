@@ -21,7 +21,8 @@ from gossipcache.transfer.files.ingest_tree import (
     scan_tree,
 )
 from gossipcache.transfer.files.listing import DirectoryEntry, FileEntry, Listing
-from gossipcache.transfer.files.source_files import resolve_and_stat
+from gossipcache.transfer.files.source_files import make_source_changed_error, resolve_and_stat
+from gossipcache.transfer.files.stat_cache import FileStamp
 
 Selection = tuple[int, ...]
 """Positions in the listing, in ascending order."""
@@ -100,6 +101,16 @@ class Source:
         """Return the part of the tree that `selection` names."""
         paths = (self.listing.entries[position].path for position in selection)
         return ScannedTree({path: self._tree.entries[path] for path in paths})
+
+    def check_unchanged(self, selection: Selection) -> None:
+        """Raise `SourceChanged` if a selected file is no longer as the scan found it."""
+        disk = OsDisk()
+        for found in self.build_tree(selection).entries.values():
+            if not isinstance(found.entry, FileEntry):
+                continue
+            stat = disk.stat(found.path)
+            if stat is None or FileStamp.from_stat(stat) != FileStamp.from_stat(found.file_stat):
+                raise make_source_changed_error(found.path)
 
     def add_digests(self, imported: Listing) -> None:
         """Remember the digests that an import has computed."""

@@ -13,7 +13,13 @@ from typing import Any
 import pytest
 
 from gossipcache import send
-from gossipcache.errors import Conflict, PartialFailure, UnsupportedVersion, UsageError
+from gossipcache.errors import (
+    Conflict,
+    PartialFailure,
+    SourceChanged,
+    UnsupportedVersion,
+    UsageError,
+)
 from gossipcache.model.results import HostStatus
 from gossipcache.ssh import messages
 from gossipcache.ssh.digests import DigestCache
@@ -176,6 +182,17 @@ def test_shared_directory_has_its_writers_outcome_when_a_host_has_several(
             progress=lambda status: latest.update({status.index: status.state}),
         )
     assert latest == {0: "failed", 1: "done", 2: "done"}
+
+
+@pytest.mark.slow
+def test_send_names_the_cause_when_the_source_changes(hosts: FakeHosts, model: Path) -> None:
+    def edit_after_hashing(status: HostStatus) -> None:
+        if status.state == "receiving":
+            os.truncate(model / "weights", MIB)
+
+    with pytest.raises(SourceChanged):
+        send(model, "a:data", rsh=hosts.rsh, progress=edit_after_hashing)
+    assert not (hosts.a / "data/model").exists()
 
 
 def print_messages(*sent: messages.Message) -> str:
