@@ -100,6 +100,11 @@ def send(
         host_names += list_slurm_hosts()
     destinations = parse_destinations([to] if isinstance(to, str) else to, host_names)
     path_filter = PathFilter.from_patterns(include, exclude)
+    for pattern in (*path_filter.include, *path_filter.exclude):
+        if not pattern.isprintable():  # A message cannot carry bytes that are not UTF-8.
+            raise UsageError(
+                f"invalid pattern: {pattern!r}", "write ? for an unprintable character"
+            )
     source = Source(paths, path_filter, follow_links=follow_links, times=times, checksum=checksum)
     if source.skipped:
         skipped = format_truncated_list(source.skipped, MAX_NAMES_IN_MESSAGE)

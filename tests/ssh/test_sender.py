@@ -258,6 +258,12 @@ def test_send_rejects_unusable_paths(
         send(paths, "a:data", rsh="false")
 
 
+def test_send_rejects_a_pattern_that_is_not_utf8(tmp_path: Path) -> None:
+    (tmp_path / "one").touch()
+    with pytest.raises(UsageError):
+        send(tmp_path, "a:data", rsh="false", exclude=os.fsdecode(b"\xff"))
+
+
 @pytest.mark.slow
 def test_command_escapes_the_output_of_a_host(hosts: FakeHosts, model: Path) -> None:
     (hosts.a / "profile").write_text(r"printf '\033]0;title\007' >&2; exit 255")
