@@ -68,7 +68,7 @@ SYSTEM_APIS = {
 UNSIMULATED = (
     "__main__", "cli", "client", "daemon", "direct", "httpd", "ssh", "testing",
     "home.config_file", "home.directory", "home.host", "home.system_node",
-    "system.daemonize", "system.disk", "system.fd_passing", "system.fork_safety",
+    "system.build", "system.daemonize", "system.disk", "system.fd_passing", "system.fork_safety",
     "system.real_env", "system.signals", "system.sockets", "system.tcp_stream",
 )  # fmt: skip
 ALLOWED_SYSTEM_APIS = {

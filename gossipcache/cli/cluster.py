@@ -15,6 +15,7 @@ from gossipcache.cli.access import (
     recover_command,
     revoke_command,
 )
+from gossipcache.cli.add import add_command
 from gossipcache.cli.enrollment import MEMBERS_TIMEOUT_S, init_command, leave_command
 from gossipcache.cli.node import format_task_names
 from gossipcache.cli.options import (
@@ -80,7 +81,14 @@ def ring_command(options: GlobalOptions, task: TaskQuery | None) -> None:
 
 @click.group(
     "cluster",
-    commands=[init_command, invite_command, leave_command, revoke_command, recover_command],
+    commands=[
+        add_command,
+        init_command,
+        invite_command,
+        leave_command,
+        revoke_command,
+        recover_command,
+    ],
 )
 def cluster_group() -> None:
     """Create a cluster and manage its members."""

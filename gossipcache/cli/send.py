@@ -11,6 +11,7 @@ import click
 from gossipcache.cli.direct import send_with_code, ttl_option
 from gossipcache.cli.options import (
     GlobalOptions,
+    combine_decorators,
     format_examples,
     global_options,
     path_filter_options,
@@ -25,6 +26,19 @@ if TYPE_CHECKING:
 
 _HOST_OPTIONS = ("delete", "dry_run", "rsh", "remote_command", "install")
 _CODE_OPTIONS = ("listen", "ttl_s")
+
+ssh_options = combine_decorators(
+    click.option(
+        "--hostfile",
+        type=click.Path(exists=True, dir_okay=False),
+        help="Read hosts from the first word of each line.",
+    ),
+    click.option(
+        "--rsh", default="ssh", metavar="COMMAND", help="Use this command instead of ssh."
+    ),
+    click.option("--remote-command", metavar="PATH", help="The path of gossipcache on the hosts."),
+    click.option("--install", is_flag=True, help="Install this build on the hosts that lack it."),
+)
 
 
 @click.command(
@@ -46,17 +60,10 @@ _CODE_OPTIONS = ("listen", "ttl_s")
     help="The directory to write to (repeatable), or the code from 'gossipcache get --listen'.",
 )
 @click.option("--hosts", multiple=True, metavar="A,B", help="The hosts that get --to DIR.")
-@click.option(
-    "--hostfile",
-    type=click.Path(exists=True, dir_okay=False),
-    help="Read those hosts from the first word of each line.",
-)
+@ssh_options
 @click.option("--slurm", is_flag=True, help="Send to every node of the current Slurm job.")
 @click.option("--delete", is_flag=True, help="Delete the other files under DIR/NAME.")
 @click.option("--dry-run", is_flag=True, help="List what would change, and change nothing.")
-@click.option("--rsh", default="ssh", metavar="COMMAND", help="Use this command instead of ssh.")
-@click.option("--remote-command", metavar="PATH", help="The path of gossipcache on the hosts.")
-@click.option("--install", is_flag=True, help="Install this build on the hosts that lack it.")
 @click.option("--checksum", is_flag=True, help="Read every file, even those that seem unchanged.")
 @click.option("--follow-links", is_flag=True, help="Follow symbolic links inside a directory.")
 @click.option("--times", is_flag=True, help="Preserve modification times.")
@@ -95,7 +102,7 @@ def send_command(
     names_host = any(":" in target for target in targets)
     if hosts or hostfile or flags["slurm"] or names_host:
         _reject_options(flags, _CODE_OPTIONS, "a transfer code")
-        _send_to_hosts(options, paths, targets, _list_hosts(hosts, hostfile), **flags)
+        _send_to_hosts(options, paths, targets, list_hosts(hosts, hostfile), **flags)
         return 0
     _reject_options(flags, _HOST_OPTIONS, "hosts")
     if len(targets) > 1:
@@ -115,7 +122,7 @@ def _reject_options(flags: dict[str, Any], names: tuple[str, ...], purpose: str)
             raise UsageError(f"cannot use {parameter.opts[0]}: it applies only to {purpose}")
 
 
-def _list_hosts(lists: tuple[str, ...], hostfile: str | None) -> list[str]:
+def list_hosts(lists: tuple[str, ...], hostfile: str | None) -> list[str]:
     from gossipcache.ssh.destinations import read_hostfile
 
     hosts = ",".join(lists).replace(",", " ").split()

@@ -31,6 +31,7 @@ from gossipcache.home.directory import Home, RunMode, RunningNode
 from gossipcache.home.settings import Settings
 from gossipcache.node.node import Node
 from gossipcache.requests import StopRequest
+from gossipcache.system.build import compute_build_id
 from gossipcache.system.concurrency import run_and_log_errors, supervise, unwrap_single_error
 from gossipcache.system.daemonize import detach, find_low_hard_limits, raise_open_file_limit
 
@@ -199,7 +200,7 @@ async def _serve_until_stopped(
                 gateway=gateway_address,
                 metrics=metrics_address,
             )
-            running = RunningNode(os.getpid(), mode, ready, settings.to_json())
+            running = RunningNode(os.getpid(), mode, ready, settings.to_json(), compute_build_id())
             try:
                 home.write_running_node(running)
             except OSError:  # The disk may be full, so keep retrying.

@@ -79,6 +79,7 @@ class RunningNode:
     """The `ready ...` line that the node printed at startup."""
     settings: dict[str, Any] = field(default_factory=dict)
     """The settings at startup, from `Settings.to_json`."""
+    build_id: str = ""
 
 
 def parse_ready_line(ready: str) -> dict[str, str]:

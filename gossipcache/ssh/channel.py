@@ -46,12 +46,12 @@ class SenderChannel:
             while data:
                 data = data[os.write(_STDOUT, data) :]
 
-    def receive(self, kind: type[M]) -> M:
+    def receive(self, *kinds: type[M]) -> M:
         """Return the next message. Raises `Interrupted` if the sender has ended the exchange."""
         message = self._inbox.get()
         if isinstance(message, messages.Finish):
             raise Interrupted("the sender has stopped")
-        if not isinstance(message, kind):
+        if not isinstance(message, kinds):
             raise messages.make_unexpected_error(message)
         return message
 

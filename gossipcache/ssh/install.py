@@ -18,6 +18,7 @@ from gossipcache.errors import UnsupportedVersion
 from gossipcache.model.version import __version__
 from gossipcache.ssh import install_script, messages
 from gossipcache.ssh.launcher import VENV_PATH, Launcher
+from gossipcache.system.build import compute_build_id
 
 _PACKAGE = Path(__file__).parent.parent
 _WHEEL_FILE = "Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n"
@@ -51,7 +52,7 @@ def _build_shell_script() -> str:
         "install Python 3.11 or later on the host",
     )
     line = messages.encode_message(failure).decode().strip()
-    venv = VENV_PATH.format(build_id=messages.compute_build_id())
+    venv = VENV_PATH.format(build_id=compute_build_id())
     return (
         f"command -v python3 >/dev/null || {{ echo {shlex.quote(line)}; exit; }}; "
         f"exec python3 -I -c {shlex.quote(_BOOTSTRAP)} {venv}"

@@ -27,6 +27,7 @@ from gossipcache.errors import (
 )
 from gossipcache.ssh import messages
 from gossipcache.ssh.messages import SILENCE_TIMEOUT_S, Message
+from gossipcache.system.build import compute_build_id
 from gossipcache.system.concurrency import unwrap_single_error
 
 M = TypeVar("M", bound=Message)
@@ -93,7 +94,7 @@ class Launcher:
         return [*ssh, *options, *tunnel, "--", host]
 
     def _build_launch_script(self) -> str:
-        build_id = messages.compute_build_id()
+        build_id = compute_build_id()
         installed = VENV_PATH.format(build_id=build_id) + "/bin/gossipcache"
         candidates = [
             installed,

@@ -10,17 +10,16 @@
 A dry run skips from `Inventory` to `Finish`. A host may answer `Failed` at any time. Both sides
 send heartbeats, because a dead link does not close a pipe.
 
+`cluster add` exchanges `Inspect` and `Membership` after `Hello`, and then `Enroll` and `Enrolled`.
+
 Both sides run the same build, so the format has no version.
 """
 
 from __future__ import annotations
 
-from functools import cache
-from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Literal
 
 import msgspec
-from blake3 import blake3
 from msgspec import Meta, Struct
 
 from gossipcache.errors import ProtocolError
@@ -131,6 +130,33 @@ class Done(_Message, frozen=True):
     is_tunneled: bool = False
 
 
+class Inspect(_Message, frozen=True):
+    """Asks for the host's `Membership`."""
+
+
+class Membership(_Message, frozen=True):
+    """The state of the host's permanent node."""
+
+    cluster_id: Text | None
+    is_running: bool
+    is_outdated: bool
+    """Whether it is running another build."""
+
+
+class Enroll(_Message, frozen=True):
+    """Tells a host to join or to restart its node, if necessary, and to start it at boot."""
+
+    invite: str = ""
+    restart: bool = False
+
+
+class Enrolled(_Message, frozen=True):
+    """The host's node has found the cluster."""
+
+    boot_method: Literal["systemd", "cron"]
+    warning: Text
+
+
 class Finish(_Message, frozen=True):
     """Tells a host to clean up and exit."""
 
@@ -145,7 +171,7 @@ class Failed(_Message, frozen=True):
 
 Message = (
     Heartbeat | Hello | Compare | Inventory | Prepare | Ready | Shared | Download | Receiving | Done
-    | Finish | Failed | Install
+    | Finish | Failed | Install | Inspect | Membership | Enroll | Enrolled
 )  # fmt: skip
 
 
@@ -185,13 +211,3 @@ def _decode_message(payload: bytearray) -> Message:
     except (ValueError, msgspec.DecodeError, RecursionError) as error:
         raise ProtocolError(f"invalid message: {str(error)[:MAX_TEXT_CHARS]}") from error
     return message
-
-
-@cache
-def compute_build_id() -> str:
-    """Return a hash of the package's source, because different builds may share a version."""
-    package, hasher = Path(__file__).parent.parent, blake3()
-    for path in sorted(package.rglob("*.py")):
-        hasher.update(blake3(bytes(path.relative_to(package))).digest())
-        hasher.update(blake3(path.read_bytes()).digest())
-    return hasher.hexdigest(8)

@@ -1,4 +1,4 @@
-"""The `remote` command, which `send` runs on each host."""
+"""The `remote` command, which `send` and `cluster add` run on each host."""
 
 from __future__ import annotations
 
@@ -15,7 +15,12 @@ def serve_sender() -> None:
     """Do what the sender asks on stdin, and report any error to it."""
     channel = SenderChannel()
     try:
-        request = channel.receive(messages.Compare)
+        request = channel.receive(messages.Compare, messages.Inspect)
+        if not isinstance(request, messages.Compare):
+            from gossipcache.ssh.member import become_member
+
+            become_member(channel)
+            return
         with closing(Output(request)) as output:
             _update_output(channel, request, output)
     except (GossipcacheError, OSError) as exception:

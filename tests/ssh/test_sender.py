@@ -243,7 +243,7 @@ def test_send_refuses_missing_or_different_build(
 ) -> None:
     with pytest.raises(UnsupportedVersion):
         send_to_both(hosts, model, remote_command="/missing/gossipcache")
-    monkeypatch.setattr(messages, "compute_build_id", lambda: "other")
+    monkeypatch.setattr("gossipcache.ssh.launcher.compute_build_id", lambda: "other")
     with pytest.raises(UnsupportedVersion):
         send_to_both(hosts, model)
 

@@ -1,0 +1,127 @@
+"""Make hosts permanent members of this machine's cluster. A host that fails does so alone."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import partial
+from typing import Literal
+
+import trio
+from msgspec import Struct
+
+from gossipcache.client.api import ControlClient
+from gossipcache.errors import (
+    Conflict,
+    GossipcacheError,
+    HomeInUse,
+    TimedOut,
+    UnsupportedVersion,
+    normalize_error,
+)
+from gossipcache.model.results import JoinFailure
+from gossipcache.requests import InviteRequest, PolicyRequest
+from gossipcache.ssh import messages
+from gossipcache.ssh.install import ensure_installed
+from gossipcache.ssh.launcher import HostConnection, Launcher
+from gossipcache.ssh.sender import MAX_CONCURRENT_LOGINS
+
+INVITE_TTL_S = 600.0
+ENROLL_TIMEOUT_S = 180.0
+
+MemberState = Literal[
+    "connecting", "installing", "joining", "waiting", "upgrading",
+    "joined", "upgraded", "started", "up to date", "failed",
+]  # fmt: skip
+
+
+class MemberStatus(Struct):
+    """The progress or the outcome of `cluster add` on one host."""
+
+    host: str
+    state: MemberState = "connecting"
+    boot_method: str | None = None
+    warning: str = ""
+    error: JoinFailure | None = None
+
+
+class Enrollment:
+    """One run of `cluster add`. Hosts join in parallel, but restart one at a time."""
+
+    def __init__(self, client: ControlClient, launcher: Launcher) -> None:
+        self._client = client
+        self._launcher = launcher
+        self._cluster_id = client.send(PolicyRequest()).cluster_id
+        self._logins = trio.CapacityLimiter(MAX_CONCURRENT_LOGINS)
+        self._upgrade_lock = trio.Lock()
+        self._failed_upgrade: str | None = None
+
+    async def run(self, statuses: Sequence[MemberStatus]) -> None:
+        """Add the host of each status, and keep the status current."""
+        async with trio.open_nursery() as nursery:
+            for status in statuses:
+                nursery.start_soon(self._add_host, status)
+
+    async def _add_host(self, status: MemberStatus) -> None:
+        try:
+            async with self._logins:
+                if self._launcher.install:
+                    on_install = partial(setattr, status, "state", "installing")
+                    await ensure_installed(self._launcher, status.host, on_install)
+                async with self._launcher.connect(status.host) as connection:
+                    await connection.receive(messages.Hello)
+                    await self._update_host(status, connection)
+        except (GossipcacheError, OSError) as exception:
+            error = normalize_error(exception)
+            status.state = "failed"
+            status.error = JoinFailure(error.code, error.message, error.hint)
+
+    async def _update_host(self, status: MemberStatus, connection: HostConnection) -> None:
+        await connection.send(messages.Inspect())
+        membership = await connection.receive(messages.Membership)
+        if membership.cluster_id is None:
+            status.state = "joining"
+            request = InviteRequest(ttl_s=INVITE_TTL_S, uses=1)
+            invite = await trio.to_thread.run_sync(self._client.send, request)
+            await _enroll(status, connection, messages.Enroll(invite=invite.code))
+            status.state = "joined"
+        elif membership.cluster_id != self._cluster_id:
+            raise Conflict(
+                "it is a member of another cluster",
+                f"run 'gossipcache cluster leave' on {status.host} first",
+            )
+        elif membership.is_outdated:
+            await self._upgrade(status, connection)
+        else:
+            await _enroll(status, connection, messages.Enroll())
+            status.state = "up to date" if membership.is_running else "started"
+
+    async def _upgrade(self, status: MemberStatus, connection: HostConnection) -> None:
+        if not self._launcher.install:
+            raise UnsupportedVersion("its node runs another build", "add --install")
+        status.state = "waiting"
+        async with self._upgrade_lock:
+            # A build that does not start must not take the whole cluster down.
+            if self._failed_upgrade:
+                raise Conflict(
+                    f"not upgraded, because {self._failed_upgrade} has failed",
+                    f"run 'gossipcache node logs' on {self._failed_upgrade}",
+                )
+            status.state = "upgrading"
+            try:
+                await _enroll(status, connection, messages.Enroll(restart=True))
+            except GossipcacheError as error:
+                if not isinstance(error, HomeInUse):  # That node has not been stopped.
+                    self._failed_upgrade = status.host
+                raise
+            status.state = "upgraded"
+
+
+async def _enroll(
+    status: MemberStatus, connection: HostConnection, request: messages.Enroll
+) -> None:
+    with trio.move_on_after(ENROLL_TIMEOUT_S):
+        await connection.send(request)
+        result = await connection.receive(messages.Enrolled)
+        status.boot_method, status.warning = result.boot_method, result.warning
+        return
+    raise TimedOut("timed out waiting for its node", f"run 'gossipcache doctor' on {status.host}")

@@ -1,0 +1,93 @@
+"""The host's side of `cluster add`, which runs the commands that a user would type there."""
+
+from __future__ import annotations
+
+import json
+import os
+import shlex
+import subprocess
+import sys
+import time
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from gossipcache.errors import GossipcacheError, QuorumLost, from_code
+from gossipcache.home.directory import Home, resolve_home
+from gossipcache.ssh import messages
+from gossipcache.ssh.channel import SenderChannel
+from gossipcache.ssh.launcher import VENV_PATH
+from gossipcache.system.build import compute_build_id
+
+READY_TIMEOUT_S = 60.0
+_READY_INTERVAL_S = 0.5
+_COMMAND_HEADER = b"#!/bin/sh\n# Written by 'gossipcache cluster add'.\n"
+
+
+def become_member(channel: SenderChannel) -> None:
+    """Answer `Inspect`, and then carry out `Enroll`."""
+    home = resolve_home(None)
+    credentials = home.read_credentials()
+    cluster_id = credentials.cluster_id.hex() if credentials else None
+    is_running = home.find_running_node() is not None
+    channel.send(messages.Membership(cluster_id, is_running, is_outdated(home)))
+    request = channel.receive(messages.Enroll)
+    if request.invite:
+        run_command("join", "-", stdin=request.invite)
+    elif request.restart:
+        run_command("node", "restart")
+    boot_method = run_command("node", "enable")["method"]
+    warning = _write_user_command()
+    _wait_until_ready()
+    channel.send(messages.Enrolled(boot_method, warning))
+
+
+def is_outdated(home: Home) -> bool:
+    """Return whether a node of another build is running in `home`."""
+    running = home.find_running_node()
+    return running is not None and running.build_id != compute_build_id()
+
+
+def run_command(*arguments: str, stdin: str = "") -> Any:
+    """Run a command of this build, and return its JSON output or raise its error."""
+    command = [sys.executable, "-P", "-m", "gossipcache", "--json", *arguments]
+    result = subprocess.run(command, input=stdin, capture_output=True, text=True, check=False)
+    if result.returncode == 0:
+        return json.loads(result.stdout)
+    last_line = result.stderr.strip().rpartition("\n")[2]
+    try:
+        error = json.loads(last_line)["error"]
+    except ValueError:
+        raise GossipcacheError(f"cannot run {shlex.join(arguments)}: {last_line}") from None
+    raise from_code(**error)
+
+
+def _wait_until_ready() -> None:
+    deadline = time.monotonic() + READY_TIMEOUT_S
+    while time.monotonic() < deadline:
+        with suppress(QuorumLost):
+            run_command("node", "ready")
+            return
+        time.sleep(_READY_INTERVAL_S)
+    run_command("node", "ready")
+
+
+def _write_user_command() -> str:
+    """Make `~/.local/bin/gossipcache` run this build, if necessary. Return a warning or ""."""
+    path = Path.home() / ".local/bin/gossipcache"
+    is_ours = path.is_file() and path.read_bytes().startswith(_COMMAND_HEADER)
+    if Path(sys.prefix).name.startswith(compute_build_id()):  # `--install` has put us here.
+        command = VENV_PATH.format(build_id=compute_build_id()) + "/bin/gossipcache"
+    elif is_ours:
+        command = shlex.join([sys.executable, "-P", "-m", "gossipcache"])
+    else:
+        return ""
+    if os.path.lexists(path) and not is_ours:
+        return f"{path} is not ours to replace; this build is {sys.prefix}/bin/gossipcache"
+    path.parent.mkdir(parents=True, exist_ok=True)
+    # Hosts that share the directory may write at the same time.
+    draft = path.with_name(f".gossipcache-{os.urandom(8).hex()}")
+    draft.write_bytes(_COMMAND_HEADER + os.fsencode(f'exec {command} "$@"\n'))
+    draft.chmod(0o755)
+    draft.rename(path)
+    return ""
