@@ -29,8 +29,8 @@ GUIDE = (ROOT / "docs/how-to/small-lab.md").read_text()
 SEND_GUIDE = (ROOT / "docs/how-to/send-to-hosts.md").read_text()
 MAX_CONCEPTS = 14
 MIB = 2**20
-CHANGES_HOST = ("pipx ", "rm ", "gossipcache node enable", "gossipcache node disable")
-"""Commands that would change the machine that runs the tests."""
+INSTALLERS = ("pipx ", "rm ")
+"""Commands that install or remove gossipcache, which the test's machines share."""
 
 
 def list_steps(page: str) -> list[Step]:
@@ -80,12 +80,13 @@ def test_small_lab_guide_prints_documented_output(tmp_path: Path) -> None:
     (tmp_path / "gpu1/chatbot").mkdir(parents=True)
     (tmp_path / "gpu1/chatbot/model.safetensors").write_bytes(weights)
     machines = Machines(tmp_path, create_environment(tmp_path))
+    machines.add("gpu2", "gpu3", "gpu4")
     with FakeHub({"model.safetensors": weights[: 5 * MIB]}) as hub, closing(machines):
         # Tests stay off the internet, so a fake stands in for the Hub and its model.
         guide = GUIDE.replace("https://huggingface.co", hub.address)
         guide = guide.replace("sentence-transformers/all-MiniLM-L6-v2", "me/model")
         for step in list_steps(guide):
-            if step.command.startswith(CHANGES_HOST):
+            if step.command.startswith(INSTALLERS):
                 continue
             if "hf download" in step.command:
                 path = "me/model/resolve/main/model.safetensors"
@@ -98,6 +99,16 @@ def test_small_lab_guide_prints_documented_output(tmp_path: Path) -> None:
         machines.run("gpu4", "gossipcache export chatbot")
     assert (tmp_path / "gpu4/chatbot/model.safetensors").read_bytes() == weights
     assert (tmp_path / "gpu4/chatbot/generation_config.json").exists()
+
+
+@pytest.mark.slow
+def test_invite_example_prints_documented_output(tmp_path: Path) -> None:
+    block = find_blocks((ROOT / "docs/how-to/operate-cluster.md").read_text(), "console")[0]
+    with closing(Machines(tmp_path, create_environment(tmp_path))) as machines:
+        machines.run("gpu1", "gossipcache cluster init")
+        for step in parse_steps(block):
+            machines.check(step)
+        machines.run("gpu1", "gossipcache members --expect 2")
 
 
 @pytest.mark.slow

@@ -32,7 +32,7 @@ RECORDING = (ROOT / "docs/images/send.svg").read_text()
 MIB = 2**20
 
 
-SEND, INSTALL, CLUSTER, MODEL, MIRROR = (
+SEND, INSTALL, CACHE, MIRROR = (
     list(parse_steps(block)) for block in find_blocks(README, "console")
 )
 
@@ -85,18 +85,16 @@ def test_make_targets_install_dependencies_first(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_model_example_reaches_every_machine(tmp_path: Path, env: dict[str, str]) -> None:
-    # Tests stay off the internet, so random data stands in for the download.
-    download, *steps = MODEL
-    assert download.command.startswith("hf download")
+def test_cache_example_reaches_every_machine(tmp_path: Path, env: dict[str, str]) -> None:
     weights = os.urandom(9 * MIB)
-    (tmp_path / download.machine / "minilm").mkdir(parents=True)
-    (tmp_path / download.machine / "minilm/model.safetensors").write_bytes(weights)
+    (tmp_path / "gpu1/model").mkdir(parents=True)
+    (tmp_path / "gpu1/model/model.safetensors").write_bytes(weights)
     with closing(Machines(tmp_path, env)) as machines:
-        for step in CLUSTER + steps:
+        machines.add("gpu2", "gpu3")
+        for step in CACHE:
             machines.check(step)
-    for name in {step.machine for step in CLUSTER}:
-        assert (tmp_path / name / "minilm/model.safetensors").read_bytes() == weights
+    for name in ("gpu2", "gpu3"):
+        assert (tmp_path / name / "mnt/model/model.safetensors").read_bytes() == weights
 
 
 @pytest.mark.slow

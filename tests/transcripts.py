@@ -12,13 +12,15 @@ from dataclasses import dataclass
 from pathlib import Path
 from urllib.request import urlopen
 
+from tests.cli.test_boot import CRONTAB_SCRIPT
+
 COMMAND_TIMEOUT_S = 60
-_FAKE_SSH = """\
-#!/bin/sh
+_SSH_SCRIPT = """
 case "$*" in *"-O cancel"*) exit 255 ;; esac
 while [ "$1" != -- ]; do shift; done
 cd "$(dirname "$0")/$2" && . ./profile && exec sh -c "$3"
 """
+_STAND_INS = {"ssh": _SSH_SCRIPT, "crontab": CRONTAB_SCRIPT, "loginctl": "exit 1"}
 
 
 @dataclass(frozen=True)
@@ -54,6 +56,7 @@ def normalize(lines: list[str]) -> list[str]:
     text = "\n".join(lines)
     for pattern, mask in (
         (r"~?/[\w./-]+", "PATH"),
+        (r"\((systemd|cron)\)|(?<=at boot from ).*", "METHOD"),
         (r"g[cs]1-[\w…]+", "TOKEN"),
         (r"\b[0-9a-f]{8,}\b", "HEX"),
         (r"\d+(\.\d+)*", "N"),
@@ -88,7 +91,7 @@ def run_shell(command: str, cwd: Path, env: dict[str, str]) -> list[str]:
 class Machines:
     """A directory, a home and a loopback address for each machine that a page names.
 
-    They reach each other through a stand-in for ssh. Each has its own `/mnt`, as `mnt`.
+    Stand-ins replace ssh and cron. Each machine has its own `/mnt`, as `mnt`.
     """
 
     def __init__(self, directory: Path, env: dict[str, str]) -> None:
@@ -98,8 +101,9 @@ class Machines:
         self._token = ""
         # The pages use fixed ports, so pick a loopback subnet that no parallel test shares.
         self._subnet = ".".join(["127", *map(str, os.urandom(2))])
-        (directory / "ssh").write_text(_FAKE_SSH)
-        (directory / "ssh").chmod(0o755)
+        for name, script in _STAND_INS.items():
+            (directory / name).write_text(f"#!/bin/sh\n{script}")
+            (directory / name).chmod(0o755)
 
     def add(self, *machines: str) -> None:
         """Create the machines that do not exist yet."""
@@ -110,11 +114,12 @@ class Machines:
             self._addresses[machine] = address
             directory = self._directory / machine
             variables = [
+                f"HOME={directory}",
                 f"GOSSIPCACHE_HOME={directory}/home",
                 f"GOSSIPCACHE_NAME={machine}",
                 f"GOSSIPCACHE_LISTEN={address}:7101",
             ]
-            directory.mkdir(exist_ok=True)
+            (directory / "mnt").mkdir(parents=True)
             (directory / "profile").write_text(shlex.join(["export", *variables]))
 
     def read_gateway(self, machine: str, path: str) -> bytes:
@@ -127,7 +132,7 @@ class Machines:
         self.add(machine)
         command = re.sub(r"gc1-\S+", self._token, command)
         command = command.replace("127.0.0.1:7811", f"{self._addresses[machine]}:7811")
-        command = command.replace("--to /mnt", "--to mnt")
+        command = command.replace(" /mnt", " mnt")
         output = run_shell(f". ./profile; {command}", self._directory / machine, self._env)
         for token in re.findall(r"gc1-\w+", "\n".join(output)):
             self._token = token
