@@ -70,7 +70,7 @@ def measure_large_store(job: BenchmarkParams) -> Report:
         with closing(_Stopwatch(nodes)) as fill:
             _import_tasks(first, job.directory / "source", job.task_count)
         add(*fill.describe_rate("import", job.task_count))
-        add(Figure("first page of ls --all", _time_first_page(second), "s", at_most=1))
+        add(Figure("first page of ls", _time_first_page(second), "s", at_most=1))
         add(Figure("CPU of an idle node", _measure_idle_percent(nodes), "%", at_most=1))
         empty_nodes = start_cluster("empty-1", "empty-2", "empty-3")
         add(*_compare_downloads(nodes, empty_nodes))
@@ -101,7 +101,7 @@ def measure_large_store(job: BenchmarkParams) -> Report:
         first = start("first", listen=first.address)
         add(Figure("restart", time.perf_counter() - started, "s"))
         add(Figure("restart: CPU", first.process.cpu_time_s(), "s"))
-        add(Figure("restart: first page of ls --all", _time_first_page(first), "s", at_most=1))
+        add(Figure("restart: first page of ls", _time_first_page(first), "s", at_most=1))
         add(Figure("restart: peak memory", first.process.peak_memory_mib(), "MiB"))
     return Report(figures)
 
