@@ -16,7 +16,7 @@ from tests.cli.test_boot import CRONTAB_SCRIPT
 
 COMMAND_TIMEOUT_S = 60
 _SSH_SCRIPT = """
-case "$*" in *"-O cancel"*) exit 255 ;; esac
+case "$*" in "-G "*) exit 255 ;; esac
 while [ "$1" != -- ]; do shift; done
 cd "$(dirname "$0")/$2" && . ./profile && exec sh -c "$3"
 """

@@ -5,6 +5,8 @@ A host is not trusted: whatever it prints is parsed within bounds, and is never 
 
 from __future__ import annotations
 
+import os
+import re
 import shlex
 import subprocess
 import sys
@@ -12,6 +14,7 @@ from collections import deque
 from collections.abc import AsyncIterator
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
@@ -150,11 +153,18 @@ class Launcher:
 
     async def _cancel_tunnel(self, host: str) -> None:
         """Close the forwarded port, which a `ControlMaster` would keep open."""
-        if self.tunnel_port and not self.use_slurm:
-            command = self._build_ssh_command(host, "-O", "cancel")
-            null = subprocess.DEVNULL
-            with trio.move_on_after(EXIT_TIMEOUT_S), suppress(OSError):
-                await trio.run_process(command, stdout=null, stderr=null, check=False)
+        if not self.tunnel_port or self.use_slurm:
+            return
+        run = partial(trio.run_process, capture_stdout=True, stderr=subprocess.DEVNULL, check=False)
+        with trio.move_on_after(EXIT_TIMEOUT_S), suppress(OSError):
+            configuration = await run(self._build_ssh_command(host, "-G"))
+            setting = re.search(rb"^controlpath (.+)$", configuration.stdout, re.MULTILINE)
+            if setting is None:
+                return
+            # If ssh read its configuration, it would also cancel the user's own forwarded ports.
+            control_path = os.fsdecode(setting[1]).replace("%", "%%")
+            options = ("-F", os.devnull, "-S", control_path, "-O", "cancel")
+            await run(self._build_ssh_command(host, *options))
 
 
 class HostConnection:

@@ -69,6 +69,10 @@ class Lab:
     def as_root(self, machine: Machine) -> Machine:
         return next(other for other in self.network.machines if other.name == machine.name)
 
+    def configure_ssh(self, pattern: str, *settings: str) -> None:
+        with (self.sender.directory / ".ssh/config").open("a") as config:
+            print(f"Host {pattern}", *settings, sep="\n", file=config)
+
     def mount_disk(self, host: Machine, size_bytes: int) -> None:
         """Give the destination a file system of its own."""
         host.run("mkdir", DESTINATION)
@@ -104,6 +108,11 @@ class Lab:
 def get_path(machine: Machine, path: str) -> Path:
     """Return where we see the file that `machine` sees at `path`."""
     return Path(f"/proc/{machine.holder_pid}/root{path}")
+
+
+def list_listeners(machine: Machine) -> list[str]:
+    table = machine.run("ss", "--no-header", "--listening", "--tcp", "--numeric").stdout
+    return [row.split()[3] for row in table.splitlines()]
 
 
 def find_row(output: str, host: Machine) -> str:
@@ -250,17 +259,17 @@ def test_send_uses_tunnel_when_sender_is_firewalled(lab: Lab) -> None:
     lab.expect_only_output(lab.hosts)
 
 
-def test_send_closes_tunnel_when_connection_is_shared(lab: Lab) -> None:
-    with (lab.sender.directory / ".ssh/config").open("a") as config:
-        config.write("Host *\nControlMaster auto\nControlPath ~/.ssh/%h\nControlPersist yes\n")
+def test_send_closes_only_its_own_tunnel_when_connection_is_shared(lab: Lab) -> None:
+    lab.configure_ssh("*", "ControlMaster auto", "ControlPath ~/.ssh/%h", "ControlPersist yes")
+    lab.configure_ssh(lab.hosts[0].name, "LocalForward 127.0.0.1:8888 127.0.0.1:8888")
     # One host has a master already, and `send` starts the other's.
     lab.sender.run("ssh", lab.hosts[0].name, "true")
 
     lab.send()
 
+    assert list_listeners(lab.sender) == ["127.0.0.1:8888"]
     for host in lab.hosts:
-        listeners = host.run("ss", "--no-header", "--listening", "--tcp", "not sport = 22")
-        assert listeners.stdout == ""
+        assert list_listeners(host) == ["0.0.0.0:22"]
         lab.sender.run("ssh", "-O", "exit", host.name)
     lab.expect_only_output(lab.hosts)
 
@@ -270,8 +279,7 @@ def test_send_succeeds_when_forwarding_is_refused_or_profile_prints(lab: Lab) ->
     authorized_key = strict.directory / ".ssh/id_ed25519.pub"
     authorized_key.write_text(f"no-port-forwarding {authorized_key.read_text()}")
     (noisy.directory / ".bashrc").write_text("echo '{}'; echo warning >&2; printf 'Welcome\\377'")
-    with (lab.sender.directory / ".ssh/config").open("a") as config:
-        config.write("Host *\nExitOnForwardFailure yes\n")
+    lab.configure_ssh("*", "ExitOnForwardFailure yes")
 
     lab.send()
 

@@ -9,7 +9,7 @@ import pytest
 
 FAKE_SSH = """\
 #!/bin/sh
-case "$*" in *"-O cancel"*) exit 255 ;; esac
+case "$*" in "-G "*) exit 255 ;; esac
 while [ "$1" != -- ]; do shift; done
 cd "$(dirname "$0")/$2" || exit 255
 PATH=$PWD/../bin:$PATH
