@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from gossipcache.auth.credentials import decode_credentials
 from gossipcache.client.exports import get_umask, write_output
 from gossipcache.client.scratch import register_scratch
-from gossipcache.errors import GossipcacheError
+from gossipcache.errors import GossipcacheError, TimedOut
 from gossipcache.home.directory import resolve_home
 from gossipcache.model.ids import parse_address
 from gossipcache.model.results import FetchResult, Progress
@@ -86,16 +86,16 @@ class _Download:
     ) -> None:
         credentials = decode_credentials(offer.credentials, "the sender's message")
         seeds = tuple(map(parse_address, offer.seeds))
-        is_resumed = partial.measure_download() > 0
+        has_pieces = partial.measure_download() > 0
         async with (
             run_temporary_node(partial.home, host, identity, credentials, seeds=seeds) as node,
             trio.open_nursery() as nursery,
         ):
-            nursery.start_soon(bind(self._export, node, offer.tag, is_resumed=is_resumed))
+            nursery.start_soon(bind(self._export, node, offer.tag, has_pieces=has_pieces))
             await trio.to_thread.run_sync(self._channel.ended.wait, abandon_on_cancel=True)
             nursery.cancel_scope.cancel()
 
-    async def _export(self, node: Node, tag: str, *, is_resumed: bool) -> None:
+    async def _export(self, node: Node, tag: str, *, has_pieces: bool) -> None:
         await self._import_old_versions(node)
         request = ExportRequest(
             TaskQuery(CONTENT_NAME, tag),
@@ -104,10 +104,19 @@ class _Download:
             link=True,
             umask=get_umask(),
         )
-        handle = await node.open_export(request.fetch_request, progress=self._report_progress)
+        try:
+            handle = await node.open_export(request.fetch_request, progress=self._report_progress)
+        except TimedOut as error:
+            # The node's own advice is about a cluster, which the user has never seen.
+            raise TimedOut(
+                "cannot download from the sender: timed out",
+                "let the host through the sender's firewall, or set AllowTcpForwarding in its sshd",
+            ) from error
         result = handle.result
         with closing(handle.file):
             deleted_count = await trio.to_thread.run_sync(self._write, request, result, handle.file)
+        # The pieces of a run that was killed before its first checkpoint are downloaded again.
+        is_resumed = has_pieces and result.network_bytes < result.size
         is_tunneled = any(
             source.name == SENDER_NAME and source.interface == "lo" for source in result.sources
         )

@@ -110,6 +110,11 @@ def get_path(machine: Machine, path: str) -> Path:
     return Path(f"/proc/{machine.holder_pid}/root{path}")
 
 
+def refuse_forwarding(host: Machine) -> None:
+    authorized_key = host.directory / ".ssh/id_ed25519.pub"
+    authorized_key.write_text(f"no-port-forwarding {authorized_key.read_text()}")
+
+
 def list_listeners(machine: Machine) -> list[str]:
     table = machine.run("ss", "--no-header", "--listening", "--tcp", "--numeric").stdout
     return [row.split()[3] for row in table.splitlines()]
@@ -259,6 +264,20 @@ def test_send_uses_tunnel_when_sender_is_firewalled(lab: Lab) -> None:
     lab.expect_only_output(lab.hosts)
 
 
+@pytest.mark.soak
+def test_host_fails_alone_when_sender_is_firewalled_and_tunnel_is_refused(lab: Lab) -> None:
+    healthy, strict = lab.hosts
+    refuse_forwarding(strict)
+    lab.network.block_traffic(None, lab.sender)
+    lab.network.allow_replies(lab.sender, port=22)
+
+    output = lab.send(exit_code=SOME_HOSTS_FAILED)
+
+    expect_failure(output, strict, "sender")
+    assert "AllowTcpForwarding" in output
+    lab.expect_only_output([healthy])
+
+
 def test_send_closes_only_its_own_tunnel_when_connection_is_shared(lab: Lab) -> None:
     lab.configure_ssh("*", "ControlMaster auto", "ControlPath ~/.ssh/%h", "ControlPersist yes")
     lab.configure_ssh(lab.hosts[0].name, "LocalForward 127.0.0.1:8888 127.0.0.1:8888")
@@ -276,8 +295,7 @@ def test_send_closes_only_its_own_tunnel_when_connection_is_shared(lab: Lab) -> 
 
 def test_send_succeeds_when_forwarding_is_refused_or_profile_prints(lab: Lab) -> None:
     strict, noisy = lab.hosts
-    authorized_key = strict.directory / ".ssh/id_ed25519.pub"
-    authorized_key.write_text(f"no-port-forwarding {authorized_key.read_text()}")
+    refuse_forwarding(strict)
     (noisy.directory / ".bashrc").write_text("echo '{}'; echo warning >&2; printf 'Welcome\\377'")
     lab.configure_ssh("*", "ExitOnForwardFailure yes")
 
