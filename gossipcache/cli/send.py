@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
@@ -34,7 +35,7 @@ ssh_options = combine_decorators(
         help="Read hosts from the first word of each line.",
     ),
     click.option(
-        "--rsh", default="ssh", metavar="COMMAND", help="Use this command instead of ssh."
+        "-e", "--rsh", default="ssh", metavar="COMMAND", help="Use this command instead of ssh."
     ),
     click.option("--remote-command", metavar="PATH", help="The path of gossipcache on the hosts."),
     click.option("--install", is_flag=True, help="Install this build on the hosts that lack it."),
@@ -63,7 +64,7 @@ ssh_options = combine_decorators(
 @ssh_options
 @click.option("--slurm", is_flag=True, help="Send to every node of the current Slurm job.")
 @click.option("--delete", is_flag=True, help="Delete the other files under DIR/NAME.")
-@click.option("--dry-run", is_flag=True, help="List what would change, and change nothing.")
+@click.option("-n", "--dry-run", is_flag=True, help="List what would change in DIR instead.")
 @click.option("--checksum", is_flag=True, help="Read every file, even those that seem unchanged.")
 @click.option("--follow-links", is_flag=True, help="Follow symbolic links inside a directory.")
 @click.option("--times", is_flag=True, help="Preserve modification times.")
@@ -99,16 +100,29 @@ def send_command(
     64 MiB can be sent again. A producer that crashes looks like the end of the input, so check its
     exit code too.
     """
+    for path in paths:
+        if ":" in path and not os.path.lexists(path):  # This is how rsync names a destination.
+            raise UsageError(
+                f"cannot send {path}: it does not exist",
+                f"if it is the destination, use --to {path}",
+            )
     names_host = any(":" in target for target in targets)
     if hosts or hostfile or flags["slurm"] or names_host:
         _reject_options(flags, _CODE_OPTIONS, "a transfer code")
         _send_to_hosts(options, paths, targets, list_hosts(hosts, hostfile), **flags)
         return 0
     _reject_options(flags, _HOST_OPTIONS, "hosts")
-    if len(targets) > 1:
-        raise UsageError("cannot send to several transfer codes", "use --to HOST:DIR")
+    if len(targets) > 1 or not all(map(_may_be_transfer_code, targets)):
+        raise UsageError(
+            f"invalid destination: {targets[-1]}", "use --to HOST:DIR, or --hosts A,B --to DIR"
+        )
     del flags["slurm"], flags["checksum"]  # A transfer with a code reads every file anyway.
     return send_with_code(options, paths, code=targets[0] if targets else None, **flags)
+
+
+def _may_be_transfer_code(target: str) -> bool:
+    """Return whether `target` contains a code, or names a file or stdin that may."""
+    return "gs1" in target.lower() or target == "-" or os.path.isfile(target)
 
 
 def _reject_options(flags: dict[str, Any], names: tuple[str, ...], purpose: str) -> None:

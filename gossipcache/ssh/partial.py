@@ -35,12 +35,24 @@ class PartialDirectory:
             because another user who may write to `DIR` could replace `path` with a symlink.
 
     Raises:
-        NotPermitted: The directory belongs to another user.
+        Conflict: `DIR` is not a directory.
+        NotPermitted: `DIR` is not writable, or the directory belongs to another user.
     """
 
     def __init__(self, path: Path) -> None:
         self.path = path
-        path.parent.mkdir(parents=True, exist_ok=True)
+        with suppress(FileExistsError):
+            path.parent.mkdir(parents=True)
+        if not path.parent.is_dir():
+            raise Conflict(
+                f"cannot write to {path.parent}: it is not a directory",
+                "name the directory that should contain the output",
+            )
+        if not os.access(path.parent, os.W_OK | os.X_OK):
+            raise NotPermitted(
+                f"cannot write to {path.parent}: permission denied",
+                "choose a directory of your own",
+            )
         with suppress(FileExistsError):
             path.mkdir(0o700)
         descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)

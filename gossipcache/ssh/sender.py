@@ -11,6 +11,7 @@ from contextlib import AsyncExitStack
 from dataclasses import dataclass
 from functools import partial
 from importlib import import_module
+from pathlib import PurePath
 from typing import TYPE_CHECKING
 
 import trio
@@ -109,6 +110,9 @@ def send(
     if source.skipped:
         skipped = format_truncated_list(source.skipped, MAX_NAMES_IN_MESSAGE)
         warn(f"skipped {skipped}: only files, directories and symlinks can be sent")
+    for name in source.names:
+        if any(PurePath(directory).name == name for _, directory in destinations):
+            warn(f"the output is {name}/{name}, because the destination is its parent directory")
     listing = zlib.compress(encode_listing(source.listing), level=1)
     request = messages.Compare(
         os.urandom(8).hex(), 0, "", b"", listing, delete, dry_run, checksum, path_filter

@@ -61,7 +61,10 @@ class Source:
         disk, name = OsDisk(), os.path.basename(os.path.abspath(path))
         location, stat = resolve_and_stat(disk, Path(path).absolute())
         if stat is None or not path:
-            raise UsageError(f"cannot send {path}: it does not exist", "check the path")
+            raise UsageError(
+                f"cannot send {path}: it does not exist",
+                "check the path, and separate several hosts with commas",
+            )
         if not name or stat.kind == "other":
             raise UsageError(f"cannot send {path}: it is not a file or a named directory")
         if name in self.names:

@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 
 from gossipcache import send
+from gossipcache.cli.app import main
 from gossipcache.errors import (
     Conflict,
     PartialFailure,
@@ -215,7 +216,7 @@ NOTHING_FOUND = messages.Inventory(frozenset((0, 10**9)), frozenset(), {}, ())
             print_messages(messages.Hello(), NOTHING_FOUND, messages.Shared(0)) + "; exit",
             "protocol",
         ),
-        ("touch data", "error"),
+        ("touch data", "conflict"),
     ],
     ids=[
         "refused",
@@ -277,3 +278,17 @@ def test_command_escapes_the_output_of_a_host(hosts: FakeHosts, model: Path) -> 
         [b"b", b"done"],
     ]
     assert b"\033" not in result.stdout + result.stderr
+
+
+@pytest.mark.parametrize(
+    "arguments", [["a:/data"], ["--to", "a"], ["--to", "/data"], ["--hosts", "a", "b", "--to", "d"]]
+)
+def test_command_rejects_misplaced_destination(arguments: list[str]) -> None:
+    assert main(["send", __file__, *arguments]) == UsageError.exit_code
+
+
+@pytest.mark.slow
+def test_send_warns_when_destination_repeats_the_name(hosts: FakeHosts, model: Path) -> None:
+    warnings: list[str] = []
+    send(f"{model}/", "a:data/model", dry_run=True, rsh=hosts.rsh, warn=warnings.append)
+    assert len(warnings) == 1
