@@ -57,10 +57,19 @@ class Lab:
         self.network.limit_bandwidth(self.as_root(self.sender), LINK_BYTES_PER_S)
         process = self.sender.start_process(*GOSSIPCACHE_COMMAND, *self.build_arguments())
         deadline = time.monotonic() + COMMAND_TIMEOUT_S
-        while min(self.count_received_bytes()) < LARGE_BYTES // 3:
+        hosts = [self.as_root(host) for host in self.hosts]
+        behind = list(hosts)
+        while behind:
             assert process.poll() is None, process.communicate()[0]
             assert time.monotonic() < deadline
             time.sleep(0.01)
+            for host in behind.copy():
+                if host.read_traffic().received_bytes >= LARGE_BYTES // 3:
+                    # On a busy machine, it could otherwise finish before the other has started.
+                    self.network.limit_bandwidth(host, LINK_BYTES_PER_S // 8)
+                    behind.remove(host)
+        for host in hosts:
+            self.network.remove_bandwidth_limit(host)
         return process
 
     def count_received_bytes(self) -> list[int]:
