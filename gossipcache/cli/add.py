@@ -11,8 +11,8 @@ import click
 
 from gossipcache.cli.options import GlobalOptions, format_examples, global_options
 from gossipcache.cli.send import list_hosts, ssh_options
-from gossipcache.errors import GossipcacheError, Interrupted, PartialFailure, from_code
-from gossipcache.model.units import escape_control_chars, format_count
+from gossipcache.errors import GossipcacheError, Interrupted
+from gossipcache.model.units import escape_control_chars
 
 if TYPE_CHECKING:
     from gossipcache.ssh.enrollment import MemberStatus
@@ -41,6 +41,7 @@ def add_command(
 
     from gossipcache.ssh.destinations import check_host_name
     from gossipcache.ssh.enrollment import Enrollment, MemberStatus
+    from gossipcache.ssh.failures import raise_failures
     from gossipcache.ssh.launcher import Launcher
     from gossipcache.system.signals import run_interruptibly
 
@@ -66,7 +67,7 @@ def add_command(
     for status in statuses:
         if status.warning:
             options.warn(f"{status.host}: {status.warning}")
-    _raise_failures(statuses)
+    raise_failures("add", [(status.host, status.error) for status in statuses])
 
 
 def _prepare_local_node(options: GlobalOptions) -> None:
@@ -98,13 +99,3 @@ def _format_rows(statuses: Sequence[MemberStatus]) -> Iterator[str]:
         elif status.boot_method:
             row += f"; starts at boot ({status.boot_method})"
         yield row
-
-
-def _raise_failures(statuses: Sequence[MemberStatus]) -> None:
-    errors = {status.host: status.error for status in statuses if status.error}
-    if not errors:
-        return
-    host, error = next(iter(errors.items()))
-    code = error.code if len(errors) == len(statuses) else PartialFailure.code
-    count = f"{len(errors)} of {format_count(len(statuses), 'host')}"
-    raise from_code(code, f"cannot add {count}: {host}: {error.message}", error.hint)

@@ -16,11 +16,11 @@ from gossipcache.errors import (
     HomeInUse,
     TimedOut,
     UnsupportedVersion,
-    normalize_error,
 )
 from gossipcache.model.results import JoinFailure
 from gossipcache.requests import InviteRequest, PolicyRequest
 from gossipcache.ssh import messages
+from gossipcache.ssh.failures import describe_failure
 from gossipcache.ssh.install import ensure_installed
 from gossipcache.ssh.launcher import HostConnection, Launcher
 from gossipcache.ssh.sender import MAX_CONCURRENT_LOGINS
@@ -70,10 +70,9 @@ class Enrollment:
                 async with self._launcher.connect(status.host) as connection:
                     await connection.receive(messages.Hello)
                     await self._update_host(status, connection)
-        except (GossipcacheError, OSError) as exception:
-            error = normalize_error(exception)
+        except (GossipcacheError, OSError) as error:
             status.state = "failed"
-            status.error = JoinFailure(error.code, error.message, error.hint)
+            status.error = describe_failure(error)
 
     async def _update_host(self, status: MemberStatus, connection: HostConnection) -> None:
         await connection.send(messages.Inspect())

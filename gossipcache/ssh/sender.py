@@ -20,17 +20,15 @@ from msgspec.structs import replace
 from gossipcache.errors import (
     GossipcacheError,
     IntegrityError,
-    PartialFailure,
     ProtocolError,
     UsageError,
-    from_code,
-    normalize_error,
 )
 from gossipcache.model.path_filter import PathFilter, Patterns
-from gossipcache.model.results import FileChange, HostStatus, JoinFailure
-from gossipcache.model.units import MAX_NAMES_IN_MESSAGE, format_count, format_truncated_list
+from gossipcache.model.results import FileChange, HostStatus
+from gossipcache.model.units import MAX_NAMES_IN_MESSAGE, format_truncated_list
 from gossipcache.ssh import messages
 from gossipcache.ssh.destinations import Destination, list_slurm_hosts, parse_destinations
+from gossipcache.ssh.failures import describe_failure, raise_failures
 from gossipcache.ssh.launcher import HostConnection, Launcher
 from gossipcache.ssh.source import Selection, Source
 from gossipcache.system.filesystem import decode_path
@@ -123,21 +121,9 @@ def send(
         statuses = run_interruptibly(partial(broadcast.run, destinations))
     finally:
         source.save_digests()
-    _raise_failures(source.names, statuses)
+    names = format_truncated_list(source.names, MAX_NAMES_IN_MESSAGE)
+    raise_failures(f"send {names} to", [(status.host, status.error) for status in statuses])
     return statuses
-
-
-def _raise_failures(names: Sequence[str], statuses: Sequence[HostStatus]) -> None:
-    errors = [status.error for status in statuses if status.error is not None]
-    if not errors:
-        return
-    failed = [status.host for status in statuses if status.error is not None]
-    message = (
-        f"cannot send {format_truncated_list(names, MAX_NAMES_IN_MESSAGE)} to {len(failed)} of"
-        f" {format_count(len(statuses), 'host')}: {failed[0]}: {errors[0].message}"
-    )
-    code = errors[0].code if len(errors) == len(statuses) else PartialFailure.code
-    raise from_code(code, message, errors[0].hint)
 
 
 @dataclass
@@ -217,9 +203,8 @@ class _Broadcast:
                 for other in self._hosts:  # They may be downloading from this one.
                     await other.finished.wait()
                 await connection.finish()
-        except (GossipcacheError, OSError) as exception:
-            error = normalize_error(exception)
-            host.update(state="failed", error=JoinFailure(error.code, error.message, error.hint))
+        except (GossipcacheError, OSError) as error:
+            host.update(state="failed", error=describe_failure(error))
 
     async def _install(self, host: _Host) -> None:
         from gossipcache.ssh.install import ensure_installed
