@@ -103,7 +103,9 @@ def unpin_command(options: GlobalOptions, task: TaskQuery) -> None:
 
 def _format_pin_row(task: PinnedTask) -> tuple[object, ...]:
     state = f"{task.state} ({task.cause})" if task.cause else task.state
-    size = format_transfer_size(task.size, task.network_bytes) if task.size or task.digest else "-"
+    # Mirrored content has no digest, and an empty file has no size.
+    has_content = bool(task.size or task.digest)
+    size = format_transfer_size(task.size, task.network_bytes) if has_content else "-"
     return task.cid, task.tag or "-", state, size, task.digest or "-"
 
 

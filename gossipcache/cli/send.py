@@ -106,8 +106,9 @@ def send_command(
                 f"cannot send {path}: it does not exist",
                 f"if it is the destination, use --to {path}",
             )
-    names_host = any(":" in target for target in targets)
-    if hosts or hostfile or flags["slurm"] or names_host:
+    has_host_list = bool(hosts or hostfile or flags["slurm"])
+    has_host_in_target = any(":" in target for target in targets)  # A transfer code has no colon.
+    if has_host_list or has_host_in_target:
         _reject_options(flags, _CODE_OPTIONS, "a transfer code")
         _send_to_hosts(options, paths, targets, list_hosts(hosts, hostfile), **flags)
         return 0

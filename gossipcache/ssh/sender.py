@@ -91,7 +91,9 @@ def send(
         PartialFailure: Some hosts have failed. The others are complete.
         GossipcacheError: All hosts have failed. The class is that of the first one's error.
     """
-    paths = [os.fspath(item) for item in ([path] if isinstance(path, str | os.PathLike) else path)]
+    if isinstance(path, str | os.PathLike):
+        path = [path]
+    paths = [os.fspath(item) for item in path]
     if not paths:
         raise UsageError("cannot send: no path is named")
     host_names = [hosts] if isinstance(hosts, str) else list(hosts)
