@@ -43,7 +43,7 @@ from gossipcache.home.system_node import check_system_node_not_hidden
 from gossipcache.model.results import (
     ClusterOverview,
     DrainResult,
-    JoinFailure,
+    ErrorReport,
     NodeStatus,
     UnreplicatedTasks,
 )
@@ -326,7 +326,7 @@ def _start_node(options: GlobalOptions, overrides: dict[str, object]) -> None:
         options.warn(problem.message, problem.hint)
 
 
-def _is_rejection(problem: JoinFailure) -> bool:
+def _is_rejection(problem: ErrorReport) -> bool:
     return problem.code not in _NON_FATAL_PROBLEM_CODES
 
 

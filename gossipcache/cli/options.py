@@ -20,7 +20,7 @@ from gossipcache.client.api import ControlClient
 from gossipcache.errors import UsageError
 from gossipcache.home.directory import Home, find_checkout_root, resolve_home
 from gossipcache.model.path_filter import PathFilter
-from gossipcache.model.results import JoinFailure
+from gossipcache.model.results import ErrorReport
 from gossipcache.model.units import (
     escape_control_chars,
     parse_duration,
@@ -131,7 +131,7 @@ class GlobalOptions:
         if hint:
             self.print_hint(hint)
 
-    def warn_about_problems(self, problems: Iterable[JoinFailure]) -> None:
+    def warn_about_problems(self, problems: Iterable[ErrorReport]) -> None:
         for problem in problems:
             self.warn(problem.message, problem.hint)
 

@@ -13,7 +13,7 @@ from gossipcache.client.checkout_cache import CheckoutCache, look_up_tasks
 from gossipcache.client.scratch import remove_abandoned_scratch
 from gossipcache.errors import NodeUnreachable, NotPermitted, TimedOut
 from gossipcache.model.ids import derive_task_id
-from gossipcache.model.results import GcResult, JoinFailure, StatusResult, TransferInfo
+from gossipcache.model.results import ErrorReport, GcResult, StatusResult, TransferInfo
 
 STATUS_TIMEOUT_S = 5.0
 
@@ -28,7 +28,7 @@ def collect_status(client: ControlClient) -> StatusResult:
     if missing:
         message = f"cannot download the pinned file {missing[0].cid!r}: {missing[0].cause}"
         hint = "run 'gossipcache pin --list' to check on all pins"
-        problems += (JoinFailure(NodeUnreachable.code, message, hint),)
+        problems += (ErrorReport(NodeUnreachable.code, message, hint),)
     disk = None
     with suppress(TimedOut):
         disk = send(requests.UsageRequest(summary=True))

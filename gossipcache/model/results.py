@@ -637,8 +637,8 @@ class ClockOffset(Struct, frozen=True):
     within_s: float
 
 
-class JoinFailure(Struct, frozen=True):
-    """The error that prevents a node from joining its cluster."""
+class ErrorReport(Struct, frozen=True):
+    """An error that is part of a result, such as a problem of a node or the failure of a host."""
 
     code: str
     message: str
@@ -674,7 +674,7 @@ class HostStatus(Struct, frozen=True):
     """The host that has written this directory for both, because they share a file system."""
     partial_path: str = ""
     """Where the host keeps the download if it does not finish."""
-    error: JoinFailure | None = None
+    error: ErrorReport | None = None
 
     @property
     def is_final(self) -> bool:
@@ -685,7 +685,7 @@ class MemberList(Struct, frozen=True):
     """The result of `members`, and what this node has to warn about."""
 
     members: tuple[MemberInfo, ...]
-    problems: tuple[JoinFailure, ...]
+    problems: tuple[ErrorReport, ...]
 
 
 class MemberUsage(Struct, frozen=True):
@@ -726,7 +726,7 @@ class ClusterOverview(Struct, frozen=True):
     epoch: int
     degraded: bool | None
     """Whether some records have no quorum, or None if no scheduler has responded."""
-    problems: tuple[JoinFailure, ...]
+    problems: tuple[ErrorReport, ...]
     members: tuple[MemberOverview, ...]
     traffic_interval_s: int
     """The time that each rate in `MemberUsage` covers."""
@@ -838,7 +838,7 @@ class StatusResult(Struct, frozen=True):
     disk: DiskUsage | None
     """Without its rows, or None if it could not be measured in time."""
     transfers: tuple[TransferInfo, ...]
-    problems: tuple[JoinFailure, ...]
+    problems: tuple[ErrorReport, ...]
 
 
 class DrainResult(Struct, frozen=True):

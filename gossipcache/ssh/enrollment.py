@@ -17,7 +17,7 @@ from gossipcache.errors import (
     TimedOut,
     UnsupportedVersion,
 )
-from gossipcache.model.results import JoinFailure
+from gossipcache.model.results import ErrorReport
 from gossipcache.requests import InviteRequest, PolicyRequest
 from gossipcache.ssh import messages
 from gossipcache.ssh.failures import describe_failure
@@ -41,7 +41,7 @@ class MemberStatus(Struct):
     state: MemberState = "connecting"
     boot_method: str | None = None
     warning: str = ""
-    error: JoinFailure | None = None
+    error: ErrorReport | None = None
 
 
 class Enrollment:

@@ -5,17 +5,17 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from gossipcache.errors import GossipcacheError, PartialFailure, from_code, normalize_error
-from gossipcache.model.results import JoinFailure
+from gossipcache.model.results import ErrorReport
 from gossipcache.model.units import format_count
 
 
-def describe_failure(exception: GossipcacheError | OSError) -> JoinFailure:
+def describe_failure(exception: GossipcacheError | OSError) -> ErrorReport:
     """Return the form in which a host's status holds its error."""
     error = normalize_error(exception)
-    return JoinFailure(error.code, error.message, error.hint)
+    return ErrorReport(error.code, error.message, error.hint)
 
 
-def raise_failures(action: str, outcomes: Sequence[tuple[str, JoinFailure | None]]) -> None:
+def raise_failures(action: str, outcomes: Sequence[tuple[str, ErrorReport | None]]) -> None:
     """Raise an error for the first host that has failed, if any has.
 
     Args:

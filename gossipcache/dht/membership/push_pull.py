@@ -24,7 +24,7 @@ from gossipcache.errors import (
     UnsupportedVersion,
 )
 from gossipcache.model.ids import DNS_PREFIX, Address, NodeId
-from gossipcache.model.results import JoinFailure
+from gossipcache.model.results import ErrorReport
 from gossipcache.net.interface import Peer, RpcTransport
 from gossipcache.protocol.messages.membership import (
     Accusation,
@@ -258,7 +258,7 @@ class PushPull:
 
     # Join status
 
-    def list_problems(self) -> tuple[JoinFailure, ...]:
+    def list_problems(self) -> tuple[ErrorReport, ...]:
         """Return any duplicate key errors, or else the reason that this node has not joined."""
         now = trio.current_time()
         conflicts = [
@@ -269,7 +269,7 @@ class PushPull:
         errors: list[GossipcacheError] = [*conflicts]
         if not conflicts and self._is_join_pending:
             errors.append(self._build_join_error())
-        return tuple(JoinFailure(failure.code, failure.message, failure.hint) for failure in errors)
+        return tuple(ErrorReport(failure.code, failure.message, failure.hint) for failure in errors)
 
     @property
     def has_duplicate_key(self) -> bool:

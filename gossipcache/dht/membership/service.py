@@ -45,7 +45,7 @@ from gossipcache.errors import (
 )
 from gossipcache.model.config import NodeConfig
 from gossipcache.model.ids import Address, NodeId, derive_node_id, is_ip_address
-from gossipcache.model.results import JoinFailure
+from gossipcache.model.results import ErrorReport
 from gossipcache.model.timeouts import RPC_TIMEOUT_S
 from gossipcache.net.interface import Peer, RpcTransport, TransportSecurity
 from gossipcache.protocol.codec import Message, decode, encode_unchecked
@@ -76,7 +76,7 @@ announcement yet, a closed port would look like a crash."""
 KEEPALIVE_INTERVAL_S = 20.0
 """Short enough that firewalls and NATs do not drop the connection as idle."""
 KEEPALIVE_TIMEOUT_S = 5.0
-NO_SCHEDULER_REACHABLE = JoinFailure(
+NO_SCHEDULER_REACHABLE = ErrorReport(
     NodeUnreachable.code,
     "cannot reach any scheduler, so the member list may be out of date",
     "check this machine's network connection and that the schedulers are running; if they are"
@@ -524,7 +524,7 @@ class MembershipService:
         """Return the address at which a member is most likely to be reachable from here."""
         return next(iter(self.list_addresses(node_id)), None)
 
-    def list_problems(self) -> tuple[JoinFailure, ...]:
+    def list_problems(self) -> tuple[ErrorReport, ...]:
         """Return the current problems, such as failed joins, duplicate keys and isolation."""
         if self._core is None:
             return ()
@@ -533,7 +533,7 @@ class MembershipService:
         if rejection is not None and not problems and (is_isolated or self._core.table.is_alone):
             reason = rejection.message.removeprefix(REFUSAL_MESSAGE_PREFIX)
             message = f"the cluster no longer admits this node: {reason}"
-            return (JoinFailure(rejection.code, message, rejection.hint),)
+            return (ErrorReport(rejection.code, message, rejection.hint),)
         return (*problems, NO_SCHEDULER_REACHABLE) if is_isolated else problems
 
     @property

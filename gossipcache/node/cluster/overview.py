@@ -17,7 +17,7 @@ from gossipcache.dht.membership.service import MembershipService
 from gossipcache.dht.records.client import RecordClient
 from gossipcache.errors import GossipcacheError, QuorumLost
 from gossipcache.model.ids import CONFLICT_TAG_PREFIX, NodeId
-from gossipcache.model.results import ClusterOverview, JoinFailure, MemberOverview, MemberUsage
+from gossipcache.model.results import ClusterOverview, ErrorReport, MemberOverview, MemberUsage
 from gossipcache.model.timeouts import RPC_TIMEOUT_S
 from gossipcache.net.interface import RpcTransport
 from gossipcache.node.cluster.health_checks import MAX_FAILURE_MESSAGE_CHARS
@@ -85,8 +85,8 @@ class StatusPoller:
         )
 
     def _add_degraded_records(
-        self, problems: tuple[JoinFailure, ...], degraded: Sequence[StatusResponse]
-    ) -> tuple[JoinFailure, ...]:
+        self, problems: tuple[ErrorReport, ...], degraded: Sequence[StatusResponse]
+    ) -> tuple[ErrorReport, ...]:
         """Add what the schedulers report, unless this node has noticed a lost quorum itself."""
         offline = sorted({NodeId(node) for report in degraded for node in report.offline})
         if not offline or any(problem.code == QuorumLost.code for problem in problems):

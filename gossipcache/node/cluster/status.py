@@ -19,7 +19,7 @@ from gossipcache.dht.records.server import RecordServer
 from gossipcache.errors import Conflict, GossipcacheError, NoSpace, QuorumLost, TimedOut
 from gossipcache.model.config import NodeConfig
 from gossipcache.model.ids import NodeId, TaskId, derive_task_id, format_task_name
-from gossipcache.model.results import JoinFailure, MemberInfo, NodeStatus, RingResult, RingShare
+from gossipcache.model.results import ErrorReport, MemberInfo, NodeStatus, RingResult, RingShare
 from gossipcache.model.units import MAX_NAMES_IN_MESSAGE, format_count, format_truncated_list
 from gossipcache.model.version import __version__
 from gossipcache.model.warnings import NO_QUORUM_WARNING, OFFLINE_CAUSE
@@ -100,7 +100,7 @@ class StatusReporter:
         saved = self.membership.take_snapshot()
         return [_describe_unseen_member(item) for item in saved if item.node_id in unseen]
 
-    def list_problems(self) -> tuple[JoinFailure, ...]:
+    def list_problems(self) -> tuple[ErrorReport, ...]:
         """Return warnings about joins, duplicate keys, degraded records, disks and conflicts."""
         problems = list(self.membership.list_problems())
         offline = self.record_server.list_offline_members()
@@ -109,7 +109,7 @@ class StatusReporter:
         for member in self.membership.members():
             if member.disk_fault:
                 name, hint = self.members.describe_offline([member.node_id])
-                problems.append(JoinFailure(NoSpace.code, f"{name} counts as offline", hint))
+                problems.append(ErrorReport(NoSpace.code, f"{name} counts as offline", hint))
         conflicts = self.list_recent_conflicts()
         if conflicts:
             names = [format_task_name(name.cid, name.tag) for name in conflicts]
@@ -118,20 +118,20 @@ class StatusReporter:
                 f"writes were kept under another tag, because their names had changed: {listed}"
             )
             hint = "export or delete them; 'gossipcache ls' lists them"
-            problems.append(JoinFailure(Conflict.code, message, hint))
+            problems.append(ErrorReport(Conflict.code, message, hint))
         if self.replay_failures:
             listed = format_truncated_list(
                 list(self.replay_failures.values()), MAX_NAMES_IN_MESSAGE
             )
             message = f"cannot publish changes that only this machine has: {listed}"
             hint = "import them again, or drop them with 'gossipcache delete --local --force NAME'"
-            problems.append(JoinFailure(Conflict.code, message, hint))
+            problems.append(ErrorReport(Conflict.code, message, hint))
         return tuple(problems)
 
-    def describe_degraded_records(self, offline: Sequence[NodeId]) -> JoinFailure:
+    def describe_degraded_records(self, offline: Sequence[NodeId]) -> ErrorReport:
         """Return the warning that records have no quorum without the `offline` schedulers."""
         message, hint = self._insert_names(NO_QUORUM_WARNING, offline)
-        return JoinFailure(QuorumLost.code, message, hint)
+        return ErrorReport(QuorumLost.code, message, hint)
 
     def name_offline_machines(self, outcome: T) -> T:
         """Replace `OFFLINE_CAUSE` in a text, an error or the warnings of a result with the names.
