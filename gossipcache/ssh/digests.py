@@ -35,14 +35,20 @@ class DigestCache:
         self._cache = StatCache({path: saved[path] for path in paths if path in saved})
         self._buffer = memoryview(bytearray(CHUNK_BYTES))
 
-    def find(self, path: bytes, stat: FileStat) -> bytes | None:
-        """Return the digest of a file, or None if it is unknown or the file has changed."""
-        return self._cache.find(path, stat)
-
-    def hash_file(
-        self, path: bytes, location: PurePath, stat: FileStat, check_cancelled: Callable[[], None]
+    def find_or_compute(
+        self,
+        path: bytes,
+        location: PurePath,
+        stat: FileStat,
+        check_cancelled: Callable[[], None] = lambda: None,
     ) -> bytes:
-        """Read the file at `location`, and remember its digest under the listing's `path`."""
+        """Return the digest of the file at `location`, which the listing calls `path`.
+
+        The file is read only if it is unknown or has changed.
+        """
+        known = self._cache.find(path, stat)
+        if known is not None:
+            return known
         started_ns, hasher = time.time_ns(), blake3()
         with closing(open_source_file(OsDisk(), location, stat)) as file:
             for chunk in read_chunks(file, 0, stat.size, self._buffer):

@@ -72,9 +72,10 @@ class Output:
             elif not self._has_attributes(entry, stat):
                 different.add(position)
             elif isinstance(entry, FileEntry):
+                location = self._locate(entry.path)
                 # A file without a digest is replaced.
                 with suppress(OSError, NotPermitted, SourceChanged, IntegrityError):
-                    digests[position] = self._get_digest(entry.path, stat)
+                    digests[position] = self._digests.find_or_compute(entry.path, location, stat)
         self._digests.save()
         extraneous = self.list_extraneous() if self._request.dry_run else ()
         return Inventory(frozenset(missing), frozenset(different), digests, extraneous)
@@ -141,10 +142,6 @@ class Output:
         if isinstance(entry, FileEntry):
             return entry == build_draft_entry(entry.path, stat, times=entry.mtime_ns is not None)
         return True
-
-    def _get_digest(self, path: bytes, stat: FileStat) -> bytes:
-        known = self._digests.find(path, stat)
-        return known or self._digests.hash_file(path, self._locate(path), stat, lambda: None)
 
     def _locate(self, path: bytes) -> Path:
         return self.directory / decode_path(path)

@@ -93,7 +93,7 @@ class Source:
                 positions.append(position)
             elif isinstance(entry, FileEntry):
                 found = self._tree.entries[entry.path]
-                digest = self._digests.find(entry.path, found.file_stat) or self._digests.hash_file(
+                digest = self._digests.find_or_compute(
                     entry.path, found.path, found.file_stat, check_cancelled
                 )
                 if digest != inventory.digests.get(position):

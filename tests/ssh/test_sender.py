@@ -22,12 +22,19 @@ from gossipcache.errors import (
     UsageError,
 )
 from gossipcache.model.results import HostStatus
-from gossipcache.ssh import messages
-from gossipcache.ssh.digests import DigestCache
+from gossipcache.ssh import digests, messages
 from gossipcache.transfer.files.stat_cache import CLOCK_TICK_NS
 from tests.ssh.conftest import FakeHosts
 
 MIB = 2**20
+LOG_OPENED_FILES = """\
+import os, sys
+log = os.open("opened", os.O_WRONLY | os.O_CREAT | os.O_TRUNC)
+def log_open(event, arguments):
+    if event == "open":
+        os.write(log, f"{arguments[0]}\\n".encode())
+sys.addaudithook(log_open)
+"""
 
 
 @pytest.fixture
@@ -75,8 +82,26 @@ def test_send_leaves_only_the_output_and_reads_nothing_twice(
         assert os.listdir(host / "data") == ["model"]
         assert (host / "data/model/weights").stat().st_nlink == 1
     assert (model / "weights").stat().st_ctime_ns == before.st_ctime_ns
-    monkeypatch.delattr(DigestCache, "hash_file")
+    monkeypatch.delattr(digests, "open_source_file")
     assert list(map(count_changes, send_to_both(hosts, model))) == [(0, 0, 0)] * 2
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("checksum", [False, True])
+def test_host_opens_unchanged_file_only_with_checksum(
+    hosts: FakeHosts, model: Path, checksum: bool
+) -> None:
+    send(model, "a:data", rsh=hosts.rsh)
+    (hosts.a / "sitecustomize.py").write_text(LOG_OPENED_FILES)
+    (hosts.a / "profile").write_text('export PYTHONPATH="$PWD:$PYTHONPATH"')
+    (model / "sub/config").write_text("two")
+
+    [status] = send(model, "a:data", rsh=hosts.rsh, checksum=checksum)
+
+    assert count_changes(status) == (0, 1, 0)
+    opened = {Path(line).name for line in (hosts.a / "opened").read_text().splitlines()}
+    unchanged = {"weights", "run"}
+    assert opened & unchanged == (unchanged if checksum else set())
 
 
 @pytest.mark.slow
