@@ -183,8 +183,6 @@ async def _serve_until_stopped(
             trio.open_nursery() as nursery,
         ):
             control = ControlServer(home, node, stopping.set, limits)
-            shared = settings["shared_socket"]
-            await nursery.start(control.serve, shared and Path(shared))
             gateway_address = None
             if node.config.gateway.listen is not None:
                 gateway_address = await nursery.start(serve_gateway, node, control.api)
@@ -192,6 +190,9 @@ async def _serve_until_stopped(
             if settings["metrics"] is not None:
                 serve = partial(control.serve_metrics, settings["metrics"])
                 metrics_address = await nursery.start(serve)
+            # This listener comes last, because `node ready` takes an answer to mean that all run.
+            shared = settings["shared_socket"]
+            await nursery.start(control.serve, shared and Path(shared))
             ready = _format_ready_line(
                 node=node.node_id.hex(),
                 name=node.status().name,

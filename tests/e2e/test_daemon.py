@@ -149,6 +149,15 @@ def test_start_status_stop(run: Run, home: Home) -> None:
 
 
 @pytest.mark.slow
+def test_node_accepts_no_command_when_gateway_cannot_start(run: Run, tmp_path: Path) -> None:
+    shared = tmp_path / "shared.sock"
+    gateway = ("--gateway", "127.0.0.1:0", "--gateway-cert", str(tmp_path / "missing.pem"))
+    result = run("node", "start", "--shared-socket", str(shared), *gateway)
+    assert result.returncode == 2
+    assert not shared.exists()  # A node never removes this socket, so it was never opened.
+
+
+@pytest.mark.slow
 def test_start_reports_invalid_listen_address(run: Run) -> None:
     refused = run("node", "start", "--listen", "0.0.0.0:0")
     assert refused.returncode == 10
