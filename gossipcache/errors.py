@@ -273,6 +273,10 @@ class NotReady(GossipcacheError):
     default_hint = "try again in a moment"
 
 
+FAILOVER_ERRORS = (Conflict, IntegrityError, NodeUnreachable, TaskNotFound)
+"""The failures of reading one version of a name, after which a newer version is worth trying."""
+
+
 def _map_codes_to_classes(cls: type[GossipcacheError]) -> dict[str, type[GossipcacheError]]:
     """Map each error code to the most derived class that declares it."""
     classes = {cls.code: cls} if "code" in vars(cls) else {}

@@ -40,7 +40,13 @@ from gossipcache.client.maintenance import collect_garbage, collect_status
 from gossipcache.client.once import get_or_create, move_output
 from gossipcache.client.prefix_delete import plan_deletion, run_deletion
 from gossipcache.client.sources import choose_name
-from gossipcache.errors import TaskNotFound, UsageError, WrongType
+from gossipcache.errors import (
+    FAILOVER_ERRORS,
+    GossipcacheError,
+    TaskNotFound,
+    UsageError,
+    WrongType,
+)
 from gossipcache.home.directory import find_checkout_root, resolve_home
 from gossipcache.model.ids import derive_task_id, encode_task_name
 from gossipcache.model.path_filter import PathFilter, Patterns
@@ -59,6 +65,7 @@ from gossipcache.model.results import (
     PrefixDeleteResult,
     ProgressCallback,
     PushResult,
+    ResolveResult,
     StatResult,
     StatusResult,
     TaskVersion,
@@ -317,7 +324,27 @@ class Cache:
         """
         task = TaskQuery(cid, tag, digest, publisher, version)
         client = self._ensure_node()
-        info = client.send(requests.ResolveRequest(task, timeout_s=timeout_s))
+        resolve = requests.ResolveRequest(task, timeout_s=timeout_s)
+        info = client.send(resolve)
+        while True:
+            try:
+                return self._check_out(client, task, info, timeout_s, progress)
+            except FAILOVER_ERRORS:
+                # A checkout asks for one blob, so the node cannot fail over to a newer version.
+                failed_blob_id = info.blob_id
+                with suppress(GossipcacheError):
+                    info = client.send(resolve)
+                if info.blob_id == failed_blob_id:
+                    raise
+
+    def _check_out(
+        self,
+        client: ControlClient,
+        task: TaskQuery,
+        info: ResolveResult,
+        timeout_s: float | None,
+        progress: ProgressCallback | None,
+    ) -> Path:
         task = replace(task, blob_id=info.blob_id)
 
         def write(path: Path) -> None:
@@ -334,7 +361,7 @@ class Cache:
         key = replace(task, digest=info.digest)
         if info.path:
             # The same path may be a deleted name, whose checkouts are removed at once.
-            key = replace(key, tag=derive_task_id(cid, tag).hex())
+            key = replace(key, tag=derive_task_id(task.cid, task.tag).hex())
         return checkouts.get_or_create(key, info.size, write, look_up, timeout_s)
 
     def get_or_create(

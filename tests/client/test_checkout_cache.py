@@ -61,6 +61,23 @@ async def test_get_returns_new_path_after_replace(cache: AsyncCache) -> None:
         await cache.get("x")
 
 
+def test_get_returns_new_version_when_resolved_one_is_removed(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    with cluster(nodes=2) as (writer, reader):
+        writer.import_bytes(BIG, "x", copies=1)
+
+        def replace_before_checkout(*arguments: Any) -> Path:
+            patches.undo()
+            writer.import_bytes(b"new", "x", replace=True)
+            writer.gc(all=True)
+            return CheckoutCache.get_or_create(*arguments)
+
+        with monkeypatch.context() as patches:
+            patches.setattr(CheckoutCache, "get_or_create", replace_before_checkout)
+            assert reader.get("x").read_bytes() == b"new"
+
+
 async def test_empty_digest_matches_nothing(cache: AsyncCache) -> None:
     """An unset variable in the caller must not silently disable the check."""
     await cache.import_bytes(b"other", "x")

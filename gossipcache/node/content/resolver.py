@@ -34,14 +34,7 @@ from gossipcache.dht.records.reads import (
     require_reachable,
 )
 from gossipcache.dht.records.task_record import TaskRecord
-from gossipcache.errors import (
-    Conflict,
-    GossipcacheError,
-    IntegrityError,
-    NodeUnreachable,
-    NoSpace,
-    TaskNotFound,
-)
+from gossipcache.errors import FAILOVER_ERRORS, GossipcacheError, NoSpace
 from gossipcache.model.config import RecordConfig
 from gossipcache.model.ids import TaskId, derive_task_id, list_parent_names
 from gossipcache.model.timeouts import LOOKUP_TIMEOUT_S, RPC_RETRY_INTERVAL_S
@@ -497,7 +490,7 @@ class Resolver:
                 if inline is None:
                     await self.availability.check_not_evicted(reference.signed)
                 return await read(reference, inline)
-            except (Conflict, IntegrityError, NodeUnreachable, TaskNotFound):
+            except FAILOVER_ERRORS:
                 failed = reference
                 with trio.move_on_after(self.config.request_timeout_s):
                     with suppress(GossipcacheError):
