@@ -82,8 +82,8 @@ VERSION_MUTANTS = (
         scenarios=("sweep-storm",),
     ),
     Mutant(
-        name="patch-outlives-task",
-        breaks="a deleted file leaves its patches behind",
+        name="patch-outlives-version",
+        breaks="an old version leaves its patches behind",
         module="gossipcache.node.content.reference_rules",
         old='return _Outcome(old, None if is_kept else "superseded")',
         new="return _Outcome(old)",

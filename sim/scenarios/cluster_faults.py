@@ -196,7 +196,10 @@ class _FaultRun:
         await cluster.run_on_node(self._peer, _write_forbidden_names)
         catalog = cluster.node(self._peer).services.store.catalog
         confirmed = catalog.get_references(derive_task_id("model", ""))[0]
-        if (await cluster.export(self._peer, "model")).warnings and confirmed.is_current:
+        # A provisional write supersedes nothing until it is stored, so it takes a second read.
+        await cluster.export(self._peer, "model")
+        exported = await cluster.export(self._peer, "model")
+        if exported.warnings and confirmed.is_current:
             kept = catalog.find_reference(confirmed.task_id, confirmed.blob_id)
             is_provisional = any(
                 r.is_provisional for r in catalog.get_references(confirmed.task_id)

@@ -189,6 +189,9 @@ async def patch_skipped_versions(ctx: ScenarioContext) -> None:
         await cluster.expect_eventually("all schedulers on the ring", cluster.has_full_ring, 60.0)
         await trial.verify_exports()
     trial.record_patch_counts()
+    await cluster.expect_eventually(
+        "only listed patches", lambda: all(map(trial.are_patches_listed, cluster.machines)), 60.0
+    )
     offline = rng.choice(cluster.running_names())
     await ctx.faults.inject(Kill(node=offline))
     await cluster.wait_converged(ctx.nodes - 1)
@@ -296,6 +299,16 @@ class _PatchTrial:
             metrics.value("piece_received_bytes") - metrics.value("patch_received_bytes")
             for metrics in (self._cluster.node(name).metrics for name in names)
         )
+
+    def are_patches_listed(self, name: str) -> bool:
+        """Return whether the current or the previous version lists each patch that a node has."""
+        record = self._cluster.find_newest_record(CID)
+        assert record is not None
+        versions = filter(None, (record.manifest, record.previous))
+        listed = {patch.blob_id for signed in versions for patch in signed.patch_views}
+        catalog = self._cluster.node(name).services.store.catalog
+        references = catalog.get_references(derive_task_id(CID, ""))
+        return all(item.blob_id in listed for item in references if item.state == "patch")
 
     def is_store_empty(self, name: str) -> bool:
         catalog = self._cluster.node(name).services.store.catalog
