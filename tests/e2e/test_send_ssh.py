@@ -27,6 +27,8 @@ NAME = "model"
 PARTIAL_NAME = f".{NAME}.gossipcache-partial"
 DESTINATION = f"{HOME}/data"
 LARGE_BYTES = 48 * MIB
+RESUMED_BYTES = 128 * MIB
+"""An interruption loses the requests in flight, which are a few MiB whatever the file's size."""
 LINK_BYTES_PER_S = 20 * MIB
 """Slow enough to interrupt a large file half-way."""
 SOME_HOSTS_FAILED = 7
@@ -51,9 +53,9 @@ class Lab:
         result = self.sender.gossipcache(*self.build_arguments(*flags), exit_code=exit_code)
         return result.stdout + result.stderr
 
-    def start_large_transfer(self) -> subprocess.Popen[str]:
+    def start_large_transfer(self, size_bytes: int = LARGE_BYTES) -> subprocess.Popen[str]:
         """Start sending a large file, and return when each host has received a third of it."""
-        random_file(self.source, LARGE_BYTES)
+        random_file(self.source, size_bytes)
         self.network.limit_bandwidth(self.as_root(self.sender), LINK_BYTES_PER_S)
         process = self.sender.start_process(*GOSSIPCACHE_COMMAND, *self.build_arguments())
         deadline = time.monotonic() + COMMAND_TIMEOUT_S
@@ -64,7 +66,7 @@ class Lab:
             assert time.monotonic() < deadline
             time.sleep(0.01)
             for host in behind.copy():
-                if host.read_traffic().received_bytes >= LARGE_BYTES // 3:
+                if host.read_traffic().received_bytes >= size_bytes // 3:
                     # On a busy machine, it could otherwise finish before the other has started.
                     self.network.limit_bandwidth(host, LINK_BYTES_PER_S // 8)
                     behind.remove(host)
@@ -241,7 +243,7 @@ def test_host_fails_alone_and_stops_when_unplugged(lab: Lab) -> None:
 def test_send_stops_everywhere_and_resumes_when_interrupted(
     lab: Lab, signal_number: signal.Signals
 ) -> None:
-    process = lab.start_large_transfer()
+    process = lab.start_large_transfer(RESUMED_BYTES)
     kept_bytes = lab.count_received_bytes()
 
     process.send_signal(signal_number)
@@ -259,7 +261,7 @@ def test_send_stops_everywhere_and_resumes_when_interrupted(
     for host, kept, before in zip(lab.hosts, kept_bytes, counters, strict=True):
         assert "resumed" in find_row(output, host)
         fetched_bytes = host.read_traffic().received_bytes - before
-        assert fetched_bytes <= LARGE_BYTES - kept + 0.1 * LARGE_BYTES
+        assert fetched_bytes <= RESUMED_BYTES - kept + 0.1 * RESUMED_BYTES
 
 
 def test_send_uses_tunnel_when_sender_is_firewalled(lab: Lab) -> None:
