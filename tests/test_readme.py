@@ -47,7 +47,8 @@ def test_install_puts_command_on_path(tmp_path: Path) -> None:
     source = tmp_path / "source"
     shutil.copytree(ROOT, source, ignore=shutil.ignore_patterns(".*"))
     commands = " && ".join(step.command for step in INSTALL)
-    output = run_shell(f"{commands} && command -v gossipcache", source, dict(os.environ))
+    script = f"{commands} && command -v gossipcache"
+    output = run_shell(script, source, dict(os.environ), timeout_s=600)
     assert output[-1] == f"{source}/.venv/bin/gossipcache"
 
 

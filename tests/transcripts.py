@@ -79,9 +79,11 @@ def create_environment(tmp_path: Path) -> dict[str, str]:
     return base | {"PATH": path, "XDG_DATA_HOME": str(tmp_path), "GOSSIPCACHE_STORE_MIN_FREE": "0"}
 
 
-def run_shell(command: str, cwd: Path, env: dict[str, str]) -> list[str]:
+def run_shell(
+    command: str, cwd: Path, env: dict[str, str], timeout_s: float = COMMAND_TIMEOUT_S
+) -> list[str]:
     result = subprocess.run(
-        command, shell=True, cwd=cwd, env=env, timeout=COMMAND_TIMEOUT_S, check=False,
+        command, shell=True, cwd=cwd, env=env, timeout=timeout_s, check=False,
         stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True,
     )  # fmt: skip
     assert result.returncode == 0, f"{command}: {result.stdout}"
