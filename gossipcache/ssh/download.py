@@ -114,7 +114,9 @@ class _Download:
             ) from error
         result = handle.result
         with closing(handle.file):
-            deleted_count = await trio.to_thread.run_sync(self._write, request, result, handle.file)
+            deleted_count = await trio.to_thread.run_sync(
+                self._update, request, result, handle.file
+            )
         # The pieces of a run that was killed before its first checkpoint are downloaded again.
         is_resumed = has_pieces and result.network_bytes < result.size
         is_tunneled = any(
@@ -137,10 +139,16 @@ class _Download:
     def _report_progress(self, progress: Progress) -> None:
         self._channel.send(messages.Receiving(progress.done_bytes, progress.total_bytes))
 
-    def _write(self, request: ExportRequest, result: FetchResult, file: DiskFile) -> int:
+    def _update(self, request: ExportRequest, result: FetchResult, file: DiskFile) -> int:
         """Update the output from a complete download, and return the number of deletions."""
         # Deleting comes first, because an entry of another type may be in the way.
-        deleted_count = self._output.delete_extraneous()
+        try:
+            return self._output.delete_extraneous()
+        finally:
+            # As in `export`, an entry that cannot be deleted does not hold back the new files.
+            self._write(request, result, file)
+
+    def _write(self, request: ExportRequest, result: FetchResult, file: DiskFile) -> None:
         # The store is private, and setting the time of a link would look like an edit of it.
         result = replace(result, verified_mtime_ns=None)
         checker = OutputChecker(result, StatCache(), time.time_ns, time.sleep)
@@ -158,4 +166,3 @@ class _Download:
         self._output.check_owners()  # A name may have been taken during the download.
         self.written = checker.cache
         self.received = decode_listing(file.read_at(0, result.listing_size))
-        return deleted_count

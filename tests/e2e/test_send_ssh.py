@@ -200,6 +200,23 @@ def test_host_needs_space_for_one_copy_and_fails_alone_without(lab: Lab) -> None
     lab.expect_only_output([tight])
 
 
+def test_delete_still_writes_the_files_when_a_leftover_is_undeletable(lab: Lab) -> None:
+    lab.source.unlink()
+    lab.source.mkdir()
+    random_file(lab.source / "config.json", 100)
+    healthy, stuck = lab.hosts
+    output_path = f"{DESTINATION}/{NAME}"
+    stuck.run("mkdir", "-p", output_path)
+    lab.as_root(stuck).run("install", "-D", os.devnull, f"{output_path}/roots/file")
+
+    output = lab.send("--delete", exit_code=SOME_HOSTS_FAILED)
+
+    expect_failure(output, stuck, "roots/file")
+    assert PARTIAL_NAME not in output
+    lab.as_root(stuck).run("rm", "-r", f"{output_path}/roots")
+    lab.expect_only_output([healthy, stuck])
+
+
 def test_host_fails_alone_when_killed(lab: Lab) -> None:
     healthy, killed = lab.hosts
     process = lab.start_large_transfer()
