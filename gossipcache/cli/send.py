@@ -17,7 +17,7 @@ from gossipcache.cli.options import (
     global_options,
     path_filter_options,
 )
-from gossipcache.errors import Interrupted, UsageError
+from gossipcache.errors import Interrupted, PartialFailure, UsageError
 from gossipcache.model.path_filter import PathFilter
 from gossipcache.model.results import HostStatus
 from gossipcache.model.units import escape_control_chars, format_size
@@ -232,10 +232,15 @@ def _format_rows(statuses: list[HostStatus]) -> Iterator[str]:
 
 
 def _describe_outcome(status: HostStatus) -> str:
+    partial_note = f"the partial download stays in {status.partial_path}"
     if status.error is not None:
+        # A host that could not delete everything has still completed its download.
+        is_written = status.error.code == PartialFailure.code
+        if status.done_bytes and not is_written:
+            return f"failed  {status.error.message}; {partial_note}"
         return f"failed  {status.error.message}"
     if status.state == "receiving":
-        return f"stopped  the partial download stays in {status.partial_path}"
+        return f"stopped  {partial_note}"
     if not status.is_final:
         return "stopped"
     if status.shared_with:

@@ -249,6 +249,7 @@ def test_host_fails_alone_and_stops_when_unplugged(lab: Lab) -> None:
 
     assert process.returncode == SOME_HOSTS_FAILED, output
     expect_failure(output, unplugged, "respon")
+    assert PARTIAL_NAME in find_row(output, unplugged)
     lab.expect_only_output([healthy])
 
     lab.network.plug(unplugged)
