@@ -58,7 +58,7 @@ class PartialDirectory:
         descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
         self._handle = OsDirHandle(descriptor, path)
         if not self._handle.is_owned_by_user():
-            self.close()
+            self._handle.close()
             raise make_foreign_owner_error(path)
         self.home = Path(f"/proc/self/fd/{descriptor}")
         self._lock_path = self.home / "lock"
@@ -117,11 +117,14 @@ class PartialDirectory:
         self._digest_path.write_text(digest)
 
     def remove(self) -> None:
-        # On NFS, the open lock file keeps the directory from being removed until we exit.
         shutil.rmtree(self.path, ignore_errors=True)
 
     def close(self) -> None:
+        """Release the directory, and remove it if it is empty. Close the lock first."""
         self._handle.close()
+        # NFS keeps a deleted file while it is open, so `remove` fails while we hold the lock.
+        with suppress(OSError):
+            self.path.rmdir()
 
 
 def make_foreign_owner_error(path: Path) -> NotPermitted:
