@@ -41,7 +41,8 @@ if TYPE_CHECKING:
 AnyPath = str | os.PathLike[str]
 StatusCallback = Callable[[HostStatus], None]
 
-MAX_CONCURRENT_LOGINS = 32
+MAX_CONCURRENT_LOGINS = 10
+"""All logins may pass one jump host, whose sshd drops some beyond ten (`MaxStartups`)."""
 
 
 def send(

@@ -333,6 +333,16 @@ def test_send_succeeds_when_forwarding_is_refused_or_profile_prints(lab: Lab) ->
     lab.expect_only_output(lab.hosts)
 
 
+def test_send_reaches_sixteen_destinations_through_one_jump_host(lab: Lab) -> None:
+    jump_host, host = lab.hosts
+    lab.configure_ssh(host.name, f"ProxyJump {jump_host.name}")
+    targets = [f"--to={host.name}:{number}" for number in range(16)]
+
+    result = lab.sender.gossipcache("--json", "send", NAME, "--dry-run", *targets)
+
+    assert [row["added"] for row in json.loads(result.stdout)["hosts"]] == [1] * 16
+
+
 def test_send_does_not_copy_source_when_it_is_read_only(lab: Lab) -> None:
     random_file(lab.source, LARGE_BYTES)
     changed_at_ns = lab.source.stat().st_ctime_ns
