@@ -36,9 +36,10 @@ def become_member(channel: SenderChannel) -> None:
         run_command("join", "-", stdin=request.invite)
     elif request.restart:
         run_command("node", "restart")
-    boot_method = run_command("node", "enable")["method"]
-    warning = _write_user_command()
+    boot_method, boot_warning = _enable_node(home)
+    command_warning = _write_user_command()
     _wait_until_ready()
+    warning = "; ".join(filter(None, (boot_warning, command_warning)))
     channel.send(messages.Enrolled(boot_method, warning))
 
 
@@ -60,6 +61,17 @@ def run_command(*arguments: str, stdin: str = "") -> Any:
     except ValueError:
         raise GossipcacheError(f"cannot run {shlex.join(arguments)}: {last_line}") from None
     raise from_code(**error)
+
+
+def _enable_node(home: Home) -> tuple[messages.BootMethod | None, str]:
+    """Start the node, now and at boot. Return the boot method, or None and the reason."""
+    try:
+        return run_command("node", "enable")["method"], ""
+    except GossipcacheError as error:
+        if home.find_running_node() is None:
+            raise
+        # A container has neither systemd nor cron, and is a working member all the same.
+        return None, f"{error.message}; {error.hint}"
 
 
 def _wait_until_ready() -> None:

@@ -33,6 +33,7 @@ _MARKER = b"gossipcache-message:"
 """Precedes each message, because a shell profile may print to stdout, even without a newline."""
 MAX_TEXT_CHARS = 2000
 
+BootMethod = Literal["systemd", "cron"]
 Count = Annotated[int, Meta(ge=0, le=2**62)]
 Text = Annotated[str, Meta(max_length=MAX_TEXT_CHARS)]
 
@@ -153,7 +154,8 @@ class Enroll(_Message, frozen=True):
 class Enrolled(_Message, frozen=True):
     """The host's node has found the cluster."""
 
-    boot_method: Literal["systemd", "cron"]
+    boot_method: BootMethod | None
+    """None if the node will not start at boot. The `warning` then says why."""
     warning: Text
 
 

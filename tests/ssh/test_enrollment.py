@@ -9,6 +9,7 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -52,11 +53,15 @@ class Lab:
             command, env=environment, cwd=self.source, capture_output=True, text=True, check=False
         )
 
-    def add(self, *arguments: str, exit_code: int | None = 0) -> list[str]:
-        """Return the state of each host, or its error code."""
+    def add_and_report(self, *arguments: str, exit_code: int | None = 0) -> list[dict[str, Any]]:
+        """Return the status of each host."""
         result = self.run("here", "cluster", "add", "--json", "--rsh", self._rsh, *arguments)
         assert exit_code in (result.returncode, None), result.stderr
-        rows = json.loads(result.stdout)["hosts"]
+        return list(json.loads(result.stdout)["hosts"])
+
+    def add(self, *arguments: str, exit_code: int | None = 0) -> list[str]:
+        """Return the state of each host, or its error code."""
+        rows = self.add_and_report(*arguments, exit_code=exit_code)
         return [row["error"]["code"] if row["error"] else row["state"] for row in rows]
 
     def change_build(self, module: str, code: str) -> None:
@@ -96,6 +101,16 @@ def test_add_fails_alone_when_host_is_unreachable_or_in_another_cluster(lab: Lab
     assert states == ["conflict", "joined", "unreachable"]
     assert lab.homes["a"].read_credentials() == credentials
     assert not (lab.root / "a/crontab").exists()
+
+
+def test_add_only_warns_when_host_cannot_start_at_boot(lab: Lab) -> None:
+    (lab.root / "bin/crontab").write_text("#!/bin/sh\nexit 1")
+    assert lab.add("a", "b", *INSTALL) == ["joined", "joined"]
+    assert (lab.root / "a/.local/bin/gossipcache").exists()
+    lab.change_build("errors.py", "# Changed.\n")
+    rows = lab.add_and_report("a", "b", *INSTALL)
+    assert [(row["state"], row["boot_method"]) for row in rows] == [("upgraded", None)] * 2
+    assert all(row["warning"] for row in rows)
 
 
 def test_add_upgrades_members_and_keeps_their_files(lab: Lab) -> None:
