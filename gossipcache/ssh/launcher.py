@@ -41,7 +41,12 @@ FINISH_TIMEOUT_S = 60.0
 EXIT_TIMEOUT_S = 3.0
 MAX_STDERR_BYTES = 2000
 _SEND_CHUNK_BYTES = 64 * 1024
-_OTHER_BUILD_STATUS, _NOT_FOUND_STATUS = 126, 127
+_OTHER_OWNER_STATUS, _OTHER_BUILD_STATUS, _NOT_FOUND_STATUS = 125, 126, 127
+_LAUNCH_FAILURES: dict[int | None, str] = {
+    _OTHER_OWNER_STATUS: "gossipcache, or a directory above it, belongs to another user",
+    _OTHER_BUILD_STATUS: "another build of gossipcache is installed",
+    _NOT_FOUND_STATUS: "gossipcache is not installed",
+}
 _SSH_OPTIONS = (
     "-T", "-o", "BatchMode=yes", "-o", "ConnectTimeout=10",
     # The tunnel is only a fallback, so a host may refuse it.
@@ -54,16 +59,25 @@ _SRUN_OPTIONS = ("--nodes=1", "--ntasks=1", "--overlap", "--whole", "--quiet")
 VENV_PATH = '"$HOME/.local/share/gossipcache-builds/{build_id}-$(uname -m)"'
 """A shell word for the virtualenv of `--install`. Hosts of two architectures may share `$HOME`."""
 _LAUNCH_SCRIPT = (
-    "status={not_found}; for p in {candidates}; do "
-    'p=$(command -v "$p") || continue; '
+    "status={not_found}; "
+    "for candidate in {candidates}; do "
+    '  path=$(command -v "$candidate") || continue; '
+    "  status={other_owner}; "
     # Another user of the host could have created a path such as our own.
-    '[ -O "$p" ] || [ "$(stat -Lc %u "$p")" = 0 ] || continue; '
+    '  [ -O "$path" ] || [ "$(stat -Lc %u "$path")" = 0 ] || continue; '
     # That check follows symlinks, which the owner of a directory in /tmp could change afterwards.
-    'd=$p; until [ "$d" = "${{d%/*}}" ]; do e=$d; d=${{d%/*}}; [ -k "$d/" ] || continue; '
-    'case $(stat -c %u "$e") in 0|$(id -u)) ;; *) continue 2 ;; esac; done; '
+    "  parent=$path; "
+    '  until [ "$parent" = "${{parent%/*}}" ]; do '
+    "    child=$parent; parent=${{parent%/*}}; "
+    '    [ -k "$parent/" ] || continue; '
+    '    case $(stat -c %u "$child") in 0|$(id -u)) ;; *) continue 2 ;; esac; '
+    "  done; "
+    '  "$path" remote {build_id}; result=$?; '
     # Another build reports a usage error before it reads stdin.
-    '"$p" remote {build_id}; s=$?; [ $s = 2 ] || exit $s; status={other_build}; '
-    "done; exit $status"
+    "  [ $result = 2 ] || exit $result; "
+    "  status={other_build}; "
+    "done; "
+    "exit $status"
 )
 """This is a single line, because the login shell that passes it to `sh` may be csh."""
 
@@ -77,7 +91,7 @@ class Launcher:
     """The executable on the hosts. By default, we search the usual places."""
     use_slurm: bool = False
     install: bool = False
-    """Whether `--install` applies, whose virtualenv then takes over from `remote_command`."""
+    """Whether `--install` applies, whose virtualenv is then tried after `remote_command`."""
     tunnel_port: int | None = None
     """A local port that ssh forwards from the same port on each host's loopback interface."""
 
@@ -106,13 +120,14 @@ class Launcher:
             '"$HOME/.local/bin/gossipcache"',
         ]
         if self.remote_command:
-            candidates = [shlex.quote(self.remote_command)]
+            candidates = [_quote_remote_path(self.remote_command)]
             if self.install:
                 candidates.append(installed)
         return _LAUNCH_SCRIPT.format(
             candidates=" ".join(candidates),
             build_id=build_id,
             not_found=_NOT_FOUND_STATUS,
+            other_owner=_OTHER_OWNER_STATUS,
             other_build=_OTHER_BUILD_STATUS,
         )
 
@@ -165,6 +180,13 @@ class Launcher:
             control_path = os.fsdecode(setting[1]).replace("%", "%%")
             options = ("-F", os.devnull, "-S", control_path, "-O", "cancel")
             await run(self._build_ssh_command(host, *options))
+
+
+def _quote_remote_path(path: str) -> str:
+    """Return a shell word for `path`, in which only a leading `~/` is expanded."""
+    if path.startswith("~/"):
+        return '"$HOME"' + shlex.quote(path.removeprefix("~"))
+    return shlex.quote(path)
 
 
 class HostConnection:
@@ -249,10 +271,8 @@ class HostConnection:
         cause = lines[-1].strip() if lines else f"the connection closed with status {status}"
         if self._has_answered.is_set():
             return NodeUnreachable(cause, "run the same command again to resume")
-        if status == _NOT_FOUND_STATUS:
-            return UnsupportedVersion("gossipcache is not installed", "add --install")
-        if status == _OTHER_BUILD_STATUS:
-            return UnsupportedVersion("another build of gossipcache is installed", "add --install")
+        if status in _LAUNCH_FAILURES:
+            return UnsupportedVersion(_LAUNCH_FAILURES[status], "add --install")
         return NodeUnreachable(cause, f"check that 'ssh {self._host}' works without a prompt")
 
     async def finish(self) -> None:

@@ -117,3 +117,16 @@ def test_send_runs_nothing_from_a_planted_directory(
     with pytest.raises(UnsupportedVersion):
         send(model, "a:data", rsh=hosts.rsh, remote_command=str(command))
     assert not (hosts.a / "remote").exists()
+
+
+@requires_root
+def test_send_names_the_cause_when_command_belongs_to_another_user(
+    hosts: FakeHosts, model: Path
+) -> None:
+    command = hosts.a / "gossipcache"
+    command.write_text("#!/bin/sh\ntouch ran")
+    command.chmod(0o755)
+    os.chown(command, OTHER_ID, OTHER_ID)
+    with pytest.raises(UnsupportedVersion, match="another user"):
+        send(model, "a:data", rsh=hosts.rsh, remote_command=str(command))
+    assert not (hosts.a / "ran").exists()

@@ -274,6 +274,13 @@ def test_send_refuses_missing_or_different_build(
         send_to_both(hosts, model)
 
 
+@pytest.mark.slow
+def test_remote_command_may_start_at_the_home_of_the_host(hosts: FakeHosts, model: Path) -> None:
+    (hosts.a / "my copy").symlink_to(Path(sys.executable).with_name("gossipcache"))
+    [status] = send(model, "a:data", rsh=hosts.rsh, remote_command="~/my copy", dry_run=True)
+    assert status.state == "done"
+
+
 @pytest.mark.parametrize("paths", [[], ["missing"], [""], ["/"], ["/dev/null"], ["one", "./one"]])
 def test_send_rejects_unusable_paths(
     paths: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
