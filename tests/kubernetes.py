@@ -394,6 +394,7 @@ def test_node_applies_all_values(
     assert {name: running.settings[name] for name in expected} == expected
     assert "auths" in pod.exec("cat", running.settings["gateway.oci_auth_file"]).stdout
     assert pod.exec("printenv", "AWS_ACCESS_KEY_ID").stdout == "id\n"
+    assert pod.exec("printenv", "TMPDIR").stdout == "/tmp\n"  # The only volume for scratch files.
     url = f"https://{pod.machine.address}:{GATEWAY_PORT}/v2/"
     assert request(client, url, token, "--insecure") == 200
     assert request(client, f"http://{pod.machine.address}:7812/metrics") == 200

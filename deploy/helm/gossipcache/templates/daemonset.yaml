@@ -83,6 +83,8 @@ spec:
               valueFrom: { fieldRef: { fieldPath: spec.nodeName } }
             - name: POD_IP
               valueFrom: { fieldRef: { fieldPath: status.podIP } }
+            # The default, /var/tmp, is on the read-only root file system.
+            - { name: TMPDIR, value: /tmp }
             {{- with $gateway.hubOrigin }}
             - { name: GOSSIPCACHE_GATEWAY_HUB_ORIGIN, value: {{ quote . }} }
             {{- end }}
