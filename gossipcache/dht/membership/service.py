@@ -626,9 +626,11 @@ class MembershipService:
             self._outages[member.node_id] = trio.current_time(), member.state
         if member.is_live:
             self._down_since.pop(member.node_id, None)
-            self._forgotten.discard(member.node_id)
         elif member.node_id not in self._forgotten:
             self._down_since.setdefault(member.node_id, self._env.wall_time())
+        # A suspicion is no return: `forget` can arrive before the gossip about the member's death.
+        if member.state == "alive":
+            self._forgotten.discard(member.node_id)
         _log.info("member %s (%s) marked %s", member.name, member.node_id.hex(), member.state)
         self._notify_changed()
 

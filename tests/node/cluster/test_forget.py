@@ -194,6 +194,19 @@ def test_export_does_not_wait_for_forgotten_member_when_reader_joined_later(rest
     run_in_cluster(test, nodes=2)
 
 
+def test_member_stays_forgotten_when_request_arrives_before_news_of_its_death() -> None:
+    async def test(world: SimCluster) -> None:
+        lost = world.machines["n2"].identity.node_id
+        await trio.sleep(5.0)
+        await world.kill("n2")
+        assert {member.state for member in world.node("n1").members()} == {"alive"}
+        await world.run_on_node("n0", lambda node: node.services.forgetter.broadcast([lost]))
+        await trio.sleep(30.0)
+        assert {member.name for member in world.node("n1").members()} == {"n0", "n1"}
+
+    run_in_cluster(test, nodes=3)
+
+
 def test_forget_request_is_refused_when_peer_names_another_node() -> None:
     async def test(world: SimCluster) -> None:
         scheduler = world.machines["n0"].identity.node_id
