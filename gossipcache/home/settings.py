@@ -9,7 +9,6 @@ quickly.
 from __future__ import annotations
 
 import re
-import sys
 import tomllib
 from collections.abc import Iterator, Mapping
 from dataclasses import asdict, dataclass, fields, is_dataclass
@@ -197,7 +196,7 @@ def check_extras(settings: Settings) -> None:
     if settings["gateway.s3_origins"] and find_spec("botocore") is None:
         raise UsageError(
             "cannot use gateway.s3_origins: botocore is not installed",
-            f"run '{sys.executable} -m pip install botocore'",
+            "install botocore in the node's virtualenv, as in 'pipx inject gossipcache botocore'",
         )
 
 
