@@ -81,7 +81,8 @@ def test_gc_all_keeps_download_when_it_is_last_copy(daemon: EmbeddedDaemon) -> N
     daemon.put("model", os.urandom(MIB))
     peer.cache.read("model")
     daemon.cache.delete("model", local=True, force=True)
-    assert peer.cache.gc(all=True).kept_last_copies == 1
+    # `read` can return while the node still uses the blob, and `gc` skips what is in use.
+    wait_until(lambda: peer.cache.gc(all=True).kept_last_copies == 1, "gc to keep the copy")
     assert [task.cid for task in peer.cache.tasks()] == ["model"]
 
 
