@@ -14,13 +14,11 @@ import shutil
 import subprocess
 import sys
 from pathlib import Path
-from typing import Literal
 
 from gossipcache.errors import GossipcacheError, TimedOut
 from gossipcache.home.directory import Home
 from gossipcache.home.host import is_on_network_file_system
-
-BootMethod = Literal["systemd", "cron"]
+from gossipcache.model.results import BootMethod
 
 COMMAND_TIMEOUT_S = 30.0
 _UNIT_TEMPLATE = """\

@@ -645,6 +645,10 @@ class ErrorReport(Struct, frozen=True):
     hint: str
 
 
+BootMethod = Literal["systemd", "cron"]
+"""How `node enable` starts a node at boot."""
+
+
 class HostStatus(Struct, frozen=True):
     """The progress or the outcome of `send` on one host."""
 

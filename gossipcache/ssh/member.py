@@ -14,6 +14,7 @@ from typing import Any
 
 from gossipcache.errors import GossipcacheError, QuorumLost, from_code
 from gossipcache.home.directory import Home, resolve_home
+from gossipcache.model.results import BootMethod
 from gossipcache.ssh import messages
 from gossipcache.ssh.channel import SenderChannel
 from gossipcache.ssh.launcher import VENV_PATH
@@ -63,7 +64,7 @@ def run_command(*arguments: str, stdin: str = "") -> Any:
     raise from_code(**error)
 
 
-def _enable_node(home: Home) -> tuple[messages.BootMethod | None, str]:
+def _enable_node(home: Home) -> tuple[BootMethod | None, str]:
     """Start the node, now and at boot. Return the boot method, or None and the reason."""
     try:
         return run_command("node", "enable")["method"], ""

@@ -17,13 +17,14 @@ Both sides run the same build, so the format has no version.
 
 from __future__ import annotations
 
-from typing import Annotated, Literal
+from typing import Annotated
 
 import msgspec
 from msgspec import Meta, Struct
 
 from gossipcache.errors import ProtocolError
 from gossipcache.model.path_filter import PathFilter
+from gossipcache.model.results import BootMethod
 
 HEARTBEAT_INTERVAL_S = 2.0
 SILENCE_TIMEOUT_S = 15.0
@@ -33,7 +34,6 @@ _MARKER = b"gossipcache-message:"
 """Precedes each message, because a shell profile may print to stdout, even without a newline."""
 MAX_TEXT_CHARS = 2000
 
-BootMethod = Literal["systemd", "cron"]
 Count = Annotated[int, Meta(ge=0, le=2**62)]
 Text = Annotated[str, Meta(max_length=MAX_TEXT_CHARS)]
 
