@@ -34,10 +34,11 @@ def check_determinism(seeds: str, names: tuple[str, ...], nodes: int | None) -> 
         started = [
             _spawn_swarm(names, seeds, nodes, hash_seed, directory) for hash_seed in _HASH_SEEDS
         ]
-        found = [_collect_digests(process) for process in started]
+        outputs = [process.communicate()[0] for process in started]
+        found = [_parse_digests(output) for output in outputs]
         differing = 0
         for planned in runs:
-            digests = sorted({run.get((planned.scenario, planned.seed), "none") for run in found})
+            digests = sorted({run[planned.scenario, planned.seed] for run in found})
             click.echo(f"{planned.scenario} seed {planned.seed}: {' != '.join(digests)}")
             if len(digests) > 1:
                 differing += 1
@@ -106,8 +107,11 @@ def _spawn_simulator(*command: str, hash_seed: str) -> subprocess.Popen[str]:
     )
 
 
-def _collect_digests(process: subprocess.Popen[str]) -> dict[tuple[str, int], str]:
-    lines = process.communicate()[0].splitlines()
+def _parse_digests(swarm_output: str) -> dict[tuple[str, int], str]:
+    lines = swarm_output.splitlines()
     if not lines:
-        return {}
+        raise click.ClickException(
+            "cannot compare runs: a simulator process exited without a result\n"
+            "hint: run 'python -m sim swarm' with the same options to see why"
+        )
     return {(name, seed): digest for name, seed, digest in json.loads(lines[-1])["digests"]}

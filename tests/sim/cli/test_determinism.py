@@ -14,8 +14,7 @@ from sim.cli.determinism import find_first_difference
 EVENT = '{"t": 0.5, "kind": "datagram", "where": "a>b", "size": 3, "bytes": "0102"}\n'
 OTHER_EVENT = EVENT.replace("0102", "0304")
 
-# A scenario that depends on set iteration order. The test loads it into each simulator process
-# through sitecustomize.
+# A scenario that depends on set iteration order.
 NONDETERMINISTIC_SCENARIO = '''
 from sim.harness.scenario import ScenarioContext, scenario
 
@@ -26,6 +25,27 @@ async def set_order(ctx: ScenarioContext) -> None:
     for name in {f"n{number}" for number in range(50)}:
         ctx.cluster.trace.record("name", name, b"x")
 '''
+
+DYING_SIMULATOR = """
+import os
+import sys
+
+if "swarm" in sys.orig_argv:
+    os._exit(1)
+"""
+
+
+def run_check(directory: Path, startup_code: str, name: str) -> subprocess.CompletedProcess[str]:
+    """Check the scenario `name`, with `startup_code` loaded into each simulator process."""
+    (directory / "planted.py").write_text(startup_code)
+    (directory / "sitecustomize.py").write_text("import planted")
+    path = os.pathsep.join([str(directory), str(Path(__file__).parents[3])])
+    return subprocess.run(
+        [sys.executable, "-m", "sim", "check-determinism", "--scenario", name, "--seeds", "1"],
+        env={**os.environ, "PYTHONPATH": path},
+        capture_output=True,
+        text=True,
+    )
 
 
 @pytest.mark.parametrize(
@@ -47,26 +67,15 @@ def test_find_first_difference_returns_none_for_equal_traces() -> None:
 
 
 def test_check_determinism_detects_dependence_on_set_order(tmp_path: Path) -> None:
-    (tmp_path / "planted.py").write_text(NONDETERMINISTIC_SCENARIO)
-    (tmp_path / "sitecustomize.py").write_text("import planted")
-    path = os.pathsep.join([str(tmp_path), str(Path(__file__).parents[3])])
-    result = subprocess.run(
-        [
-            sys.executable,
-            "-m",
-            "sim",
-            "check-determinism",
-            "--scenario",
-            "set-order",
-            "--seeds",
-            "1",
-        ],
-        env={**os.environ, "PYTHONPATH": path},
-        capture_output=True,
-        text=True,
-    )
+    result = run_check(tmp_path, NONDETERMINISTIC_SCENARIO, "set-order")
     assert result.returncode == 1, result.stderr
     assert "set-order seed 1: " in result.stdout
     assert " != " in result.stdout
     assert "event 2 differs" in result.stdout
     assert "0.000000000 s: name n" in result.stdout
+
+
+def test_check_determinism_fails_when_no_run_has_a_result(tmp_path: Path) -> None:
+    result = run_check(tmp_path, DYING_SIMULATOR, "parent-death")
+    assert result.returncode == 1
+    assert "python -m sim swarm" in result.stderr
