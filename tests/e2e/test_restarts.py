@@ -55,6 +55,12 @@ class Machine:
         answer = ControlClient(self.home).call("GET", "/v1/members", query=query, timeout_s=LIMIT_S)
         return {item["name"] for item in answer["members"] if item["state"] == "alive"}
 
+    def read_saved_member_names(self) -> set[str]:
+        if not self.home.has_saved_members():
+            return set()
+        snapshot = json.loads(self.home.members_path.read_text())
+        return {item["name"] for item in snapshot["members"]}
+
 
 @pytest.fixture
 def machines(tmp_path: Path) -> Iterator[list[Machine]]:
@@ -72,6 +78,8 @@ def test_cluster_recovers_from_full_outage_without_seed_node(machines: list[Mach
     assert first.run("node", "stop").returncode == 0
     for item in rest:
         assert item.wait_for_member_names(2) == {"b", "c"}
+    # Members are saved in the background. It is enough that one node knows the other.
+    wait_until(lambda: "b" in rest[1].read_saved_member_names(), "c has saved b")
     for item in rest:
         item.kill()
     for item in reversed(rest):
