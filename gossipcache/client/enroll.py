@@ -46,6 +46,7 @@ from gossipcache.errors import (
     NodeUnreachable,
     NotPermitted,
     ProtocolError,
+    TimedOut,
     UsageError,
     from_code,
 )
@@ -90,6 +91,7 @@ def request_admission(home: Home, invite: InviteToken) -> tuple[Credentials, lis
     Raises:
         NotPermitted: If a scheduler rejects the invite.
         NodeUnreachable: If none of the invite's addresses responds.
+        TimedOut: If a scheduler is still busy, or still lacks a quorum, after that minute.
     """
     identity = Identity(home.ensure_node_key_seed())
     deadline = time.monotonic() + BUSY_RETRY_TIMEOUT_S
@@ -123,6 +125,12 @@ def _summarize_failures(failures: dict[Address, OSError | GossipcacheError]) -> 
     mismatches = [failure for failure in failures.values() if isinstance(failure, ClusterMismatch)]
     if mismatches and len(mismatches) == len(failures):
         return mismatches[0]
+    for failure in failures.values():
+        if isinstance(failure, Busy):
+            return TimedOut(
+                f"cannot join the cluster: {failure.message}",
+                "run 'gossipcache doctor' on a member, do what it suggests, and try again",
+            )
     reasons = [f"{address}: {_describe_failure(error)}" for address, error in failures.items()]
     listed = reasons[:_MAX_REPORTED_FAILURES]
     if len(reasons) > len(listed):
@@ -193,7 +201,7 @@ def join_with_secret(home: Home, secret_path: Path, seeds: Iterable[Address]) ->
     )
     try:
         join_before_start(home, invite)
-    except NodeUnreachable:
+    except (NodeUnreachable, TimedOut):
         home.write_credentials(own._replace(code=_fingerprint_invite(invite), is_volunteer=True))
 
 

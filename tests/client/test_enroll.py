@@ -1,4 +1,4 @@
-"""Tests for enrollment when an address in the invite token now belongs to an unrelated server."""
+"""Tests for enrollment when an address in the invite token does not admit the node."""
 
 from __future__ import annotations
 
@@ -12,16 +12,20 @@ from pathlib import Path
 
 import pytest
 
-from gossipcache.auth.invites import SIGNED_CLAIMS_BYTES, InviteToken
+from gossipcache.auth.invites import SIGNED_CLAIMS_BYTES, InviteToken, parse_invite_token
 from gossipcache.client import enroll
-from gossipcache.client.enroll import ENROLLMENT_ALPN, request_admission
-from gossipcache.errors import ClusterMismatch, NodeUnreachable
+from gossipcache.client.api import ControlClient
+from gossipcache.client.enroll import ENROLLMENT_ALPN, join_with_secret, request_admission
+from gossipcache.errors import ClusterMismatch, NodeUnreachable, QuorumLost, TimedOut
 from gossipcache.home.directory import Home
 from gossipcache.model.ids import Address
+from gossipcache.node.cluster.enrollment import EnrollmentServer
 from gossipcache.protocol.codec import Message, encode
 from gossipcache.protocol.messages.enrollment import RootCertificateResponse
 from gossipcache.protocol.messages.rpc import HandshakeRefusal
 from gossipcache.protocol.signing import Identity
+from gossipcache.requests import InviteRequest
+from tests.embedded import EmbeddedDaemon
 from tests.fakes.authority import FakeCluster
 
 CLOSED_PORT = Address("127.0.0.1", 1)
@@ -101,3 +105,47 @@ def test_enrollment_raises_cluster_mismatch_when_only_other_cluster_responds(
         request_admission(
             home, InviteToken(b"r" * 16, b"k" * 12, bytes(SIGNED_CLAIMS_BYTES), (address,))
         )
+
+
+@pytest.fixture
+def secret_path(tmp_path: Path) -> Path:
+    path = tmp_path / "secret"
+    path.write_text("s" * enroll.MIN_SECRET_LENGTH)
+    path.chmod(0o600)
+    return path
+
+
+@pytest.fixture
+def degraded_scheduler(
+    tmp_path: Path, secret_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> Iterator[EmbeddedDaemon]:
+    """Yield a scheduler that responds, but lacks the quorum to admit a node."""
+
+    async def fail(*_arguments: object) -> None:
+        raise QuorumLost("another machine is offline")
+
+    monkeypatch.setattr(EnrollmentServer, "record_invite_use", fail)
+    monkeypatch.setattr(enroll, "BUSY_RETRY_TIMEOUT_S", 0.0)
+    home = Home(tmp_path / "scheduler")
+    join_with_secret(home, secret_path, ())
+    with EmbeddedDaemon(home) as scheduler:
+        yield scheduler
+
+
+def test_enrollment_times_out_when_scheduler_has_no_quorum(
+    tmp_path: Path, degraded_scheduler: EmbeddedDaemon
+) -> None:
+    invite = ControlClient(degraded_scheduler.home).send(InviteRequest(uses=1))
+    home = Home(tmp_path / "home")
+    home.prepare()
+    with pytest.raises(TimedOut, match="another machine is offline"):
+        request_admission(home, parse_invite_token(invite.code))
+
+
+def test_join_with_secret_issues_own_credentials_when_scheduler_has_no_quorum(
+    tmp_path: Path, secret_path: Path, degraded_scheduler: EmbeddedDaemon
+) -> None:
+    home, seed = Home(tmp_path / "home"), degraded_scheduler.node.address
+    assert seed is not None
+    join_with_secret(home, secret_path, [seed])
+    assert home.read_credentials() is not None
