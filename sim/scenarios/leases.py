@@ -9,6 +9,7 @@ from sim.harness.scenario import ScenarioContext, scenario
 
 NODES_PER_SCHEDULER = 40
 IDLE_WINDOW_S = 20.0
+JOINER_COUNT = 5
 
 
 @scenario("peers-with-leases", nodes=400, light=True, members_only=True)
@@ -34,6 +35,27 @@ async def peers_with_leases(ctx: ScenarioContext) -> None:
         await cluster.expect_eventually(
             f"views converge ({event})", cluster.has_converged, within_s=limit_s
         )
+
+
+@scenario("peers-join-after-death", nodes=6, members_only=True)
+async def peers_join_after_death(ctx: ScenarioContext) -> None:
+    """Add peers right after a member has died; none of them may learn of that member.
+
+    A new peer has missed any `cluster forget`, so it would report the member as offline.
+    """
+    cluster = ctx.cluster
+    await cluster.add_converged_nodes(ctx.nodes, schedulers=3)
+    victim = cluster.running_names()[-1]
+    await ctx.faults.inject(Kill(node=victim))
+    await cluster.expect_eventually("the death is detected", cluster.has_converged, within_s=10.0)
+    joiners = [cluster.add_machine(roles=frozenset(("peer",))).name for _ in range(JOINER_COUNT)]
+    for name in joiners:
+        await cluster.start(name)
+        await trio.sleep(0.5)
+    await cluster.expect_eventually("views converge", cluster.has_converged, within_s=10.0)
+    for name in joiners:
+        if victim in {member.name for member in cluster.node(name).members()}:
+            cluster.report_violation(f"{name} knows {victim}, which died before it joined")
 
 
 def _sent_bytes(ctx: ScenarioContext, name: str) -> list[int]:

@@ -72,7 +72,12 @@ def build_lease_response(
     if message.digest != membership.table.digest():
         for node in changes:
             member = membership.table.get(node)
-            if member is not None and node != peer and not batch.is_full:
+            if member is None or node == peer or batch.is_full:
+                continue
+            if member.state == "dead":
+                # Its record would introduce it to a peer that has joined since its death.
+                batch.add_accusations(member)
+            else:
                 batch.add(member)
     return LeaseRenewalResponse(
         digest=membership.table.digest(),
@@ -169,12 +174,15 @@ class _RecordBatch:
         )
 
     def add(self, member: Member) -> None:
-        accusations = (
-            () if member.state == "left" else self._membership.get_accusations(member.node_id)
-        )
         self.records.append(member.record)
+        self._size_bytes += max_encoded_size(member.record)
+        if member.state != "left":
+            self.add_accusations(member)
+
+    def add_accusations(self, member: Member) -> None:
+        accusations = self._membership.get_accusations(member.node_id)
         self.accusations += accusations
-        self._size_bytes += max_encoded_size(member.record) + ACCUSATION_BYTES * len(accusations)
+        self._size_bytes += ACCUSATION_BYTES * len(accusations)
 
     def to_message(self) -> SyncPush:
         return SyncPush(records=tuple(self.records), accusations=tuple(self.accusations))

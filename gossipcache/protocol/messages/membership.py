@@ -151,8 +151,9 @@ class LeaseRenewalRequest(Message, frozen=True, kw_only=True, tag="lease-renewal
 class LeaseRenewalResponse(Message, frozen=True, kw_only=True, tag="lease-renewed"):
     """The digest of the scheduler's member list, with recent changes if the digests differ.
 
-    The changes are limited to 48 KiB. Any accusations against the peer are included too. If
-    `is_known` is false, the scheduler lacks the peer's record and the peer starts a push/pull.
+    The changes are limited to 48 KiB. A death is sent as accusations only, which a peer ignores if
+    it does not know the member. Any accusations against the peer are included too. If `is_known`
+    is false, the scheduler lacks the peer's record and the peer starts a push/pull.
     """
 
     digest: Annotated[bytes, Meta(min_length=16, max_length=16)]

@@ -163,6 +163,18 @@ def test_lease_response_delivers_updates_without_push_pull(cluster: VirtualClust
     assert cluster.max_lease_response_bytes < 64 * 1024
 
 
+def test_lease_response_does_not_introduce_dead_member(cluster: VirtualCluster) -> None:
+    cluster.crash(9)
+    survivors = [number for number in ALL if number != 9]
+    assert cluster.run_until(lambda: cluster.is_converged(survivors), 10) < 10
+    for number in range(25, 30):  # Their joins make the digests differ.
+        cluster.start(number, join=[0], roles=PEER)
+        cluster.run(0.5)
+    cluster.run(5)
+    assert {cluster.get_state(number, 9) for number in survivors} == {"dead"}
+    assert {cluster.get_state(number, 9) for number in range(25, 30)} == {None}
+
+
 def test_lease_scheduler_acks_indirect_ping_on_behalf_of_peer(cluster: VirtualCluster) -> None:
     cluster.run(5)
     contact = get_lease_schedulers(cluster, 9)[0]
