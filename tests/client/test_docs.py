@@ -50,7 +50,9 @@ def test_guide_examples_print_documented_output(tmp_path: Path) -> None:
 @pytest.mark.slow
 def test_guide_example_test_passes(tmp_path: Path) -> None:
     (tmp_path / "test_example.py").write_text(TESTS)
-    assert "1 passed" in run(tmp_path, "-m", "pytest", "-p", "no:cacheprovider")
+    # By default, pytest ends by deleting the files of earlier test runs, which can take minutes.
+    basetemp = f"--basetemp={tmp_path / 'pytest'}"
+    assert "1 passed" in run(tmp_path, "-m", "pytest", "-p", "no:cacheprovider", basetemp)
 
 
 @pytest.mark.slow
