@@ -22,9 +22,6 @@ SYNC_PERIOD_INTERVALS = 20
 """The time between routine push/pulls, in probe intervals."""
 RECONNECT_PERIOD_INTERVALS = 5
 """The time between attempts to reach dead members and seeds, in probe intervals."""
-MAX_GOSSIP_BACKLOG = 24
-"""Above this many updates (a mass join, a healed partition), push/pull converges faster than gossip
-because it transfers only the difference."""
 _RESYNC_COOLDOWN_INTERVALS = 1
 """The minimum time between push/pulls triggered by a digest mismatch, in probe intervals."""
 _RECONNECT_FANOUT = 4
@@ -101,9 +98,9 @@ class AntiEntropy:
     def needs_push_pull(self) -> bool:
         """Whether a digest mismatch can only be resolved by a push/pull.
 
-        This is the case when the gossip queue is either empty or overloaded.
+        This is the case when the gossip queue is either empty or backlogged.
         """
-        return not 0 < self._queue.count <= MAX_GOSSIP_BACKLOG
+        return not self._queue.count or self._queue.is_backlogged
 
     def on_digest_match(self) -> None:
         """Skip the next periodic sync, unless we still have updates to gossip."""

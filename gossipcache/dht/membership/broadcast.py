@@ -15,6 +15,9 @@ from gossipcache.protocol.signing import Signed
 
 GOSSIP_PERIOD_INTERVALS = 0.2
 """The time between gossip rounds, in probe intervals."""
+MAX_GOSSIP_BACKLOG = 24
+"""Above this many updates (a mass join, a healed partition), push/pull converges faster than gossip
+because it transfers only the difference."""
 MAX_DATAGRAM_BYTES = 1400
 """Small enough to avoid IP fragmentation on most networks."""
 ENCRYPTION_OVERHEAD_BYTES = 72
@@ -77,6 +80,11 @@ class BroadcastQueue:
 
     def __len__(self) -> int:
         return self.count
+
+    @property
+    def is_backlogged(self) -> bool:
+        """Whether more than `MAX_GOSSIP_BACKLOG` updates are queued."""
+        return self.count > MAX_GOSSIP_BACKLOG
 
     def has_record(self, subject: NodeId) -> bool:
         """Return whether a record of `subject` is still queued."""
@@ -208,12 +216,16 @@ class DatagramWriter:
         recipient: Member | None,
         *,
         records: tuple[Signed, ...] = (),
+        is_gossip_round: bool = False,
         **fields: object,
     ) -> None:
         """Emit a datagram that carries `records`, followed by as many updates as fit.
 
         A suspect or dead recipient is also sent its own record and the accusations against it, so
         that it can refute them (Lifeguard's buddy system).
+
+        A backlog of updates is sent only in gossip rounds, whose rate is fixed. Probes and replies
+        multiply when many members fail, and a backlog would fill every one of them.
         """
         accusations: tuple[Accusation, ...] = ()
         if recipient is not None and recipient.state in ("suspect", "dead"):
@@ -224,8 +236,9 @@ class DatagramWriter:
         while available_bytes < 0:
             available_bytes += max_encoded_size(records[0])
             records = records[1:]
+        may_carry_updates = is_gossip_round or not self._queue.is_backlogged
         # Transmissions are limited, so don't waste them on non-members.
-        if recipient is not None and self._queue.count:
+        if recipient is not None and self._queue.count and may_carry_updates:
             broadcasts = self._queue.take_updates(
                 available_bytes, retransmit_limit(self._table.live_count)
             )

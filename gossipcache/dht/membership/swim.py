@@ -15,8 +15,12 @@ from collections.abc import Hashable, Iterable
 from typing import Any, TypeVar
 
 from gossipcache.dht.membership import push_pull_codec
-from gossipcache.dht.membership.anti_entropy import MAX_GOSSIP_BACKLOG, AntiEntropy
-from gossipcache.dht.membership.broadcast import GOSSIP_PERIOD_INTERVALS, DatagramWriter
+from gossipcache.dht.membership.anti_entropy import AntiEntropy
+from gossipcache.dht.membership.broadcast import (
+    GOSSIP_PERIOD_INTERVALS,
+    MAX_GOSSIP_BACKLOG,
+    DatagramWriter,
+)
 from gossipcache.dht.membership.effects import MemberChanged, RenewLease, StartPushPull, SwimEffect
 from gossipcache.dht.membership.leases import MAX_DIGEST_MISMATCHES, LeaseTable
 from gossipcache.dht.membership.member import GossipVerifier, Member, MemberProfile, SavedMember
@@ -238,8 +242,10 @@ class SwimCore:
         self._timers.set(("refused", node), now + 5 * self._config.probe_interval_s)
         self.state.mark_suspect(node, now, refused=True)
         self._start_probe(node, now, urgent=True)
-        # Gossip the result without waiting for the next round.
-        self._timers.set("gossip-tick", now)
+        # Gossip at once, unless a round is already scheduled. When many members have stopped, each
+        # round finds more of them, so an extra round for every refusal would cascade.
+        if "gossip-tick" not in self._timers:
+            self._timers.set("gossip-tick", now)
         return self._drain_effects(now)
 
     def on_port_unreachable(self, address: Address, now: float) -> list[SwimEffect]:
@@ -563,7 +569,7 @@ class SwimCore:
         for member in self.table.sample_schedulers(GOSSIP_FANOUT):
             if not self._queue.count:
                 break
-            self._writer.send(Gossip, member.address, member)
+            self._writer.send(Gossip, member.address, member, is_gossip_round=True)
 
 
 def _choose_reply_address(message: Datagram, sender: Member | None, source: Address) -> Address:

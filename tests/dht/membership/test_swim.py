@@ -10,7 +10,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from gossipcache.dht.membership.broadcast import ENCRYPTION_OVERHEAD_BYTES, GOSSIP_PERIOD_INTERVALS
+from gossipcache.dht.membership.broadcast import (
+    ENCRYPTION_OVERHEAD_BYTES,
+    GOSSIP_PERIOD_INTERVALS,
+    MAX_GOSSIP_BACKLOG,
+)
 from gossipcache.dht.membership.effects import (
     MemberChanged,
     MemberReaped,
@@ -25,6 +29,7 @@ from gossipcache.dht.membership.member import (
     sign_accusation,
 )
 from gossipcache.dht.membership.prober import MAX_FORWARDED_PINGS
+from gossipcache.dht.membership.swim import GOSSIP_FANOUT
 from gossipcache.errors import NotPermitted
 from gossipcache.model.ids import Address, NodeId
 from gossipcache.protocol.codec import encode
@@ -183,6 +188,61 @@ def test_repeated_connection_refusals_are_rate_limited() -> None:
     assert cluster.cores[0].on_connection_refused(node_id(3), cluster.now) == []
     cluster.run(4)
     assert cluster.cores[0].on_connection_refused(node_id(3), cluster.now) != []
+
+
+def list_gossip_datagrams(effects: list[SwimEffect]) -> list[Gossip]:
+    """Return the datagrams that are neither probes nor replies to probes."""
+    messages = [effect.message for effect in effects if isinstance(effect, SendDatagram)]
+    return [message for message in messages if type(message) is Gossip]
+
+
+@pytest.mark.parametrize("is_round_scheduled", [False, True])
+def test_refused_connection_is_gossiped_at_once_unless_round_is_scheduled(
+    is_round_scheduled: bool,
+) -> None:
+    cluster = VirtualCluster()
+    # In a smaller cluster, the probe alone uses up the transmissions of the accusation.
+    cluster.start_converged(12)
+    core = cluster.cores[0]
+    if is_round_scheduled:
+        joiner = make_profile(12).sign_record(identity(12), 1, "active")
+        core.merge_remote_state([joiner.record], [], cluster.now)
+
+    core.on_connection_refused(node_id(3), cluster.now)
+
+    is_gossiped_at_once = bool(list_gossip_datagrams(core.handle_timeout(cluster.now)))
+    assert is_gossiped_at_once != is_round_scheduled
+
+
+@pytest.mark.parametrize(
+    ("queued_count", "is_piggybacked"),
+    [(MAX_GOSSIP_BACKLOG, True), (MAX_GOSSIP_BACKLOG + 1, False)],
+)
+def test_backlog_is_sent_only_in_gossip_rounds(queued_count: int, is_piggybacked: bool) -> None:
+    cluster = VirtualCluster()
+    cluster.start_converged(2)
+    core = cluster.cores[0]
+    for number in range(2, 2 + queued_count):
+        joiner = make_profile(number).sign_record(identity(number), 1, "active")
+        core.merge_remote_state([joiner.record], [], cluster.now)
+    ping = Ping(
+        cluster_id=CLUSTER_ID,
+        sender=node_id(1),
+        sequence=1,
+        target=node_id(0),
+        incarnation=cluster.cores[1].me.incarnation,
+        view=core.table.short_digest(),
+    )
+
+    [reply] = core.handle_datagram(ping, SOURCE_ADDRESS, cluster.now)
+    assert isinstance(reply, SendDatagram)
+    assert bool(reply.message.records) == is_piggybacked
+
+    cluster.log.clear()
+    cluster.apply_effects(0, [reply])
+    cluster.run(GOSSIP_PERIOD_INTERVALS * cluster.config.probe_interval_s)
+    gossip = list_gossip_datagrams([effect for _, sender, effect in cluster.log if sender == 0])
+    assert [bool(message.records) for message in gossip] == [True] * GOSSIP_FANOUT
 
 
 def measure_health_score(cluster: VirtualCluster, number: int) -> int:
