@@ -42,7 +42,6 @@ class _MonitoredNode:
     """The references to complete blobs, as of the last check."""
     gossip_bytes: int = 0
     gossip_since: float = 0.0
-    gossip_bytes_per_s: float = 0.0
     reported: set[str] = field(default_factory=set)
 
 
@@ -277,14 +276,15 @@ def _check_resource_bounds(cluster: SimCluster, monitored: _MonitoredNode) -> No
 
 
 def _measure_gossip_rate(cluster: SimCluster, monitored: _MonitoredNode) -> float:
-    """Return the node's average datagram send rate over the last complete window."""
+    """Return the node's average datagram send rate over the current window, in bytes per second.
+
+    The rest of an incomplete window counts as silence, so that short runs are checked too.
+    """
     elapsed_s = cluster.clock.now - monitored.gossip_since
+    sent_bytes = monitored.instance.node.metrics.value("datagram_sent_bytes")
+    bytes_per_s = (sent_bytes - monitored.gossip_bytes) / max(elapsed_s, GOSSIP_RATE_WINDOW_S)
     if elapsed_s >= GOSSIP_RATE_WINDOW_S:
-        sent = monitored.instance.node.metrics.value("datagram_sent_bytes")
-        monitored.gossip_bytes_per_s = (sent - monitored.gossip_bytes) / elapsed_s
-        monitored.gossip_bytes, monitored.gossip_since = sent, cluster.clock.now
-        peak = "peak gossip bytes/s"
-        cluster.metrics[peak] = max(
-            cluster.metrics.get(peak, 0.0), round(monitored.gossip_bytes_per_s)
-        )
-    return monitored.gossip_bytes_per_s
+        monitored.gossip_bytes, monitored.gossip_since = sent_bytes, cluster.clock.now
+    peak = "peak gossip bytes/s"
+    cluster.metrics[peak] = max(cluster.metrics.get(peak, 0.0), round(bytes_per_s))
+    return bytes_per_s

@@ -270,11 +270,11 @@ def test_stream_leak_is_reported() -> None:
     assert any("open streams" in violation for violation in run_test_scenario(body).violations)
 
 
-def test_excessive_gossip_is_reported() -> None:
+def test_excessive_gossip_is_reported_before_its_window_ends() -> None:
     async def body(ctx: ScenarioContext) -> None:
         await ctx.cluster.start_cluster(ctx.nodes)
         ctx.cluster.node("n0").metrics.datagram_sent_bytes.inc(10_000_000)
-        await trio.sleep(11)
+        await trio.sleep(0.2)
 
     assert any("gossip bytes/s" in violation for violation in run_test_scenario(body).violations)
 
