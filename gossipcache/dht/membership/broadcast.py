@@ -236,9 +236,10 @@ class DatagramWriter:
         while available_bytes < 0:
             available_bytes += max_encoded_size(records[0])
             records = records[1:]
+        # Transmissions are limited, so spend them only on schedulers, which pass updates on.
+        is_to_scheduler = recipient is not None and recipient.is_scheduler
         may_carry_updates = is_gossip_round or not self._queue.is_backlogged
-        # Transmissions are limited, so don't waste them on non-members.
-        if recipient is not None and self._queue.count and may_carry_updates:
+        if self._queue.count and is_to_scheduler and may_carry_updates:
             broadcasts = self._queue.take_updates(
                 available_bytes, retransmit_limit(self._table.live_count)
             )

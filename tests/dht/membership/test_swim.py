@@ -245,6 +245,22 @@ def test_backlog_is_sent_only_in_gossip_rounds(queued_count: int, is_piggybacked
     assert [bool(message.records) for message in gossip] == [True] * GOSSIP_FANOUT
 
 
+def test_ping_to_peer_carries_no_updates_about_other_members() -> None:
+    cluster = VirtualCluster()
+    cluster.start_converged(2)
+    cluster.start(2, join=[0], roles=frozenset({"peer"}))
+    cluster.run(5)
+    core = cluster.cores[0]
+    joiner = make_profile(3).sign_record(identity(3), 1, "active")
+    core.merge_remote_state([joiner.record], [], cluster.now)
+
+    effects = core.on_port_unreachable(make_profile(2).address, cluster.now)
+
+    messages = [effect.message for effect in effects if isinstance(effect, SendDatagram)]
+    carried = {type(message): message.records for message in messages}
+    assert carried == {Ping: (), IndirectPing: (joiner.record,)}
+
+
 def measure_health_score(cluster: VirtualCluster, number: int) -> int:
     """Return by how many probe intervals a core extends its probes. This cuts the core off."""
     core, target = cluster.cores[number], (number + 1) % 4
