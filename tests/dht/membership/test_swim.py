@@ -605,13 +605,14 @@ def test_datagrams_never_exceed_size_limit() -> None:
     assert 800 < cluster.max_datagram_bytes + ENCRYPTION_OVERHEAD_BYTES <= 1400
 
 
-def test_ping_to_suspect_includes_its_accusations_within_size_limit() -> None:
+@pytest.mark.parametrize("suspects", [range(3, 10), range(3, 20)], ids=["full", "backlogged"])
+def test_ping_to_suspect_includes_its_accusations_within_size_limit(suspects: range) -> None:
     cluster = VirtualCluster()
     cluster.start_converged(20)
     core = cluster.cores[0]
     doubts = []
     for accuser in (1, 2):
-        for subject in range(3, 20):
+        for subject in suspects:
             member = core.table.get(node_id(subject))
             assert member is not None
             doubts.append(
@@ -620,7 +621,7 @@ def test_ping_to_suspect_includes_its_accusations_within_size_limit() -> None:
                 )
             )
     core.handle_datagram(make_gossip(1, accusations=tuple(doubts)), SOURCE_ADDRESS, cluster.now)
-    for subject in range(3, 20):
+    for subject in suspects:
         for effect in core.on_connection_refused(node_id(subject), cluster.now):
             if isinstance(effect, SendDatagram) and isinstance(effect.message, Ping):
                 told = [one.subject for one in effect.message.accusations[:2]]
