@@ -37,6 +37,10 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     # Shells start background jobs with SIGINT ignored, which our subprocesses would inherit.
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
+if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:
+    # nohup(1) does the same with SIGHUP. A handler protects only us, because `exec` resets it.
+    signal.signal(signal.SIGHUP, lambda number, frame: None)
+
 
 class _ErrorCollector(logging.Handler):
     def __init__(self) -> None:
