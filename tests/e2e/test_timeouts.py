@@ -1,7 +1,7 @@
 """End-to-end tests that stalled exports and imports time out with a useful error.
 
 The stall logic itself is covered by `tests/transfer/download/test_core.py` and
-`tests/node/content/test_availability.py`.
+`tests/node/copies/test_availability.py`.
 """
 
 from __future__ import annotations

@@ -20,7 +20,6 @@ from sim.cluster.security import SimAuthority
 from sim.faults import Isolation
 from sim.faults.injection.injector import FaultInjector
 from tests.node.commands.test_drain import add_peer, drain
-from tests.node.content.helpers import list_complete
 from tests.node.harness import (
     PIECE_BYTES,
     SimCluster,
@@ -31,6 +30,7 @@ from tests.node.harness import (
     read,
     run_in_cluster,
 )
+from tests.node.helpers import list_complete
 
 SIZE = 3 * PIECE_BYTES
 DAY_S = 24 * 3600.0

@@ -11,9 +11,9 @@ from gossipcache.errors import NoSpace
 from gossipcache.node.commands import read
 from sim.cluster.invariants.final_checks import list_orphan_files
 from sim.network.fabric import LinkProfile
-from tests.node.content.helpers import export_content, list_complete, make_content
-from tests.node.content.test_fetch import import_directory
+from tests.node.fetch.test_fetch import import_directory
 from tests.node.harness import PIECE_BYTES, SimCluster, count_received_bytes, query, run_in_cluster
+from tests.node.helpers import export_content, list_complete, make_content
 
 PIECES = 40
 CONTENT = make_content(0, PIECES * PIECE_BYTES)

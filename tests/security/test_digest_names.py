@@ -18,8 +18,8 @@ from gossipcache.transfer.store.store import NewBlob
 from sim.cluster.client import SimNode
 from sim.cluster.machine import SimMachine
 from tests.fakes.manifests import make_reference
-from tests.node.content.helpers import get_current
 from tests.node.harness import PIECE_BYTES, SimCluster
+from tests.node.helpers import get_current
 from tests.security.scenario import SIZE, AttackScenario, run_scenario
 from tests.security.test_write_permissions import (
     LAYER,

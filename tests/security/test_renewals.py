@@ -14,10 +14,10 @@ from gossipcache.protocol.messages.records import (
     WriteRecordsRequest,
     WriteRecordsResponse,
 )
-from tests.node.content.helpers import (
+from tests.node.harness import SimCluster, run_in_cluster
+from tests.node.helpers import (
     get_current,
 )
-from tests.node.harness import SimCluster, run_in_cluster
 from tests.security.scenario import CID, SIZE, AttackScenario, run_scenario
 
 TASK_ID = derive_task_id(CID, "")

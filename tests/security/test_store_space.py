@@ -12,11 +12,11 @@ from gossipcache.protocol.messages.replication import ReplicationMode
 from gossipcache.protocol.messages.transfer import OpenBlobRequest
 from gossipcache.transfer.upload.server import UPLOAD_PROTECTION_S
 from sim.cluster.client import SimNode
-from tests.node.content.helpers import (
+from tests.node.harness import PIECE_BYTES, query
+from tests.node.helpers import (
     get_current,
     list_complete,
 )
-from tests.node.harness import PIECE_BYTES, query
 from tests.security.scenario import AttackScenario, run_scenario
 
 SIZE = 2 * PIECE_BYTES

@@ -9,8 +9,8 @@ from gossipcache.protocol.messages.schedule import PieceNeed
 from gossipcache.schedule import holder_table
 from tests.fakes.identities import identity
 from tests.fakes.manifests import make_signed_manifest
-from tests.node.content.helpers import delete_local, get_current
 from tests.node.harness import SimCluster, run_in_cluster
+from tests.node.helpers import delete_local, get_current
 from tests.schedule.fixtures import SchedulerHarness, make_entry
 from tests.security.scenario import AttackScenario, run_scenario
 from tests.security.test_malicious_members import get_member, make_accusation

@@ -40,7 +40,7 @@ from gossipcache.system.filesystem import BytesFile
 from sim.cluster.client import SimNode
 from sim.cluster.invariants.oracle import write_tree
 from sim.cluster.machine import DATA_DIR
-from tests.node.content.test_forged_manifests import forge_manifest, store_on_attacker, write_record
+from tests.node.names.test_forged_manifests import forge_manifest, store_on_attacker, write_record
 from tests.security.scenario import AttackScenario, run_scenario
 
 SCHEDULER, OTHER_SCHEDULER, ATTACKER, PEER = "n0", "n1", "n2", "n3"

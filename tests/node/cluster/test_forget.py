@@ -11,8 +11,8 @@ import trio
 from gossipcache.errors import Conflict, NodeUnreachable, NotPermitted, QuorumLost
 from gossipcache.node.members import REJOIN_PERIOD_S
 from gossipcache.protocol.messages.records import ForgetRequest, ForgetResponse
-from tests.node.content.helpers import list_complete
 from tests.node.harness import SimCluster, run_in_cluster
+from tests.node.helpers import list_complete
 
 SIZE = 3000
 

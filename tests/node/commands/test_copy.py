@@ -21,7 +21,6 @@ from gossipcache.protocol.messages.replication import (
 from gossipcache.requests import CopyRequest
 from sim.cluster.machine import NodeKilled
 from tests.node.commands.test_replace import SIZE
-from tests.node.content.helpers import flip_bit, get_current, import_latest, make_content
 from tests.node.harness import (
     SendRequest,
     SimCluster,
@@ -34,6 +33,7 @@ from tests.node.harness import (
     run_in_cluster,
     wait_for_recovery,
 )
+from tests.node.helpers import flip_bit, get_current, import_latest, make_content
 
 
 async def copy(world: SimCluster, name: str, cid: str = "other", **options: bool) -> ImportResult:

@@ -13,14 +13,6 @@ from gossipcache.requests import DeleteRequest
 from sim.cluster.machine import DATA_DIR
 from sim.faults.injection.injector import FaultInjector
 from sim.faults.process import OldSnapshot, Pause
-from tests.node.content.helpers import (
-    download_first_piece,
-    get_current,
-    list_complete,
-    list_states,
-    request_copy,
-    sign_next_version,
-)
 from tests.node.harness import (
     PIECE_BYTES,
     SimCluster,
@@ -30,6 +22,14 @@ from tests.node.harness import (
     node_id,
     query,
     run_in_cluster,
+)
+from tests.node.helpers import (
+    download_first_piece,
+    get_current,
+    list_complete,
+    list_states,
+    request_copy,
+    sign_next_version,
 )
 
 SIZE = 3 * PIECE_BYTES

@@ -9,8 +9,8 @@ from gossipcache.model.config import StoreConfig
 from gossipcache.node.commands import drain
 from tests.node.cluster.test_standby import add_volunteer
 from tests.node.commands.test_drain import LONG, SIZE, SLOW, list_holders
-from tests.node.content.helpers import delete_local
 from tests.node.harness import SimCluster, run_in_cluster
+from tests.node.helpers import delete_local
 
 TIMEOUT_S = 300.0
 SETTLE_S = 30.0

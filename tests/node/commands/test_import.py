@@ -34,7 +34,6 @@ from sim.cluster.client import SimNode
 from sim.cluster.machine import NodeKilled
 from sim.storage.disk import SimDisk
 from sim.storage.inodes import DirInode, FileInode
-from tests.node.content.helpers import get_content_path
 from tests.node.harness import (
     DATA_DIR,
     PIECE_BYTES,
@@ -54,6 +53,7 @@ from tests.node.harness import (
     run_in_cluster,
     wait_for_recovery,
 )
+from tests.node.helpers import get_content_path
 
 
 def test_imported_task_is_immediately_visible_on_other_nodes() -> None:

@@ -14,7 +14,6 @@ from sim.cluster.client import SimNode
 from sim.faults.injection.injector import FaultInjector
 from sim.faults.process import Pause
 from tests.node.commands.test_push import LONG, SLOW
-from tests.node.content.helpers import import_latest, make_content
 from tests.node.harness import (
     PIECE_BYTES,
     SimCluster,
@@ -24,6 +23,7 @@ from tests.node.harness import (
     query,
     run_in_cluster,
 )
+from tests.node.helpers import import_latest, make_content
 
 
 def summarize_changes(changes: tuple[ChangeEvent, ...]) -> list[tuple[str, str, str]]:

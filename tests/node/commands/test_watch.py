@@ -9,12 +9,12 @@ from gossipcache.model.results import TaskVersion
 from gossipcache.protocol.messages.records import ReadRecordsRequest
 from sim.cluster.cluster import SimCluster
 from sim.storage.inodes import DiskTiming
-from tests.node.content.helpers import import_latest, make_content
 from tests.node.harness import (
     query,
     record_requests,
     run_in_cluster,
 )
+from tests.node.helpers import import_latest, make_content
 
 MAX_NOTIFY_DELAY_S = 0.1
 SLOW = DiskTiming(operation_s=0.1)
