@@ -11,10 +11,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from gossipcache.protocol import layout
 from gossipcache.protocol.blob import MAX_SEGMENTS
-from gossipcache.transfer.files import layout
-from gossipcache.transfer.files.layout import Layout
-from gossipcache.transfer.files.listing import FileEntry
+from gossipcache.protocol.layout import Layout
+from gossipcache.protocol.listing import FileEntry
 
 MIB = 2**20
 LEAF = 10

@@ -11,7 +11,7 @@ import pytest
 from blake3 import blake3
 
 from gossipcache.system.disk import OsFile
-from gossipcache.transfer.files.ingest import LeafHasher
+from gossipcache.transfer.ingest.file import LeafHasher
 from gossipcache.transfer.merkle import hash_leaves
 from gossipcache.transfer.store.integrity import copy_intact_pieces, verify_digest
 from tests.fakes.manifests import make_reference, manifest_for_ingest

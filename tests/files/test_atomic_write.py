@@ -11,15 +11,15 @@ from typing import Any
 import pytest
 
 from gossipcache.errors import Conflict, IntegrityError, NoSpace, UsageError
-from gossipcache.system.disk import OsDirHandle
-from gossipcache.system.filesystem import RenameMode
-from gossipcache.transfer.files import atomic_write as output_module
-from gossipcache.transfer.files.atomic_write import (
+from gossipcache.files import atomic_write as output_module
+from gossipcache.files.atomic_write import (
     OutputOptions,
     StagedOutput,
     check_not_directory,
     overwrite_in_place,
 )
+from gossipcache.system.disk import OsDirHandle
+from gossipcache.system.filesystem import RenameMode
 from sim.storage.directory import SimDirHandle
 from sim.storage.disk import SimDisk
 from tests.fakes.manifests import PIECE, TASK, random_content

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
+from gossipcache.files.stat_cache import CachedFile, FileStamp, StatCache, is_settled
 from gossipcache.system.filesystem import FileStat
-from gossipcache.transfer.files.stat_cache import CachedFile, FileStamp, StatCache, is_settled
 
 SECOND_NS = 10**9
 STAT = FileStat("file", 7, 100, 5, 0o644, 4096, ctime_ns=9)

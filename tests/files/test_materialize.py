@@ -14,11 +14,11 @@ from typing import Any
 import pytest
 
 from gossipcache.errors import Conflict, GossipcacheError, IntegrityError
+from gossipcache.files import materialize
+from gossipcache.files.atomic_write import OutputOptions
+from gossipcache.files.materialize import ContentFile, materialize_content
 from gossipcache.model.ids import TaskId
-from gossipcache.transfer.files import materialize
-from gossipcache.transfer.files.atomic_write import OutputOptions
-from gossipcache.transfer.files.ingest import IngestResult
-from gossipcache.transfer.files.listing import (
+from gossipcache.protocol.listing import (
     DirectoryEntry,
     FileEntry,
     SymlinkEntry,
@@ -26,8 +26,8 @@ from gossipcache.transfer.files.listing import (
     build_listing,
     read_listing,
 )
-from gossipcache.transfer.files.materialize import ContentFile, materialize_content
-from gossipcache.transfer.files.tar import TaskByteRange, VirtualTar
+from gossipcache.protocol.tar import TaskByteRange, VirtualTar
+from gossipcache.transfer.ingest.file import IngestResult
 from gossipcache.transfer.store.integrity import verify_digest
 from sim.storage.disk import SimDisk
 from tests.fakes.manifests import (

@@ -12,10 +12,10 @@ from blake3 import blake3
 
 from gossipcache.errors import IntegrityError, NoSpace, SourceChanged
 from gossipcache.model.config import StoreConfig
+from gossipcache.system.chunks import LARGE_CHUNK_BYTES, MULTITHREADING_THRESHOLD_BYTES
 from gossipcache.system.disk import OsDisk, OsFile
 from gossipcache.system.real_env import ThreadWorkerPool
-from gossipcache.transfer.files.chunks import LARGE_CHUNK_BYTES, MULTITHREADING_THRESHOLD_BYTES
-from gossipcache.transfer.files.ingest import StreamIngester
+from gossipcache.transfer.ingest.file import StreamIngester
 from sim.storage.disk import SimDisk
 from tests.fakes.manifests import PIECE, build_digest_tree, random_content
 from tests.transfer.samples import StoreHarness, ingest

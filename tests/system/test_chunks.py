@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from gossipcache.system.chunks import has_same_bytes, ignore_progress, write_sparse
 from gossipcache.system.disk import OsDisk
-from gossipcache.transfer.files.chunks import has_same_bytes, ignore_progress, write_sparse
 
 MIB = 2**20
 ZEROS, DATA, LATE = bytes(MIB), b"\1" * MIB, bytes(MIB - 1) + b"\1"

@@ -12,14 +12,14 @@ from pathlib import Path
 import pytest
 
 from gossipcache.errors import NoSpace, ProtocolError, SourceChanged, UsageError
+from gossipcache.files import scan as ingest_tree_module
+from gossipcache.files.atomic_write import OutputOptions, StagedOutput, staging_dir_name
+from gossipcache.files.scan import scan_tree, serialize_tree
 from gossipcache.model.config import StoreConfig
-from gossipcache.transfer.files import ingest_tree as ingest_tree_module
-from gossipcache.transfer.files import tree_writer
-from gossipcache.transfer.files.atomic_write import OutputOptions, StagedOutput, staging_dir_name
-from gossipcache.transfer.files.ingest import IngestResult
-from gossipcache.transfer.files.ingest_tree import scan_tree, serialize_tree
-from gossipcache.transfer.files.listing import SymlinkEntry, decode_listing
-from gossipcache.transfer.files.tree_writer import TreeStreamIngester
+from gossipcache.protocol.listing import SymlinkEntry, decode_listing
+from gossipcache.transfer.ingest import tree as tree_writer
+from gossipcache.transfer.ingest.file import IngestResult
+from gossipcache.transfer.ingest.tree import TreeStreamIngester
 from tests.transfer.samples import StoreHarness, ingest_tree
 
 PIECE = 1000

@@ -7,8 +7,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from gossipcache.errors import ProtocolError
-from gossipcache.transfer.files import listing as tree
-from gossipcache.transfer.files.listing import (
+from gossipcache.protocol import listing as tree
+from gossipcache.protocol.listing import (
     MAX_ENTRIES,
     DirectoryEntry,
     FileEntry,
