@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from gossipcache.model.ids import NodeId
-from gossipcache.transfer.upload.slots import (
+from gossipcache.transfer.upload_slots import (
     MAX_UPLOADS_PER_CHILD,
     SLOW_UPLOAD_FACTOR,
     TARGET_CONCURRENT_UPLOADS,

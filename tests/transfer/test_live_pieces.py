@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from gossipcache.model.ids import BlobId
 from gossipcache.protocol.bitmap import PieceSet
-from gossipcache.transfer.download.runner import LivePieces
+from gossipcache.transfer.live_pieces import LivePieces
 
 BLOB = BlobId(b"b" * 32)
 
