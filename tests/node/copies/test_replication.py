@@ -15,7 +15,11 @@ from gossipcache.model.ids import NodeId, TaskId, derive_task_id
 from gossipcache.model.results import BatchItemResult, ImportResult, Progress
 from gossipcache.node.copies.replicator import CopyGoal, rank_nodes
 from gossipcache.protocol.index import compute_sha256_cid
-from gossipcache.protocol.messages.replication import ReplicateRequest, ReplicateResponse
+from gossipcache.protocol.messages.replication import (
+    ReplicateRequest,
+    ReplicateResponse,
+    ReplicationMode,
+)
 from gossipcache.requests import TaskQuery
 from gossipcache.schedule import holder_table
 from sim.cluster.client import SimNode
@@ -710,14 +714,17 @@ def test_node_refuses_pending_copy_when_peer_may_not_create_name() -> None:
 
 
 @pytest.mark.parametrize("size", [100, SIZE], ids=["inline", "download"])
-def test_node_evicts_last_cached_copy_for_wanted_copy_but_not_for_push(size: int) -> None:
+@pytest.mark.parametrize("mode", ["copy", "push"])
+def test_node_evicts_last_cached_copy_for_wanted_copy_but_not_for_relay(
+    size: int, mode: ReplicationMode
+) -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n1", "own", SIZE, retention="cache")
         await world.import_content("n0", "model", size)
         world.node("n1").services.store.set_quota(SIZE)
         signed = get_current(world, "n0", "model").signed
-        assert (await request_copy(world, "n0", "n1", signed, "push")).code == NoSpace.code
-        assert (await request_copy(world, "n0", "n1", signed, "copy")).is_complete
+        assert (await request_copy(world, "n0", "n1", signed, "cache")).code == NoSpace.code
+        assert (await request_copy(world, "n0", "n1", signed, mode)).is_complete
         assert list_complete(world, "n1") == ["model"]
 
     run_in_cluster(test, nodes=2)

@@ -17,6 +17,7 @@ from gossipcache.model.results import BatchItemResult, ExportResult
 from gossipcache.net.interface import Peer
 from gossipcache.node.commands import export_selection
 from gossipcache.node.node import Node
+from gossipcache.node.space.manager import Priority
 from gossipcache.protocol.messages.transfer import (
     MAX_INLINE_CONTENT_BYTES,
     InlineContentEntry,
@@ -492,7 +493,9 @@ def test_fetch_fails_fast_when_replaced_content_has_no_holder() -> None:
         )
         started = trio.current_time()
         with pytest.raises(NodeUnreachable):
-            await world.run_on_node("n1", lambda node: node.services.fetcher.fetch_blob(old))
+            await world.run_on_node(
+                "n1", lambda node: node.services.fetcher.fetch_blob(old, Priority.CACHE)
+            )
         assert trio.current_time() - started < 3.0
 
     run_in_cluster(test)

@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from gossipcache.auth.trust import LOOPBACK_CLUSTER
 from gossipcache.errors import IntegrityError, NodeUnreachable, NotPermitted
 from gossipcache.node.references.migration import migrate_local_tasks
+from gossipcache.node.space.manager import Priority
 from gossipcache.protocol.manifest import SignedManifest, sign_manifest
 from gossipcache.protocol.messages.records import (
     RecordChange,
@@ -198,7 +199,8 @@ def test_copy_does_not_replace_genuine_content_when_source_only_claims_its_diges
         await write_record(cluster, attacker, forged)
         await store_on_attacker(cluster, attacker, forged, OTHER_CONTENT)
         await world.run_on_node(
-            "n0", lambda node: node.services.fetcher.fetch_blob(make_reference(forged))
+            "n0",
+            lambda node: node.services.fetcher.fetch_blob(make_reference(forged), Priority.CACHE),
         )
         copy = CopyRequest(TaskQuery("attacker/bait"), CID, replace=True)
         with pytest.raises(IntegrityError):
@@ -340,7 +342,7 @@ def test_scheduler_examines_dispute_of_peer_only_when_name_is_in_doubt(
         elif copy == "partial":
             signed = get_current(world, publisher, CID).signed
             fetcher = world.node("n0").services.fetcher
-            async with fetcher.open_blob(make_reference(signed), fetch_all=False):
+            async with fetcher.open_blob(make_reference(signed), Priority.CACHE, fetch_all=False):
                 await trio.sleep(1)
         await world.import_content("n3", "own/other", 0, content=b"other")
         genuine = get_current(world, publisher, CID).signed.manifest
