@@ -217,7 +217,7 @@ def test_unresponsive_holders_are_probed_concurrently_and_list_is_truncated(
         monkeypatch.setattr(services.health, "measure_clock_skew", be_silent)
         monkeypatch.setattr(services.membership, "is_alive", lambda _node: True)
         started = trio.current_time()
-        lost = await services.availability.list_unavailable_copies(stored.signed, holders)
+        lost = await services.locator.list_unavailable_copies(stored.signed, holders)
         assert trio.current_time() - started < 3.1
         assert [copy.cause for copy in lost[:16]] == ["is not responding"] * 16
         assert [copy.holder for copy in lost[16:]] == ["83 more"]
@@ -254,9 +254,7 @@ def test_not_found_does_not_mention_tags_for_untagged_task() -> None:
         await world.import_content("n0", "model", SIZE)
         absent = await world.run_on_node(
             "n0",
-            lambda node: node.services.availability.explain_not_found(
-                query("model"), Confirmed(None)
-            ),
+            lambda node: node.services.not_found.explain_not_found(query("model"), Confirmed(None)),
         )
         assert "tag" not in absent.message
 
