@@ -19,7 +19,7 @@ from gossipcache.protocol.messages.schedule import (
     HeartbeatResponse,
 )
 from gossipcache.schedule.announced_set import AnnouncedSet
-from gossipcache.schedule.swarm_state import ClusterState
+from gossipcache.schedule.swarm_state import ClusterState, RecordView
 
 HEARTBEAT_TIMEOUT_S = 30.0
 """How long a holder or download session stays registered without a heartbeat."""
@@ -119,8 +119,7 @@ class HolderTable:
         if record is not None and record.manifest is None:
             self._offline_holders.pop(task_id, None)
         for holder in self._holders.get(task_id, ()):
-            is_changed = record is not None and record.version > holder.announced[task_id].version
-            _set_flag(holder.changed, task_id, is_changed)
+            _flag_change(holder, task_id, record)
         self._recount(task_id)
 
     def iter_holders(
@@ -269,9 +268,9 @@ class HolderTable:
                 continue
             self._put_entry(holder, held)
             record = self._cluster.record_of(task_id)
+            _flag_change(holder, task_id, record)
             is_changed = record is not None and record.version > held.version
-            _set_flag(holder.changed, task_id, is_changed)
-            is_unknown = record is None or record.is_offered or record.version < held.version
+            is_unknown = record is None or record.version < held.version
             if is_changed:
                 changed.append(task_id)
             elif held.is_current and is_unknown:
@@ -386,6 +385,17 @@ class HolderTable:
             index = self._rng.randrange(len(remaining))
             remaining[index], remaining[-1] = remaining[-1], remaining[index]
             yield remaining.pop()
+
+
+def _flag_change(holder: _Holder, task_id: TaskId, record: RecordView | None) -> None:
+    """Have each heartbeat report a newer record, until the holder announces its version.
+
+    A holder adopts only versions that a quorum has confirmed, so an offer would be reported for as
+    long as the outage lasts.
+    """
+    is_newer = record is not None and record.version > holder.announced[task_id].version
+    is_confirmed = record is not None and not record.is_offered
+    _set_flag(holder.changed, task_id, is_newer and is_confirmed)
 
 
 def _set_flag(flags: dict[TaskId, None], task_id: TaskId, value: bool) -> None:

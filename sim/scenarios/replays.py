@@ -10,6 +10,7 @@ from contextlib import suppress
 
 import trio
 
+from gossipcache.dht.records.offers import REPLAY_PERIOD_S
 from gossipcache.errors import GossipcacheError, NodeUnreachable
 from sim.cluster.error_log import format_error
 from sim.cluster.machine import NodeKilled
@@ -43,6 +44,8 @@ COMMAND_WEIGHTS = {
 }  # fmt: skip
 WRITER_COMMAND_WEIGHTS = COMMAND_WEIGHTS | {"cp": 2, "mv": 1}
 BURST_WRITES = 9
+DETECTION_S = 30.0
+"""Long enough for the others to notice that a machine has stopped or started."""
 """More than a record's history holds."""
 CLOCK_ERROR_S = 7200.0
 FOREVER_S = 10_000.0
@@ -366,6 +369,42 @@ async def replay_then_rollback(ctx: ScenarioContext) -> None:
     """Roll back after two provisional writes; the first of them must be restored."""
     script = "n0:import n1:stop n0:replace n0:replace n1:start n0:recover n0:rollback"
     await _run_history(ctx, script)
+
+
+@scenario("offers-outlast-outages", nodes=3, light=True)
+async def offers_outlast_outages(ctx: ScenarioContext) -> None:
+    """Serve a peer's provisional writes through a restart, a brief quorum and a long outage."""
+    cluster = ctx.cluster
+    await cluster.start_cluster(2)
+    peer = cluster.add_machine(admitted=("peer",), prefixes=(PREFIX,)).name
+    await cluster.start(peer)
+    await cluster.wait_converged(3)
+    await cluster.import_content(peer, BACKUP, 100, copies=1)
+    cluster.oracle.is_linearizable = False
+
+    async def check_listing(situation: str) -> None:
+        listing = await cluster.run_on_node("n0", lambda node: node.list_cluster_tasks())
+        if [task.cid for task in listing.tasks] != [MODEL]:
+            cluster.report_violation(f"a provisional write is not served after {situation}")
+
+    await cluster.kill("n1")
+    await trio.sleep(DETECTION_S)
+    await cluster.import_content(peer, MODEL, 100, copies=1)
+    await cluster.delete(peer, BACKUP)
+    await cluster.kill("n0")
+    await cluster.start("n0")
+    await trio.sleep(3 * DETECTION_S)
+    await check_listing("a restart of the scheduler")
+    # The quorum comes and goes while the writer cannot replay.
+    await cluster.kill(peer)
+    await cluster.start("n1")
+    await trio.sleep(DETECTION_S)
+    await cluster.kill("n1")
+    await trio.sleep(REPLAY_PERIOD_S + DETECTION_S)
+    await check_listing("a second outage")
+    await cluster.start_all(["n1", peer])
+    await trio.sleep(DETECTION_S)
+    await check_listing("the replay")
 
 
 @scenario("replay-with-fast-clock", nodes=3, light=True)

@@ -2,7 +2,8 @@
 
 Holders offer their provisional manifests and tombstones, and the confirmed ones that a scheduler
 lacks. Offers never enter a register and are not persisted. The durable state is in the holder's
-store. The holder offers it again for as long as the record is degraded, and replays it afterwards.
+store. An offer lasts for the whole outage, so the holder repeats it only to a scheduler that lacks
+it, and replays it afterwards.
 """
 
 from __future__ import annotations
@@ -13,8 +14,8 @@ from dataclasses import dataclass
 from gossipcache.dht.records.task_record import TaskRecord, decode_record_in_epoch, encode_record
 from gossipcache.model.ids import NodeId, TaskId
 
-OFFER_TTL_S = 300.0
-"""Holders repeat their offers about once a minute."""
+REPLAY_PERIOD_S = 300.0
+"""How long offers outlast an outage, in case the next one begins before they are replayed."""
 MAX_TOTAL_BYTES = 2**30
 """Above this, each sender is limited to an equal quota."""
 MAX_BYTES_PER_SENDER = 2**28
@@ -26,20 +27,15 @@ class _Offer:
     """The encoded record, which takes a tenth of the memory."""
     epoch: int
     sender: NodeId
-    expires_at: float
 
 
 class OfferTable:
-    """The merged offers for each task. Times are monotonic."""
+    """The merged offers for each task."""
 
     def __init__(self) -> None:
         self._offers: dict[TaskId, _Offer] = {}
-        """Ordered by expiry time."""
         self._bytes_by_sender: Counter[NodeId] = Counter()
         self._total_bytes = 0
-
-    def __len__(self) -> int:
-        return len(self._offers)
 
     def get(self, task_id: TaskId) -> TaskRecord | None:
         offer = self._offers.get(task_id)
@@ -47,29 +43,25 @@ class OfferTable:
             return None
         return decode_record_in_epoch(offer.value, offer.epoch, is_offered=True)
 
-    def put(self, task_id: TaskId, record: TaskRecord, sender: NodeId, now: float) -> bool:
-        """Add or refresh an offer. Return False if the sender has used up its quota."""
+    def put(self, task_id: TaskId, record: TaskRecord, sender: NodeId) -> bool:
+        """Add or replace an offer. Return False if the sender has used up its quota."""
         limit_bytes = MAX_BYTES_PER_SENDER
         if self._total_bytes >= MAX_TOTAL_BYTES:
             limit_bytes = min(limit_bytes, MAX_TOTAL_BYTES // len(self._bytes_by_sender))
-        if self._bytes_by_sender[sender] >= limit_bytes and self.get(task_id) != record:
+        if self._bytes_by_sender[sender] >= limit_bytes:
             return False
         self._remove(task_id)
-        offer = _Offer(encode_record(record), record.epoch, sender, now + OFFER_TTL_S)
+        offer = _Offer(encode_record(record), record.epoch, sender)
         self._offers[task_id] = offer
         self._charge(offer, 1)
         return True
 
-    def expire(self, now: float) -> list[TaskId]:
-        """Remove the offers that have not been repeated in time, and return their tasks."""
-        expired = []
-        for task_id, offer in self._offers.items():
-            if offer.expires_at > now:
-                break
-            expired.append(task_id)
-        for task_id in expired:
+    def clear(self) -> list[TaskId]:
+        """Remove all offers, and return their tasks."""
+        task_ids = list(self._offers)
+        for task_id in task_ids:
             self._remove(task_id)
-        return expired
+        return task_ids
 
     def _remove(self, task_id: TaskId) -> None:
         offer = self._offers.pop(task_id, None)

@@ -48,7 +48,7 @@ from gossipcache.dht.records.mutations import (
     is_purgeable,
 )
 from gossipcache.dht.records.name_table import NameTable
-from gossipcache.dht.records.offers import OfferTable
+from gossipcache.dht.records.offers import REPLAY_PERIOD_S, OfferTable
 from gossipcache.dht.records.proposer import (
     Proposer,
     RegisterResults,
@@ -217,6 +217,7 @@ class RecordServer:
             dependencies.get_epoch_floor,
         )
         self._offers = OfferTable()
+        self._offers_expire_at = inf
         self._round_trips = RoundTripEstimator()
         self._path = journal_path
         self._background = BackgroundTasks(metrics)
@@ -585,10 +586,13 @@ class RecordServer:
         return self._reconfigurer.is_degraded(key) or self._reconfigurer.is_transfer_blocked
 
     async def _expire_offers(self) -> None:
-        if self._offers:
-            has_recovered = self._reconfigurer.is_stable and not self._reconfigurer.is_degraded()
-            now = inf if has_recovered else trio.current_time()
-            self._unreported_changes += self._offers.expire(now)
+        """Drop the offers once all records have had a quorum for `REPLAY_PERIOD_S`."""
+        now = trio.current_time()
+        has_recovered = self._reconfigurer.is_stable and not self._reconfigurer.is_degraded()
+        if not has_recovered:
+            self._offers_expire_at = now + REPLAY_PERIOD_S
+        elif now >= self._offers_expire_at:
+            self._unreported_changes += self._offers.clear()
             await self._report_changes()
 
     async def _handle_peek(self, _peer: Peer, message: PeekRecordsRequest) -> PeekRecordsResponse:
@@ -655,14 +659,13 @@ class RecordServer:
             return False
         known = self._offers.get(key)
         merged = offered if known is None else self._merge_records(known, offered)
-        # Only its own holders may keep a write on offer, or it would outlive them.
-        if merged == known and merged.manifest != offered.manifest:
+        if merged == known:
             return True
-        if not self._offers.put(key, merged, sender, trio.current_time()):
+        if not self._offers.put(key, merged, sender):
             return False
-        if merged != known:
-            self._wake_watches(key)
-            self._dependencies.on_changed(key)
+        self._offers_expire_at = trio.current_time() + REPLAY_PERIOD_S
+        self._wake_watches(key)
+        self._dependencies.on_changed(key)
         return True
 
     # Requests from any node

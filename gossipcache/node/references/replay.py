@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import dataclasses
 import logging
+import math
 from collections.abc import Collection, Iterable, Mapping
 from itertools import islice
 
@@ -39,7 +40,7 @@ from gossipcache.transfer.store.rows import Deletion, Reference
 from gossipcache.transfer.store.store import Store
 
 MAX_CONCURRENT_REPLAYS = 16
-OFFER_INTERVAL_S = 60.0
+OFFER_RETRY_INTERVAL_S = 60.0
 PUBLISHER_HEAD_START_S = 5.0
 """How long other holders leave a provisional write to its publisher, which has its previous one."""
 
@@ -75,6 +76,7 @@ class Replayer:
         """The tasks to reconcile once their records have a quorum."""
         self._unconfirmed_wakeup = Wakeup()
         self._deletions_due_at = 0.0
+        """The Trio time from which the provisional deletions have to be offered again."""
         self._head_start_ends_at: dict[TaskId, float] = {}
         self._scanned_epoch = 0
         self._unknown: dict[TaskId, None] = {}
@@ -128,16 +130,22 @@ class Replayer:
             if own is None or self.can_replay(own):
                 offers[task_id] = record
         self.add_unconfirmed(offers)
-        return await self._records.offer(offers)
+        accepted = await self._records.offer(offers)
+        refused = (record for task_id, record in offers.items() if task_id not in accepted)
+        if any(record.tombstone for record in refused):
+            retry_at = trio.current_time() + OFFER_RETRY_INTERVAL_S
+            self._deletions_due_at = min(self._deletions_due_at, retry_at)
+        return accepted
 
     async def repeat_deletion_offers(self) -> None:
-        """Offer all provisional deletions, unless that was done recently.
+        """Offer all provisional deletions, if a scheduler may lack some.
 
-        A replica asks the holders of a task to repeat their offers, but a deletion has no holder.
+        A replica asks the holders of a task for the offer that it lacks, but a deletion has no
+        holder.
         """
         if trio.current_time() < self._deletions_due_at:
             return
-        self._deletions_due_at = trio.current_time() + OFFER_INTERVAL_S
+        self._deletions_due_at = math.inf
         deletions = await self._workers.run(lambda: list(self._catalog.iter_deletions()))
         await self.offer(task_id for task_id, item in deletions if not item.epoch)
 
@@ -271,7 +279,7 @@ class Replayer:
         return batch
 
     def recheck_deletions(self) -> None:
-        """Poll our deletions, because a scheduler has started and may have lost them.
+        """Poll our deletions, because the schedulers have changed and may lack them.
 
         A deleted task is not announced, so no replica would tell us that it lacks the record.
         """

@@ -11,11 +11,18 @@ from unittest.mock import call, patch
 import pytest
 import trio
 
-from gossipcache.dht.records.offers import OFFER_TTL_S
+from gossipcache.dht.records.offers import REPLAY_PERIOD_S
 from gossipcache.errors import NoSpace, TaskNotFound
 from gossipcache.node.names.deleter import UNSAVED_DELETION_WARNING
 from gossipcache.node.references.reconciler import PENDING_TTL_S, PROBE_BATCH_SIZE
-from gossipcache.protocol.messages.records import WriteRecordsRequest
+from gossipcache.node.references.replay import OFFER_RETRY_INTERVAL_S
+from gossipcache.protocol.codec import Message
+from gossipcache.protocol.messages.records import (
+    OfferRecordsRequest,
+    ReadRecordsRequest,
+    WriteRecordsRequest,
+)
+from gossipcache.protocol.messages.schedule import AnnounceRequest
 from sim.cluster.machine import NodeKilled
 from sim.faults import ClockStepBack, ClockStepForward, Partition, SlowSync, WriteError
 from sim.faults.injection.injector import FaultInjector
@@ -25,8 +32,10 @@ from tests.node.harness import (
     SimCluster,
     intercept_requests,
     list_references,
+    lose_request,
     node_id,
     read_content,
+    record_requests,
     run_in_cluster,
 )
 from tests.node.test_disk_full import SIZE, fill_disk
@@ -248,12 +257,12 @@ def test_move_is_provisional_and_survives_restart() -> None:
     run_in_cluster(test, nodes=2)
 
 
-def test_provisional_deletion_outlasts_its_offer() -> None:
+def test_provisional_deletion_lasts_for_long_outage() -> None:
     async def test(world: SimCluster) -> None:
         await put(world, "n0", b"secret", copies=2)
         async with switch_off(world, "n1"):
             assert not (await world.delete("n0", "model")).record_copies
-            await trio.sleep(OFFER_TTL_S + SETTLE_S)
+            await trio.sleep(REPLAY_PERIOD_S + SETTLE_S)
             assert await read_all_tags(world, "n0") == {}
         assert await read_all_tags(world, "n1") == {}
         assert not list_references(world, "n1")
@@ -437,6 +446,47 @@ def test_all_provisional_deletions_are_offered_soon_after_restart() -> None:
             assert await read_all_tags(world, "n0") == {}
 
     run_in_cluster(test, nodes=2)
+
+
+@pytest.mark.parametrize("command", ["import", "replace", "delete"])
+def test_idle_nodes_do_not_repeat_work_for_each_provisional_write(command: str) -> None:
+    async def test(world: SimCluster) -> None:
+        names = [f"model-{number}" for number in range(2 * PROBE_BATCH_SIZE)]
+        if command != "import":
+            for name in names:
+                await put(world, "n0", b"old", name, copies=1)
+                await read_content(world, "n2", name)
+        async with switch_off(world, "n1"):
+            for name in names:
+                if command == "delete":
+                    await world.delete("n0", name)
+                else:
+                    await put(world, "n0", b"new", name, replace=True)
+            await trio.sleep(SETTLE_S)
+            with (
+                record_requests(world, "n0", Message) as writer_requests,
+                record_requests(world, "n2", Message) as holder_requests,
+            ):
+                await trio.sleep(2 * OFFER_RETRY_INTERVAL_S)
+            for request in (*writer_requests, *holder_requests):
+                assert not isinstance(request, AnnounceRequest | OfferRecordsRequest)
+                if isinstance(request, ReadRecordsRequest):
+                    assert len(request.task_ids) <= PROBE_BATCH_SIZE
+
+    run_in_cluster(test, nodes=2, peers=1)
+
+
+def test_provisional_deletion_is_offered_again_when_scheduler_has_refused_it() -> None:
+    async def test(world: SimCluster) -> None:
+        await put(world, "n0", b"old")
+        async with switch_off(world, "n1"):
+            with intercept_requests(world, "n0", OfferRecordsRequest, lose_request):
+                await world.delete("n0", "model")
+                await trio.sleep(SETTLE_S)
+            await trio.sleep(OFFER_RETRY_INTERVAL_S)
+            assert await read_all_tags(world, "n2") == {}
+
+    run_in_cluster(test, nodes=2, peers=1)
 
 
 def test_conflict_copy_gets_its_second_copy_without_waiting_for_repair() -> None:
