@@ -227,6 +227,10 @@ class Replayer:
             self.conflicts[reference.task_id, reference.blob_id] = None
             self.conflict_found.notify()
 
+    def settle_conflict(self, task_id: TaskId, blob_id: BlobId) -> None:
+        """Stop waiting for the conflict copy of a reference."""
+        self.conflicts.pop((task_id, blob_id), None)
+
     def _correct_time(self, signed: SignedManifest) -> SignedManifest:
         """Sign our write again with the cluster's time. Its dot stays, so it is the same write."""
         generation = self._records.next_version()
