@@ -224,7 +224,9 @@ def test_eviction_finds_expired_task_without_inspecting_others() -> None:
         catalog = world.node("n0").services.store.catalog
         others = {get_current(world, "n0", cid).task_id for cid in "abc"}
         with patch.object(catalog, "get_references", wraps=catalog.get_references) as lookup:
-            await world.run_on_node("n0", lambda node: node.services.evictor.evict_for(SIZE))
+            await world.run_on_node(
+                "n0", lambda node: node.services.evictor.evict_for(SIZE, last_copies=False)
+            )
         assert others.isdisjoint(call.args[0] for call in lookup.call_args_list)
         assert list_states(world, "n0") == []
 
