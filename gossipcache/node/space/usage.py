@@ -24,7 +24,23 @@ from gossipcache.transfer.store.rows import Blob, Reference
 from gossipcache.transfer.store.store import Store
 
 _REASONS = get_args(UsageReason)
-_METADATA_ROW = UsageRow("(logs, keys and indexes)", "", "metadata")
+
+# The rows that describe a group of files, in place of a name.
+_LAYERS = "(image layers)"
+_UPLOADS = "(gateway uploads)"
+_IMPORTS = "(unfinished imports)"
+_CHECKOUTS = "(other checkouts)"
+_METADATA = "(logs, keys and indexes)"
+FREEING_HINTS = {
+    _LAYERS: "delete the images that 'gossipcache ls oci/' lists, then run 'gossipcache gc --all'",
+    _UPLOADS: "abort them with 'aws s3api abort-multipart-upload', or let them expire after a day",
+    _IMPORTS: "interrupt the commands or uploads that are importing them",
+    _CHECKOUTS: "run 'gossipcache gc --all'",
+    _METADATA: "the node needs them; they go when you stop it and remove its home",
+}
+"""How to free each group, for a user who takes its description for a name."""
+
+_METADATA_ROW = UsageRow(_METADATA, "", "metadata")
 
 
 class UsageMeter:
@@ -50,7 +66,7 @@ class UsageMeter:
         files = self._store.files
         staged_bytes = sum(self._count(files.get_path(number)) for number in files.list_numbers())
         if staged_bytes:
-            self._add(UsageRow("(unfinished imports)", "", "partial"), staged_bytes)
+            self._add(UsageRow(_IMPORTS, "", "partial"), staged_bytes)
         for root in checkout_roots:
             self._add_checkouts(root)
         # The store may be behind a symlink, which we do not follow.
@@ -81,9 +97,9 @@ class UsageMeter:
         if manifest.upstream:
             row = UsageRow(manifest.upstream, "", "mirrored")
         elif reference.retention == "indexed":
-            row = UsageRow("(image layers)", "", reason)
+            row = UsageRow(_LAYERS, "", reason)
         elif manifest.cid.startswith(AUXILIARY_PREFIX):
-            row = UsageRow("(gateway uploads)", "", reason)
+            row = UsageRow(_UPLOADS, "", reason)
         elif manifest.cid.startswith(INTERNAL_PREFIX):
             return _METADATA_ROW
         else:
@@ -97,7 +113,7 @@ class UsageMeter:
 
     def _add_checkouts(self, root: PurePath) -> None:
         for name in filter(is_hex_digest, self._list_names(root)):
-            row = UsageRow("(other checkouts)", "", "checkout")
+            row = UsageRow(_CHECKOUTS, "", "checkout")
             for reference in self._catalog.get_references(TaskId(bytes.fromhex(name))):
                 row = UsageRow(reference.cid, reference.signed.manifest.tag, "checkout")
             self._add(row, self._count(root / name))

@@ -7,8 +7,15 @@ from contextlib import closing
 import pytest
 import trio
 
-from gossipcache.errors import NodeUnreachable, NotPermitted, TaskNotFound
-from gossipcache.protocol.messages.replication import ReconcileRequest, ReconcileResponse
+from gossipcache.errors import Busy, NodeUnreachable, NotPermitted, TaskNotFound
+from gossipcache.node.space.usage import UsageMeter
+from gossipcache.protocol.index import compute_sha256_cid
+from gossipcache.protocol.messages.replication import (
+    ReconcileRequest,
+    ReconcileResponse,
+    ReplicateRequest,
+)
+from gossipcache.protocol.messages.schedule import HeartbeatRequest
 from gossipcache.requests import DeleteRequest
 from sim.cluster.machine import DATA_DIR
 from sim.faults.injection.injector import FaultInjector
@@ -16,18 +23,24 @@ from sim.faults.process import OldSnapshot, Pause
 from tests.node.harness import (
     PIECE_BYTES,
     SimCluster,
+    intercept_requests,
     list_references,
+    lose_request,
     make_delete_request,
     make_export_request,
     node_id,
     query,
+    read_content,
     run_in_cluster,
 )
 from tests.node.helpers import (
+    delete_local,
     download_first_piece,
     get_current,
+    import_latest,
     list_complete,
     list_states,
+    make_content,
     request_copy,
     sign_next_version,
 )
@@ -347,3 +360,83 @@ def test_local_delete_of_partial_copy_needs_no_other_copy() -> None:
         assert list_states(world, "n1", "report") == []
 
     run_in_cluster(test, nodes=2)
+
+
+def list_usage(world: SimCluster, machine: str) -> list[tuple[str, str]]:
+    """Return the name and the reason of each row that `ls --local` shows, except the metadata."""
+    services = world.node(machine).services
+    meter = UsageMeter(world.machines[machine].disk, services.store, lambda _reference: False)
+    rows = meter.measure(DATA_DIR, []).rows
+    return [(row.cid, row.reason) for row in rows if row.reason != "metadata"]
+
+
+def test_local_delete_frees_earlier_version_when_current_one_is_elsewhere() -> None:
+    async def test(world: SimCluster) -> None:
+        await import_latest(world, "n0", make_content(1))
+        await import_latest(world, "n1", make_content(2), copies=1)
+        await trio.sleep(10)
+        assert list_usage(world, "n0") == [("latest", "previous")]
+        await world.delete("n0", "latest", local=True)
+        await trio.sleep(3)  # Its files are removed in the background.
+        assert list_usage(world, "n0") == []
+
+    run_in_cluster(test, nodes=2)
+
+
+def test_local_delete_keeps_last_copy_when_node_has_missed_its_rollback() -> None:
+    async def test(world: SimCluster) -> None:
+        await import_latest(world, "n0", make_content(1), copies=1)
+        await read_content(world, "n1", "latest")
+        await import_latest(world, "n1", make_content(2), copies=1)
+        await trio.sleep(10)
+        with (
+            intercept_requests(world, "n1", ReplicateRequest, lose_request),
+            intercept_requests(world, "n1", ReconcileRequest, lose_request),
+            intercept_requests(world, "n0", HeartbeatRequest, lose_request),
+        ):
+            await world.run_on_node("n1", lambda node: node.rollback(query("latest")))
+            await world.delete("n1", "latest", local=True, force=True)
+            assert list_states(world, "n0") == ["previous"]
+            assert not await delete_local(world, "n0", "latest")
+
+    run_in_cluster(test, nodes=2)
+
+
+def test_local_delete_reports_import_that_is_still_running() -> None:
+    async def test(world: SimCluster) -> None:
+        await world.import_content("n0", "draft", SIZE)
+        signed = sign_next_version(world, "n0", get_current(world, "n0", "draft").signed, "report")
+        assert (await request_copy(world, "n0", "n1", signed, "pending")).is_complete
+        with pytest.raises(Busy):
+            await world.delete("n1", "report", local=True)
+
+    run_in_cluster(test, nodes=2)
+
+
+def test_delete_suggests_local_deletion_when_peer_is_read_only() -> None:
+    async def test(world: SimCluster) -> None:
+        await world.import_content("n0", "report", SIZE)
+        await read_content(world, "n1", "report")
+        with pytest.raises(NotPermitted) as refusal:
+            await world.delete("n1", "report")
+        assert "--local" in refusal.value.hint
+        await world.delete("n1", "report", local=True)
+        await trio.sleep(3)  # Its files are removed in the background.
+        assert list_usage(world, "n1") == []
+
+    run_in_cluster(test, nodes=1, peers=1)
+
+
+@pytest.mark.parametrize("local", [False, True])
+def test_delete_says_how_to_free_row_that_is_not_name(local: bool) -> None:
+    async def test(world: SimCluster) -> None:
+        await world.import_content(
+            "n0", compute_sha256_cid(b"a"), 0, content=b"a", retention="indexed"
+        )
+        [(description, _)] = list_usage(world, "n0")
+        request = make_delete_request(description, local=local)
+        with pytest.raises(TaskNotFound) as refusal:
+            await world.run_on_node("n0", lambda node: node.delete(request, or_mirrored=True))
+        assert "gossipcache gc" in refusal.value.hint
+
+    run_in_cluster(test, nodes=1)
