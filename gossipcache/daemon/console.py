@@ -18,7 +18,8 @@ from urllib.parse import parse_qsl
 from gossipcache.daemon.api import ControlApi
 from gossipcache.errors import GossipcacheError, NotFound, NotPermitted, UsageError
 from gossipcache.gateway.auth import Permission, Token, current_token, require_authenticated
-from gossipcache.gateway.frontend import Frontend, FrontendContext
+from gossipcache.gateway.context import FrontendContext
+from gossipcache.gateway.frontend import Frontend
 from gossipcache.gateway.objects import check_public_name
 from gossipcache.httpd.exchange import JSON_HEADER, Exchange, HttpRequest
 

@@ -12,7 +12,7 @@ from contextlib import aclosing
 import trio
 
 from gossipcache.errors import Busy, Interrupted, PreconditionFailed
-from gossipcache.gateway.frontend import FrontendContext
+from gossipcache.gateway.context import FrontendContext
 from gossipcache.gateway.objects import ObjectStore
 from gossipcache.model.results import ImportResult
 from gossipcache.system.concurrency import Future

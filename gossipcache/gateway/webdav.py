@@ -15,7 +15,8 @@ from urllib.parse import quote, unquote, urlsplit
 from msgspec.structs import replace
 
 from gossipcache.errors import NotFound, NotPermitted, TaskNotFound, UsageError
-from gossipcache.gateway.frontend import Frontend, FrontendContext
+from gossipcache.gateway.context import FrontendContext
+from gossipcache.gateway.frontend import Frontend
 from gossipcache.gateway.objects import CACHE_TTL_S, check_public_name, format_etag
 from gossipcache.gateway.paths import PathInfo, PathResolver, build_metadata, matches_etag
 from gossipcache.httpd.connection import Headers

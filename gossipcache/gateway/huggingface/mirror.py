@@ -23,7 +23,7 @@ import trio
 from msgspec.structs import replace
 
 from gossipcache.errors import GossipcacheError, NodeUnreachable, NotFound
-from gossipcache.gateway.frontend import FrontendContext
+from gossipcache.gateway.context import FrontendContext
 from gossipcache.gateway.huggingface.commits import (
     Commit,
     HubAccessDenied,

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from functools import cached_property
 
 from gossipcache.errors import IntegrityError
-from gossipcache.gateway.frontend import FrontendContext
+from gossipcache.gateway.context import FrontendContext
 from gossipcache.gateway.hashing import Hasher, update_hash
 from gossipcache.gateway.mirror.names import MirrorKey, build_mirror_name
 from gossipcache.model.ids import TaskId, derive_task_id

@@ -14,7 +14,7 @@ import msgspec
 from msgspec.structs import replace
 
 from gossipcache.errors import TimedOut
-from gossipcache.gateway.frontend import FrontendContext
+from gossipcache.gateway.context import FrontendContext
 from gossipcache.gateway.objects import CACHE_TTL_S
 from gossipcache.model.ids import MIRROR_PREFIX, TaskId
 from gossipcache.protocol.manifest import UPSTREAM_KEY, SignedManifest

@@ -26,7 +26,7 @@ from gossipcache.errors import (
     TaskNotFound,
     TimedOut,
 )
-from gossipcache.gateway.frontend import FrontendContext
+from gossipcache.gateway.context import FrontendContext
 from gossipcache.gateway.mirror.fetcher import MAX_SMALL_RANGE_BYTES, FetchResult, FileFetcher
 from gossipcache.gateway.mirror.files import FileVerifier, MirroredFile
 from gossipcache.gateway.mirror.metrics import ByteSource, MirrorMetrics, OriginKind

@@ -25,7 +25,7 @@ from gossipcache.errors import (
     NotPermitted,
     UsageError,
 )
-from gossipcache.gateway.frontend import FrontendContext
+from gossipcache.gateway.context import FrontendContext
 from gossipcache.gateway.mirror.files import MirroredFile, OriginChecksum
 from gossipcache.gateway.mirror.origin import OriginClient, RequestBlocked, StaticAuth
 from gossipcache.gateway.mirror.responses import ResponseCache

@@ -11,7 +11,8 @@ from collections.abc import Awaitable, Callable
 
 from gossipcache.errors import GossipcacheError
 from gossipcache.gateway.auth import Token
-from gossipcache.gateway.frontend import Frontend, FrontendContext
+from gossipcache.gateway.context import FrontendContext
+from gossipcache.gateway.frontend import Frontend
 from gossipcache.gateway.paths import PathResolver
 from gossipcache.gateway.s3.bodies import BodyReader
 from gossipcache.gateway.s3.buckets import BucketHandlers, BucketStore

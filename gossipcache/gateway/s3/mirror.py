@@ -25,7 +25,7 @@ from gossipcache.errors import (
     UsageError,
 )
 from gossipcache.gateway.auth import current_token
-from gossipcache.gateway.frontend import FrontendContext
+from gossipcache.gateway.context import FrontendContext
 from gossipcache.gateway.mirror.files import MirroredFile, OriginChecksum
 from gossipcache.gateway.mirror.origin import OriginAuth, OriginClient
 from gossipcache.gateway.mirror.responses import ResponseCache
