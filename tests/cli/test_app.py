@@ -113,7 +113,7 @@ def test_stat_does_not_import_slow_modules(daemon: EmbeddedDaemon) -> None:
     answer, modules = result.stdout.splitlines()
     assert json.loads(answer)["cid"] == "x"
     heavy = {"trio", "nacl", "cbor2", "h11", "rich", "asyncio", "platformdirs", "blake3"}
-    heavy |= {"numpy", "zstandard"}
+    heavy |= {"numpy", "backports"}
     assert not heavy & set(modules.split())
 
 

@@ -61,9 +61,8 @@ def wait_for_version(follower: Node, digest: str) -> None:
     wait_until(is_complete, "the follower has the version")
 
 
-def find_patch_libraries(node: Node) -> set[str]:
-    maps = Path(f"/proc/{node.pid}/maps").read_text()
-    return {name for name in ("numpy", "zstandard") if f"/{name}/" in maps}
+def has_imported_numpy(node: Node) -> bool:
+    return "/numpy/" in Path(f"/proc/{node.pid}/maps").read_text()
 
 
 def measure_store_bytes(node: Node) -> int:
@@ -172,7 +171,7 @@ def test_progress_counts_patch_and_content_in_separate_phases(
     assert sum(events[-1].sources.values()) == result.network_bytes
 
 
-def test_node_imports_patch_libraries_only_for_first_patch(tmp_path: Path) -> None:
+def test_node_imports_numpy_only_for_first_patch(tmp_path: Path) -> None:
     old, new = make_training_step()
     with create_cluster(tmp_path) as cluster:
         publisher, follower = nodes = [cluster.create_node(), cluster.create_node()]
@@ -184,9 +183,9 @@ def test_node_imports_patch_libraries_only_for_first_patch(tmp_path: Path) -> No
         follower.limit(download_rate=DOWNLOAD_RATE)
         run_json(follower, "pin", "model")
         wait_for_version(follower, publish(publisher, tmp_path / "weights", old))
-        assert not any(map(find_patch_libraries, nodes))
+        assert not any(map(has_imported_numpy, nodes))
         wait_for_version(follower, publish(publisher, tmp_path / "weights", new))
-        assert all(find_patch_libraries(node) == {"numpy", "zstandard"} for node in nodes)
+        assert all(map(has_imported_numpy, nodes))
 
 
 def test_export_downloads_everything_when_patches_are_disabled(tmp_path: Path) -> None:

@@ -6,8 +6,6 @@ import random
 from collections.abc import Sequence
 from itertools import pairwise
 
-import zstandard
-
 from gossipcache.errors import IntegrityError
 from gossipcache.protocol.manifest import MAX_PATCHES
 from gossipcache.transfer.patch.layout import MAX_UNITS_PER_LEAF, UnitKind
@@ -15,6 +13,7 @@ from tests.fakes.manifests import random_content
 from tests.transfer.patch.helpers import (
     apply_patches,
     assemble_patch,
+    compress,
     describe_content,
     encode_patch,
     forge_patch,
@@ -90,9 +89,9 @@ def _make_unit(rng: random.Random, length: int) -> bytes:
             count = rng.randint(1, length // 8)
             gaps = bytes(distort(rng.randrange(8)) for _ in range(count))
             planes = gaps + bytes(2 * count - 1) + bytes([distort(0)]) + rng.randbytes(count)
-            body = distort(count).to_bytes(4, "little") + zstandard.compress(planes)
+            body = distort(count).to_bytes(4, "little") + compress(planes)
         case UnitKind.PLANES | UnitKind.MATCHES:
-            body = zstandard.compress(bytes(rng.choices(b"abc", k=distort(length))))
+            body = compress(bytes(rng.choices(b"abc", k=distort(length))))
         case UnitKind.RAW:
             body = rng.randbytes(distort(length))
         case _:

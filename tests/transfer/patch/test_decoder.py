@@ -8,7 +8,6 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 
 import pytest
-import zstandard
 
 from gossipcache.errors import IntegrityError
 from gossipcache.protocol.manifest import MAX_PATCHES
@@ -29,6 +28,7 @@ from tests.transfer.patch.helpers import (
     LEAF,
     apply_patches,
     assemble_patch,
+    compress,
     compress_zeros,
     describe_content,
     forge_patch,
@@ -72,7 +72,7 @@ def decode_record(record: bytes) -> bytes:
 
 
 def pack_sparse(count: int, planes: bytes) -> bytes:
-    body = count.to_bytes(4, "little") + zstandard.compress(planes)
+    body = count.to_bytes(4, "little") + compress(planes)
     return pack_unit(UnitKind.SPARSE, LEAF, 0, body)
 
 
@@ -99,8 +99,8 @@ INVALID_RECORDS = {
     + pack_unit(UnitKind.SAME, LEAF - MAX_UNITS_PER_LEAF),
     "short raw body": pack_unit(UnitKind.RAW, LEAF, 0, b"x"),
     "no frame": pack_unit(UnitKind.PLANES, LEAF),
-    "short frame": pack_unit(UnitKind.MATCHES, LEAF, 0, zstandard.compress(bytes(LEAF - 1))),
-    "truncated frame": pack_unit(UnitKind.PLANES, LEAF, 0, zstandard.compress(CONTENT)[:99]),
+    "short frame": pack_unit(UnitKind.MATCHES, LEAF, 0, compress(bytes(LEAF - 1))),
+    "truncated frame": pack_unit(UnitKind.PLANES, LEAF, 0, compress(CONTENT)[:99]),
     # Zstandard allocates the window itself, where tracemalloc cannot see it.
     "16 MiB window": pack_unit(
         UnitKind.PLANES, LEAF, 0, b"\x28\xb5\x2f\xfd\x00\x70" + b"\x02\x00\x10\x00" * 2
@@ -137,7 +137,7 @@ def test_invalid_header_or_seek_table_is_rejected(offset: int, data: bytes) -> N
 
 @pytest.mark.parametrize("offset", [-(2**63), -LEAF, INFO.size, 2**63 - 1])
 def test_window_outside_base_reads_as_zeros(offset: int) -> None:
-    frame = zstandard.compress(bytes(LEAF))
+    frame = compress(bytes(LEAF))
     for kind in (UnitKind.SAME, UnitKind.PLANES, UnitKind.MATCHES):
         assert decode_record(pack_unit(kind, LEAF, offset, frame)) == bytes(LEAF)
 
@@ -154,7 +154,7 @@ def test_decompression_bomb_is_not_expanded(kind: UnitKind) -> None:
 @pytest.mark.parametrize("unit_count", [1, 2, 32])
 def test_chain_has_bounded_cost_when_windows_jump(kind: UnitKind, unit_count: int) -> None:
     rng, length = random.Random(0), LEAF // unit_count
-    body = zstandard.compress(bytes(length))
+    body = compress(bytes(length))
 
     def make_record() -> bytes:
         offsets = (rng.randrange(INFO.size) for _ in range(unit_count))
