@@ -5,31 +5,28 @@ from __future__ import annotations
 import errno
 import os
 from pathlib import PurePath
-from typing import TYPE_CHECKING
 
 from gossipcache.errors import IntegrityError
 from gossipcache.system.filesystem import Buffer, DiskFile, FileStat
 from sim.storage.inodes import FileInode
-
-if TYPE_CHECKING:
-    from sim.storage.disk import SimDisk
+from sim.storage.volume import Volume
 
 
 class SimFile:
-    """An open file on a `SimDisk`."""
+    """An open file on a `Volume`."""
 
-    def __init__(self, disk: SimDisk, inode: FileInode, path: PurePath, writable: bool) -> None:
-        self._disk = disk
+    def __init__(self, volume: Volume, inode: FileInode, path: PurePath, writable: bool) -> None:
+        self._volume = volume
         self.inode = inode
         self.path = path
         self._writable = writable
         self._closed = False
-        disk.open_files += 1
+        volume.open_files += 1
 
     def read_at(self, offset: int, count: int) -> bytes:
         """Read `count` bytes at `offset`, or fewer at EOF."""
         self._check_open()
-        return self._disk.read(self.inode, offset, count)
+        return self._volume.read(self.inode, offset, count)
 
     def read_into(self, offset: int, buffer: memoryview) -> int:
         """Read into `buffer` at `offset` and return the byte count, which is short only at EOF."""
@@ -44,7 +41,7 @@ class SimFile:
     def write_at(self, offset: int, data: Buffer) -> None:
         """Write all of `data` at `offset`. Raises `NoSpace` if the disk is full."""
         self._check_open(write=True)
-        self._disk.write(self.inode, self.path, offset, bytes(data))
+        self._volume.write(self.inode, self.path, offset, bytes(data))
 
     def copy_from(self, source: DiskFile, start: int, count: int, at: int) -> None:
         """Copy `count` bytes from offset `start` in `source` to offset `at` in this file."""
@@ -59,12 +56,12 @@ class SimFile:
     def truncate(self, size: int) -> None:
         """Truncate or extend the file to `size` bytes."""
         self._check_open(write=True)
-        self._disk.resize(self.inode, self.path, size)
+        self._volume.resize(self.inode, self.path, size)
 
     def punch_hole(self, offset: int, count: int) -> bool:
         """Deallocate a byte range, which then reads as zeros."""
         self._check_open(write=True)
-        self._disk.punch_hole(self.inode, offset, count)
+        self._volume.punch_hole(self.inode, offset, count)
         return True
 
     def size(self) -> int:
@@ -73,7 +70,7 @@ class SimFile:
 
     def stat(self) -> FileStat:
         self._check_open()
-        return self._disk.stat_inode(self.inode)
+        return self._volume.stat_inode(self.inode)
 
     def enable_write_behind(self) -> None:
         """Do nothing, because write-behind makes no promise of durability."""
@@ -84,7 +81,7 @@ class SimFile:
     def sync(self) -> None:
         """Make all writes durable, like fsync(2)."""
         self._check_open()
-        self._disk.sync(self.inode)
+        self._volume.sync(self.inode)
 
     def is_corrupt(self, offset: int, count: int) -> bool:
         """Return whether a disk fault has corrupted any byte in the range."""
@@ -97,9 +94,9 @@ class SimFile:
         """Close the file. Idempotent."""
         if not self._closed:
             self._closed = True
-            self._disk.open_files -= 1
+            self._volume.open_files -= 1
 
     def _check_open(self, *, write: bool = False) -> None:
-        self._disk.check_alive()
+        self._volume.check_alive()
         if self._closed or (write and not self._writable):
             raise OSError(errno.EBADF, os.strerror(errno.EBADF), str(self.path))

@@ -12,7 +12,8 @@ from hypothesis import strategies as st
 from gossipcache.errors import IntegrityError, NoSpace, UnsupportedVersion, UsageError
 from gossipcache.system import journal as journal_module
 from gossipcache.system.journal import MAX_KEY_BYTES, Journal
-from sim.storage.disk import SimDisk, SimFile
+from sim.storage.disk import SimDisk
+from sim.storage.file import SimFile
 from sim.storage.inodes import Defect
 
 PATH = PurePath("/home/records/journal")

@@ -26,7 +26,8 @@ from gossipcache.transfer.store.files import PackedContent
 from gossipcache.transfer.store.integrity import match_content
 from gossipcache.transfer.store.store import Store
 from sim.cluster.invariants.history import IN_DOUBT_S, Mutation, NameHistory
-from sim.storage.disk import SimDisk, SimFile
+from sim.storage.disk import SimDisk
+from sim.storage.file import SimFile
 
 TaskKey = tuple[str, str]
 """A (cid, tag) pair."""

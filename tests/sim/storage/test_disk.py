@@ -9,7 +9,8 @@ from pathlib import PurePath
 import pytest
 
 from gossipcache.errors import NoSpace
-from sim.storage.disk import DiskCrashed, SimDisk
+from sim.storage.disk import SimDisk
+from sim.storage.volume import DiskCrashed
 
 HOME = PurePath("/home")
 

@@ -10,7 +10,7 @@ import pytest
 from gossipcache.errors import IntegrityError, NoSpace
 from gossipcache.system.disk import OsFile
 from gossipcache.transfer.store import files
-from sim.storage.disk import SimFile
+from sim.storage.file import SimFile
 from sim.storage.inodes import Defect
 from tests.fakes.manifests import PIECE, TASK, random_content
 from tests.transfer.samples import StoreHarness, export_task

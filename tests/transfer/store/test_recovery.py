@@ -16,8 +16,8 @@ from gossipcache.model.config import StoreConfig
 from gossipcache.model.ids import TaskId
 from gossipcache.transfer.store.recovery import FORMAT_VERSION
 from gossipcache.transfer.store.rows import Reference
-from sim.storage.disk import DiskCrashed
 from sim.storage.inodes import Defect
+from sim.storage.volume import DiskCrashed
 from tests.fakes.manifests import TASK, make_deletion, manifest_for
 from tests.transfer.store.support import (
     HOME,
