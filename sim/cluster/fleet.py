@@ -27,6 +27,7 @@ from sim.kernel.clock import SimClock
 from sim.kernel.entropy import RandomStreams
 from sim.kernel.trace import Trace
 from sim.network.fabric import Fabric, LinkProfile
+from sim.network.host import SimHost
 from sim.storage.disk import SimDisk
 from sim.storage.inodes import DiskTiming
 
@@ -163,7 +164,7 @@ class Fleet:
         machine = self.machines[name]
         if machine.is_up:
             return
-        host = self.fabric.add_host(machine.ip)
+        host = SimHost(self.fabric, machine.ip)
         host.on_serve = partial(self._check_served_bytes, name)
         instance = machine.create_instance(host)
         self._log_process_event(name, is_up=True)

@@ -22,7 +22,8 @@ from gossipcache.system.env import ByteStream
 from gossipcache.system.filesystem import DiskFile
 from gossipcache.system.metrics import Metrics
 from sim.cluster.security import PlainSecurity
-from sim.network.pipe import SEGMENT_BYTES, WeightedSegment
+from sim.network.fabric import SEGMENT_BYTES
+from sim.network.pipe import WeightedSegment
 from sim.network.stream import SimStream
 
 ARRIVED_PIECE_BYTES: WeakKeyDictionary[Metrics, int] = WeakKeyDictionary()

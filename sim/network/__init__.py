@@ -1,5 +1,5 @@
 """The simulated network.
 
-Start with `fabric`, which connects hosts. `stream` and `pipe` model TCP, `datagrams` models UDP,
-and `impairment` describes link faults.
+Start with `host`, the network stack that a node uses. `stream` and `pipe` model its TCP, and
+`datagrams` its UDP. `fabric` carries their packets, and `impairment` describes link faults.
 """

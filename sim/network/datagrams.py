@@ -6,16 +6,13 @@ import errno
 import os
 from collections import deque
 from functools import partial
-from typing import TYPE_CHECKING
 
 import trio
 
 from gossipcache.model.ids import Address
 from gossipcache.system.env import DatagramRefused, DatagramSocket
+from sim.network.fabric import Endpoint
 from sim.network.impairment import Packet
-
-if TYPE_CHECKING:
-    from sim.network.fabric import SimHost
 
 MAX_DATAGRAM_BYTES = 65_507
 _IP_UDP_HEADER_BYTES = 28
@@ -25,7 +22,7 @@ _RECEIVE_QUEUE_CAPACITY = 4096
 class SimDatagramSocket(DatagramSocket):
     """A UDP socket on a simulated host."""
 
-    def __init__(self, host: SimHost, address: Address) -> None:
+    def __init__(self, host: Endpoint, address: Address) -> None:
         self._host = host
         self._fabric = host.fabric
         self._address = address
@@ -96,14 +93,10 @@ class SimDatagramSocket(DatagramSocket):
         if target is None:
             return
         self._fabric.trace.record_delivery("datagram", self._trace_label(address), data, sent_s)
-        port = target.ports.get(address.port)
-        if port is None:
+        if not target.receive_datagram(data, self._address, address):
             target.missed_packets += 1
             refuse = partial(self._on_port_unreachable, address)
             self._fabric.send_control_packet(target, self._host.ip, refuse, "datagram")
-            return
-        if not port.inbox.try_enqueue((data, self._address)):
-            self._fabric.trace.record("overflow", str(address))
 
     def _trace_label(self, address: Address) -> str:
         label = self._labels.get(address)

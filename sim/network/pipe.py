@@ -1,20 +1,19 @@
-"""One direction of a simulated TCP connection."""
+"""One direction of a simulated TCP connection.
+
+Lost segments are retransmitted in order, and segments that hit a partition stall until it heals.
+"""
 
 from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
 import trio
 
+from sim.network.fabric import Endpoint, Fabric
 from sim.network.impairment import Packet
 
-if TYPE_CHECKING:
-    from sim.network.fabric import Fabric, SimHost
-
 _IP_TCP_HEADER_BYTES = 40
-SEGMENT_BYTES = 64 * 1024
 WINDOW_BYTES = 1 << 20
 """Maximum bytes sent but not yet read, modeling the send and receive buffers combined."""
 
@@ -33,7 +32,7 @@ def wire_size(segment: bytes) -> int:
 class Pipe:
     """A reliable, ordered, one-way byte stream between two hosts."""
 
-    def __init__(self, fabric: Fabric, source: SimHost, target: SimHost, label: str) -> None:
+    def __init__(self, fabric: Fabric, source: Endpoint, target: Endpoint, label: str) -> None:
         self.source = source
         self.target_ip = target.ip
         self._fabric = fabric
@@ -156,7 +155,7 @@ class Pipe:
         host = self._fabric.find_reachable_host(self.target_ip)
         if self._stalled or host is None or self._fabric.is_blocked(self._make_packet(segment)):
             self._stalled.append(segment)
-            self._fabric.mark_stalled(self)
+            self._fabric.mark_stalled(self.source.ip, self.target_ip, self.retransmit_stalled)
         elif self.is_reader_closed or host is not self._target or host.is_dead:
             host.missed_packets += 1
             self._fabric.send_control_packet(host, self.source.ip, self.on_reset_needed)

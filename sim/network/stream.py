@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import errno
 import operator
-from collections.abc import Callable
-from typing import TYPE_CHECKING
+from collections.abc import Awaitable, Callable
 
 import trio
 
@@ -13,19 +12,35 @@ from gossipcache.model.ids import Address
 from gossipcache.system.env import ByteStream, ChunkConsumer, ReceiveProgress
 from gossipcache.system.filesystem import DiskFile
 from gossipcache.system.tcp_stream import ConflictDetector
-from sim.network.pipe import SEGMENT_BYTES, Pipe
-
-if TYPE_CHECKING:
-    from sim.network.fabric import Fabric, SimHost
+from sim.network.fabric import SEGMENT_BYTES, Endpoint, Fabric
+from sim.network.pipe import Pipe
 
 _DEFAULT_RECEIVE_BYTES = 64 * 1024
+
+
+async def _run_inline(work: Callable[[], None]) -> None:
+    work()
+
+
+class StreamHost(Endpoint):
+    """The open streams of a host, and the hooks that observe or corrupt what they carry."""
+
+    def __init__(self, fabric: Fabric, ip: str) -> None:
+        super().__init__(fabric, ip)
+        self.streams: dict[SimStream, None] = {}
+        self.on_serve: Callable[[DiskFile, int, bytes], None] = lambda file, offset, data: None
+        """Called with (file, offset, data) for bytes sent directly from a file."""
+        self.run_blocking: Callable[[Callable[[], None]], Awaitable[None]] = _run_inline
+        """Runs the work that a real node would do in the thread of a connection."""
+        self.tamperers: list[Callable[[bytes], bytes]] = []
+        """Transformations that a Byzantine node applies, in order, to the file data it serves."""
 
 
 class SimStream(ByteStream):
     """One end of a connection between two simulated hosts."""
 
     def __init__(
-        self, host: SimHost, local: Address, remote: Address, outbound: Pipe, inbound: Pipe
+        self, host: StreamHost, local: Address, remote: Address, outbound: Pipe, inbound: Pipe
     ) -> None:
         self.local = local
         self.remote = remote
@@ -42,7 +57,7 @@ class SimStream(ByteStream):
 
     @classmethod
     def create_pair(
-        cls, fabric: Fabric, source: SimHost, local: Address, target: SimHost, remote: Address
+        cls, fabric: Fabric, source: StreamHost, local: Address, target: StreamHost, remote: Address
     ) -> tuple[SimStream, SimStream]:
         """Create a connection and return its (client, server) ends."""
         forward = Pipe(fabric, source, target, f"{local}>{remote}")

@@ -7,6 +7,7 @@ import trio
 from gossipcache.system.env import Interface
 from sim.cluster.cluster import PIECE_BYTES
 from sim.harness.scenario import ScenarioContext, scenario
+from sim.network.host import SimHost
 
 FILE_BYTES = 8 * PIECE_BYTES + 7
 CABLE_IP, DEAD_IP = "192.168.100.1", "192.168.200.1"
@@ -22,6 +23,8 @@ async def fastest_link(ctx: ScenarioContext) -> None:
     await cluster.start_cluster(ctx.nodes)
     hosts = cluster.fabric.hosts
     holder, reader = (hosts[cluster.machines[name].ip] for name in ("n0", "n1"))
+    assert isinstance(holder, SimHost)
+    assert isinstance(reader, SimHost)
     hosts[CABLE_IP] = holder
     holder.alternate_ips = (CABLE_IP, DEAD_IP)
     reader.routes = {CABLE_IP: Interface("cable", 10_000), DEAD_IP: Interface("dead", 100_000)}

@@ -25,6 +25,7 @@ from sim.kernel.clock import SimClock
 from sim.kernel.entropy import RandomStreams
 from sim.kernel.trace import Trace
 from sim.network.fabric import Fabric
+from sim.network.host import SimHost
 from sim.storage.disk import SimDisk
 
 
@@ -71,7 +72,7 @@ def on_all_networks(body: Callable[[HostPair], Awaitable[None]]) -> Callable[[st
         a, b = Address("10.0.0.1", 0), Address("10.0.0.2", 0)
         await body(
             HostPair(
-                fabric.add_host(a.host), fabric.add_host(b.host), a, b, SimDisk(), PurePath("/")
+                SimHost(fabric, a.host), SimHost(fabric, b.host), a, b, SimDisk(), PurePath("/")
             )
         )
 

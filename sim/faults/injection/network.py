@@ -11,7 +11,7 @@ import trio
 from sim.faults import network as faults
 from sim.faults.injection.dispatch import HitCounter, Injection, fault_handler, no_hits
 from sim.faults.injection.process import kill_node, start_unless_in_outage
-from sim.network.fabric import SimHost
+from sim.network.host import SimHost
 from sim.network.impairment import BurstLossModel, Impairment
 
 _BANDWIDTH_CAP_QUEUE_S = 0.05
@@ -203,7 +203,8 @@ async def _inject_slow_loris(injection: Injection, fault: faults.SlowLoris) -> H
     cluster = injection.cluster
     if fault.node not in cluster.machines:
         return no_hits
-    outsider = cluster.fabric.hosts.get(_OUTSIDER_IP) or cluster.fabric.add_host(_OUTSIDER_IP)
+    outsider = cluster.fabric.hosts.get(_OUTSIDER_IP) or SimHost(cluster.fabric, _OUTSIDER_IP)
+    assert isinstance(outsider, SimHost)
     disconnects: list[int] = []
     for _ in range(fault.connections):
         cluster.spawn(_send_slowly, injection, fault, outsider, disconnects)

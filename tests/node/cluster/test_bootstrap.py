@@ -12,7 +12,7 @@ from gossipcache.model.ids import Address
 from sim.cluster.cluster import PORT
 from sim.faults import Partition
 from sim.faults.injection.injector import FaultInjector
-from sim.network.fabric import SimHost
+from sim.network.host import SimHost
 from tests.node.harness import PIECE_BYTES, SimCluster, run_in_cluster
 
 SETTLE_S = 30.0

@@ -13,7 +13,8 @@ from sim.kernel import engine
 from sim.kernel.clock import SimClock
 from sim.kernel.entropy import RandomStreams
 from sim.kernel.trace import Trace
-from sim.network.fabric import Fabric, LinkProfile, SimHost
+from sim.network.fabric import Fabric, LinkProfile
+from sim.network.host import SimHost
 from sim.network.impairment import Impairment
 
 B_ADDRESS = Address("10.0.0.2", 7100)
@@ -25,8 +26,8 @@ class HostPair:
 
     def __init__(self, fabric: Fabric) -> None:
         self.fabric = fabric
-        self.a: SimHost = fabric.add_host("10.0.0.1")
-        self.b: SimHost = fabric.add_host("10.0.0.2")
+        self.a = SimHost(fabric, "10.0.0.1")
+        self.b = SimHost(fabric, "10.0.0.2")
 
     async def connect(self) -> tuple[ByteStream, ByteStream]:
         port = await self.b.bind(B_ADDRESS)
@@ -75,7 +76,7 @@ def test_transfer_time_follows_latency_and_bandwidth() -> None:
 def test_senders_share_receiver_downlink() -> None:
     async def body(pair: HostPair) -> None:
         port = await pair.b.bind(B_ADDRESS)
-        third = pair.fabric.add_host("10.0.0.3")
+        third = SimHost(pair.fabric, "10.0.0.3")
         started = trio.current_time()
 
         async def send(host: SimHost) -> None:
@@ -221,7 +222,7 @@ def test_powered_off_host_is_silent_then_resets_after_reboot() -> None:
         assert scope.cancelled_caught
         with pytest.raises(TimeoutError):
             await pair.a.dial(B_ADDRESS)
-        pair.fabric.add_host(pair.b.ip)
+        SimHost(pair.fabric, pair.b.ip)
         await trio.sleep(2)
         with pytest.raises(trio.BrokenResourceError):
             await client.receive_some()
