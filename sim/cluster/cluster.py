@@ -30,10 +30,10 @@ from sim.cluster.client import SimNode
 from sim.cluster.error_log import format_error
 from sim.cluster.event_log import OperationEvent
 from sim.cluster.fleet import HOME, PIECE_BYTES, PORT, Fleet, Violation
-from sim.cluster.invariants.history import Mutation
-from sim.cluster.invariants.oracle import ExportOutput, TaskKey, Tree, write_tree
+from sim.cluster.history import Mutation
 from sim.cluster.light_transport import ARRIVED_PIECE_BYTES
 from sim.cluster.machine import DATA_DIR
+from sim.cluster.oracle import ExportOutput, TaskKey, Tree, write_tree
 
 __all__ = ["EXPORT_TIMEOUT_S", "HOME", "PIECE_BYTES", "PORT", "SimCluster", "Violation"]
 

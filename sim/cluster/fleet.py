@@ -19,8 +19,8 @@ from gossipcache.system.filesystem import DiskFile
 from sim.cluster.client import SimNode
 from sim.cluster.error_log import format_error, is_disk_failure
 from sim.cluster.event_log import EventLog
-from sim.cluster.invariants.oracle import Oracle
 from sim.cluster.machine import NodeInstance, SimMachine, WallClock
+from sim.cluster.oracle import Oracle
 from sim.cluster.security import SimAuthority
 from sim.cluster.wiretap import Wiretap
 from sim.kernel.clock import SimClock

@@ -8,8 +8,8 @@ import trio
 
 from sim.cluster.cluster import PIECE_BYTES, SimCluster
 from sim.cluster.invariants import final_checks
-from sim.cluster.invariants.oracle import Tree
 from sim.cluster.machine import NodeKilled
+from sim.cluster.oracle import Tree
 from sim.faults import Kill, PowerLoss, Restart
 from sim.harness.scenario import ScenarioContext, scenario
 

@@ -18,8 +18,8 @@ from gossipcache.transfer.store.rows import LinkStamp, Reference
 from sim.cluster.client import SimNode
 from sim.cluster.cluster import SimCluster
 from sim.cluster.error_log import error_message
-from sim.cluster.invariants.oracle import TaskKey, has_injected_corruption
 from sim.cluster.machine import NodeKilled
+from sim.cluster.oracle import TaskKey, has_injected_corruption
 
 FINAL_EXPORT_TIMEOUT_S = 60.0
 SETTLE_TIMEOUT_S = 150.0

@@ -38,8 +38,8 @@ from gossipcache.node.commands.single_flight import PROCESS_KEY, build_claim_nam
 from gossipcache.requests import ImportRequest, TaskQuery
 from gossipcache.system.filesystem import BytesFile
 from sim.cluster.client import SimNode
-from sim.cluster.invariants.oracle import write_tree
 from sim.cluster.machine import DATA_DIR
+from sim.cluster.oracle import write_tree
 from tests.node.names.test_forged_manifests import forge_manifest, store_on_attacker, write_record
 from tests.security.scenario import AttackScenario, run_scenario
 

@@ -25,7 +25,7 @@ from gossipcache.protocol.messages.transfer import (
     InlineContentResponse,
 )
 from gossipcache.requests import ExportRequest, FetchRequest, TaskQuery
-from sim.cluster.invariants.oracle import write_tree
+from sim.cluster.oracle import write_tree
 from sim.network.fabric import LinkProfile
 from tests.node.harness import (
     DATA_DIR,

@@ -19,7 +19,7 @@ from gossipcache.protocol.messages.transfer import DownloadRateRequest
 from gossipcache.requests import DeleteRequest, ExportRequest, LimitsChange, TaskQuery
 from gossipcache.transfer.store.rows import Reference
 from sim.cluster.client import SimNode
-from sim.cluster.invariants.oracle import Tree, write_tree
+from sim.cluster.oracle import Tree, write_tree
 from sim.scenarios.helpers.versions import make_versions
 from tests.node.harness import (
     DATA_DIR,

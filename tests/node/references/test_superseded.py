@@ -14,7 +14,7 @@ from gossipcache.errors import TaskNotFound
 from gossipcache.model.config import StoreConfig
 from gossipcache.node.references import reconciler
 from sim.cluster.client import SimNode
-from sim.cluster.invariants.oracle import Tree, write_tree
+from sim.cluster.oracle import Tree, write_tree
 from sim.storage.inodes import Defect
 from tests.node.commands.test_pin import pin_latest
 from tests.node.harness import (

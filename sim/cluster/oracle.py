@@ -25,7 +25,7 @@ from gossipcache.system.segmented_file import SegmentedFile, split_range
 from gossipcache.transfer.store.files import PackedContent
 from gossipcache.transfer.store.integrity import match_content
 from gossipcache.transfer.store.store import Store
-from sim.cluster.invariants.history import IN_DOUBT_S, Mutation, NameHistory
+from sim.cluster.history import IN_DOUBT_S, Mutation, NameHistory
 from sim.storage.disk import SimDisk
 from sim.storage.file import SimFile
 
