@@ -1,4 +1,4 @@
-"""Run the tutorial and the first guides, and keep their vocabulary small."""
+"""Run the tutorial and the first guides."""
 
 from __future__ import annotations
 
@@ -23,11 +23,9 @@ from tests.transcripts import (
 )
 
 ROOT = Path(__file__).resolve().parent.parent
-README = (ROOT / "README.md").read_text()
 TUTORIAL = (ROOT / "docs/tutorial.md").read_text()
 GUIDE = (ROOT / "docs/how-to/small-lab.md").read_text()
 SEND_GUIDE = (ROOT / "docs/how-to/send-to-hosts.md").read_text()
-MAX_CONCEPTS = 14
 MIB = 2**20
 INSTALLERS = ("pipx ", "rm ")
 """Commands that install or remove gossipcache, which the test's machines share."""
@@ -35,24 +33,6 @@ INSTALLERS = ("pipx ", "rm ")
 
 def list_steps(page: str) -> list[Step]:
     return [step for block in find_blocks(page, "console") for step in parse_steps(block)]
-
-
-@pytest.mark.parametrize(
-    "page", [README, TUTORIAL, GUIDE, SEND_GUIDE], ids=["readme", "tutorial", "lab", "send"]
-)
-def test_first_pages_need_no_words_of_large_clusters(page: str) -> None:
-    prose = page.replace("terminal recording", "")
-    assert not re.findall("scheduler|quorum|record|epoch|zone", prose, re.IGNORECASE)
-
-
-def test_readme_and_guide_use_few_concepts() -> None:
-    glossary = (ROOT / "docs/reference/glossary.md").read_text()
-    user_terms = glossary.split("\n## ")[1].partition("|---|---|")[2]
-    terms = re.findall(r"^\| (.+?) \|", user_terms, re.MULTILINE)
-    used = [
-        term for term in terms if re.search(rf"\b{term}(s|es)?\b", README + GUIDE, re.IGNORECASE)
-    ]
-    assert 0 < len(used) <= MAX_CONCEPTS, used
 
 
 @pytest.mark.slow

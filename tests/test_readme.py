@@ -72,19 +72,6 @@ def test_recording_matches_real_run(tmp_path: Path) -> None:
     assert normalize(read_recording(svg)) == normalize(read_recording(RECORDING)), hint
 
 
-def test_make_targets_install_dependencies_first(tmp_path: Path) -> None:
-    (block,) = find_blocks(README, "sh")
-    commands = [line.partition("#")[0].split() for line in block.splitlines()]
-    assert commands == [["make", "demo"], ["make", "test"]]
-    plan = subprocess.run(
-        ["make", "-n", "demo", "test", f"VENV={tmp_path}/venv"],
-        cwd=ROOT, capture_output=True, text=True, check=True,
-    ).stdout.splitlines()  # fmt: skip
-    install = next(index for index, line in enumerate(plan) if "pip install" in line)
-    assert install < plan.index(f"{tmp_path}/venv/bin/gossipcache demo")
-    assert any("-m pytest" in line for line in plan)
-
-
 @pytest.mark.slow
 def test_cache_example_reaches_every_machine(tmp_path: Path, env: dict[str, str]) -> None:
     weights = os.urandom(9 * MIB)

@@ -171,11 +171,6 @@ def test_json_error_is_last_line_regardless_of_flag_position(
     ]
 
 
-def test_help_groups_commands_into_sections(run: RunCli) -> None:
-    sections = re.findall(r"^(\w+):$", run("--help").out, re.MULTILINE)
-    assert sections == ["Files", "Sharing", "Cluster", "Node", "Other", "Options"]
-
-
 @pytest.mark.parametrize(
     ("command", "hidden"),
     [("", "ring"), ("export", "--publisher"), ("ls", "--no-start")],

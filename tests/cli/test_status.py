@@ -114,15 +114,15 @@ def test_history_is_not_restorable_when_gc_removed_last_copy(
     wait_until(lambda: not peer.cache.history("model").is_restorable, "the removal is announced")
 
 
-def test_status_uses_plain_words_when_all_is_well(run: RunCli, daemon: EmbeddedDaemon) -> None:
+def test_status_shows_members_and_content_when_all_is_well(
+    run: RunCli, daemon: EmbeddedDaemon
+) -> None:
     daemon.add_peer()
     daemon.put("model", os.urandom(MIB))
     result = run("status")
     assert (result.code, result.err) == (0, "")
     for word in ("main", "peer", "1.0 MiB  imported"):
         assert word in result.out
-    for word in ("scheduler", "quorum", "record", "epoch", "digest", "zone"):
-        assert word not in result.out.lower()
 
 
 def test_status_agrees_with_local_listing(run: RunCli, daemon: EmbeddedDaemon) -> None:

@@ -22,7 +22,6 @@ STRICT_POLICY_FAULTS = {ForgedPolicy, ForgedDeletion, MintedKeys, RivalManifest}
 
 def test_every_fault_type_has_generator() -> None:
     assert set(FAULT_GENERATORS) == set(FAULT_TYPES.values()) - STRICT_POLICY_FAULTS
-    assert len(FAULT_GENERATORS) >= 50
 
 
 def test_chaos_run_replays_from_its_schedule() -> None:

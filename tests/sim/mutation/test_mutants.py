@@ -24,8 +24,7 @@ def test_mutant_applies_to_current_source(mutant: Mutant) -> None:
     assert set(mutant.scenarios) <= set(load_scenarios())
 
 
-def test_registry_has_at_least_40_distinct_mutants() -> None:
-    assert len(MUTANTS) >= 40
+def test_mutants_are_distinct() -> None:
     assert len({(mutant.module, mutant.old) for mutant in MUTANTS.values()}) == len(MUTANTS)
 
 

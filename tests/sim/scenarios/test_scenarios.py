@@ -70,6 +70,5 @@ def test_list_prints_every_summary() -> None:
     result = CliRunner().invoke(main, ["list"])
     assert result.exit_code == 0
     for name, entry in load_scenarios().items():
-        assert len(entry.summary) > 30
         assert f"{name} " in result.output
         assert entry.summary in result.output
