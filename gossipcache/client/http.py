@@ -1,7 +1,7 @@
 """A minimal HTTP/1.1 client (RFC 9112) for a node's Unix socket, with descriptor passing.
 
-We do not use `http.client`, because it imports the email parser, which would slow down every
-command.
+We use neither h11 nor `http.client`, because importing them would slow down every command. See
+docs/explanation/decisions.md.
 """
 
 from __future__ import annotations
