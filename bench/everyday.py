@@ -11,7 +11,6 @@ their writes have reached the disk.
 from __future__ import annotations
 
 import os
-import re
 import shlex
 import subprocess
 import time
@@ -27,14 +26,13 @@ from bench.contenders import NODE_PORT, SshServer, build_ssh_chain, run_sshd, ti
 from bench.measure import (
     MIB,
     Contender,
-    Process,
     Sample,
     compute_speedup,
     run_interleaved,
     time_concurrent_commands,
     write_random_file,
 )
-from bench.netns import GOSSIPCACHE_COMMAND, Network, create_network
+from bench.netns import Network, create_network
 from bench.nodes import NodeProcess, forget_entry, run_cluster, time_commands, wait_until_idle
 from bench.report import BenchmarkParams, Figure, Report, build_memory_figure
 
@@ -106,19 +104,6 @@ class _Testbed:
         command = [*self.network.machines[0].enter, "sh", "-c", f"{pack} | {forward}"]
         return self._finish(time_concurrent_commands([command]), source)
 
-    def time_send_and_get(self, source: Path) -> Sample:
-        (sender, receiver), (output,) = self.network.machines, self.outputs
-        started = time.perf_counter()
-        send = Process([*sender.enter, *GOSSIPCACHE_COMMAND, "send", "-q", str(source)])
-        try:
-            while not (code := re.search(r"gs1-\S+", send.read_line())):
-                pass
-            get = [*receiver.enter, *GOSSIPCACHE_COMMAND, "get", code[0], "-q", "-O", str(output)]
-            sample = time_concurrent_commands([get])
-            return self._finish(replace(sample, seconds=time.perf_counter() - started), source)
-        finally:
-            send.stop()
-
     def _finish(self, sample: Sample, source: Path) -> Sample:
         """Add the time of the background writes to `sample`, and verify the outputs."""
         started = time.perf_counter()
@@ -161,7 +146,7 @@ def _create_testbed(directory: Path, receivers: int) -> Iterator[_Testbed]:
 
 
 def measure_everyday(job: BenchmarkParams) -> Report:
-    """Compare `import` + `export` and `send` + `get` with rsync, for files and directories."""
+    """Compare `import` + `export` with rsync, for files and directories."""
     parts, file = job.parts or PARTS, job.directory / "file"
     if "file" in parts or "four-machines" in parts:
         write_random_file(file, job.size_bytes)
@@ -181,17 +166,15 @@ def measure_everyday(job: BenchmarkParams) -> Report:
 
 
 def _measure_file(job: BenchmarkParams, testbed: _Testbed, file: Path) -> list[Figure]:
-    cached, direct, disk = "file, import + export", "file, send + get", "disk write and sync"
+    cached, disk = "file, import + export", "disk write and sync"
     contenders: dict[str, Contender] = {
         cached: testbed.reset_after(testbed.time_import_and_export, file),
-        direct: testbed.reset_after(testbed.time_send_and_get, file),
         _RSYNC: testbed.reset_after(testbed.time_rsync, file),
         disk: partial(time_disk_write, job.directory / "written", job.size_bytes),
     }
     samples = run_interleaved(contenders, job.runs, job.log, warm_bytes=5 * job.size_bytes)
     return [
         *_compare_with_rsync(samples, cached, 1.2),
-        *_compare_with_rsync(samples, direct, 2.0),
         build_memory_figure(samples, [cached]),
         Figure(disk, job.size_bytes / MIB / median(run.seconds for run in samples[disk]), "MiB/s"),
     ]

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import re
-import subprocess
 import sys
 from contextlib import closing
 from pathlib import Path
@@ -109,24 +108,3 @@ def test_send_guide_prints_documented_output(tmp_path: Path) -> None:
     for host in ("gpu1", "gpu2"):
         assert sorted(os.listdir(tmp_path / host / "mnt/model")) == sorted(os.listdir(model))
         assert (tmp_path / host / "mnt/model/model.safetensors").read_bytes() == b"new weights"
-
-
-@pytest.mark.slow
-def test_send_guide_transfers_file_with_code(tmp_path: Path) -> None:
-    env = create_environment(tmp_path)
-    send, get = list_steps(SEND_GUIDE)[-2:]
-    data = os.urandom(9 * MIB)
-    (tmp_path / "weights.bin").write_bytes(data)
-    (tmp_path / "data").mkdir()
-    with subprocess.Popen(
-        f"{send.command} --listen 127.0.0.1:0", shell=True, cwd=tmp_path, env=env,
-        stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True,
-    ) as sender:  # fmt: skip
-        assert sender.stdout is not None
-        send_output = [sender.stdout.readline(), sender.stdout.readline()]
-        code = send_output[1].split()[-1]
-        get_output = run_shell(re.sub(r"gs1-\w+", code, get.command), tmp_path / "data", env)
-        send_output += sender.stdout
-    assert normalize([line.rstrip() for line in send_output]) == normalize(send.output)
-    assert normalize(get_output) == normalize(get.output)
-    assert (tmp_path / "data" / "weights.bin").read_bytes() == data

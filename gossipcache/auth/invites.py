@@ -1,15 +1,13 @@
-"""Invite tokens and transfer codes, which users copy from one machine to another.
+"""Invite tokens, which users copy from one machine to another.
 
-Both consist of a prefix and lowercase base32, so that a double click selects the data and chat apps
-do not reformat it. An invite token (`gc1-...`) has these fields, with sizes in bytes:
+A token is `gc1-` and lowercase base32, so that a double click selects the data and chat apps do not
+reformat it. It has these fields, with sizes in bytes:
 
     root hash   SHA-256 of the root certificate, truncated (16)
     key hash    SHA-256 of the public signing key, truncated (12)
     claims      invite ID (5), role (1), expiry in Unix minutes or 0 (4), uses or 0 (2), MAC (16)
     addresses   for each: length, plus 128 for a host name (1), host, port (2)
     checksum    SHA-256 of the above, truncated, to detect typos (3)
-
-A transfer code (`gs1-...`) has a 16-byte secret, followed by addresses and a checksum.
 
 The MAC key is derived from the cluster's signing key, because only trusted members verify tokens
 and all of them hold that key. The key hash keeps a joining node from revealing its token to the
@@ -31,11 +29,10 @@ from gossipcache.errors import NotPermitted, UsageError
 from gossipcache.model.ids import INVITE_ID_BYTES, Address
 from gossipcache.protocol.signing import Identity, PublicKey
 
-INVITE_PREFIX, TRANSFER_CODE_PREFIX = "gc1", "gs1"
+INVITE_PREFIX = "gc1"
 WANTED_SCHEDULERS = 5
 INVITE_NONCE_BYTES = INVITE_ID_BYTES - 1
 ROOT_HASH_BYTES, KEY_HASH_BYTES = 16, 12
-TRANSFER_SECRET_BYTES = 16
 _CLAIMS_STRUCT = struct.Struct(f">{INVITE_ID_BYTES}sBIH")
 _MAC_BYTES, _CHECKSUM_BYTES = 16, 3
 SIGNED_CLAIMS_BYTES = _CLAIMS_STRUCT.size + _MAC_BYTES
@@ -124,71 +121,43 @@ def hash_signing_key(key: PublicKey) -> bytes:
 
 def format_invite_token(invite: InviteToken) -> str:
     """Format an invite token, raising `UsageError` if a host name cannot be encoded."""
-    head = invite.root_hash[:ROOT_HASH_BYTES] + invite.key_hash + invite.token
-    return _encode_token(INVITE_PREFIX, head, invite.addresses)
+    body = invite.root_hash[:ROOT_HASH_BYTES] + invite.key_hash + invite.token
+    for address in invite.addresses:
+        body += _pack_host(address.host) + struct.pack(">H", address.port)
+    body += hashlib.sha256(body).digest()[:_CHECKSUM_BYTES]
+    return INVITE_PREFIX + "-" + base64.b32encode(body).decode().rstrip("=").lower()
 
 
 def parse_invite_token(text: str) -> InviteToken:
     """Parse an invite token, ignoring whitespace and case. Raises `UsageError` if it is invalid."""
-    hashes_end = ROOT_HASH_BYTES + KEY_HASH_BYTES
     try:
-        head, addresses = _decode_token(INVITE_PREFIX, text, hashes_end + SIGNED_CLAIMS_BYTES)
+        return _decode_token(text)
     except ValueError as error:
         raise UsageError(
             "invalid invite token: mistyped or incomplete",
             "run 'gossipcache cluster invite' on a member, and pass the entire 'gc1-...' token or"
             " the path of a file that contains it",
         ) from error
-    return InviteToken(
-        head[:ROOT_HASH_BYTES], head[ROOT_HASH_BYTES:hashes_end], head[hashes_end:], addresses
-    )
 
 
-@dataclass(frozen=True, slots=True)
-class TransferCode:
-    """A one-time code that lets two machines find and authenticate each other."""
-
-    secret: bytes
-    addresses: tuple[Address, ...]
-    """The addresses of the listening machine."""
-
-    def __str__(self) -> str:
-        return _encode_token(TRANSFER_CODE_PREFIX, self.secret, self.addresses)
-
-
-def parse_transfer_code(text: str) -> TransferCode:
-    """Parse a transfer code, ignoring whitespace and case. Raises `UsageError` if it is invalid."""
-    try:
-        return TransferCode(*_decode_token(TRANSFER_CODE_PREFIX, text, TRANSFER_SECRET_BYTES))
-    except ValueError as error:
-        raise UsageError(
-            "invalid transfer code: mistyped or incomplete",
-            "copy the entire code shown on the other machine, starting with 'gs1-'",
-        ) from error
-
-
-def _encode_token(prefix: str, head: bytes, addresses: Iterable[Address]) -> str:
-    body = head
-    for address in addresses:
-        body += _pack_host(address.host) + struct.pack(">H", address.port)
-    body += hashlib.sha256(body).digest()[:_CHECKSUM_BYTES]
-    return prefix + "-" + base64.b32encode(body).decode().rstrip("=").lower()
-
-
-def _decode_token(prefix: str, text: str, head_bytes: int) -> tuple[bytes, tuple[Address, ...]]:
-    """Return the fixed-size header and the addresses in `text`, or raise `ValueError`."""
+def _decode_token(text: str) -> InviteToken:
+    """Decode an invite token, or raise `ValueError`."""
     digits = "".join(text.split()).lower()
-    if not digits.startswith(prefix):
+    if not digits.startswith(INVITE_PREFIX):
         raise ValueError("missing prefix")
-    digits = digits.removeprefix(prefix).lstrip("-").upper()
+    digits = digits.removeprefix(INVITE_PREFIX).lstrip("-").upper()
     body = base64.b32decode(digits + "=" * (-len(digits) % 8))
     body, checksum = body[:-_CHECKSUM_BYTES], body[-_CHECKSUM_BYTES:]
     if hashlib.sha256(body).digest()[:_CHECKSUM_BYTES] != checksum:
         raise ValueError("checksum mismatch")
+    hashes_end = ROOT_HASH_BYTES + KEY_HASH_BYTES
+    claims_end = hashes_end + SIGNED_CLAIMS_BYTES
     try:
-        return body[:head_bytes], tuple(_unpack_addresses(body[head_bytes:]))
+        addresses = tuple(_unpack_addresses(body[claims_end:]))
     except (IndexError, struct.error) as error:
         raise ValueError("truncated address") from error
+    root_hash, key_hash = body[:ROOT_HASH_BYTES], body[ROOT_HASH_BYTES:hashes_end]
+    return InviteToken(root_hash, key_hash, body[hashes_end:claims_end], addresses)
 
 
 def _pack_host(host: str) -> bytes:

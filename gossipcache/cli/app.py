@@ -33,7 +33,6 @@ COMMAND_SECTIONS = {
     },
     "Sharing": {
         "send": "send:send_command",
-        "get": "direct:get_command",
         "remote": "remote:remote_command",
         "push": "replication:push_command",
         "pin": "replication:pin_command",

@@ -1,4 +1,4 @@
-"""The `send` command: to hosts over SSH or Slurm, or to one machine with a transfer code."""
+"""The `send` command, which copies files to hosts over SSH or Slurm."""
 
 from __future__ import annotations
 
@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from gossipcache.cli.direct import send_with_code, ttl_option
 from gossipcache.cli.options import (
     GlobalOptions,
     combine_decorators,
@@ -24,9 +23,6 @@ from gossipcache.model.units import escape_control_chars, format_size
 
 if TYPE_CHECKING:
     import rich.progress
-
-_HOST_OPTIONS = ("delete", "dry_run", "rsh", "remote_command", "install")
-_CODE_OPTIONS = ("listen", "ttl_s")
 
 ssh_options = combine_decorators(
     click.option(
@@ -48,8 +44,6 @@ ssh_options = combine_decorators(
         "send llama --hosts gpu1,gpu2,gpu3 --to /data",
         "send llama --to gpu1:/data --to gpu2:/scratch --delete",
         "send llama --slurm --to /tmp",
-        "send weights.bin",
-        "send - < weights.bin",
     ),
 )
 @click.argument("paths", metavar="PATH...", nargs=-1, required=True)
@@ -57,8 +51,8 @@ ssh_options = combine_decorators(
     "--to",
     "targets",
     multiple=True,
-    metavar="[HOST:]DIR|CODE",
-    help="The directory to write to (repeatable), or the code from 'gossipcache get --listen'.",
+    metavar="[HOST:]DIR",
+    help="The directory to write to (repeatable).",
 )
 @click.option("--hosts", multiple=True, metavar="A,B", help="The hosts that get --to DIR.")
 @ssh_options
@@ -69,12 +63,6 @@ ssh_options = combine_decorators(
 @click.option("--follow-links", is_flag=True, help="Follow symbolic links inside a directory.")
 @click.option("--times", is_flag=True, help="Preserve modification times.")
 @path_filter_options
-@click.option(
-    "--listen",
-    metavar="HOST:PORT",
-    help="Address to wait on for 'gossipcache get' (default: port 7111 on all interfaces).",
-)
-@ttl_option
 @global_options
 def send_command(
     options: GlobalOptions,
@@ -83,85 +71,34 @@ def send_command(
     targets: tuple[str, ...],
     hosts: tuple[str, ...],
     hostfile: str | None,
+    path_filter: PathFilter,
     **flags: Any,
-) -> int:
+) -> None:
     """Copy files or directories to other machines, without a cluster.
 
-    With hosts, each PATH is written to DIR/NAME on all of them, where NAME is its last component.
-    SSH must work without a prompt. A host receives only the files that differ, and passes them on
-    to the other hosts. Nothing keeps running afterwards. If the transfer is interrupted, run the
-    same command again to resume. The exit code is 7 if only some hosts fail.
-
-    Without hosts, prints a command to run on one other machine, then waits until the transfer is
-    complete. The transfer code in it works only for the first receiver that uses it. If the
-    connection drops, the receiver can run the same command again to resume.
-
-    With a transfer code, PATH may be - for stdin. It is sent as it arrives, and only its last
-    64 MiB can be sent again. A producer that crashes looks like the end of the input, so check its
-    exit code too.
+    Each PATH is written to DIR/NAME on every host, where NAME is its last component. SSH must work
+    without a prompt. A host receives only the files that differ, and passes them on to the other
+    hosts. Nothing keeps running afterwards. If the transfer is interrupted, run the same command
+    again to resume. The exit code is 7 if only some hosts fail.
     """
+    from gossipcache.ssh.sender import send
+
     for path in paths:
         if ":" in path and not os.path.lexists(path):  # This is how rsync names a destination.
             raise UsageError(
                 f"cannot send {path}: it does not exist",
                 f"if it is the destination, use --to {path}",
             )
-    has_host_list = bool(hosts or hostfile or flags["slurm"])
-    has_host_in_target = any(":" in target for target in targets)  # A transfer code has no colon.
-    if has_host_list or has_host_in_target:
-        _reject_options(flags, _CODE_OPTIONS, "a transfer code")
-        _send_to_hosts(options, paths, targets, list_hosts(hosts, hostfile), **flags)
-        return 0
-    _reject_options(flags, _HOST_OPTIONS, "hosts")
-    if len(targets) > 1 or not all(map(_may_be_transfer_code, targets)):
-        raise UsageError(
-            f"invalid destination: {targets[-1]}", "use --to HOST:DIR, or --hosts A,B --to DIR"
-        )
-    del flags["slurm"], flags["checksum"]  # A transfer with a code reads every file anyway.
-    return send_with_code(options, paths, code=targets[0] if targets else None, **flags)
-
-
-def _may_be_transfer_code(target: str) -> bool:
-    """Return whether `target` contains a code, or names a file or stdin that may."""
-    return "gs1" in target.lower() or target == "-" or os.path.isfile(target)
-
-
-def _reject_options(flags: dict[str, Any], names: tuple[str, ...], purpose: str) -> None:
-    """Remove the options `names` from `flags`, and raise `UsageError` if the user has set one."""
-    context = click.get_current_context()
-    for parameter in context.command.params:
-        if parameter.name not in names:
-            continue
-        del flags[parameter.name]
-        if context.get_parameter_source(parameter.name) is click.core.ParameterSource.COMMANDLINE:
-            raise UsageError(f"cannot use {parameter.opts[0]}: it applies only to {purpose}")
-
-
-def list_hosts(lists: tuple[str, ...], hostfile: str | None) -> list[str]:
-    from gossipcache.ssh.destinations import read_hostfile
-
-    hosts = ",".join(lists).replace(",", " ").split()
-    return hosts + read_hostfile(hostfile) if hostfile else hosts
-
-
-def _send_to_hosts(
-    options: GlobalOptions,
-    paths: tuple[str, ...],
-    targets: tuple[str, ...],
-    hosts: list[str],
-    path_filter: PathFilter,
-    **flags: Any,
-) -> None:
-    from gossipcache.ssh.sender import send
-
     if "-" in paths:
-        raise UsageError("cannot send stdin to hosts", "save it to a file first")
+        raise UsageError(
+            "cannot send stdin: it is not a file or directory", "save it to a file first"
+        )
     table = _HostTable(is_live=sys.stderr.isatty() and not (options.quiet or options.no_progress))
     try:
         send(
             paths,
             targets,
-            hosts=hosts,
+            hosts=list_hosts(hosts, hostfile),
             include=path_filter.include,
             exclude=path_filter.exclude,
             progress=table.update,
@@ -175,6 +112,13 @@ def _send_to_hosts(
         statuses = list(table.statuses.values())
         if statuses:
             options.print_result({"hosts": statuses}, lambda: _format_rows(statuses))
+
+
+def list_hosts(lists: tuple[str, ...], hostfile: str | None) -> list[str]:
+    from gossipcache.ssh.destinations import read_hostfile
+
+    hosts = ",".join(lists).replace(",", " ").split()
+    return hosts + read_hostfile(hostfile) if hostfile else hosts
 
 
 class _HostTable:

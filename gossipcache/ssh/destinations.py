@@ -42,7 +42,9 @@ def parse_destinations(targets: Sequence[str], hosts: Sequence[str]) -> list[Des
             directories.append(target)
     if hosts and not directories:
         raise UsageError("cannot send: the hosts need a directory", "add --to DIR")
-    if not hosts and (directories or not destinations):
+    if not targets:
+        raise UsageError("cannot send: no host is named", "add --to HOST:DIR")
+    if directories and not hosts:
         raise UsageError("cannot send: no host is named", "add --hosts A,B, or use --to HOST:DIR")
     for directory in directories:
         destinations += (Destination(host, directory) for host in hosts)

@@ -122,14 +122,14 @@ def test_os_error_maps_to_error_class() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("command", [("import", "-i", "x"), ("send", "--listen", "127.0.0.1:0")])
 def test_command_refuses_stdin_when_positioned_at_end(
-    daemon: EmbeddedDaemon, tmp_path: Path, command: tuple[str, ...]
+    daemon: EmbeddedDaemon, tmp_path: Path
 ) -> None:
+    arguments = ["import", "-i", "x", "-"]
     with (tmp_path / "checkpoint").open("w+b", buffering=0) as file:
         file.write(b"weights")
         result = subprocess.run(
-            [sys.executable, "-m", "gossipcache", "--home", daemon.home.path, *command, "-"],
+            [sys.executable, "-m", "gossipcache", "--home", daemon.home.path, *arguments],
             stdin=file,
             capture_output=True,
             timeout=30,

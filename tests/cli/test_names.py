@@ -14,11 +14,9 @@ from msgspec import structs
 
 from gossipcache.cli.app import main
 from gossipcache.client.api import ControlClient
-from gossipcache.direct.sender import SendSource
 from gossipcache.errors import NotPermitted, TaskNotFound, TimedOut, UsageError
 from gossipcache.home.directory import Home
 from gossipcache.model.ids import INTERNAL_PREFIX
-from gossipcache.model.path_filter import PathFilter
 from gossipcache.model.results import NamedNode
 from gossipcache.requests import ImportRequest
 from gossipcache.testing import LocalNode, cluster
@@ -231,13 +229,6 @@ def test_import_stores_only_selected_files(run: RunCli, source: Path) -> None:
     assert [(file["path"], file["size"]) for file in files] == [("a.json", 6), ("sub/c.json", 10)]
     assert run("import", str(source), "--include", "*.none").code == 2
     assert run("import", str(source / "a.json"), *filters).code == 2
-
-
-def test_send_offers_only_selected_files(source: Path) -> None:
-    sent = SendSource(
-        [str(source)], follow_links=False, path_filter=PathFilter(("sub",), ("*.txt",))
-    )
-    assert [path.name for path, _ in sent.files] == ["c.json"]
 
 
 def test_export_downloads_only_selected_files(

@@ -79,7 +79,7 @@ def test_clients_do_not_import_prometheus_client() -> None:
     """It is slow to load, and only a node needs it."""
     code = """
 import importlib, pkgutil, sys
-for package in ("cli", "client", "direct"):
+for package in ("cli", "client"):
     path = importlib.import_module(f"gossipcache.{package}").__path__
     for module in pkgutil.iter_modules(path, f"gossipcache.{package}."):
         importlib.import_module(module.name)

@@ -47,9 +47,8 @@ MISTAKES = [
     ("ls nothing", 0, "no files starting with 'nothing'"),
     # Commands
     ("exprot plain", 2, "did you mean 'export'?"),
-    ("get plain", 2, "export plain'"),
-    ("get plain out", 2, "export plain'"),
-    ("get weights.bin", 2, "export weights.bin'"),
+    ("send weights.bin", 2, "--to HOST:DIR"),
+    ("send weights.bin --to /data", 2, "--hosts A,B"),
     # Nodes
     ("node start", 0, "ready node="),
     ("node start --listen 127.0.0.1:1", 1, "node restart"),
