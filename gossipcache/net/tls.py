@@ -13,8 +13,7 @@ import ssl
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
-from functools import cached_property
-from typing import TYPE_CHECKING, Literal
+from typing import Literal
 
 import trio
 
@@ -25,14 +24,12 @@ from gossipcache.model.ids import Address
 from gossipcache.net.aead_stream import AeadStream
 from gossipcache.net.datagram_crypto import DatagramCipher
 from gossipcache.net.interface import SecureSession
+from gossipcache.net.websocket import WebSocketStream
 from gossipcache.protocol.messages.rpc import ConnectionPurpose
 from gossipcache.protocol.signing import Identity
 from gossipcache.system.disk import create_memory_file
 from gossipcache.system.env import ByteStream, Env
 from gossipcache.system.tcp_stream import TcpStream
-
-if TYPE_CHECKING:
-    from gossipcache.net.websocket import WebSocketStream
 
 Side = Literal["dialler", "acceptor"]
 _KEY_MATERIAL_BYTES = 32
@@ -65,6 +62,8 @@ class TlsSecurity(DatagramCipher):
     Without `credentials`, the node is not in a cluster and can only talk to nodes on this machine.
     """
 
+    stream_class = WebSocketStream
+
     def __init__(
         self, env: Env, identity: Identity, credentials: Credentials | None, trust: TrustStore
     ) -> None:
@@ -74,13 +73,6 @@ class TlsSecurity(DatagramCipher):
         self._credentials = credentials
         self._lock = trio.Lock()
         self._contexts: _SslContexts | None = None
-
-    @cached_property
-    def stream_class(self) -> type[WebSocketStream]:
-        # Imported lazily, because `send` and `get` use no WebSockets and should start quickly.
-        from gossipcache.net.websocket import WebSocketStream
-
-        return WebSocketStream
 
     def update_credentials(self, credentials: Credentials) -> None:
         self._credentials, self._contexts = credentials, None

@@ -276,14 +276,16 @@ def find_external_ip(family: int) -> str | None:
         return source
     if family == socket.AF_INET6:
         return next((host for _, host in _iter_global_ipv6_addresses()), None)
-    return next((str(host) for _, host in iter_interface_addresses() if not host.is_loopback), None)
+    return next(
+        (str(host) for _, host in _iter_interface_addresses() if not host.is_loopback), None
+    )
 
 
 def _map_hosts_to_interfaces(family: int) -> dict[str, str]:
     """Map each of this machine's IP addresses to the name of its interface."""
     if family == socket.AF_INET6:
         return {host: name for name, host in _iter_global_ipv6_addresses()}
-    return {str(host): name for name, host in iter_interface_addresses()}
+    return {str(host): name for name, host in _iter_interface_addresses()}
 
 
 def _iter_global_ipv6_addresses() -> Iterator[tuple[str, str]]:
@@ -295,7 +297,7 @@ def _iter_global_ipv6_addresses() -> Iterator[tuple[str, str]]:
                 yield name, str(ipaddress.IPv6Address(int(digits, 16)))
 
 
-def iter_interface_addresses() -> Iterator[tuple[str, ipaddress.IPv4Address]]:
+def _iter_interface_addresses() -> Iterator[tuple[str, ipaddress.IPv4Address]]:
     """Yield the name and primary IPv4 address of each network interface."""
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
         for _, name in socket.if_nameindex():
