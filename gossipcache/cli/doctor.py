@@ -16,7 +16,6 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from functools import partial
-from pathlib import Path
 
 import click
 
@@ -72,10 +71,8 @@ TEST_FILE_TTL_S = 60.0
     "-i", "--cid", metavar="NAME", help="Also check this file's copies and its last failed export."
 )
 @request_options(TaskQuery, "tag")
-@click.option("--bundle", metavar="FILE", type=click.Path(path_type=Path),
-              help="Write a support bundle, with secrets removed, to FILE.")  # fmt: skip
 @global_options
-def doctor_command(options: GlobalOptions, cid: str | None, tag: str, bundle: Path | None) -> int:
+def doctor_command(options: GlobalOptions, cid: str | None, tag: str) -> int:
     """Diagnose problems with this node.
 
     Checks the configuration, the disk, connectivity to other members and their clocks, then imports
@@ -90,13 +87,6 @@ def doctor_command(options: GlobalOptions, cid: str | None, tag: str, bundle: Pa
     ]
     ok = all(finding.ok for finding in findings)
     value = {"ok": ok, "checks": [asdict(finding) for finding in findings]}
-    if bundle is not None:
-        from gossipcache.cli.bundle import write_bundle
-
-        write_bundle(options.home, bundle, value)
-        options.notify(
-            f"wrote {bundle}; it includes host and file names, but no keys or file contents"
-        )
     options.print_result(value, lambda: format_report(findings))
     return 0 if ok else 1
 
