@@ -251,7 +251,7 @@ def expect_files(pod: Pod, sources: list[Path]) -> None:
         assert not gossipcache(pod, "export", source.name, copy, "--consistent")["warnings"]
         assert copy.read_bytes() == source.read_bytes()
         copy.unlink()
-    status = gossipcache(pod, "node", "status")
+    status = gossipcache(pod, "status")["node"]
     assert (status["epoch"], status["degraded"]) == (1, False)
 
 
@@ -297,7 +297,7 @@ def test_rolling_update_keeps_identities_and_moves_no_replicated_file(
         gossipcache(pod, "import", "-i", source.name, "--copies", "2", source)
 
     def describe_nodes() -> list[tuple[str, int]]:
-        statuses = (gossipcache(pod, "node", "status") for pod in pods)
+        statuses = (gossipcache(pod, "status")["node"] for pod in pods)
         return [(status["id"], status["tasks"]) for status in statuses]
 
     def are_files_announced() -> bool:
@@ -312,7 +312,7 @@ def test_rolling_update_keeps_identities_and_moves_no_replicated_file(
         wait_for_ring(pods, 3)
         wait_until(are_files_announced, "the files are announced")  # For minReadySeconds.
     assert describe_nodes() == before
-    assert gossipcache(pods[0], "node", "status")["quota_bytes"] == 2**30
+    assert gossipcache(pods[0], "status")["node"]["quota_bytes"] == 2**30
     expect_files(pods[0], sources)
 
 

@@ -226,7 +226,7 @@ def recover_command(options: GlobalOptions, /, file: str, yes: bool, **flags: An
     keep their files. All invite tokens, revocations and cluster settings are discarded.
 
     An attacker may have admitted machines of their own, so exclude any that you do not recognize.
-    Members choose their own names, so --trust takes the ID that 'gossipcache node status' shows on
+    Members choose their own names, so --trust takes the ID that 'gossipcache status -v' shows on
     the machine itself.
     """
     request = RecoverRequest(read_key_seed(Path(file), _RECOVERY_HINT).hex(), **flags)
@@ -234,7 +234,7 @@ def recover_command(options: GlobalOptions, /, file: str, yes: bool, **flags: An
         if parse_node_id(node_id) is None:
             raise UsageError(
                 f"invalid node ID: {node_id!r}",
-                "run 'gossipcache node status' on the machine that you want to trust",
+                "run 'gossipcache status -v' on the machine that you want to trust",
             )
     client = ControlClient(options.home)
     if request.without:

@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import os
-import shutil
 import signal
 import time
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
-from datetime import timedelta
 from pathlib import Path
-from typing import NamedTuple, cast
+from typing import cast
 
 import click
 
@@ -22,7 +20,7 @@ from gossipcache.cli.options import (
     read_token_argument,
     request_options,
 )
-from gossipcache.cli.output import NamedTask, format_fields, format_record_health, format_task_name
+from gossipcache.cli.output import NamedTask, format_task_name
 from gossipcache.client.api import ControlClient
 from gossipcache.errors import (
     Conflict,
@@ -38,13 +36,11 @@ from gossipcache.errors import (
     from_code,
     normalize_error,
 )
-from gossipcache.home.directory import SYSTEM_SOCKET, Home, absolute_path, parse_ready_line
+from gossipcache.home.directory import Home, absolute_path, parse_ready_line
 from gossipcache.home.system_node import check_system_node_not_hidden
 from gossipcache.model.results import (
-    ClusterOverview,
     DrainResult,
     ErrorReport,
-    NodeStatus,
     UnreplicatedTasks,
 )
 from gossipcache.model.units import (
@@ -56,7 +52,6 @@ from gossipcache.model.units import (
 from gossipcache.requests import (
     DrainRequest,
     MembersRequest,
-    OverviewRequest,
     StatusRequest,
     StopRequest,
 )
@@ -77,11 +72,6 @@ STOP_TIMEOUT_S = 6.0
 KILL_TIMEOUT_S = 2.0
 BOOT_TIMEOUT_S = 300.0
 BOOT_RETRY_INTERVAL_S = 5.0
-_SOCKET_REASONS = {
-    "machine": "system-wide node",
-    "user": "default home",
-    "home": "set by --home or GOSSIPCACHE_HOME",
-}
 _NON_FATAL_PROBLEM_CODES = (NodeUnreachable.code, QuorumLost.code, Conflict.code, NoSpace.code)
 
 
@@ -495,27 +485,6 @@ def format_drain_result(result: DrainResult) -> str:
     return f"copied {result.copied} of {tasks} ({size})"
 
 
-@node_group.command("status", epilog=format_examples("node status"))
-@global_options
-def status_command(options: GlobalOptions) -> None:
-    """Show the node's status and disk usage.
-
-    The exit code is 4 if the node is not running.
-    """
-    client = ControlClient(options.home)
-    status = client.send(StatusRequest(), timeout_s=STATUS_TIMEOUT_S)
-    # Only the schedulers know the state of the records. A node of an older version has no overview.
-    overview = None
-    with suppress(NotFound):
-        overview = client.send(OverviewRequest(schedulers_only=True), timeout_s=STATUS_TIMEOUT_S)
-    local = _describe_local_state(options, client)
-    more = local._asdict()
-    if overview is not None:
-        more.update(degraded=overview.degraded, epoch=overview.epoch, problems=overview.problems)
-    options.print_result(status, lambda: _format_status(status, overview, local), **more)
-    options.warn_about_problems(overview.problems if overview else ())
-
-
 @node_group.command("ready", epilog=format_examples("node ready"))
 @global_options
 def ready_command(options: GlobalOptions) -> None:
@@ -555,34 +524,6 @@ def logs_command(options: GlobalOptions, lines: int, follow: bool) -> None:
     # Unlike -f, -F keeps following after the log is rotated.
     follow_flags = ["-F"] if follow else []
     os.execvp("tail", ["tail", "-n", str(lines), *follow_flags, str(home.log_path)])
-
-
-class _LocalState(NamedTuple):
-    """The part of `node status` that the client finds out for itself."""
-
-    control: str
-    """The path of the control socket."""
-    chosen: str
-    """Why that socket was selected; see `_SOCKET_REASONS`."""
-    disk_free_bytes: int | None
-    outputs: int
-    """The number of checkouts."""
-    outputs_bytes: int
-    outputs_path: str
-
-
-def _describe_local_state(options: GlobalOptions, client: ControlClient) -> _LocalState:
-    home, checkouts = client.home, options.open_checkouts()
-    if client.uses_system_node:
-        # Its home directory is private, and may be outside our container.
-        control, chosen, free_bytes = SYSTEM_SOCKET, "machine", None
-    else:
-        control, chosen = home.control_path, "user" if home.is_default else "home"
-        free_bytes = shutil.disk_usage(home.path).free
-    sizes = [checkout.size_bytes for checkout in checkouts.scan() if checkout.is_complete]
-    return _LocalState(
-        str(control), chosen, free_bytes, len(sizes), sum(sizes), str(checkouts.path)
-    )
 
 
 def _flags_to_settings(flags: dict[str, object]) -> dict[str, object]:
@@ -646,35 +587,3 @@ def _signal_node(home: Home, signum: signal.Signals) -> None:
             f"cannot stop the node in {home.path}: it is running on another host or in a container",
             "run 'gossipcache node stop' there",
         )
-
-
-def _format_status(
-    status: NodeStatus, overview: ClusterOverview | None, local: _LocalState
-) -> list[str]:
-    used_bytes = status.store_bytes
-    usage = f"{format_count(status.tasks, 'file')}, {format_size(used_bytes)} used"
-    fields = [
-        ("name", status.name),
-        ("id", status.id),
-        ("version", status.version),
-        ("pid", str(status.pid)),
-        ("uptime", str(timedelta(seconds=int(status.uptime_s)))),
-        ("socket", f"{local.control} ({_SOCKET_REASONS[local.chosen]})"),
-        ("address", status.listen or "none (standalone)"),
-        ("members", f"{status.members_alive} alive"),
-        ("cache", usage),
-    ]
-    if len(status.roles) == 1:
-        fields.append(("role", status.roles[0]))
-    if overview is not None and overview.degraded is not False:
-        fields.append(("records", format_record_health(overview)))
-    if status.quota_bytes:  # A node that is still running an older version omits it.
-        free_bytes = max(0, status.quota_bytes - used_bytes)
-        quota = f"{format_size(status.quota_bytes)}, {format_size(free_bytes)} free"
-        fields.append(("quota", quota))
-    if local.disk_free_bytes is not None:
-        fields.append(("disk", f"{format_size(local.disk_free_bytes)} free"))
-    if local.outputs:
-        size = format_size(local.outputs_bytes)
-        fields.append(("checkouts", f"{local.outputs}, {size} in {local.outputs_path}"))
-    return format_fields(fields)

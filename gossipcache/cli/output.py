@@ -13,7 +13,7 @@ import click
 import msgspec
 
 from gossipcache.errors import GossipcacheError
-from gossipcache.model.results import ClusterOverview, DiskUsage, Progress
+from gossipcache.model.results import ClusterOverview, DiskUsage, NodeStatus, Progress
 from gossipcache.model.units import escape_control_chars, format_count, format_size
 
 if TYPE_CHECKING:
@@ -221,9 +221,9 @@ def _format_sources(event: Progress) -> str:
     return format_count(len(event.sources), "source")
 
 
-def format_record_health(overview: ClusterOverview) -> str:
+def format_record_health(health: ClusterOverview | NodeStatus) -> str:
     """Describe why the records may lack a quorum, and their epoch."""
     state = "unknown, because no scheduler responded"
-    if overview.degraded:
+    if health.degraded:
         state = "degraded, because schedulers are offline"
-    return f"{state} (epoch {overview.epoch})" if overview.epoch else state
+    return f"{state} (epoch {health.epoch})" if health.epoch else state

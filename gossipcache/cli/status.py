@@ -2,14 +2,28 @@
 
 from __future__ import annotations
 
+import shutil
+from datetime import timedelta
+from typing import NamedTuple
+
 import click
+import msgspec
 
 from gossipcache.cli.options import GlobalOptions, format_examples, global_options
-from gossipcache.cli.output import format_address, format_table, format_task_name, format_usage
+from gossipcache.cli.output import (
+    format_address,
+    format_fields,
+    format_record_health,
+    format_table,
+    format_task_name,
+    format_usage,
+)
+from gossipcache.client.api import ControlClient
 from gossipcache.client.maintenance import collect_status
+from gossipcache.home.directory import SYSTEM_SOCKET
 from gossipcache.model.ids import MIRROR_PREFIX
-from gossipcache.model.results import MemberInfo, StatusResult, TransferInfo
-from gossipcache.model.units import format_size, format_truncated_list
+from gossipcache.model.results import MemberInfo, NodeStatus, StatusResult, TransferInfo
+from gossipcache.model.units import format_count, format_size, format_truncated_list
 
 MAX_MACHINES = 16
 MAX_TRANSFERS = 5
@@ -20,19 +34,60 @@ _STATE_NAMES = {
     "dead": "offline",
     "left": "stopped",
 }
+_SOCKET_REASONS = {
+    "machine": "system-wide node",
+    "user": "default home",
+    "home": "set by --home or GOSSIPCACHE_HOME",
+}
 
 
-@click.command("status", epilog=format_examples("status"))
+@click.command("status", epilog=format_examples("status", "status -v"))
+@click.option("-v", "--verbose", is_flag=True, help="Also show this node's ID, version and socket.")
 @global_options
-def status_command(options: GlobalOptions) -> None:
+def status_command(options: GlobalOptions, verbose: bool) -> None:
     """Show the machines, this one's disk and the running transfers.
 
     Anything that needs attention follows as a warning. The exit code is 4 if the node is not
-    running.
+    running. With --json, the details that -v shows are under 'node'.
     """
-    status = collect_status(options.connect())
-    options.print_result(status, lambda: _format_status(status))
+    client = options.connect()
+    status = collect_status(client)
+    lines = _format_status(status)
+    node = msgspec.structs.asdict(status.node)
+    if verbose or options.is_json:
+        local = _describe_local_state(options, client)
+        lines += ["", *_format_details(status.node, local)]
+        node.update(local._asdict(), problems=status.problems)
+    options.print_result(status, lambda: lines, node=node)
     options.warn_about_problems(status.problems)
+
+
+class _LocalState(NamedTuple):
+    """The details that the client finds out for itself."""
+
+    control: str
+    """The path of the control socket."""
+    chosen: str
+    """Why that socket was selected; see `_SOCKET_REASONS`."""
+    disk_free_bytes: int | None
+    outputs: int
+    """The number of checkouts."""
+    outputs_bytes: int
+    outputs_path: str
+
+
+def _describe_local_state(options: GlobalOptions, client: ControlClient) -> _LocalState:
+    home, checkouts = client.home, options.open_checkouts()
+    if client.uses_system_node:
+        # Its home directory is private, and may be outside our container.
+        control, chosen, free_bytes = SYSTEM_SOCKET, "machine", None
+    else:
+        control, chosen = home.control_path, "user" if home.is_default else "home"
+        free_bytes = shutil.disk_usage(home.path).free
+    sizes = [checkout.size_bytes for checkout in checkouts.scan() if checkout.is_complete]
+    return _LocalState(
+        str(control), chosen, free_bytes, len(sizes), sum(sizes), str(checkouts.path)
+    )
 
 
 def _format_status(status: StatusResult) -> list[str]:
@@ -64,6 +119,30 @@ def _format_machines(status: StatusResult) -> list[str]:
     if len(members) > len(shown):
         lines.append(f"and {len(members) - len(shown)} more; run 'gossipcache members'")
     return lines
+
+
+def _format_details(node: NodeStatus, local: _LocalState) -> list[str]:
+    quota_free_bytes = max(0, node.quota_bytes - node.store_bytes)
+    fields = [
+        ("name", node.name),
+        ("id", node.id),
+        ("version", node.version),
+        ("pid", str(node.pid)),
+        ("uptime", str(timedelta(seconds=int(node.uptime_s)))),
+        ("socket", f"{local.control} ({_SOCKET_REASONS[local.chosen]})"),
+        ("address", node.listen or "none (standalone)"),
+        ("machines", f"{node.members_alive} online"),
+        ("cache", f"{format_count(node.tasks, 'file')}, {format_size(node.store_bytes)} used"),
+        ("quota", f"{format_size(node.quota_bytes)}, {format_size(quota_free_bytes)} free"),
+    ]
+    if len(node.roles) == 1:
+        fields.append(("role", node.roles[0]))
+    if node.degraded is not False:
+        fields.append(("records", format_record_health(node)))
+    if local.outputs:
+        size = format_size(local.outputs_bytes)
+        fields.append(("checkouts", f"{local.outputs}, {size} in {local.outputs_path}"))
+    return format_fields(fields)
 
 
 def _format_transfer(transfer: TransferInfo) -> str:

@@ -23,7 +23,10 @@ def collect_status(client: ControlClient) -> StatusResult:
     send = partial(client.send, timeout_s=STATUS_TIMEOUT_S)
     node = send(requests.StatusRequest())
     members = send(requests.MembersRequest()).members
-    problems = send(requests.OverviewRequest(schedulers_only=True)).problems
+    # Only the schedulers know the state of the records.
+    overview = send(requests.OverviewRequest(schedulers_only=True))
+    node = replace(node, epoch=overview.epoch, degraded=overview.degraded)
+    problems = overview.problems
     missing = [pin for pin in send(requests.PinsRequest()) if pin.state == "missing"]
     if missing:
         message = f"cannot download the pinned file {missing[0].cid!r}: {missing[0].cause}"

@@ -16,9 +16,7 @@ def check_host(request: HttpRequest, address: Address) -> None:
     names = (address.host, "localhost", "127.0.0.1", "::1")
     if host in {str(Address(name, address.port)) for name in names}:
         return
-    raise NotPermitted(
-        f"invalid Host header: {host!r}", "use the address shown by 'gossipcache node status'"
-    )
+    raise NotPermitted(f"invalid Host header: {host!r}", f"use the address {address}")
 
 
 def check_same_origin(request: HttpRequest, *, allow_links: bool = False) -> None:

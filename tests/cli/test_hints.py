@@ -108,7 +108,7 @@ def test_checker_detects_unknown_command_or_flag(arguments: str, unknown: str | 
 
 
 def test_error_hint_repeats_home_option(run: RunCli, home: Home) -> None:
-    result = run("--json", "node", "status")
+    result = run("--json", "status")
     command = f"gossipcache --home {home.path} node start"
     assert command in result.err.splitlines()[1]
     assert command in result.error["hint"]

@@ -2,33 +2,8 @@
 
 from __future__ import annotations
 
-import os
-
-from gossipcache.home.directory import Home
 from tests.cli.conftest import RunCli
 from tests.embedded import EmbeddedDaemon
-
-
-def test_status_exits_4_when_node_is_stopped(run: RunCli, home: Home) -> None:
-    result = run("--json", "node", "status")
-    assert result.code == 4
-    assert result.error["code"] == "unreachable"
-
-
-def test_status_reports_node_id(run: RunCli, daemon: EmbeddedDaemon) -> None:
-    result = run("--json", "node", "status")
-    assert (result.code, result.json["id"]) == (0, daemon.node_id)
-
-
-def test_status_shows_quota_usage_and_free_space(run: RunCli, home: Home) -> None:
-    with EmbeddedDaemon(home, {"store.quota_bytes": "4MiB"}) as daemon:
-        daemon.put("x", os.urandom(2**20))
-        lines = run("node", "status").out.splitlines()
-        assert run("--json", "node", "status").json["disk_free_bytes"] > 0
-    fields = dict(line.split(maxsplit=1) for line in lines)
-    assert fields["cache:"] == "1 file, 1.0 MiB used"
-    assert fields["quota:"] == "4.0 MiB, 3.0 MiB free"
-    assert fields["disk:"].endswith(" free")
 
 
 def test_stop_is_idempotent(run: RunCli, daemon: EmbeddedDaemon) -> None:

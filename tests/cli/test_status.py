@@ -146,3 +146,27 @@ def test_status_does_not_start_node(run: RunCli, home: Home) -> None:
     with pytest.raises(NodeUnreachable):
         Cache(home.path).status()
     assert not home.is_locked()
+
+
+def test_status_is_unreachable_when_node_is_stopped(run: RunCli, home: Home) -> None:
+    result = run("--json", "status")
+    assert (result.code, result.error["code"]) == (4, "unreachable")
+
+
+def test_status_shows_details_only_when_verbose(run: RunCli, home: Home) -> None:
+    with EmbeddedDaemon(home, {"store.quota_bytes": "4MiB"}) as daemon:
+        daemon.put("x", os.urandom(MIB))
+        assert daemon.node_id not in run("status").out
+        details = run("status", "-v").out.split("\n\n")[-1]
+        fields = dict(line.split(maxsplit=1) for line in details.splitlines())
+        assert fields["id:"] == daemon.node_id
+    assert fields["cache:"] == "1 file, 1.0 MiB used"
+    assert fields["quota:"] == "4.0 MiB, 3.0 MiB free"
+
+
+def test_status_json_has_details_under_node(run: RunCli, daemon: EmbeddedDaemon) -> None:
+    node = run("--json", "status").json["node"]
+    assert (node["id"], node["pid"]) == (daemon.node_id, os.getpid())
+    assert (node["control"], node["chosen"]) == (str(daemon.home.control_path), "home")
+    assert (node["degraded"], node["problems"], node["outputs"]) == (False, [], 0)
+    assert node["disk_free_bytes"] > 0

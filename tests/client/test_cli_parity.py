@@ -49,6 +49,8 @@ def has_counterpart(cls: type, command: str, option: click.Option) -> bool:
     flag = next(flag for flag in option.opts if flag.startswith("--"))
     if flag in PRESENTATION_OPTIONS:
         return True
+    if (command, flag) == ("status", "--verbose"):
+        return True  # It prints more of the same result.
     if flag in CONSTRUCTOR_OPTIONS:
         return CONSTRUCTOR_OPTIONS[flag] in inspect.signature(cls).parameters
     if (command, flag) in METHOD_OPTIONS:

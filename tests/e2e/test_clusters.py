@@ -379,7 +379,7 @@ def test_recover_does_not_interrupt_export(tmp_path: Path) -> None:
 
         export = two.start_process(*GOSSIPCACHE_COMMAND, "export", "-i", "big", "-O", "copy")
         wait_until(lambda: received_bytes(two) > 2**20, "the export receives content")
-        trusted = run(three, "node", "status")["id"]
+        trusted = run(three, "status")["node"]["id"]
         done = run(
             one, "cluster", "recover", recovery, "--without", "machine-4", "--trust", trusted
         )
@@ -404,7 +404,7 @@ def test_recover_does_not_interrupt_export(tmp_path: Path) -> None:
 
 def received_bytes(machine: Machine) -> int:
     """Return the number of content bytes that the node has received."""
-    metrics = run(machine, "node", "status")["metrics"]
+    metrics = run(machine, "status")["node"]["metrics"]
     return int(metrics["received_bytes_piece"])
 
 

@@ -97,7 +97,7 @@ def test_node_runs_and_stops_when_stdout_is_blocked(home: Home, run: Run) -> Non
     )
     with subprocess.Popen(arguments, stdout=writing, stderr=writing) as node:
         wait_until_listening(ControlClient(home), LIMIT_S)
-        assert run("node", "status").returncode == 0
+        assert run("status").returncode == 0
         node.send_signal(signal.SIGTERM)
         assert node.wait(LIMIT_S) == 0
     os.close(writing)
@@ -111,7 +111,7 @@ def test_second_node_in_same_home_is_refused(foreground: subprocess.Popen[str], 
         refused = run("--json", "node", verb, "--name", "other")
         assert refused.returncode == 1
         assert json.loads(refused.stderr.splitlines()[-1])["error"]["code"] == "home_in_use"
-    assert run("node", "status").returncode == 0
+    assert run("status").returncode == 0
 
 
 @pytest.mark.slow
@@ -137,11 +137,11 @@ def test_start_status_stop(run: Run, home: Home) -> None:
     started = run("--json", "node", "start", "--name", "bg", "--log-format", "json")
     assert started.returncode == 0, started.stderr
     assert json.loads(started.stdout)["name"] == "bg"
-    status = json.loads(run("--json", "node", "status").stdout)
+    status = json.loads(run("--json", "status").stdout)["node"]
     assert status["listen"] == json.loads(started.stdout)["listen"]
     assert os.getsid(status["pid"]) == status["pid"], "a session of its own"
     assert run("node", "stop").returncode == 0
-    assert run("node", "status").returncode == 4
+    assert run("status").returncode == 4
     events = [json.loads(line) for line in home.log_path.read_text().splitlines()]
     assert {"ready", "stopping"} <= {event["event"] for event in events}
     seed = home.ensure_node_key_seed().hex()
@@ -202,7 +202,7 @@ def test_standalone_node_autostarts_and_is_replaced_by_node_start(
 def test_file_command_starts_stopped_member(run: Run, home: Home) -> None:
     created = json.loads(run("--json", "cluster", "init", "--listen", "127.0.0.1:0").stdout)
     assert run("node", "stop").returncode == 0
-    for command in ("node status", "doctor", "config show", "members"):
+    for command in ("status", "doctor", "config show", "members"):
         run(*command.split())
         assert not home.is_locked(), command
     assert run("ls").stderr.startswith("starting the node")
@@ -314,7 +314,7 @@ def test_node_reports_rlimits_it_cannot_raise(run: Run, home: Home) -> None:
     subprocess.run(
         build_command(home, "ls"), preexec_fn=limit_files, check=True, capture_output=True
     )
-    assert json.loads(run("--json", "node", "status").stdout)["low_limits"] == {
+    assert json.loads(run("--json", "status").stdout)["node"]["low_limits"] == {
         "RLIMIT_FSIZE": 2**30
     }
     assert "RLIMIT_FSIZE" in home.log_path.read_text()
@@ -363,7 +363,7 @@ def test_node_starts_again_after_sigkill(run: Run, home: Home) -> None:
     assert running is not None
     os.kill(running.pid, signal.SIGKILL)
     assert home.wait_until_unlocked(LIMIT_S)
-    assert run("node", "status").returncode == 4
+    assert run("status").returncode == 4
     assert run("node", "start").returncode == 0
 
 

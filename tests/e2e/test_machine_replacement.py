@@ -68,7 +68,7 @@ class Fleet:
 
     def kill(self, machines: list[Machine]) -> None:
         """Cut the power: the others see neither a goodbye nor a refused connection."""
-        pids = [run(machine, "node", "status")["pid"] for machine in machines]
+        pids = [run(machine, "status")["node"]["pid"] for machine in machines]
         with self._lock:
             for machine, pid in zip(machines, pids, strict=True):
                 self._network.unplug(machine)
@@ -131,7 +131,7 @@ def test_cluster_keeps_working_when_every_machine_is_replaced(tmp_path: Path) ->
                 fleet.kill([machine])
                 fleet.add()
                 fleet.wait_until_repaired()
-        assert {run(machine, "node", "status")["epoch"] for machine in fleet.live} <= {0, 1}
+        assert {run(machine, "status")["node"]["epoch"] for machine in fleet.live} <= {0, 1}
 
 
 def test_cluster_works_within_a_minute_when_all_schedulers_die(tmp_path: Path) -> None:

@@ -138,4 +138,4 @@ def test_node_is_rediscovered_after_address_change(tmp_path: Path, moving: int) 
         three.gossipcache("export", "-i", "file", "-O", "file")
         assert time.monotonic() - moved_at < 10
         assert (three.directory / "file").read_bytes() == file.read_bytes()
-        assert "10.77.0.99" in mover.gossipcache("node", "status").stdout
+        assert "10.77.0.99" in mover.gossipcache("status", "-v").stdout

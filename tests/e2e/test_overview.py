@@ -45,7 +45,7 @@ def test_status_doctor_log_and_metrics_report_conflict(tmp_path: Path) -> None:
     with create_cluster(tmp_path) as cluster:
         loser, *others = cluster.start(3)
         create_conflict(cluster, loser, others, "model")
-        assert "'model' (tag conflict-" in loser.run("node", "status").stderr
+        assert "'model' (tag conflict-" in loser.run("status").stderr
         assert "'model' (tag conflict-" in loser.run("doctor").stdout
         assert "kept under tag conflict-" in loser.home.log_path.read_text()
         assert "gossipcache_write_conflicts_total 1.0" in read_metrics(loser.home)
@@ -63,7 +63,7 @@ def test_status_doctor_log_and_metrics_report_degraded_records_and_epoch(tmp_pat
         lost.kill()
         wait_until(lambda: is_degraded(peer) is True, "the records are degraded")
         for node in (scheduler, peer):
-            status = node.run("node", "status")
+            status = node.run("status", "-v")
             assert "degraded, because schedulers are offline (epoch 1)" in status.stdout
             assert status.stderr.count(f"cluster forget {lost.name}") == 1
             assert "FAIL records: degraded" in node.run("doctor").stdout
@@ -71,8 +71,8 @@ def test_status_doctor_log_and_metrics_report_degraded_records_and_epoch(tmp_pat
 
         scheduler.client.call("POST", "/v1/forget", body={"names": [lost.name]})
         wait_until(lambda: is_degraded(peer) is False, "the records have a quorum")
-        assert "records" not in peer.run("node", "status").stdout
-        assert json.loads(peer.run("node", "status", "--json").stdout)["epoch"] == 2
+        assert "records" not in peer.run("status", "-v").stdout
+        assert json.loads(peer.run("status", "--json").stdout)["node"]["epoch"] == 2
         assert "gossipcache_records_epoch 2.0" in read_metrics(scheduler.home)
         log = scheduler.home.log_path.read_text()
         assert "records are degraded" in log

@@ -66,7 +66,7 @@ def has_imported_numpy(node: Node) -> bool:
 
 
 def measure_store_bytes(node: Node) -> int:
-    return int(run_json(node, "node", "status")["store_bytes"])
+    return int(run_json(node, "status")["node"]["store_bytes"])
 
 
 def test_replace_transfers_only_patch_and_delete_frees_it(tmp_path: Path) -> None:

@@ -139,7 +139,7 @@ def test_start_reports_join_failures(machines: list[Machine]) -> None:
         nobody = f"127.0.0.1:{closed.getsockname()[1]}"
         waiting = lonely.run("node", "start", "--join", nobody)
         assert waiting.returncode == 4
-        assert lonely.run("node", "status").returncode == 0, "it keeps trying"
+        assert lonely.run("status").returncode == 0, "it keeps trying"
         assert f"{nobody}: {os.strerror(errno.ECONNREFUSED)}" in waiting.stderr
         assert nobody in lonely.run("members").stderr
     assert stranger.run("cluster", "init", "--listen", "127.0.0.1:0").returncode == 0
@@ -147,7 +147,7 @@ def test_start_reports_join_failures(machines: list[Machine]) -> None:
     refused = stranger.run("node", "start", "--join", seed)
     assert refused.returncode == 10
     assert seed in refused.stderr
-    assert stranger.run("node", "status").returncode == 0
+    assert stranger.run("status").returncode == 0
     assert stranger.run("node", "restart").returncode == 0, "the rejected seed was not saved"
     copy.home.prepare()
     copy.home.key_path.write_bytes(first.home.key_path.read_bytes())

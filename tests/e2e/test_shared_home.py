@@ -14,7 +14,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("forked_commands")]
 
 
 def read_node_id(machine: Machine) -> str:
-    return str(json.loads(machine.gossipcache("--json", "node", "status").stdout)["id"])
+    return str(json.loads(machine.gossipcache("--json", "status").stdout)["node"]["id"])
 
 
 def test_hosts_keep_separate_identities_when_joining_concurrently(tmp_path: Path) -> None:

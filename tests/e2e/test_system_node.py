@@ -138,7 +138,7 @@ def test_library_checkout_is_owned_by_calling_user(shared: SharedMachine) -> Non
     assert path.startswith(f"/home/{BOB}/.cache/gossipcache/")
     assert shared.owner_and_mode(BOB, path) == f"{BOB} 400"
     shared.run(0, "cmp", path, f"/home/{ALICE}/model")
-    assert "checkouts: 1, " in shared.gossipcache(BOB, "node", "status").stdout
+    assert "checkouts: 1, " in shared.gossipcache(BOB, "status", "-v").stdout
     shared.gossipcache(ALICE, "delete", "model")
     shared.expect_denied(BOB, "gc")
     shared.run(BOB, "test", "!", "-e", path)
@@ -197,11 +197,11 @@ def test_command_waits_for_service_restart(shared: SharedMachine) -> None:
 @pytest.mark.slow
 def test_status_reports_which_node_was_selected(shared: SharedMachine) -> None:
     def chosen(user: int, *options: str) -> str:
-        told = shared.gossipcache(user, *options, "--json", "node", "status").stdout
-        return str(json.loads(told)["chosen"])
+        told = shared.gossipcache(user, *options, "--json", "status").stdout
+        return str(json.loads(told)["node"]["chosen"])
 
     assert chosen(ALICE) == chosen(0) == "machine"
-    assert "system-wide node" in shared.gossipcache(ALICE, "node", "status").stdout
+    assert "system-wide node" in shared.gossipcache(ALICE, "status", "-v").stdout
     own_home = ("--home", f"/home/{ALICE}/.local/share/gossipcache")
     shared.gossipcache(ALICE, *own_home, "node", "start")
     assert chosen(ALICE) == "user"
@@ -224,7 +224,7 @@ def test_user_outside_group_is_told_how_to_get_access(
 ) -> None:
     def warnings(members: str) -> tuple[str, str]:
         (tmp_path / "group").write_text(f"cache:x:{NODE}:{members}\ncarol:x:{CAROL}:\n")
-        status = shared.gossipcache(CAROL, "node", "status", exit_code=4).stderr
+        status = shared.gossipcache(CAROL, "status", exit_code=4).stderr
         return status, shared.gossipcache(CAROL, "ls", exit_code=4).stderr
 
     (tmp_path / "passwd").write_text(f"carol:x:{CAROL}:{CAROL}::/home/{CAROL}:/bin/sh\n")

@@ -156,7 +156,7 @@ def test_store_warning_is_logged_when_on_network_file_system(
 
 @pytest.mark.parametrize(
     "command",
-    ["node start", "node restart", "node stop", "node drain", "node status", "cluster init", "ls"],
+    ["node start", "node restart", "node stop", "node drain", "status", "cluster init", "ls"],
 )
 def test_command_is_refused_when_host_of_same_name_holds_home(
     default_home: Path, capsys: pytest.CaptureFixture[str], command: str

@@ -233,7 +233,7 @@ def test_logs_and_command_output_contain_no_keys(recorded: RecordedCluster) -> N
         Path(f"/proc/{recorded.one.pid}/cmdline").read_text(),
         Path(f"/proc/{recorded.one.pid}/environ").read_text(),
     ]
-    for command in (["node", "status"], ["config", "show"], ["doctor"], ["members"], ["ring"]):
+    for command in (["status"], ["config", "show"], ["doctor"], ["members"], ["ring"]):
         done = run_forked(
             [sys.executable, "-P", "-m", "gossipcache", "--home", str(recorded.one.home.path),
              "--json", *command],

@@ -17,7 +17,7 @@ export const token = {
   forget: () => sessionStorage.removeItem(TOKEN),
 };
 
-const UNREACHABLE = { code: "away", message: "the node is not responding", hint: "run 'gossipcache node status'" };
+const UNREACHABLE = { code: "away", message: "the node is not responding", hint: "run 'gossipcache status'" };
 
 function target(path, query) {
   const given = Object.entries(query).filter(([, value]) => value !== "" && value !== false && value !== null);

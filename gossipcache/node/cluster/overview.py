@@ -1,4 +1,4 @@
-"""Collect the status of the members, for the console's overview, `node status` and `doctor`.
+"""Collect the status of the members, for the console's overview, `status` and `doctor`.
 
 Members are polled only while somebody requests an overview, so an idle cluster sends nothing.
 """

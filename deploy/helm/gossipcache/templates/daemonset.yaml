@@ -125,7 +125,8 @@ spec:
             timeoutSeconds: 10
             periodSeconds: 10
           livenessProbe:
-            exec: { command: [gossipcache, node, status, --json] }
+            # Unlike `status`, this neither measures the disk nor waits for other nodes.
+            exec: { command: [gossipcache, members] }
             timeoutSeconds: 10
             periodSeconds: 60
           resources: {{- toYaml .Values.resources | nindent 12 }}
