@@ -27,7 +27,7 @@ from gossipcache.cli.options import (
     task_argument,
     yes_option,
 )
-from gossipcache.cli.output import format_address, format_fields, format_table
+from gossipcache.cli.output import format_address, format_fields, format_state, format_table
 from gossipcache.client.api import ControlClient
 from gossipcache.client.autostart import wait_until_listening
 from gossipcache.errors import Interrupted
@@ -52,7 +52,7 @@ MIN_REQUEST_TIMEOUT_S = 0.1
 def members_command(options: GlobalOptions, expect: int | None, timeout: float | None) -> None:
     """List the members of the cluster.
 
-    A member is alive if it responds to the cluster's probes; 'gossipcache doctor' also tests
+    A machine is online if it responds to the cluster's probes; 'gossipcache doctor' also tests
     connections to it. With --expect, the exit code is 5 if the count is not reached in time.
     """
     client = ControlClient(options.home)
@@ -188,9 +188,9 @@ def _format_cluster_settings(result: ClusterInfo) -> list[str]:
 def _format_members(members: Sequence[MemberInfo]) -> list[str]:
     """Return the table of members. It has roles and zones only if they tell the members apart."""
     columns: dict[str, Callable[[MemberInfo], str]] = {
-        "NAME": lambda member: member.name,
-        "STATE": lambda member: f"disk {member.disk_fault}" if member.disk_fault else member.state,
+        "MACHINE": lambda member: member.name,
         "ADDRESS": lambda member: format_address(member.address),
+        "STATE": format_state,
     }
     if any(len(member.roles) == 1 for member in members):
         columns["ROLES"] = _format_roles

@@ -13,7 +13,7 @@ import click
 import msgspec
 
 from gossipcache.errors import GossipcacheError
-from gossipcache.model.results import ClusterOverview, DiskUsage, NodeStatus, Progress
+from gossipcache.model.results import ClusterOverview, DiskUsage, MemberInfo, NodeStatus, Progress
 from gossipcache.model.units import escape_control_chars, format_count, format_size
 
 if TYPE_CHECKING:
@@ -21,6 +21,12 @@ if TYPE_CHECKING:
 
 # Matches a quoted command, unless it is meant for another machine or the text refers to its output.
 _LOCAL_COMMAND_PATTERN = r"(['`])gossipcache (?!--home)(?![^'`]*\1 (?:there\b|print|on (?!this\b)))"
+_STATE_NAMES = {
+    "alive": "online",
+    "suspect": "not responding",
+    "dead": "offline",
+    "left": "stopped",
+}
 
 
 def format_machine_name(name: str, node_id_hex: str) -> str:
@@ -107,6 +113,11 @@ def format_transfer_size(size_bytes: int, network_bytes: int) -> str:
 def format_address(address: str) -> str:
     """Return `address`, or `local` for a standalone node, which does not listen on a port."""
     return "local" if address.endswith(":0") else address
+
+
+def format_state(member: MemberInfo) -> str:
+    """Return the text of the STATE column, in `status` and `members`."""
+    return f"disk {member.disk_fault}" if member.disk_fault else _STATE_NAMES[member.state]
 
 
 def format_reason(reason: str) -> str:

@@ -14,6 +14,7 @@ from gossipcache.cli.output import (
     format_address,
     format_fields,
     format_record_health,
+    format_state,
     format_table,
     format_task_name,
     format_usage,
@@ -28,12 +29,6 @@ from gossipcache.model.units import format_count, format_size, format_truncated_
 MAX_MACHINES = 16
 MAX_TRANSFERS = 5
 MAX_SOURCES = 3
-_STATE_NAMES = {
-    "alive": "online",
-    "suspect": "not responding",
-    "dead": "offline",
-    "left": "stopped",
-}
 _SOCKET_REASONS = {
     "machine": "system-wide node",
     "user": "default home",
@@ -107,9 +102,8 @@ def _format_status(status: StatusResult) -> list[str]:
 
 def _format_machines(status: StatusResult) -> list[str]:
     def describe(member: MemberInfo) -> str:
-        if member.disk_fault:
-            return f"disk {member.disk_fault}"
-        return "this machine" if member.id == status.node.id else _STATE_NAMES[member.state]
+        is_local = member.id == status.node.id
+        return "this machine" if is_local and not member.disk_fault else format_state(member)
 
     # In a large cluster, the machines that need attention must not be the ones that are cut off.
     members = sorted(status.members, key=lambda member: (describe(member) == "online", member.name))
@@ -136,7 +130,7 @@ def _format_details(node: NodeStatus, local: _LocalState) -> list[str]:
         ("quota", f"{format_size(node.quota_bytes)}, {format_size(quota_free_bytes)} free"),
     ]
     if len(node.roles) == 1:
-        fields.append(("role", node.roles[0]))
+        fields.append(("roles", node.roles[0]))
     if node.degraded is not False:
         fields.append(("records", format_record_health(node)))
     if local.outputs:

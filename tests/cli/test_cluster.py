@@ -43,7 +43,18 @@ def test_members_shows_roles_and_zones_only_when_set(
 ) -> None:
     with EmbeddedDaemon(home, settings):
         header = run("members").out.splitlines()[0]
-    assert header.split() == ["NAME", "STATE", "ADDRESS", *columns, "ID"]
+    assert header.split() == ["MACHINE", "ADDRESS", "STATE", *columns, "ID"]
+
+
+def test_members_describes_machine_as_status_does(run: RunCli, daemon: EmbeddedDaemon) -> None:
+    daemon.add_peer()
+
+    def find_row(command: str) -> list[str]:
+        return next(row.split() for row in run(command).out.splitlines() if row.startswith("peer"))
+
+    name, address, state = find_row("status")
+    assert find_row("members")[:3] == [name, address, state]
+    assert state == "online"
 
 
 def test_members_exits_4_when_node_never_starts(run: RunCli) -> None:

@@ -180,8 +180,8 @@ class StatusReporter:
                 if self._count_alive_members() == expect:
                     return self.list_members()
                 await membership.wait_for_change(seen)
-        alive = format_count(self._count_alive_members(), "member is", "members are")
-        message = f"timed out after {timeout_s:.3g} s: {alive} alive, expected {expect}"
+        online = format_count(self._count_alive_members(), "machine is", "machines are")
+        message = f"timed out after {timeout_s:.3g} s: {online} online, expected {expect}"
         problems = membership.list_problems()
         if problems:
             raise TimedOut(f"{message}: {problems[0].message}", problems[0].hint)
