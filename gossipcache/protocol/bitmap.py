@@ -2,6 +2,9 @@
 
 A bitmap is an integer in which bit `i` represents piece `i`. Peers exchange slices of bitmaps
 (`Have`), while reports to schedulers are run-length encoded (`PieceRun`).
+
+The operators for sets are used as they are: `a | b` is the union, `a & b` the intersection, and
+`a & ~b` the difference. Other arithmetic on bitmaps has a name here.
 """
 
 from __future__ import annotations
@@ -63,7 +66,7 @@ class PieceSet(Collection[int]):
         return PieceSet(self.bits & ~indexes_to_bitmap(pieces, self.total), self.total)
 
     def __contains__(self, index: object) -> bool:
-        return isinstance(index, int) and index >= 0 and bool(self.bits >> index & 1)
+        return isinstance(index, int) and index >= 0 and has_piece(self.bits, index)
 
     def __iter__(self) -> Iterator[int]:
         for run in bitmap_to_runs(self.bits):
@@ -104,6 +107,10 @@ def decode_have(have: Have, total: int) -> int:
     return pieces
 
 
+def piece_to_bitmap(index: int) -> int:
+    return 1 << index
+
+
 def range_to_bitmap(pieces: range) -> int:
     """Return the bitmap of a range of consecutive pieces."""
     return (1 << pieces.stop) - (1 << pieces.start)
@@ -113,9 +120,39 @@ def full_bitmap(piece_count: int) -> int:
     return (1 << piece_count) - 1
 
 
+def has_piece(bitmap: int, index: int) -> bool:
+    return bool(bitmap >> index & 1)
+
+
+def keep_first_piece(bitmap: int) -> int:
+    """Return the bitmap of only the lowest piece, or 0 if there is none."""
+    # In two's complement, negation inverts every bit above the lowest one that is set.
+    return bitmap & -bitmap
+
+
+def keep_pieces_from(bitmap: int, start: int) -> int:
+    """Return the bitmap without the pieces below index `start`."""
+    return bitmap >> start << start
+
+
+def keep_run_starts(bitmap: int) -> int:
+    """Return the bitmap of the first piece of each run of consecutive pieces."""
+    return bitmap & ~shift_to_next_pieces(bitmap)
+
+
+def shift_to_next_pieces(bitmap: int) -> int:
+    """Return the bitmap of the pieces that directly follow a piece of `bitmap`."""
+    return bitmap << 1
+
+
 def find_first_piece(bitmap: int) -> int:
     """Return the lowest index in a bitmap that is not empty."""
-    return (bitmap & -bitmap).bit_length() - 1
+    return keep_first_piece(bitmap).bit_length() - 1
+
+
+def find_span(bitmap: int) -> range:
+    """Return the shortest range that contains all pieces of a bitmap that is not empty."""
+    return range(find_first_piece(bitmap), bitmap.bit_length())
 
 
 def runs_to_bitmap(runs: Iterable[PieceRun], piece_count: int) -> int:
@@ -159,4 +196,4 @@ def split_runs_for_message(runs: list[PieceRun]) -> tuple[tuple[PieceRun, ...], 
 def stripes_to_bitmap(stripes: int, piece_count: int) -> int:
     """Expand a stripe mask to the bitmap of all pieces in those stripes."""
     rows = -(-piece_count // STRIPE_COUNT)
-    return int.from_bytes(bytes([stripes]) * rows, "little") & (1 << piece_count) - 1
+    return int.from_bytes(bytes([stripes]) * rows, "little") & full_bitmap(piece_count)

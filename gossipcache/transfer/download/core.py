@@ -28,7 +28,14 @@ from operator import attrgetter, itemgetter
 from gossipcache.model.config import TransferConfig
 from gossipcache.model.ids import NodeId
 from gossipcache.model.timeouts import PIECE_TIMEOUT_S
-from gossipcache.protocol.bitmap import find_first_piece, range_to_bitmap
+from gossipcache.protocol.bitmap import (
+    find_span,
+    keep_first_piece,
+    keep_run_starts,
+    piece_to_bitmap,
+    range_to_bitmap,
+    shift_to_next_pieces,
+)
 from gossipcache.protocol.blob import BlobInfo
 from gossipcache.protocol.messages.schedule import PieceNeed
 from gossipcache.protocol.messages.transfer import MAX_PIECES_PER_REQUEST
@@ -375,7 +382,8 @@ class DownloadCore:
             return PieceNeed(0, 0)
         is_stalled = now >= self.stalled_since + PARENT_OPEN_TIMEOUT_S
         is_blocked = is_stalled or self.has_blocked_reader
-        return PieceNeed(find_first_piece(needed), needed.bit_length(), is_blocked)
+        span = find_span(needed)
+        return PieceNeed(span.start, span.stop, is_blocked)
 
     def collect_faults(self, now: float) -> tuple[ParentFault, ...]:
         """Return the latest fault of each parent that has not delivered a piece since."""
@@ -808,19 +816,21 @@ class DownloadCore:
     @property
     def _blocked_pieces(self) -> int:
         """The bitmap of the first piece of each range that readers have prioritized."""
-        return self._demand.pieces & ~(self._demand.pieces << 1)
+        return keep_run_starts(self._demand.pieces)
 
     def _apply_demand(self) -> None:
         """Decide which of the readers' pieces can wait for the swarm."""
         demand, picker = self._demand, self._picker
         picker.wanted = picker.all_pieces if demand.fetch_all else demand.wanted
         picker.readahead = demand.pieces
-        # A reader has not read sequentially if the piece before its own is missing.
-        sought = self._blocked_pieces & (picker.missing << 1 | 1)
+        # A reader has not read sequentially if the piece before its own is missing, or if
+        # there is none.
+        after_gap = shift_to_next_pieces(picker.missing) | piece_to_bitmap(0)
+        sought = self._blocked_pieces & after_gap
         if not picker.wanted & picker.missing & ~demand.pieces:
             # Parallel ranges arrive in any order, so they look like seeks. But seeds have nothing
             # else to suggest, so it is enough to hurry the first one.
-            sought &= demand.pieces & -demand.pieces
+            sought &= keep_first_piece(demand.pieces)
         picker.priority = demand.pieces & (sought | self._overdue_pieces | ~picker.wanted)
 
     def _check_overdue_pieces(self) -> None:

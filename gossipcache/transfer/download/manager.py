@@ -19,7 +19,13 @@ import trio
 
 from gossipcache.errors import Interrupted, TaskNotFound
 from gossipcache.model.ids import BlobId, NodeId, TaskId
-from gossipcache.protocol.bitmap import PieceSet, find_first_piece, range_to_bitmap
+from gossipcache.protocol.bitmap import (
+    PieceSet,
+    find_span,
+    full_bitmap,
+    has_piece,
+    range_to_bitmap,
+)
 from gossipcache.protocol.messages.schedule import PieceNeed
 from gossipcache.protocol.swarm import NO_CROSS_ZONE_PLAN, PieceReport
 from gossipcache.system.concurrency import BackgroundTasks, unwrap_single_error
@@ -123,7 +129,7 @@ class DownloadHandle:
 
     async def wait_for_piece(self, index: int) -> None:
         """Wait until piece `index` is readable, or raise the error that stopped the download."""
-        while not self._present >> index & 1:
+        while not has_piece(self._present, index):
             await self._wait_for_change()
 
     async def wait_written(self) -> DownloadResult:
@@ -161,7 +167,7 @@ class DownloadHandle:
         """Mark the blob as complete but not yet durable."""
         self._written = outcome
         self._is_started = True
-        self._present = (1 << self._piece_count) - 1
+        self._present = full_bitmap(self._piece_count)
         self._wake_waiters()
 
     def notify_finished(self, outcome: DownloadResult | BaseException) -> None:
@@ -305,7 +311,7 @@ class _SharedDownload:
         wanted |= readahead
         if readahead and pieces:
             # The ranges have one reader, so only the first of their pieces can become overdue.
-            pieces = range_to_bitmap(range(find_first_piece(pieces), pieces.bit_length()))
+            pieces = range_to_bitmap(find_span(pieces))
         if self._waiters and self._first.into is None:
             fetch_all = True
         may_seek = any(caller.handle.may_seek for caller in self._callers) or not self._callers
@@ -322,7 +328,7 @@ class _SharedDownload:
             files |= handle.file_pieces
         if len(handles) < MIN_PARALLEL_RANGES or ranges.bit_count() < MIN_PARALLEL_PIECES:
             return 0
-        span = range(find_first_piece(ranges), ranges.bit_length())
+        span = find_span(ranges)
         covered = ranges | (self._demand.present_pieces or 0)
         if range_to_bitmap(span) & ~covered:
             return 0

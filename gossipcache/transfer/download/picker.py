@@ -14,7 +14,14 @@ from collections import deque
 from collections.abc import Collection
 
 from gossipcache.model.ids import NodeId
-from gossipcache.protocol.bitmap import find_first_piece, stripes_to_bitmap
+from gossipcache.protocol.bitmap import (
+    find_first_piece,
+    full_bitmap,
+    has_piece,
+    keep_pieces_from,
+    piece_to_bitmap,
+    stripes_to_bitmap,
+)
 from gossipcache.protocol.swarm import CrossZonePlan
 
 MAX_RECENT_HAVE_BATCHES = 32
@@ -38,7 +45,7 @@ class PiecePicker:
     def __init__(self, piece_count: int, rng: random.Random) -> None:
         self._piece_count = piece_count
         self._rng = rng
-        self.all_pieces = (1 << piece_count) - 1
+        self.all_pieces = full_bitmap(piece_count)
         self.missing = self.all_pieces
         self.unrequested = self.missing
         """Missing pieces that no parent is expected to deliver."""
@@ -82,7 +89,7 @@ class PiecePicker:
 
     def remove_parent_piece(self, parent: NodeId, index: int) -> None:
         """Record that `parent` does not have piece `index`, because it rejected our request."""
-        self._parent_pieces[parent] = self._parent_pieces.get(parent, 0) & ~(1 << index)
+        self._parent_pieces[parent] = self._parent_pieces.get(parent, 0) & ~piece_to_bitmap(index)
         self._rarity = None
 
     def remove_parent(self, parent: NodeId) -> None:
@@ -95,11 +102,9 @@ class PiecePicker:
 
     def can_serve(self, parent: NodeId, index: int) -> bool:
         """Return whether `parent` has piece `index` and the cross-zone plan permits fetching it."""
-        has_piece = parent in self._super_seeds or self._parent_pieces.get(parent, 0) >> index & 1
-        return bool(
-            has_piece
-            and (parent not in self._cross_zone_parents or self._stripe_pieces >> index & 1)
-        )
+        if parent in self._cross_zone_parents and not has_piece(self._stripe_pieces, index):
+            return False
+        return parent in self._super_seeds or has_piece(self._parent_pieces.get(parent, 0), index)
 
     @property
     def pickable_pieces(self) -> int:
@@ -151,7 +156,7 @@ class PiecePicker:
             return 0
         candidates = self.untried_pieces & self._parent_pieces.get(parent, 0) & ~exclude
         count = 0
-        while count < limit and candidates >> index + count + 1 & 1:
+        while count < limit and has_piece(candidates, index + count + 1):
             count += 1
             self.mark_requested(parent, index + count)
         return count
@@ -182,9 +187,9 @@ class PiecePicker:
 
     def mark_requested(self, parent: NodeId, index: int) -> int:
         """Record that piece `index` was requested from `parent`, and return `index`."""
-        self.unrequested &= ~(1 << index)
+        self.unrequested &= ~piece_to_bitmap(index)
         if parent in self._super_seeds:
-            self._super_seeds[parent] |= 1 << index
+            self._super_seeds[parent] |= piece_to_bitmap(index)
         return index
 
     def pop_unreported_pieces(self, parent: NodeId) -> int:
@@ -214,8 +219,12 @@ class PiecePicker:
 
         With `is_in_flight`, it may still arrive, so other pieces are picked first.
         """
-        self.unrequested |= self.missing & 1 << index
-        self._hedgeable = self._hedgeable & ~(1 << index) | is_in_flight << index
+        piece = piece_to_bitmap(index)
+        self.unrequested |= self.missing & piece
+        if is_in_flight:
+            self._hedgeable |= piece
+        else:
+            self._hedgeable &= ~piece
 
     def mark_present(self, pieces: int) -> None:
         self.missing &= ~pieces
@@ -252,8 +261,7 @@ class PiecePicker:
             candidates,
         )
         start = self._rng.randrange(self._piece_count)
-        above = candidates >> start
-        return start + find_first_piece(above) if above else find_first_piece(candidates)
+        return find_first_piece(keep_pieces_from(candidates, start) or candidates)
 
     def _get_rarity_levels(self) -> list[int]:
         """Return a list of bitmaps that rank the pieces by availability.

@@ -16,6 +16,13 @@ from collections import deque
 from dataclasses import dataclass, field
 
 from gossipcache.model.ids import NodeId
+from gossipcache.protocol.bitmap import (
+    full_bitmap,
+    has_piece,
+    keep_first_piece,
+    keep_pieces_from,
+    piece_to_bitmap,
+)
 
 SUGGESTION_BATCH_PIECES = 4
 """Pieces per suggestion. The next one is sent when the child has requested all but one piece."""
@@ -76,7 +83,8 @@ class SuperSeeder:
 
     def __init__(self, piece_count: int, start: int) -> None:
         """Start suggesting pieces at index `start`. Each seed should use a different index."""
-        self._all_pieces = (1 << piece_count) - 1
+        self._all_pieces = full_bitmap(piece_count)
+        self._piece_count = piece_count
         self._start = start
         self._unsuggested = self._all_pieces
         self._unsent = self._all_pieces
@@ -89,7 +97,7 @@ class SuperSeeder:
     @property
     def is_blob_too_small(self) -> bool:
         """Whether all pieces fit in a single suggestion, which makes super-seeding pointless."""
-        return not self._all_pieces >> SUGGESTION_BATCH_PIECES
+        return self._piece_count <= SUGGESTION_BATCH_PIECES
 
     @property
     def has_sole_child(self) -> bool:
@@ -138,7 +146,7 @@ class SuperSeeder:
         """
         state = self._children.pop(child, _ChildSuggestions(0))
         for index, _ in state.recent_requests:
-            self._unsent |= 1 << index
+            self._unsent |= piece_to_bitmap(index)
         self._unsuggested |= (state.suggested | state.requested) & self._unsent
 
     def has_child(self, child: NodeId) -> bool:
@@ -151,17 +159,17 @@ class SuperSeeder:
 
     def record_request(self, child: NodeId, index: int) -> bool:
         """Record a request for piece `index`. Return whether `child` needs a new suggestion."""
-        self._unsent &= ~(1 << index)
-        self._unsuggested &= ~(1 << index)
+        self._unsent &= ~piece_to_bitmap(index)
+        self._unsuggested &= ~piece_to_bitmap(index)
         state = self._children.get(child)
         if state is None:
             return False
-        if not state.suggested >> index & 1:
+        if not has_piece(state.suggested, index):
             # A reader has moved here, and will probably need the following pieces.
             state.start = index
             if self.has_sole_child:
                 state.requested |= state.suggested  # Do not wait until these are used up.
-        state.requested |= 1 << index
+        state.requested |= piece_to_bitmap(index)
         state.recent_requests.append((index, self._finished_requests))
         state.open_requests += 1
         return state.needs_suggestion
@@ -191,8 +199,8 @@ class SuperSeeder:
         """
         self._finished_requests += 1
         if lost is not None:
-            self._unsent |= 1 << lost
-            self._unsuggested |= 1 << lost
+            self._unsent |= piece_to_bitmap(lost)
+            self._unsuggested |= piece_to_bitmap(lost)
         state = self._children.get(child)
         if state is not None and state.open_requests:  # It may predate a reconnect.
             state.open_requests -= 1
@@ -215,7 +223,7 @@ class SuperSeeder:
         return self._build_suggestion(state)
 
     def _build_suggestion(self, state: _ChildSuggestions) -> int:
-        count = self._all_pieces.bit_length()
+        count = self._piece_count
         if state.last_suggestion and not state.last_suggestion & ~state.fetched_elsewhere:
             # Another seed is suggesting the same pieces just ahead of us, so jump elsewhere.
             state.start = (state.start + count * 2 // 5) % count
@@ -231,8 +239,8 @@ class SuperSeeder:
             candidates = self._find_suggestion_candidates(state)
             if not candidates:
                 break
-            ahead = candidates >> state.start << state.start or candidates
-            piece = ahead & -ahead
+            ahead = keep_pieces_from(candidates, state.start) or candidates
+            piece = keep_first_piece(ahead)
             self._unsuggested &= ~piece
             state.suggested |= piece
             pieces |= piece
@@ -247,9 +255,7 @@ class SuperSeeder:
         """
         # With few pieces per child, most of the blob is suggested at any time and about to be
         # requested, so suggesting those pieces again would upload all of them twice.
-        is_crowded = (
-            2 * SUGGESTION_BATCH_PIECES * self._count_active() > self._all_pieces.bit_length()
-        )
+        is_crowded = 2 * SUGGESTION_BATCH_PIECES * self._count_active() > self._piece_count
         # A child that has run out of wanted pieces may want more soon, so unwanted ones count too.
         is_exhausted = not self._unsuggested & ~(state.suggested | state.fetched_elsewhere)
         if is_exhausted and not is_crowded:
@@ -273,7 +279,7 @@ class SuperSeeder:
             )
             for index, finished_then in waiting:
                 if self._finished_requests - finished_then > threshold:
-                    late |= 1 << index
+                    late |= piece_to_bitmap(index)
         late &= ~self._resuggested
         self._resuggested |= late
         return late
