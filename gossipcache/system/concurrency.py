@@ -228,6 +228,11 @@ class Future(Generic[T]):
         self.done = trio.Event()
         self._outcome: T | GossipcacheError = interrupted
 
+    @property
+    def result(self) -> T | None:
+        """The result of the work, or None unless it has succeeded."""
+        return None if isinstance(self._outcome, GossipcacheError) else self._outcome
+
     def set(self, outcome: T | GossipcacheError) -> None:
         self._outcome = outcome
         self.done.set()
@@ -244,6 +249,33 @@ class Future(Generic[T]):
         if isinstance(self._outcome, GossipcacheError):
             raise self._outcome
         return self._outcome
+
+
+@asynccontextmanager
+async def run_alongside(work: Callable[[], Awaitable[T]]) -> AsyncIterator[Future[T]]:
+    """Run `work` until the end of the block at most, and yield its future.
+
+    The first exception of either cancels the other, and is raised without an exception group.
+    """
+    future = Future[T](Interrupted("the work was cancelled"))
+    failures: list[Exception] = []
+
+    async def run() -> None:
+        try:
+            future.set(await work())
+        except Exception as error:
+            failures.append(error)
+            nursery.cancel_scope.cancel()
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(run)
+        try:
+            yield future
+        except Exception as error:
+            failures.append(error)
+        nursery.cancel_scope.cancel()
+    if failures:
+        raise failures[0]
 
 
 class SharedJobs(Generic[K, T]):

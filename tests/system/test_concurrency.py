@@ -18,6 +18,7 @@ from gossipcache.system.concurrency import (
     BackgroundTasks,
     Future,
     log_errors,
+    run_alongside,
     run_and_log_errors,
     run_in_thread,
     supervise,
@@ -158,3 +159,31 @@ def test_run_in_thread_waits_for_work_when_interrupted_at_start(
     finally:
         signal.signal(signal.SIGINT, previous)
     assert results == ["done"]
+
+
+async def test_run_alongside_overlaps_work_with_block(autojump_clock: MockClock) -> None:
+    async def work() -> str:
+        await trio.sleep(2)
+        return "done"
+
+    async with run_alongside(work) as future:
+        await trio.sleep(1)
+        early_result = future.result
+        assert await future.wait() == future.result == "done"
+    assert early_result is None
+    assert trio.current_time() == 2
+
+
+async def test_run_alongside_cancels_block_when_work_fails(autojump_clock: MockClock) -> None:
+    async def work() -> None:
+        raise NoSpace("the disk is full")
+
+    with trio.fail_after(1), pytest.raises(NoSpace):
+        async with run_alongside(work):
+            await trio.sleep_forever()
+
+
+async def test_run_alongside_cancels_work_when_block_fails(autojump_clock: MockClock) -> None:
+    with trio.fail_after(1), pytest.raises(NoSpace):
+        async with run_alongside(trio.sleep_forever):
+            raise NoSpace("the disk is full")
