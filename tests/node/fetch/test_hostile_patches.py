@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
@@ -80,13 +81,13 @@ async def publish(
     """Publish a version with the given bases and patches, newest first, on the attacker."""
 
     @asynccontextmanager
-    async def attach(_creator: object, item: Publication, _tracker: object) -> AsyncIterator[None]:
-        item.content = blob = make_blob(content, leaf_size)
+    async def attach(
+        _creator: object, item: Publication, _tracker: object
+    ) -> AsyncIterator[Publication]:
+        blob = make_blob(content, leaf_size)
         listed = tuple(describe_patch(*pair) for pair in patches)
-        item.manifest = replace(
-            item.manifest, leaf_size=leaf_size, root=blob.info.root, patches=listed
-        )
-        yield
+        manifest = replace(item.manifest, leaf_size=leaf_size, root=blob.info.root, patches=listed)
+        yield dataclasses.replace(item, manifest=manifest, content=blob)
 
     with mock.patch.object(PatchCreator, "attach_patch", attach):
         await world.import_content(ATTACKER, cid, 0, content=content, replace=True, **options)
@@ -317,11 +318,14 @@ def test_export_falls_back_when_only_holder_of_patch_trickles() -> None:
 )
 def test_import_succeeds_when_base_is_hostile(fields: dict[str, object]) -> None:
     @asynccontextmanager
-    async def attach(_creator: object, item: Publication, _tracker: object) -> AsyncIterator[None]:
-        item.manifest = replace(item.manifest, **fields)
-        item.content = blob = make_blob(OLD, item.manifest.leaf_size)
-        item.manifest = replace(item.manifest, root=blob.info.root)
-        yield
+    async def attach(
+        _creator: object, item: Publication, _tracker: object
+    ) -> AsyncIterator[Publication]:
+        manifest = replace(item.manifest, **fields)
+        blob = make_blob(OLD, manifest.leaf_size)
+        yield dataclasses.replace(
+            item, manifest=replace(manifest, root=blob.info.root), content=blob
+        )
 
     async def test(world: SimCluster) -> None:
         with mock.patch.object(PatchCreator, "attach_patch", attach):
