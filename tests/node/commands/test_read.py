@@ -13,7 +13,7 @@ import pytest
 
 from gossipcache import open_node
 from gossipcache.errors import IntegrityError
-from gossipcache.node.commands import read, read_cache
+from gossipcache.node.commands import read_blob, read_cache
 from gossipcache.transfer.store.integrity import read_leaves
 from tests.node.harness import PIECE_BYTES, SimCluster, query, run_in_cluster
 
@@ -24,7 +24,7 @@ CONTENT = os.urandom(4 * LEAF_BYTES)
 @pytest.fixture
 def hashed() -> Iterator[Mock]:
     """Record the calls that read and hash leaves."""
-    with patch.object(read, "read_leaves", side_effect=read_leaves) as mock:
+    with patch.object(read_blob, "read_leaves", side_effect=read_leaves) as mock:
         yield mock
 
 

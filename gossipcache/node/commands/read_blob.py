@@ -1,0 +1,306 @@
+"""Verified ranges of one blob, from the store or while it is downloading."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Callable, Mapping
+from contextlib import AsyncExitStack
+from dataclasses import dataclass
+from functools import partial
+
+import trio
+
+from gossipcache.errors import (
+    Conflict,
+    NodeUnreachable,
+    NoSpace,
+)
+from gossipcache.model.ids import NodeId, format_task_name
+from gossipcache.node.commands.read_cache import ReadCache
+from gossipcache.node.fetch.fetcher import Fetcher
+from gossipcache.node.progress import MIN_REPORTED_STALL_S, ProgressTracker
+from gossipcache.node.space.manager import Priority
+from gossipcache.protocol.blob import BlobInfo
+from gossipcache.protocol.tar import TaskByteRange
+from gossipcache.system.env import Env
+from gossipcache.system.filesystem import DiskFile
+from gossipcache.transfer.download.manager import DOWNLOAD_LINGER_S, DownloadHandle
+from gossipcache.transfer.merkle import DigestTree
+from gossipcache.transfer.store.integrity import read_leaves
+from gossipcache.transfer.store.rows import Blob, Reference
+from gossipcache.transfer.store.store import Store
+
+READAHEAD_BYTES = 16 * 2**20
+"""When a reader blocks on a piece, this much of the data ahead of it is prioritized too."""
+
+
+class _StoredFile:
+    """A blob's file in the store, which is opened on first use. The methods block."""
+
+    def __init__(self, store: Store, info: BlobInfo, tree: DigestTree | None) -> None:
+        self.tree = tree
+        self._store = store
+        self._info = info
+        self._file: DiskFile | None = None
+        self._row: Blob | None = None
+        """The blob's row at the time when `_file` was opened."""
+
+    @property
+    def is_open(self) -> bool:
+        return self._file is not None
+
+    def open(self) -> tuple[DiskFile, DigestTree]:
+        blob_id = self._info.blob_id
+        if self._file is None or self.tree is None:
+            self._row = self._store.catalog.get_blob(blob_id)
+            if self.tree is None:
+                self.tree, self._file = self._store.open_with_tree(blob_id)
+            else:
+                self._file = self._store.open(blob_id)
+        return self._file, self.tree
+
+    def close(self) -> None:
+        if self._file is not None:
+            self._file.close()
+
+    def close_if_moved(self) -> None:
+        """Close the file if an import has completed the blob, in a new file."""
+        if self._row is None:
+            return
+        if self._row.location != self._store.catalog.get_blob(self._info.blob_id).location:
+            self.close()
+            self._file = None
+
+    def read_leaves(self, leaves: range) -> bytes:
+        file, tree = self.open()
+        return read_leaves(file, self._info, tree, leaves)
+
+
+@dataclass
+class _ScratchFile:
+    """A sparse temporary file, which keeps only the data from the read position on."""
+
+    file: DiskFile
+    leaf_size: int
+    discarded_bytes: int = 0
+    """How much of the start of the file has been freed."""
+
+    def consume_leaves(self, leaves: range) -> bytes:
+        """Read `leaves`, and free everything before them. This blocks."""
+        start = leaves.start * self.leaf_size
+        if start > self.discarded_bytes:
+            self.discarded_bytes = start
+            self.file.punch_hole(0, start)
+        # The download has verified these leaves, and nothing else can open the file.
+        return self.file.read_at(start, len(leaves) * self.leaf_size)
+
+
+@dataclass(eq=False)
+class BufferedBlobReader:
+    """A buffered reader of a blob, which verifies each leaf before returning it.
+
+    If the store has no room for what is read, the reader *bypasses* it. It then downloads into a
+    temporary file. Other downloads of the blob wait until the reader is closed.
+    """
+
+    env: Env
+    store: Store
+    fetcher: Fetcher
+    cache: ReadCache
+    reference: Reference
+
+    def __post_init__(self) -> None:
+        self._manifest = manifest = self.reference.signed.manifest
+        self._blob_id = self.reference.blob_id
+        self.tracker = ProgressTracker("export", manifest.size)
+        self._download: DownloadHandle | None = None
+        self._download_stack = AsyncExitStack()
+        self._stored = _StoredFile(self.store, manifest.blob, self.cache.trees.get(self._blob_id))
+        self._scratch: _ScratchFile | None = None
+        self._buffer = memoryview(b"")
+        """Verified content, which starts at `_buffer_offset`."""
+        self._buffer_offset = 0
+
+    @property
+    def has_download(self) -> bool:
+        """Whether the blob was incomplete when it was opened."""
+        return self._download is not None
+
+    @property
+    def is_bypassing(self) -> bool:
+        return self._scratch is not None
+
+    @property
+    def is_cached(self) -> bool:
+        """Whether the entire content is in the local store."""
+        if self.is_bypassing:
+            return False
+        return self._download is None or self._download.has_all_pieces
+
+    def open_inline(self, data: bytes) -> None:
+        """Serve the blob from its verified content, instead of calling `open`."""
+        self._buffer = memoryview(data)
+
+    async def open(
+        self, stack: AsyncExitStack, *, fetch_all: bool, needs_digest: bool, bypass_store: bool
+    ) -> None:
+        """Protect the blob and join its download until `stack` is closed.
+
+        For `fetch_all` and `needs_digest`, see `Fetcher.open_blob`.
+        """
+        stack.push_async_exit(self._download_stack)
+        stack.callback(self.cache.release_buffer, self)
+        if bypass_store:
+            await self._bypass_store()
+        else:
+            self._download = await self._download_stack.enter_async_context(
+                self.fetcher.open_blob(
+                    self.reference,
+                    Priority.CACHE,
+                    tracker=self.tracker,
+                    needs_digest=needs_digest,
+                    fetch_all=fetch_all,
+                    linger_s=DOWNLOAD_LINGER_S,
+                )
+            )
+            self._download_stack.push_async_callback(self._close_stored_file)
+        if self._download is None:
+            await self.env.workers.run(self._stored.open)
+            return
+        # Until our caller sees this version, another can still take its place. But a longer wait
+        # would keep the caller from reporting a stall.
+        with trio.move_on_after(MIN_REPORTED_STALL_S):
+            try:
+                await self._download.wait_started()
+            except NoSpace:
+                if fetch_all:  # Otherwise, the first read bypasses the store.
+                    raise
+
+    def want_range(self, part: TaskByteRange, file: TaskByteRange | None) -> None:
+        """Download `part` without waiting for it. It is in `file`, if the blob has several."""
+        # The temporary file is outside the quota, so it must not get far ahead of the reader.
+        if self._download is None or self.is_bypassing:
+            return
+        file = file or TaskByteRange(0, self._manifest.size)
+        self._download.want_pieces(
+            self._find_pieces(part.offset, part.end), self._find_pieces(file.offset, file.end)
+        )
+
+    async def iter_range(
+        self, part: TaskByteRange, file: TaskByteRange | None = None, *, needs_digest: bool
+    ) -> AsyncGenerator[memoryview, None]:
+        """Yield `part`, downloading it as `want_range` does.
+
+        With `needs_digest`, a read of the whole blob raises `NoSpace` and does not bypass.
+        """
+        start, stop, leaf_size = part.offset, part.end, self._manifest.leaf_size
+        # We verify whole leaves, so a smaller read leaves data over that the next one may want.
+        is_small = part.size < min(leaf_size, self._manifest.size)
+        self.want_range(part, file)
+        # Only a stored file can be checked against its digest.
+        may_bypass = not (needs_digest and part.size == self._manifest.size)
+        while start < stop:
+            if not 0 <= start - self._buffer_offset < len(self._buffer):
+                try:
+                    await self._wait_for_data(start, stop)
+                except NoSpace:
+                    if self.is_bypassing or not may_bypass:
+                        raise
+                    await self._bypass_store()
+                    continue
+                if is_small and not self.is_bypassing:
+                    await self._buffer_cached_leaf(start // leaf_size)
+                else:
+                    await self._buffer_leaves(start, stop)
+            chunk = self._buffer[start - self._buffer_offset : stop - self._buffer_offset]
+            start += len(chunk)
+            yield chunk
+
+    async def wait_stored(self) -> None:
+        """Download the rest of the blob into the store. The reader must not be bypassing it."""
+        if self._download is not None:
+            self._download.fetch_remaining()
+            await self._download.wait_written()
+
+    async def wait_for_sources(self) -> Mapping[NodeId, int]:
+        """Return how many bytes each node has served. Call this after reading everything."""
+        if self._download is None:
+            return {}
+        if self.is_bypassing:
+            return self.tracker.bytes_by_source
+        return (await self._download.wait_written()).bytes_by_source
+
+    def _find_pieces(self, start: int, stop: int) -> range:
+        """Return the pieces that overlap a range of bytes."""
+        size = self._manifest.piece_size
+        return range(start // size, -(-stop // size))
+
+    async def _buffer_cached_leaf(self, leaf: int) -> None:
+        """Buffer one leaf, which is read and verified only if it is not in the read cache."""
+        data = self.cache.leaves.get((self._blob_id, leaf))
+        if data is None:
+            read = partial(self._read_leaves, range(leaf, leaf + 1))
+            data = await self.env.workers.run(read)
+            self.cache.leaves[self._blob_id, leaf] = data
+        self._buffer, self._buffer_offset = memoryview(data), leaf * self._manifest.leaf_size
+
+    async def _buffer_leaves(self, start: int, stop: int) -> None:
+        """Verify and buffer the first leaves of a range, as far as they have been downloaded."""
+        leaf_size = self._manifest.leaf_size
+        if not self.is_cached:
+            piece_size = self._manifest.piece_size
+            stop = min(stop, (start // piece_size + 1) * piece_size)
+        leaves = range(start // leaf_size, -(-stop // leaf_size))
+        size = self.cache.reserve_buffer(self, len(leaves) * leaf_size, self.env.cpu_count)
+        leaves = leaves[: max(1, size // leaf_size)]
+        data = await self.env.workers.run(partial(self._read_leaves, leaves))
+        self._buffer, self._buffer_offset = memoryview(data), leaves.start * leaf_size
+
+    async def _wait_for_data(self, offset: int, stop: int) -> None:
+        if self._scratch is not None and offset < self._scratch.discarded_bytes:
+            await self._bypass_store()
+        if self._download is not None:
+            pieces = self._find_pieces(offset, min(stop, offset + READAHEAD_BYTES))
+            self._download.prioritize_pieces(pieces)
+            try:
+                await self._download.wait_for_piece(pieces.start)
+            except NodeUnreachable as error:
+                stored = self.store.catalog.find_reference(self.reference.task_id, self._blob_id)
+                if self.reference.is_current and stored is not None and not stored.is_current:
+                    name = format_task_name(self._manifest.cid, self._manifest.tag)
+                    raise Conflict(
+                        f"cannot finish reading {name}: it was replaced, and no online node has"
+                        " the old version",
+                        "read it again to get the new version",
+                    ) from error
+                raise
+
+    def _read_leaves(self, leaves: range) -> bytes:
+        if self._scratch is not None:
+            return self._scratch.consume_leaves(leaves)
+        if self.has_download:
+            self._stored.close_if_moved()
+        return self._stored.read_leaves(leaves)
+
+    async def _bypass_store(self) -> None:
+        """Leave the current download, and start one into a new temporary file."""
+        stack = self._download_stack
+        await stack.aclose()
+        staging = self.store.stage()
+        stack.push_async_callback(self._run_cleanup, staging.discard)
+        scratch = await self.env.workers.run(partial(staging.create, self._manifest.size, ()))
+        stack.push_async_callback(self._run_cleanup, scratch.close)
+        self._download = await stack.enter_async_context(
+            self.fetcher.open_uncached(self.reference, scratch, self.tracker, fetch_all=False)
+        )
+        self._scratch = _ScratchFile(scratch, self._manifest.leaf_size)
+
+    async def _close_stored_file(self) -> None:
+        tree = self._stored.tree
+        if tree is not None and tree.leaf_count > 1:
+            self.cache.trees[self._blob_id] = tree
+        if self._stored.is_open:
+            await self._run_cleanup(self._stored.close)
+
+    async def _run_cleanup(self, work: Callable[[], None]) -> None:
+        with trio.CancelScope(shield=True):
+            await self.env.workers.run(work)
