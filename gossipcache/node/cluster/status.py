@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, TypeVar, cast, get_args
 
@@ -41,6 +42,7 @@ from gossipcache.system.metrics import Metrics
 from gossipcache.transfer.download.manager import DownloadManager
 from gossipcache.transfer.limits import TransferLimits
 from gossipcache.transfer.store.catalog import Catalog
+from gossipcache.transfer.store.link_meter import LinkMeter
 from gossipcache.transfer.store.quota import SpaceQuota
 
 T = TypeVar("T")
@@ -60,6 +62,7 @@ class StatusReporter:
     record_server: RecordServer
     catalog: Catalog
     quota: SpaceQuota
+    link_meter: LinkMeter
     downloads: DownloadManager
     limits: TransferLimits
     list_recent_conflicts: Callable[[], list[TaskName]]
@@ -210,6 +213,7 @@ class StatusReporter:
 
     async def collect_metrics(self) -> Metrics:
         """Refresh the gauges and return all metrics. Free disk space is NaN if it is unknown."""
+        await self.refresh_used_bytes()
         metrics, config = self.metrics, self.config
         roles = ",".join(sorted(self.membership.me.claimed_roles))
         metrics.build_info.info({"version": __version__})
@@ -268,6 +272,7 @@ class StatusReporter:
 
     async def handle_status_request(self, _peer: Peer, _message: StatusRequest) -> StatusResponse:
         """Respond with this node's status."""
+        await self.refresh_used_bytes()
         record_server, conflicts = self.record_server, self.list_recent_conflicts()
         metrics = self.metrics
         return StatusResponse(
@@ -293,6 +298,12 @@ class StatusReporter:
                 rebuilt_bytes=metrics.value("patch_rebuilt_bytes"),
             ),
         )
+
+    async def refresh_used_bytes(self) -> None:
+        """Count the linked files that users have deleted. A failing disk leaves the old figure."""
+        if self.link_meter.is_stale:
+            with suppress(OSError):
+                await self.env.workers.run(self.link_meter.refresh)
 
     async def _measure_free_disk_bytes(self) -> int | None:
         """Return the free space on the disk of the node's home, or None if it cannot be read."""

@@ -28,6 +28,7 @@ from gossipcache.errors import NoSpace, TaskNotFound
 from gossipcache.model.ids import BlobId, TaskId
 from gossipcache.system.filesystem import Disk
 from gossipcache.system.journal import Journal
+from gossipcache.transfer.store.borrowed import BorrowedFiles
 from gossipcache.transfer.store.rows import Blob, Deletion, Reference, Segment
 
 # The first byte of a journal key.
@@ -59,7 +60,8 @@ class Catalog:
         incomplete_blobs: The blobs in any state but "complete".
         large_blobs: The blobs with more than one leaf.
         linkable_blobs: The blobs that have segments or a link.
-        exported_blobs: Those that hold the files of an output; see `Store.find_exported_blobs`.
+        exported_blobs: Those that hold the files of an output; see `LinkMeter`.
+        borrowed: The files from `import --link`, and what they are charged.
         superseded_tasks: The tasks with a reference that is pending or not current.
         cache_tasks: The tasks with a reference whose retention is "cache".
         indexed_tasks: The tasks with a reference whose retention is "indexed".
@@ -93,6 +95,7 @@ class Catalog:
         self.large_blobs: Final = self._large_blobs.keys()
         self.linkable_blobs: Final = self._linkable_blobs.keys()
         self.exported_blobs: Collection[BlobId] = ()
+        self.borrowed: Final = BorrowedFiles()
         self.superseded_tasks: Final = self._superseded_tasks.keys()
         self.cache_tasks: Final = self._cache_tasks.keys()
         self.indexed_tasks: Final = self._indexed_tasks.keys()
@@ -102,7 +105,7 @@ class Catalog:
     @property
     def used_bytes(self) -> int:
         """The space that is charged to all blobs."""
-        return self._used_bytes
+        return self._used_bytes + self.borrowed.abandoned_bytes
 
     @property
     def task_count(self) -> int:
@@ -222,7 +225,7 @@ class Catalog:
         """Return the space that removing `blob` would free, or has freed."""
         is_kept = self.is_shared if self.find_blob(blob.blob_id) else self.is_stored
         own = {item.file_number: item.charged_bytes for item in blob.segments if not is_kept(item)}
-        return blob.charged_bytes + sum(own.values())
+        return blob.charged_bytes + sum(own.values()) + self.borrowed.count_own_bytes(blob)
 
     def is_deleted(self, reference: Reference) -> bool:
         """Return whether the manifest of `reference` is known to be deleted."""
@@ -431,6 +434,7 @@ class WritableCatalog(Catalog):
         if new is None and not is_referenced:
             del self._referrers[key]
         self._replace_segments(blob_id, old.segments if old else (), new.segments if new else ())
+        self.borrowed.track(blob_id, old, new)
         _set_member(self._incomplete_blobs, blob_id, new is not None and new.state != "complete")
         _set_member(self._large_blobs, blob_id, new is not None and new.info.leaf_count > 1)
         _set_member(self._linkable_blobs, blob_id, bool(new and (new.link or new.segments)))

@@ -246,7 +246,7 @@ class ContentFiles:
                 return self._disk.duplicate(self._detached[number])
         return self._disk.open(self.get_path(number), mode)
 
-    def _stat_number(self, number: int) -> FileStat | None:
+    def stat_number(self, number: int) -> FileStat | None:
         with self._lock:
             if number in self._detached:
                 return self._detached[number].stat()
@@ -254,14 +254,14 @@ class ContentFiles:
 
     def stat(self, blob: Blob) -> FileStat | None:
         """Return the metadata of a blob's file. For a packed blob, the size is that of the blob."""
-        stat = self._stat_number(blob.location.file_number)
+        stat = self.stat_number(blob.location.file_number)
         offset = blob.location.pack_offset
         if stat is None or offset is None:
             return stat
         return dataclasses.replace(stat, size=max(0, min(stat.size - offset, blob.size)))
 
     def stat_segment(self, segment: Segment) -> FileStat | None:
-        return self._stat_number(segment.file_number)
+        return self.stat_number(segment.file_number)
 
     def create(self, number: int, size: int) -> DiskFile:
         """Create a sparse file.
@@ -445,9 +445,9 @@ class Staging:
         base = self._files.open_number(self.number, "read")
         return self._files.attach_segments(base, size, self.segments, "read")
 
-    def reserve(self, size_bytes: int) -> None:
-        """Reserve space for `size_bytes` more, or raise `NoSpace`."""
-        self._quota.reserve(size_bytes)
+    def reserve(self, size_bytes: int, *, is_linked_import: bool = False) -> None:
+        """Reserve space for `size_bytes` more, or raise `NoSpace`; see `SpaceQuota.reserve`."""
+        self._quota.reserve(size_bytes, is_linked_import=is_linked_import)
         self._reserved_bytes += size_bytes
 
     def release_space(self) -> None:

@@ -9,6 +9,7 @@ from pathlib import PurePath
 from gossipcache.errors import NoSpace
 from gossipcache.model.units import format_size, parse_size_or_percentage
 from gossipcache.system.filesystem import Disk
+from gossipcache.transfer.store.catalog import Catalog
 
 _DELETE_HINT = (
     "imported files stay until you delete them: pick one from 'gossipcache ls --local' and run"
@@ -23,8 +24,7 @@ class SpaceQuota:
 
     Args:
         min_free: The setting `store.min_free`.
-        get_used_bytes: Returns the space that is charged to stored blobs.
-        get_unallocated_bytes: Returns the part of that space that downloads have yet to write.
+        get_unallocated_bytes: Returns the part of the used space that downloads have yet to write.
     """
 
     def __init__(
@@ -32,13 +32,13 @@ class SpaceQuota:
         disk: Disk,
         root: PurePath,
         min_free: str,
-        get_used_bytes: Callable[[], int],
+        catalog: Catalog,
         get_unallocated_bytes: Callable[[], int],
     ) -> None:
         self._disk = disk
         self._root = root
         self._min_free = parse_size_or_percentage(min_free)
-        self._get_used_bytes = get_used_bytes
+        self._catalog = catalog
         self._get_unallocated_bytes = get_unallocated_bytes
         self._lock = threading.Lock()
         self._reserved_bytes = 0
@@ -48,7 +48,7 @@ class SpaceQuota:
 
     def get_excess_bytes(self, extra_bytes: int = 0) -> int:
         """Return by how much `extra_bytes` more would exceed the quota (<= 0 if they fit)."""
-        used_bytes = max(0, self._get_used_bytes() - self.exported_bytes)
+        used_bytes = max(0, self._catalog.used_bytes - self.exported_bytes)
         return used_bytes + self._reserved_bytes + extra_bytes - self.limit_bytes
 
     def measure_free_bytes(self) -> int:
@@ -64,18 +64,23 @@ class SpaceQuota:
         """Return whether `size_bytes` more fit within the quota and on the disk."""
         return self.get_excess_bytes(size_bytes) <= 0 and size_bytes <= self.measure_free_bytes()
 
-    def reserve(self, size_bytes: int) -> None:
-        """Reserve space until `release` is called, or raise `NoSpace`."""
+    def reserve(self, size_bytes: int, *, is_linked_import: bool = False) -> None:
+        """Reserve space until `release` is called, or raise `NoSpace`.
+
+        Abandoned files do not keep out the small files of a linked import. They may belong to the
+        version that it replaces, which cannot be evicted until it has succeeded.
+        """
         with self._lock:
-            self._check_space(size_bytes)
+            ignored_bytes = self._catalog.borrowed.abandoned_bytes if is_linked_import else 0
+            self._check_space(size_bytes, ignored_bytes)
             self._reserved_bytes += size_bytes
 
     def release(self, size_bytes: int) -> None:
         with self._lock:
             self._reserved_bytes -= size_bytes
 
-    def _check_space(self, size_bytes: int) -> None:
-        excess_bytes = self.get_excess_bytes(size_bytes)
+    def _check_space(self, size_bytes: int, ignored_bytes: int) -> None:
+        excess_bytes = self.get_excess_bytes(size_bytes) - ignored_bytes
         if excess_bytes > 0:
             can_fit = size_bytes <= self.limit_bytes
             suggested_gib = -(-(self.limit_bytes + excess_bytes) // 2**30)

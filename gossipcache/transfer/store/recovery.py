@@ -77,7 +77,7 @@ def open_store(
             store.unsynced[blob_id] = None  # Copying it now could delay the start by minutes.
         elif blob.state == "written":
             _recover_download(store, catalog, blob)
-    store.find_exported_blobs()
+    store.link_meter.measure()
     return store
 
 

@@ -108,7 +108,7 @@ class Segment(Struct, frozen=True, array_like=True, gc=False):
 
     @property
     def charged_bytes(self) -> int:
-        """The space charged to the store's quota, once for each file."""
+        """The space charged to the quota, once for each file. See also `BorrowedFiles`."""
         return 0 if self.is_borrowed else self.disk_bytes
 
     def get_leaves(self, leaf_size: int) -> range:
@@ -159,6 +159,16 @@ class Blob(Struct, frozen=True, kw_only=True, array_like=True, gc=False):
     @property
     def file_numbers(self) -> list[int]:
         return [self.location.file_number, *(segment.file_number for segment in self.segments)]
+
+    @property
+    def borrowed_inodes(self) -> dict[int, int]:
+        """The inode of each borrowed file, by file number."""
+        if not self.is_borrowed:
+            return {}
+        if not self.segments:
+            return {self.location.file_number: self.link.inode} if self.link else {}
+        borrowed = (item for item in self.segments if item.is_borrowed)
+        return {item.file_number: item.stamp.inode for item in borrowed if item.stamp}
 
     @property
     def is_complete(self) -> bool:

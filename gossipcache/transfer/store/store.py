@@ -33,6 +33,7 @@ from gossipcache.transfer.merkle import DigestTree
 from gossipcache.transfer.store import integrity
 from gossipcache.transfer.store.catalog import Catalog, Durability, WritableCatalog
 from gossipcache.transfer.store.files import ContentFiles, Staging, may_be_linked, round_up_to_block
+from gossipcache.transfer.store.link_meter import LinkMeter
 from gossipcache.transfer.store.quota import SpaceQuota
 from gossipcache.transfer.store.rows import (
     Blob,
@@ -111,9 +112,8 @@ class Store:
         """The read-only view, for the node to hand to the services that look rows up."""
         self.sidecars = Sidecars(disk, self.files, self._catalog)
         self.segments = Segments(disk, self.files, self._catalog)
-        self.quota = SpaceQuota(
-            disk, root, config.min_free, lambda: self._catalog.used_bytes, self._measure_unallocated
-        )
+        self.quota = SpaceQuota(disk, root, config.min_free, catalog, self._measure_unallocated)
+        self.link_meter = LinkMeter(self.files, catalog, self.quota, wall_time)
 
     def close(self) -> None:
         with self._lock:
@@ -138,30 +138,6 @@ class Store:
                 holes = (max(0, size - stat.allocated_bytes) for size, stat in files if stat)
                 total_bytes += max(0, sum(holes) - blob.unreserved_bytes)
         return total_bytes
-
-    def find_exported_blobs(self) -> None:
-        """Update `Catalog.exported_blobs` and `SpaceQuota.exported_bytes`.
-
-        A blob is exported while most of its space is hard-linked to a user's output. Removing it
-        would free little, and an update of the output would then need room for a second copy.
-        """
-        holders: dict[int, BlobId] = {}
-        sizes: dict[int, int] = {}
-        blobs = filter(None, map(self._catalog.find_blob, list(self._catalog.linkable_blobs)))
-        # Of the versions that share a file, only the one that was used last has to stay.
-        for blob in sorted(blobs, key=self._catalog.get_last_use):
-            if not blob.is_complete:  # It cannot lend its files to the next version.
-                continue
-            number = blob.location.file_number
-            base = Segment(0, blob.base_size, True, number, disk_bytes=blob.disk_bytes)
-            files = [base, *blob.segments]
-            linked = list(filter(self.segments.has_links, files))
-            if 2 * _count_charged_bytes(linked) > _count_charged_bytes(files):
-                for item in linked:
-                    holders[item.file_number] = blob.blob_id
-                    sizes[item.file_number] = item.charged_bytes
-        self._catalog.exported_blobs = set(holders.values())
-        self.quota.exported_bytes = sum(sizes.values())
 
     # Reading
 
@@ -1071,10 +1047,6 @@ def _count_base_bytes(info: BlobInfo, tree: DigestTree, segments: Iterable[Segme
     """Return the space that a download needs besides `segments`. Pieces of zeros stay holes."""
     data_bytes = info.size - len(tree.find_zero_pieces(info)) * info.piece_size
     return max(0, data_bytes - sum(item.disk_bytes for item in segments))
-
-
-def _count_charged_bytes(segments: Iterable[Segment]) -> int:
-    return sum(item.charged_bytes for item in segments)
 
 
 def _count_new_bytes(segments: Iterable[Segment]) -> int:

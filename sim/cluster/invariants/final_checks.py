@@ -90,9 +90,8 @@ def check_references(cluster: SimCluster, name: str) -> None:
             cluster.report_violation(f"{name} has several current references of {cid!r}")
     blobs = list(store.catalog.iter_blobs())
     segments = {item.file_number: item.charged_bytes for blob in blobs for item in blob.segments}
-    if store.catalog.used_bytes != sum(blob.charged_bytes for blob in blobs) + sum(
-        segments.values()
-    ):
+    charged_bytes = sum(blob.charged_bytes for blob in blobs) + sum(segments.values())
+    if store.catalog.used_bytes != charged_bytes + store.catalog.borrowed.abandoned_bytes:
         cluster.report_violation(f"the quota of {name} does not match its blobs")
     for blob in blobs if disk.is_intact else ():
         with disk.suspend_faults():
