@@ -529,5 +529,5 @@ async def _read_tree(cid: str, node: SimNode) -> tuple[bytes, bytes]:
     """Return a directory task's tar archive and the stored bytes that its pieces cover."""
     async with node.open_reader(TaskQuery(cid), local=True) as reader:
         tar = b"".join([chunk async for chunk in reader.iter_chunks()])
-        with closing(node.services.store.open(reader.signed.blob_id)) as file:
+        with closing(node.services.store.reader.open(reader.signed.blob_id)) as file:
             return tar, file.read_at(0, file.size())

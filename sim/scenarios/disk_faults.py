@@ -15,7 +15,7 @@ from gossipcache.model.config import StoreConfig, TransferConfig
 from gossipcache.requests import ExportRequest, TaskQuery
 from gossipcache.system.journal import RESERVE_BYTES
 from gossipcache.transfer.download.writer import DETACHED_COPY_DELAY_S
-from gossipcache.transfer.store.store import MIN_DETACHED_LEAVES
+from gossipcache.transfer.store.download_finish import MIN_DETACHED_LEAVES
 from sim.cluster.cluster import HOME, PIECE_BYTES
 from sim.cluster.invariants import final_checks
 from sim.cluster.machine import DATA_DIR, NodeKilled, SimMachine
@@ -202,7 +202,7 @@ async def moved_export(ctx: ScenarioContext) -> None:
         request = ExportRequest(TaskQuery(action), path)
         await cluster.run_on_node("n1", methodcaller("export", request))
         blob = cluster.find_blob("n1", action)
-        if blob is None or not cluster.node("n1").services.store.is_detached(blob.blob_id):
+        if blob is None or not cluster.node("n1").services.store.reader.is_detached(blob.blob_id):
             cluster.report_violation("the export did not return before its file was cached")
         await trio.sleep(rng.uniform(0, 1.2 * DETACHED_COPY_DELAY_S))
         if action == "edit":

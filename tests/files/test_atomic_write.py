@@ -502,7 +502,7 @@ def test_corrupt_piece_fails_export(harness: StoreHarness) -> None:
         with pytest.raises(IntegrityError, match="piece 1 "):
             export_task(harness, harness.root / "out", link=link)
     assert list_output_names(harness) == []
-    assert harness.store.verify(harness.blob().blob_id) == (1,)
+    assert harness.store.verifier.verify(harness.blob().blob_id) == (1,)
 
 
 @pytest.mark.parametrize("end", [b"end", b""], ids=["data", "hole"])
@@ -538,8 +538,8 @@ def test_link_export_shares_read_only_inode_with_store(os_harness: StoreHarness)
     with target.open("r+b") as file:
         file.write(b"edited")
     with pytest.raises(IntegrityError):
-        os_harness.store.open(os_harness.manifest().blob_id)
-    assert os_harness.store.verify(os_harness.blob().blob_id) == (0,)
+        os_harness.store.reader.open(os_harness.manifest().blob_id)
+    assert os_harness.store.verifier.verify(os_harness.blob().blob_id) == (0,)
 
 
 def test_link_export_falls_back_to_copy_across_file_systems() -> None:

@@ -97,7 +97,7 @@ def test_directory_round_trip_preserves_content_modes_and_symlinks(
     assert (target / "sub").stat().st_mode & 0o777 == 0o757
     assert (target / "sub" / "run.sh").stat().st_mode & 0o777 == 0o757
     assert (target / "sub" / "nothing").stat().st_mode & 0o777 == 0o646
-    with closing(os_harness.store.open(os_harness.blob(task_id).blob_id)) as file:
+    with closing(os_harness.store.reader.open(os_harness.blob(task_id).blob_id)) as file:
         verify_digest(file, os_harness.manifest(task_id).manifest)
 
 
@@ -138,7 +138,7 @@ def test_listing_with_wrong_file_digest_is_detected(
     os_harness.download(bytes(content), lie, list(range(lie.manifest.piece_count)))
     os_harness.finish_download(lie.task_id)
     with pytest.raises(IntegrityError, match="does not match the directory listing"):
-        os_harness.store.verify_digest(lie.manifest)
+        os_harness.store.verifier.verify_digest(lie.manifest)
 
 
 def test_tree_digest_ignores_mtimes_location_and_leaf_size(
@@ -451,7 +451,7 @@ def test_tar_is_reproducible_and_extracts_to_same_tree(
     deep.mkdir(parents=True)
     (deep / "file").write_bytes(b"deep")
     task_id, ingested = import_tree(os_harness, tree_path)
-    with closing(os_harness.store.open(os_harness.blob(task_id).blob_id)) as file:
+    with closing(os_harness.store.reader.open(os_harness.blob(task_id).blob_id)) as file:
         listing = read_listing(file, os_harness.manifest(task_id).manifest)
         tar_of = VirtualTar(listing, ingested.listing_size, ingested.leaf_size)
 

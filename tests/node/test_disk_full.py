@@ -315,7 +315,7 @@ async def assert_delete_waits_for_durable_copy(
 def test_node_starts_on_read_only_disk_when_moved_export_is_gone() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
-        with patch.object(world.node("n1").services.store, "sync_download"):
+        with patch.object(world.node("n1").services.store.finisher, "sync_download"):
             await world.export("n1", "report")  # This deletes the output afterwards.
             await world.kill("n1")
         world.machines["n1"].disk.medium.defects.append(Defect(read_only=True))
@@ -332,7 +332,7 @@ def test_unsynced_copy_counts_once_read_only_disk_recovers() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE // 2)  # Too small for an export to move.
         store, defects = world.node("n1").services.store, world.machines["n1"].disk.medium.defects
-        with patch.object(store, "sync_download"):  # Crash before the copy is synced.
+        with patch.object(store.finisher, "sync_download"):  # Crash before the copy is synced.
             await world.export("n1", "report")
             await world.kill("n1")
         defects.append(Defect(read_only=True))

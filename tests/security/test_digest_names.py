@@ -14,7 +14,7 @@ from gossipcache.protocol.manifest import Manifest, SignedManifest, sign_manifes
 from gossipcache.protocol.messages.replication import ReplicateRequest, ReplicateResponse
 from gossipcache.requests import ImportRequest
 from gossipcache.transfer.merkle import hash_leaves
-from gossipcache.transfer.store.store import NewBlob
+from gossipcache.transfer.store.committer import NewBlob
 from sim.cluster.client import SimNode
 from sim.cluster.machine import SimMachine
 from tests.fakes.manifests import make_reference
@@ -71,7 +71,7 @@ def test_publisher_keeps_directory_when_peer_disputes_it_with_other_padding(
         request = ImportRequest(path.parent, None)
         cid = (await world.run_on_node(owner, lambda node: node.import_file(request))).cid
         genuine = get_current(world, owner, cid).signed
-        file = world.node(owner).services.store.open_complete(genuine.blob_id)
+        file = world.node(owner).services.store.reader.open_complete(genuine.blob_id)
         with closing(file):
             content = bytearray(file.read_at(0, genuine.manifest.size))
         content[genuine.manifest.listing_size + 1] = 1

@@ -53,9 +53,9 @@ class _StoredFile:
         if self._file is None or self.tree is None:
             self._row = self._store.catalog.get_blob(blob_id)
             if self.tree is None:
-                self.tree, self._file = self._store.open_with_tree(blob_id)
+                self.tree, self._file = self._store.reader.open_with_tree(blob_id)
             else:
-                self._file = self._store.open(blob_id)
+                self._file = self._store.reader.open(blob_id)
         return self._file, self.tree
 
     def close(self) -> None:

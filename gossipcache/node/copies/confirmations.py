@@ -211,8 +211,8 @@ class CopyConfirmer:
             found = set()
             for blob_id in filter(None, (find_copy(*task) for task in request.tasks)):
                 # Opening a blob reveals whether its files were removed or modified from outside.
-                with suppress(GossipcacheError, OSError), store.protect(blob_id):
-                    store.open(blob_id).close()
+                with suppress(GossipcacheError, OSError), store.catalog.protect(blob_id):
+                    store.reader.open(blob_id).close()
                     found.add(blob_id)
             return found
 

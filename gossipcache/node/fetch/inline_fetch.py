@@ -31,9 +31,10 @@ from gossipcache.system.env import Env
 from gossipcache.system.metrics import Metrics
 from gossipcache.transfer.limits import TransferLimits
 from gossipcache.transfer.store.catalog import Catalog
+from gossipcache.transfer.store.committer import NewBlob
 from gossipcache.transfer.store.integrity import match_content
 from gossipcache.transfer.store.rows import Reference
-from gossipcache.transfer.store.store import NewBlob, Store
+from gossipcache.transfer.store.store import Store
 
 HEDGE_DELAY_S = 0.1
 """How long to wait for a response before also asking the next node."""
@@ -188,7 +189,7 @@ class InlineFetcher:
         found: dict[BlobId, bytes] = {}
         for blob_id in dict.fromkeys(item.blob_id for item in references):
             try:
-                found[blob_id] = self.store.read_small(blob_id)
+                found[blob_id] = self.store.reader.read_small(blob_id)
             except (GossipcacheError, OSError):
                 self.metrics.piece_read_errors.inc()
         return found

@@ -43,7 +43,7 @@ async def migrate_local_tasks(
         """Hash the content of a digest name, because range reads will rely on our signature."""
         if manifest.is_content_addressed:
             try:
-                store.verify_digest(manifest)
+                store.verifier.verify_digest(manifest)
             except (IntegrityError, OSError):
                 return False
         return True
@@ -73,5 +73,5 @@ async def migrate_local_tasks(
     def update(_task_id: TaskId, items: Sequence[Reference]) -> list[Reference | RemovalReason]:
         return [migrate(item) for item in items]
 
-    write = partial(store.update_references, foreign, update, "best_effort")
+    write = partial(store.references.update, foreign, update, "best_effort")
     return await env.workers.run(write)

@@ -261,7 +261,7 @@ class Replayer:
             for item in tombstones
         ]
         if deletions:
-            await self._workers.run(lambda: self._store.add_deletions(deletions))
+            await self._workers.run(lambda: self._store.references.add_deletions(deletions))
 
     # Tasks that wait for a quorum
 

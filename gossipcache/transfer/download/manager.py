@@ -376,7 +376,7 @@ class _SharedDownload:
         """Download the blob, and deliver the result or error to every caller."""
         outcome: DownloadResult | BaseException = Interrupted("the download was cancelled")
         try:
-            with self.scope, self._downloader.store.protect(self.blob_id):
+            with self.scope, self._downloader.store.catalog.protect(self.blob_id):
                 result = await self._download(open_session)
                 self.cancel_if_removed()
                 outcome = result
@@ -395,7 +395,9 @@ class _SharedDownload:
                 reference, open_session, self._demand, self._first.into
             )
         if not self._is_started:
-            errors = await downloader.env.workers.run(partial(downloader.store.commit, [reference]))
+            errors = await downloader.env.workers.run(
+                partial(downloader.store.committer.commit, [reference])
+            )
             if errors:
                 raise errors[0]
         received = dict(self._progress.bytes_by_source)
@@ -509,7 +511,7 @@ class DownloadManager:
             evict_for_pieces=evict_for_pieces,
             patch_sources=patch_sources,
         )
-        with self._downloader.store.protect(reference.blob_id):
+        with self._downloader.store.catalog.protect(reference.blob_id):
             shared = await self._get_or_start_download(caller, demand)
             shared.attach(caller)
             try:

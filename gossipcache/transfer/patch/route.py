@@ -49,8 +49,8 @@ def open_chain(
     """
 
     def open_blob(blob_id: BlobId) -> DiskFile:
-        files.enter_context(store.protect(blob_id))
-        return files.enter_context(closing(store.open_complete(blob_id)))
+        files.enter_context(store.catalog.protect(blob_id))
+        return files.enter_context(closing(store.reader.open_complete(blob_id)))
 
     route = find_route(catalog, signed)
     if route is None:

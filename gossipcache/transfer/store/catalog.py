@@ -3,8 +3,8 @@
 Rows stay encoded in memory, where they take less than half of the space of Python objects, and are
 decoded on each lookup. All references of a task share one journal entry, so they change atomically.
 
-Lookups never block, so the event loop may call them. Only `Store` holds the `WritableCatalog`. It
-serializes the changes, and runs in worker threads.
+Lookups never block, so the event loop may call them. Only the parts of `Store` have the
+`WritableCatalog`. They run in worker threads, and hold its `lock` while they change rows.
 
 An addition reaches the journal before it becomes visible. A removal takes effect even if the
 journal cannot be written, because removals are how a full disk recovers. If we crash before the
@@ -15,8 +15,8 @@ from __future__ import annotations
 
 import threading
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from itertools import islice
 from pathlib import PurePath
 from typing import Final, Literal, TypeVar
@@ -58,6 +58,7 @@ class Catalog:
 
     Attributes:
         incomplete_blobs: The blobs in any state but "complete".
+        unsynced_blobs: Written blobs whose files must be replaced; see `sync_download`.
         large_blobs: The blobs with more than one leaf.
         linkable_blobs: The blobs that have segments or a link.
         exported_blobs: Those that hold the files of an output; see `LinkMeter`.
@@ -72,6 +73,7 @@ class Catalog:
         self._used_bytes = 0
         self._task_count = 0
         self._incomplete_blobs: dict[BlobId, None] = {}
+        self._unsynced_blobs: dict[BlobId, None] = {}
         self._large_blobs: dict[BlobId, None] = {}
         self._large_tasks: dict[str, dict[TaskId, None]] = {}
         """The tasks that refer to one of `large_blobs`, by cid."""
@@ -92,6 +94,7 @@ class Catalog:
         self._deferred: dict[bytes, bytes | None] = {}
         """Changes that the journal could not take."""
         self.incomplete_blobs: Final = self._incomplete_blobs.keys()
+        self.unsynced_blobs: Final = self._unsynced_blobs.keys()
         self.large_blobs: Final = self._large_blobs.keys()
         self.linkable_blobs: Final = self._linkable_blobs.keys()
         self.exported_blobs: Collection[BlobId] = ()
@@ -200,6 +203,18 @@ class Catalog:
         """Return whether a blob was imported on this node, under a name that it still has."""
         return any(item.is_imported for item in self.list_referrers(blob_id))
 
+    def may_borrow(self, blob: Blob, added: Sequence[Reference]) -> bool:
+        """Return whether a blob may depend on a user's files once it has the references `added`.
+
+        A file may while it has one name. A directory that is linked already may also have further
+        names that were imported here, because a second tag of a model must not need a second copy.
+        """
+        references = (*self.list_referrers(blob.blob_id), *added)
+        names = {item.task_id for item in references}
+        imported = {item.task_id for item in references if item.is_imported}
+        is_linked_directory = blob.is_borrowed and bool(blob.segments)
+        return len(names) <= 1 or (is_linked_directory and names == imported)
+
     def find_referrer(self, blob_id: BlobId) -> Reference | None:
         """Return any one reference to a blob."""
         task_ids = self._list_referring_tasks(blob_id, 1)
@@ -231,6 +246,12 @@ class Catalog:
         """Return whether the manifest of `reference` is known to be deleted."""
         deletion = self.find_deletion(reference.task_id)
         return deletion is not None and deletion.covers(reference.signed)
+
+    def check_not_deleted(self, reference: Reference) -> TaskNotFound | None:
+        """Return the error for adding `reference`, if it is known to be deleted."""
+        if not self.is_deleted(reference):
+            return None
+        return TaskNotFound(f"{reference.signed.manifest.cid!r} was deleted")
 
     def iter_deletions(self) -> Iterator[tuple[TaskId, Deletion]]:
         for task_id in self.list_deleted_tasks():
@@ -298,12 +319,14 @@ class Catalog:
 
 
 class WritableCatalog(Catalog):
-    """The catalog as its `Store` sees it, with the methods that change rows."""
+    """The catalog as the parts of its `Store` see it, with the methods that change rows."""
 
     def __init__(self, disk: Disk, path: PurePath) -> None:
         """Load or create the journal at `path`. Raises the errors of `Journal.open`."""
         super().__init__(Journal.open(disk, path, reserve=True))
         self._path = path
+        self.lock = threading.RLock()
+        """Serializes changes. Hold it from reading a row until its new value is written."""
         # Blobs come first, because the lookups of a task depend on them.
         for key, value in sorted(self._journal.items(), key=lambda item: item[0][0]):
             self._update_lookups(key, None, value)
@@ -336,20 +359,32 @@ class WritableCatalog(Catalog):
             changes[_TASK + task_id] = _encode(rows) if rows else None
         self._apply_changes(changes, durability)
 
+    def update_blob(self, seen: Blob, durability: Durability, **changes: object) -> None:
+        """Change a row, unless its blob has moved or changed state since `seen` was read."""
+        with self.lock:
+            blob = self.get_blob(seen.blob_id)
+            has_same_files = (blob.location, blob.segments) == (seen.location, seen.segments)
+            if has_same_files and blob.state == seen.state:
+                self.write(durability, blobs=[replace(blob, **changes)])
+
+    def set_unsynced(self, blob_id: BlobId, is_unsynced: bool) -> None:
+        """Add a blob to `unsynced_blobs`, or remove it. This needs no lock."""
+        _set_member(self._unsynced_blobs, blob_id, is_unsynced)
+
     @contextmanager
-    def sync_externally(self, lock: AbstractContextManager[object]) -> Iterator[PurePath]:
-        """Yield the journal's path for the caller to sync, without holding the store's `lock`."""
-        with lock:
+    def sync_externally(self) -> Iterator[PurePath]:
+        """Yield the journal's path for the caller to sync, without holding `lock`."""
+        with self.lock:
             if self._deferred:
                 self._write_journal({}, "required")
             position = self._journal.write_position
         try:
             yield self._path
         except BaseException:
-            with lock:
+            with self.lock:
                 self._journal.record_sync_failure()
             raise
-        with lock:
+        with self.lock:
             self._journal.record_external_sync(position)
 
     def remove_garbage(self) -> list[Blob]:
@@ -362,6 +397,7 @@ class WritableCatalog(Catalog):
             for blob in garbage:
                 self._deferred[_BLOB + blob.blob_id] = None
                 self._track_blob(_BLOB + blob.blob_id, blob, None)
+                self.set_unsynced(blob.blob_id, False)
         if garbage:
             self._write_journal({}, "best_effort")
         return garbage

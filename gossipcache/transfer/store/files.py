@@ -11,8 +11,8 @@ Small blobs are appended to a recent pack, which saves creating two files and sy
 Only one commit at a time may do so, because Linux reports a failed write to only one fsync(2).
 
 A *detached* file is one that a user may move out of the store at any time. We read it through an
-open descriptor until it has been copied; see `Store.finish_download`. The user leaves a symlink in
-its place, by which we find it again after a restart.
+open descriptor until it has been copied; see `download_finish`. The user leaves a symlink in its
+place, by which we find it again after a restart.
 """
 
 from __future__ import annotations
@@ -31,13 +31,7 @@ from msgspec.structs import replace
 from gossipcache.errors import GossipcacheError, NoSpace
 from gossipcache.model.ids import BlobId
 from gossipcache.requests import MAX_SMALL_IMPORT_BYTES
-from gossipcache.system.filesystem import (
-    Disk,
-    DiskFile,
-    FileStat,
-    OpenMode,
-    ReadOnlyFile,
-)
+from gossipcache.system.filesystem import Disk, DiskFile, FileStat, OpenMode, ReadOnlyFile
 from gossipcache.system.segmented_file import Extent, SegmentedFile
 from gossipcache.transfer.store.quota import SpaceQuota
 from gossipcache.transfer.store.rows import Blob, LinkStamp, Location, Segment
@@ -56,7 +50,7 @@ class ContentFiles:
         self._lock = threading.Lock()
         self._last_number = max([0, *map(_parse_number, disk.list_dir(directory))])
         self.undeleted: dict[int, None] = {}
-        """The discarded files that are still on disk. `Store.collect_garbage` tries again."""
+        """The discarded files that are still on disk. `GarbageCollector.collect` tries again."""
         self._blobs_per_pack: Counter[int] = Counter()
         self._open_packs: dict[int, int] = {}
         """The size of each synced pack that has space left."""
@@ -70,6 +64,10 @@ class ContentFiles:
 
     def get_sidecar_path(self, number: int) -> PurePath:
         return self.directory / f"{number}.meta"
+
+    def is_on_device(self, device: int | None) -> bool:
+        stat = self._disk.stat(self.directory)
+        return stat is not None and stat.device == device
 
     def list_numbers(self) -> list[int]:
         """Return the numbers of the content files on disk, whether or not a row names them."""

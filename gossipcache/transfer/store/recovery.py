@@ -73,8 +73,8 @@ def open_store(
     for blob_id in list(catalog.incomplete_blobs):
         _detect_link(store, catalog, catalog.get_blob(blob_id))
         blob = catalog.get_blob(blob_id)
-        if store.is_detached(blob_id):
-            store.unsynced[blob_id] = None  # Copying it now could delay the start by minutes.
+        if store.reader.is_detached(blob_id):
+            catalog.set_unsynced(blob_id, True)  # Copying it could delay the start by minutes.
         elif blob.state == "written":
             _recover_download(store, catalog, blob)
     store.link_meter.measure()
@@ -212,7 +212,7 @@ def _remove_inconsistent_rows(store: Store, catalog: WritableCatalog) -> None:
             if not has_blob or (catalog.is_deleted(item) and not item.is_pending):
                 removed.append(item)
     catalog.write("best_effort", removed=removed)
-    store.collect_garbage()
+    store.garbage.collect()
 
 
 def _detect_link(store: Store, catalog: WritableCatalog, blob: Blob) -> None:
@@ -233,7 +233,7 @@ def _recover_download(store: Store, catalog: WritableCatalog, blob: Blob) -> Non
         store.files.sync([blob])
     except (GossipcacheError, OSError):
         if not lost:
-            store.unsynced[blob.blob_id] = None
+            catalog.set_unsynced(blob.blob_id, True)
             return
         lost = range(blob.info.piece_count)
     if lost:
@@ -246,7 +246,7 @@ def _recover_download(store: Store, catalog: WritableCatalog, blob: Blob) -> Non
 def _find_lost_pieces(store: Store, blob: Blob) -> Collection[int]:
     unsynced = blob.durable.missing()
     try:
-        tree = store.load_tree(blob.blob_id)
+        tree = store.reader.load_tree(blob.blob_id)
         with closing(store.files.open(blob, "read")) as file:
             return find_corrupt_pieces(file, blob.info, tree, unsynced)
     except (GossipcacheError, OSError):

@@ -142,6 +142,19 @@ class Blob(Struct, frozen=True, kw_only=True, array_like=True, gc=False):
     unreserved_bytes: int = 0
     """The part of `disk_bytes` and `segments` that is not charged, because nobody has read it."""
 
+    @classmethod
+    def create(cls, info: BlobInfo, location: Location, disk_bytes: int, now_s: float) -> Blob:
+        """Create the row of a blob that has no pieces yet."""
+        return cls(
+            blob_id=info.blob_id,
+            info=info,
+            location=location,
+            state="partial",
+            disk_bytes=disk_bytes,
+            last_use=now_s,
+            verified_at=now_s,
+        )
+
     @property
     def size(self) -> int:
         return self.info.size
@@ -183,6 +196,11 @@ class Blob(Struct, frozen=True, kw_only=True, array_like=True, gc=False):
     def have(self) -> PieceSet:
         """The readable pieces."""
         return PieceSet.full(self.info.piece_count) if self.is_complete else self.durable
+
+    @property
+    def claimed(self) -> PieceSet:
+        """The pieces that are worth hashing. A suspect blob may have any of them."""
+        return PieceSet.full(self.info.piece_count) if self.state == "suspect" else self.have
 
     @property
     def durable(self) -> PieceSet:

@@ -207,7 +207,7 @@ def _find_unsettled(cluster: SimCluster) -> Iterator[str]:
     oracle = cluster.oracle
     for name in cluster.running_names():
         store = cluster.node(name).services.store
-        if store.has_garbage or list_orphan_files(cluster, name):
+        if store.garbage.has_garbage or list_orphan_files(cluster, name):
             yield f"{name} stores content that has no reference"
         for task_id in store.catalog.list_task_ids():
             for item in store.catalog.get_references(task_id):

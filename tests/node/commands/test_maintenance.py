@@ -160,7 +160,9 @@ def test_verify_continues_when_one_task_cannot_be_checked() -> None:
         for cid in ("a", "b"):
             await world.import_content("n0", cid, SIZE)
         store = world.node("n0").services.store
-        with patch.object(store, "verify", side_effect=[OSError(errno.ENOSPC, "full"), ()]):
+        with patch.object(
+            store.verifier, "verify", side_effect=[OSError(errno.ENOSPC, "full"), ()]
+        ):
             found = await world.run_on_node("n0", lambda node: node.verify(None))
         assert [(one.cid, one.code) for one in found.unchecked] == [("a", "no_space")]
         assert found.checked == 1
@@ -176,7 +178,7 @@ def test_repair_succeeds_on_retry_after_write_error() -> None:
         node, disk = world.node("n1"), world.machines["n1"].disk
         stored = get_current(world, "n1", "report")
         flip_bit(world, "n1", "report", PIECE_BYTES + 5)
-        assert node.services.store.verify(stored.blob_id) == (1,)
+        assert node.services.store.verifier.verify(stored.blob_id) == (1,)
         disk.fail_next("write", errno.EIO, count=1000)
         for is_repaired in (False, True):
             (task,) = (await world.run_on_node("n1", lambda node: node.verify(None))).rotten

@@ -173,7 +173,7 @@ def test_export_waits_while_holder_reverifies_linked_file() -> None:
             nursery.start_soon(
                 world.run_on_node, "n1", lambda node: node.export(make_export_request("log", "out"))
             )
-            with patch.object(store, "verify", side_effect=OSError(errno.ENOMEM, "busy")):
+            with patch.object(store.verifier, "verify", side_effect=OSError(errno.ENOMEM, "busy")):
                 await trio.sleep(20.0)
         assert read(world, "n1", "out") == content
 
@@ -188,8 +188,10 @@ def test_failed_reverification_is_retried_with_backoff() -> None:
         with closing(world.machines["n0"].disk.open(log, "write")) as file:
             file.write_at(0, b"x")
         with pytest.raises(IntegrityError):
-            store.open(get_current(world, "n0", "log").blob_id)
-        with patch.object(store, "verify", side_effect=OSError(errno.ENOMEM, "busy")) as verify:
+            store.reader.open(get_current(world, "n0", "log").blob_id)
+        with patch.object(
+            store.verifier, "verify", side_effect=OSError(errno.ENOMEM, "busy")
+        ) as verify:
             await trio.sleep(100.0)
         assert 3 < verify.call_count < 20
         await trio.sleep(30.0)

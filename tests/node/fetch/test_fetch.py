@@ -212,7 +212,7 @@ def test_corrupt_inline_content_is_discarded() -> None:
             store = world.node(machine).services.store
             for blob in store.catalog.iter_blobs():
                 assert blob.is_complete
-                assert store.verify(blob.blob_id) == ()
+                assert store.verifier.verify(blob.blob_id) == ()
 
     run_in_cluster(test)
 
@@ -302,7 +302,9 @@ def test_corrupt_small_copy_is_refetched() -> None:
         )
         assert read(world, "n1", "again") == make_small_content(0)
         assert all(
-            store.verify(b.blob_id) == () for b in store.catalog.iter_blobs() if b.is_complete
+            store.verifier.verify(b.blob_id) == ()
+            for b in store.catalog.iter_blobs()
+            if b.is_complete
         )
 
     run_in_cluster(test)

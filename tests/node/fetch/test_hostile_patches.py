@@ -24,8 +24,8 @@ from gossipcache.protocol.manifest import MAX_PATCHES, Patch, sign_manifest
 from gossipcache.protocol.messages.replication import ReplicateRequest, ReplicateResponse
 from gossipcache.protocol.messages.transfer import DownloadRateRequest, DownloadRateResponse
 from gossipcache.transfer.patch.layout import UnitKind
+from gossipcache.transfer.store.committer import NewBlob
 from gossipcache.transfer.store.rows import Reference
-from gossipcache.transfer.store.store import NewBlob
 from sim.scenarios.helpers.versions import make_versions
 from tests.fakes.manifests import random_content
 from tests.node.harness import (

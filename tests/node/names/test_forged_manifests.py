@@ -24,8 +24,8 @@ from gossipcache.protocol.messages.replication import ReplicateRequest, Replicat
 from gossipcache.protocol.messages.transfer import InlineContentEntry
 from gossipcache.requests import CopyRequest, ImportRequest, TaskQuery
 from gossipcache.system.filesystem import BytesFile
+from gossipcache.transfer.store.committer import NewBlob
 from gossipcache.transfer.store.rows import Reference
-from gossipcache.transfer.store.store import NewBlob
 from sim.cluster.machine import SimMachine
 from tests.fakes.env import START_S
 from tests.fakes.manifests import build_digest_tree, make_reference, manifest_for
@@ -298,7 +298,9 @@ def test_migration_signs_digest_name_only_when_content_has_digest(content: bytes
         services = world.node("n0").services
         old = manifest_for(content, cid=CID, digest=CID, cluster_id=LOOPBACK_CLUSTER.cluster_id)
         tree = build_digest_tree(content, old.manifest.leaf_size)
-        services.store.commit([make_reference(old)], [NewBlob(old.manifest.blob, tree, content)])
+        services.store.committer.commit(
+            [make_reference(old)], [NewBlob(old.manifest.blob, tree, content)]
+        )
         migrated = await migrate_local_tasks(
             services.env,
             services.identity,

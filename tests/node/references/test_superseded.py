@@ -175,7 +175,7 @@ def test_replace_keeps_old_version_when_it_is_being_read(is_open: bool) -> None:
         await import_latest(world, "n0", make_content(0))
         blob_id = get_current(world, "n0", "latest").blob_id
         await read_content(world, "n0", "latest")
-        protection = world.node("n0").services.store.protect(blob_id)
+        protection = world.node("n0").services.store.catalog.protect(blob_id)
         with protection if is_open else nullcontext():
             for number in range(1, 8):
                 await import_latest(world, "n0", make_content(number, 100))

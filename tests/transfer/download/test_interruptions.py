@@ -42,7 +42,7 @@ def check_pieces(store: Store) -> int:
     stored = store.catalog.find_blob(BLOB)
     if stored is None or not stored.have.count:
         return 0
-    with closing(store.open(BLOB)) as file:
+    with closing(store.reader.open(BLOB)) as file:
         for index in stored.have:
             piece = CONTENT[index * PIECE : (index + 1) * PIECE]
             assert file.read_at(index * PIECE, len(piece)) == piece

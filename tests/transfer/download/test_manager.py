@@ -251,7 +251,7 @@ async def test_deletion_during_sync_is_not_undone(
         blocked_sync.release()
         with pytest.raises(TaskNotFound):
             await handle.wait_durable()
-    bench.child.store.collect_garbage()
+    bench.child.store.garbage.collect()
     assert list(bench.child.store.catalog.iter_blobs()) == []
 
 
@@ -289,7 +289,7 @@ async def test_join_after_data_loss_during_sync_restores_content(
     else:
         assert isinstance(disk, SimDisk)
         disk.flip_bit(bench.child.harness.content_path(), 0)
-        assert store.verify(BLOB) == (0,)
+        assert store.verifier.verify(BLOB) == (0,)
     bench.swarm = FakeSwarm(bench.parent_id)
     with trio.fail_after(60):
         async with trio.open_nursery() as nursery:
@@ -444,7 +444,7 @@ async def test_versions_of_one_task_download_concurrently(
         assert not old.has_all_pieces
         await old.wait_durable()
     assert bench.child.harness.content() == content
-    assert bench.child.store.read_small(BLOB) == CONTENT
+    assert bench.child.store.reader.read_small(BLOB) == CONTENT
 
 
 @pytest.mark.parametrize("fetch_all", [True, False], ids=["export", "idle reader"])
@@ -469,7 +469,7 @@ async def test_waiter_takes_over_when_running_download_is_deleted(
     bench: ManagerHarness, deleted_by: str, second: Reference, autojump_clock: MockClock
 ) -> None:
     if deleted_by == "tombstone":
-        bench.child.store.add_deletions([make_deletion(SIGNED)])
+        bench.child.store.references.add_deletions([make_deletion(SIGNED)])
     async with trio.open_nursery() as nursery, bench.downloads.join(REFERENCE) as deleted:
         nursery.start_soon(bench.download, second)
         while not bench.sessions:
@@ -538,9 +538,9 @@ async def test_join_adds_reference_and_syncs_when_blob_is_stored(
     harness = bench.child.harness
     harness.begin_download(CONTENT, SIGNED)
     harness.write(CONTENT, SIGNED, list(range(21)))
-    harness.store.finish_download(BLOB)
+    harness.store.finisher.finish_download(BLOB)
     if is_synced:
-        harness.store.sync_download(BLOB)
+        harness.store.finisher.sync_download(BLOB)
     bench.alias_swarm = FakeSwarm()
     async with bench.downloads.join(ALIAS) as handle:
         assert (await handle.wait_durable()).resumed_bytes == len(CONTENT)

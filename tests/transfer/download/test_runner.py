@@ -507,7 +507,7 @@ async def test_download_records_computed_digest_not_claimed_one(
     await child.download(signed, swarm, PieceDemand(compute_digest="sha256"))
     assert child.store.catalog.get_blob(BLOB).digests == (actual,)
     with nullcontext() if is_claim_true else pytest.raises(IntegrityError):
-        child.store.verify_digest(signed.manifest)
+        child.store.verifier.verify_digest(signed.manifest)
 
 
 async def test_uncached_download_stores_and_announces_nothing(

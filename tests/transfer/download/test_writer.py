@@ -188,8 +188,8 @@ async def test_piece_written_during_checkpoint_is_covered_by_next_one(
 
     harness = StoreHarness(SimDisk(), PurePath("/home"))
     writer = await write_pieces(harness, pieces=4)
-    checkpoint = harness.store.checkpoint_pieces
-    monkeypatch.setattr(harness.store, "checkpoint_pieces", slow)
+    checkpoint = harness.store.finisher.checkpoint_pieces
+    monkeypatch.setattr(harness.store.finisher, "checkpoint_pieces", slow)
     for count in (4, 5):
         await writer.checkpoint()
         assert harness.blob().have.count == count
@@ -198,7 +198,7 @@ async def test_piece_written_during_checkpoint_is_covered_by_next_one(
 
 async def test_open_raises_not_found_when_task_was_deleted() -> None:
     harness = StoreHarness(SimDisk(), PurePath("/home"))
-    harness.store.add_deletions([make_deletion(manifest_for(CONTENT))])
+    harness.store.references.add_deletions([make_deletion(manifest_for(CONTENT))])
     with pytest.raises(TaskNotFound):
         await write_pieces(harness)
     assert list(harness.store.catalog.iter_blobs()) == []

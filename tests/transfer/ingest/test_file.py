@@ -208,12 +208,12 @@ def test_modified_linked_file_is_not_served(harness: StoreHarness) -> None:
     with closing(harness.disk.open(path, "write")) as file:
         file.write_at(0, b"edited")
     with pytest.raises(IntegrityError, match="gossipcache verify"):
-        harness.store.open(harness.manifest().blob_id)
+        harness.store.reader.open(harness.manifest().blob_id)
     assert not harness.blob().is_complete
     assert harness.blob().have.count == 0
 
     # Intact pieces are recovered, and the rest are repaired without touching the user's file.
-    assert harness.store.verify(harness.blob().blob_id) == (0,)
+    assert harness.store.verifier.verify(harness.blob().blob_id) == (0,)
     signed = harness.manifest()
     harness.begin_download(content, signed)
     harness.download(content, signed, [0])
@@ -228,10 +228,10 @@ def test_touched_linked_file_is_served_again_after_verify(os_harness: StoreHarne
     os_harness.import_linked(path)
     os.utime(path)
     with pytest.raises(IntegrityError):
-        os_harness.store.open(os_harness.manifest().blob_id)
-    assert os_harness.store.verify(os_harness.blob().blob_id) == ()
+        os_harness.store.reader.open(os_harness.manifest().blob_id)
+    assert os_harness.store.verifier.verify(os_harness.blob().blob_id) == ()
     assert os_harness.blob().is_complete
-    os_harness.store.open(os_harness.manifest().blob_id).close()
+    os_harness.store.reader.open(os_harness.manifest().blob_id).close()
 
 
 def test_linked_task_survives_removal_of_source(harness: StoreHarness) -> None:

@@ -53,7 +53,7 @@ def test_sparse_file_round_trip_does_not_read_holes(
     source = import_sparse_file(os_harness, in_directory=in_directory)
     manifest, target = os_harness.manifest().manifest, Path(os_harness.root) / "out"
     export_task(os_harness, target)
-    with closing(os_harness.store.open(os_harness.blob().blob_id)) as file:
+    with closing(os_harness.store.reader.open(os_harness.blob().blob_id)) as file:
         verify_digest(file, manifest)
     assert sum(sizes) < SIZE // 2
     output = target / source.name if in_directory else target
@@ -93,9 +93,9 @@ def test_verify_and_copy_detect_corruption_of_sparse_file(
         closing(os_harness.disk.open(os_harness.content_path(), "read")) as file,
         closing(os_harness.disk.open(os_harness.root / "copy", "create")) as copy,
     ):
-        pieces, tree = range(blob.info.piece_count), store.load_tree(blob.blob_id)
+        pieces, tree = range(blob.info.piece_count), store.reader.load_tree(blob.blob_id)
         intact = copy_intact_pieces(file, copy, blob.info, tree, pieces)
-    (corrupt,) = store.verify(blob.blob_id)
+    (corrupt,) = store.verifier.verify(blob.blob_id)
     assert intact == [index for index in pieces if index != corrupt]
 
 

@@ -120,7 +120,7 @@ def import_directory(
     harness: StoreHarness, cid: str, files: Mapping[str, bytes]
 ) -> tuple[bytes, VersionContent]:
     signed = harness.import_directory(cid, files)
-    tree, file = harness.store.open_with_tree(signed.blob_id)
+    tree, file = harness.store.reader.open_with_tree(signed.blob_id)
     with closing(file):
         return file.read_at(0, file.size()), VersionContent.load(signed.manifest, tree, file)
 

@@ -12,8 +12,8 @@ from msgspec.structs import replace
 
 from gossipcache.model.ids import TaskId, derive_task_id
 from gossipcache.protocol.manifest import SignedManifest
+from gossipcache.transfer.store.committer import NewBlob
 from gossipcache.transfer.store.rows import Reference
-from gossipcache.transfer.store.store import NewBlob
 from sim.storage.disk import SimDisk
 from tests.fakes.manifests import (
     PIECE,
@@ -28,6 +28,9 @@ from tests.transfer.samples import StoreHarness
 HOME = PurePath("/home")
 OLD = random_content(2 * PIECE + 7, seed=1)
 NEW = random_content(3 * PIECE, seed=2)
+SIZES = [0, 1, PIECE - 1, PIECE, PIECE + 1, 3 * PIECE]
+SIGNED = manifest_for(NEW)
+BLOB = SIGNED.blob_id
 OTHER = derive_task_id("other", "")
 MODEL = {
     "a.bin": random_content(16 * PIECE + 1, seed=3),
@@ -82,6 +85,12 @@ def make_pending(content: bytes, **options: Any) -> Reference:
     )
 
 
+def borrow(harness: StoreHarness, content: bytes = NEW) -> PurePath:
+    path = harness.write_source("source", content)
+    harness.import_linked(path)
+    return path
+
+
 def import_pack(harness: StoreHarness, contents: dict[str, bytes]) -> list[TaskId]:
     references = [refer_to(content, cid=cid) for cid, content in contents.items()]
     harness.commit(references, [make_blob(content) for content in contents.values()])
@@ -92,14 +101,14 @@ def write_download(harness: StoreHarness, content: bytes, signed: SignedManifest
     """Start or resume a download and write all missing pieces, without syncing them."""
     blob = harness.begin_download(content, signed)
     harness.write(content, signed, blob.have.missing())
-    harness.store.finish_download(signed.blob_id)
+    harness.store.finisher.finish_download(signed.blob_id)
 
 
 def complete_download(harness: StoreHarness, content: bytes, signed: SignedManifest) -> None:
-    with harness.store.protect(signed.blob_id):
+    with harness.store.catalog.protect(signed.blob_id):
         write_download(harness, content, signed)
-        harness.store.sync_download(signed.blob_id)
-    harness.store.collect_garbage()
+        harness.store.finisher.sync_download(signed.blob_id)
+    harness.store.garbage.collect()
 
 
 def build_directory(files: dict[str, bytes], cid: str) -> tuple[bytes, SignedManifest]:
@@ -114,7 +123,7 @@ def get_segment_path(harness: StoreHarness, position: int, task_id: TaskId = TAS
 
 
 def mark_pending(harness: StoreHarness, task_id: TaskId = TASK) -> None:
-    harness.store.update_references(
+    harness.store.references.update(
         [task_id], lambda _, items: [replace(item, is_pending=True) for item in items], "required"
     )
 
@@ -142,7 +151,7 @@ def list_files(harness: StoreHarness) -> list[str]:
 def check_invariants(sim: SimHarness) -> None:
     """Check that every claim of the catalog is true, and that the quota matches the disk."""
     store, catalog = sim.store, sim.store.catalog
-    store.collect_garbage()
+    store.garbage.collect()
     for task_id in catalog.list_task_ids():
         references = catalog.get_references(task_id)
         assert sum(item.is_current for item in references) <= 1
@@ -152,9 +161,9 @@ def check_invariants(sim: SimHarness) -> None:
     for blob in catalog.iter_blobs():
         assert catalog.is_referenced(blob.blob_id)
         if blob.is_complete:
-            assert store.load_tree(blob.blob_id).root == blob.info.root
+            assert store.reader.load_tree(blob.blob_id).root == blob.info.root
         if blob.have.count:
-            assert store.verify(blob.blob_id) == ()
+            assert store.verifier.verify(blob.blob_id) == ()
     blobs = list(catalog.iter_blobs())
     charged = {blob.location.file_number for blob in blobs if blob.disk_bytes}
     charged |= {s.file_number for blob in blobs for s in blob.segments if not s.is_borrowed}

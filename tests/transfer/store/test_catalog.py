@@ -47,7 +47,7 @@ def test_expiring_tasks_exclude_those_that_expire_much_later(sim: SimHarness) ->
     catalog = sim.store.catalog
     assert catalog.list_expiring_tasks(1000) == []
     assert catalog.list_expiring_tasks(2000) == [TASK]
-    sim.store.update_references([TASK], lambda _, rows: [replace(rows[0], expires_at=5000)])
+    sim.store.references.update([TASK], lambda _, rows: [replace(rows[0], expires_at=5000)])
     assert catalog.list_expiring_tasks(2000) == []
     assert catalog.list_expiring_tasks(5000) == [TASK]
     sim.delete()
@@ -81,7 +81,7 @@ def test_removal_and_deletion_apply_when_journal_refuses_them(sim: SimHarness) -
     sim.disk.fail_next("write", errno.EIO, count=2)
     sim.delete(OTHER)
     deleted = make_signed_manifest("deleted")
-    sim.store.add_deletions([make_deletion(deleted)])
+    sim.store.references.add_deletions([make_deletion(deleted)])
     for _ in range(2):
         assert sim.store.catalog.list_task_ids() == [TASK]
         assert sim.store.catalog.find_deletion(deleted.task_id) == make_deletion(deleted)
@@ -106,7 +106,7 @@ def test_required_change_is_invisible_when_journal_refuses_it(
 def test_deferred_change_is_written_before_later_one(sim: SimHarness, operation: str) -> None:
     sim.import_bytes(OLD)
     sim.disk.fail_next(operation)
-    sim.store.update_references(
+    sim.store.references.update(
         [TASK], lambda _, items: [replace(item, epoch=7) for item in items], "best_effort"
     )
     mark_pending(sim)
@@ -122,7 +122,7 @@ def make_deletion_of(generation: int, *, branch: int = 0, epoch: int = 1) -> Del
 
 def test_add_deletions_keeps_latest(sim: SimHarness) -> None:
     for generation in (2, 5, 1):
-        sim.store.add_deletions([make_deletion_of(generation)])
+        sim.store.references.add_deletions([make_deletion_of(generation)])
     sim.crash()
     assert sim.store.catalog.find_deletion(TASK) == make_deletion_of(5)
 
@@ -133,10 +133,10 @@ def test_add_deletions_keeps_concurrent_deletion_until_it_is_replayed(
 ) -> None:
     ours, theirs = make_deletion_of(1, epoch=epoch), make_deletion_of(2, branch=7)
     for deletion in (ours, theirs):
-        sim.store.add_deletions([deletion])
+        sim.store.references.add_deletions([deletion])
     assert sim.store.catalog.find_deletion(TASK) == ours
     for deletion in (replace(ours, epoch=theirs.epoch), theirs):
-        sim.store.add_deletions([deletion])
+        sim.store.references.add_deletions([deletion])
     assert sim.store.catalog.find_deletion(TASK) == theirs
 
 
@@ -145,13 +145,13 @@ def test_add_deletions_keeps_provisional_deletion_when_earlier_one_is_confirmed(
 ) -> None:
     later = make_deletion_of(2, epoch=0)
     for deletion in (make_deletion_of(1, epoch=0), later, make_deletion_of(1)):
-        sim.store.add_deletions([deletion])
+        sim.store.references.add_deletions([deletion])
     assert sim.store.catalog.find_deletion(TASK) == later
 
 
 def test_remove_deletions_is_durable(sim: SimHarness) -> None:
     other = make_deletion(make_signed_manifest("other"))
-    sim.store.add_deletions([make_deletion_of(1), other])
-    sim.store.remove_deletions(lambda deletion: deletion == other)
+    sim.store.references.add_deletions([make_deletion_of(1), other])
+    sim.store.references.remove_deletions(lambda deletion: deletion == other)
     sim.crash()
     assert sim.store.catalog.list_deleted_tasks() == [TASK]

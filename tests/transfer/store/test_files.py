@@ -39,8 +39,8 @@ def test_pack_members_are_read_and_freed_independently(harness: StoreHarness, si
     before, _, after = import_pack(harness, pack)
     assert list_files(harness) == ["1", "1.meta"]
     assert harness.content() == pack["a cid"]
-    assert harness.store.verify(harness.blob().blob_id) == ()
-    with closing(harness.store.open(harness.blob().blob_id)) as file:
+    assert harness.store.verifier.verify(harness.blob().blob_id) == ()
+    with closing(harness.store.reader.open(harness.blob().blob_id)) as file:
         for offset in (0, size, size + 1):
             count = file.read_into(offset, memoryview(bytearray(9000)))
             assert count == len(file.read_at(offset, 9000)) == max(0, size - offset)
@@ -67,13 +67,13 @@ def test_pack_frees_member_after_its_protection(
     task_id = import_pack(sim, pack)[position]
     blob, path = sim.blob(task_id), sim.content_path()
     allocated_bytes = sim.disk.room(path)
-    with sim.store.protect(blob.blob_id):
+    with sim.store.catalog.protect(blob.blob_id):
         sim.delete(task_id)
-        assert sim.store.read_small(blob.blob_id) == list(pack.values())[position]
+        assert sim.store.reader.read_small(blob.blob_id) == list(pack.values())[position]
     if next_step == "failed punch":
         sim.disk.fail_next("punch")
     if next_step != "crash":
-        sim.store.collect_garbage()
+        sim.store.garbage.collect()
     if next_step != "collect":
         sim.crash()
     assert sim.disk.room(path) == allocated_bytes - blob.disk_bytes
@@ -115,7 +115,7 @@ def test_corrupt_pack_member_is_repaired_in_own_file(sim: SimHarness, offset: in
     pack = make_pack()
     import_pack(sim, pack)
     sim.disk.flip_bit(sim.content_path(), 4096 + offset)
-    assert sim.store.verify(sim.blob().blob_id) == (0, 1, 2)
+    assert sim.store.verifier.verify(sim.blob().blob_id) == (0, 1, 2)
     complete_download(sim, pack["a cid"], sim.manifest())
     sim.crash()
     assert (sim.content(), sim.blob().is_packed) == (pack["a cid"], False)
@@ -151,7 +151,7 @@ def test_pack_omits_only_members_that_do_not_fit(
     else:
         monkeypatch.setattr(OsFile, "write_at", write_half)
     references = [refer_to(content, cid=str(len(content))) for content in contents]
-    errors = os_harness.store.commit(references, map(make_blob, contents))
+    errors = os_harness.store.committer.commit(references, map(make_blob, contents))
     assert {position: type(error) for position, error in errors.items()} == {1: NoSpace}
     assert [os_harness.content(item.task_id) for item in references[::2]] == [OLD, NEW]
     assert len(os_harness.read(os_harness.store.files.get_path(1))) == 4096 + len(NEW)
@@ -242,6 +242,6 @@ def test_orphan_is_removed_when_disk_becomes_writable(sim: SimHarness) -> None:
     sim.disk.medium.defects.append(Defect(read_only=True))
     sim.reopen()
     sim.disk.medium.defects.clear()
-    assert sim.store.has_garbage
-    sim.store.collect_garbage()
-    assert (list_files(sim), sim.store.has_garbage) == ([], False)
+    assert sim.store.garbage.has_garbage
+    sim.store.garbage.collect()
+    assert (list_files(sim), sim.store.garbage.has_garbage) == ([], False)

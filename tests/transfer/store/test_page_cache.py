@@ -48,11 +48,11 @@ def test_copy_of_moved_file_leaves_neither_in_page_cache(tmp_path: Path) -> None
     blob = harness.begin_download(content, signed)
     harness.write(content, signed, blob.have.missing())
     harness.store.files.detach(blob.location.file_number)
-    harness.store.finish_download(signed.blob_id)
+    harness.store.finisher.finish_download(signed.blob_id)
     Path(harness.content_path()).rename(output)
     write_back(output)
     assert count_cached_pages(output)
-    harness.store.sync_download(signed.blob_id)
+    harness.store.finisher.sync_download(signed.blob_id)
     assert count_cached_pages(output) == count_cached_pages(Path(harness.content_path())) == 0
     assert harness.content() == output.read_bytes() == content
     harness.store.close()

@@ -77,7 +77,7 @@ def download_and_link(sim: SimHarness) -> None:
     sim.download(NEW, SIGNED, [1])
     write_download(sim, NEW, SIGNED)
     link(sim, OTHER)
-    sim.store.sync_download(SIGNED.blob_id)
+    sim.store.finisher.sync_download(SIGNED.blob_id)
 
 
 def publish_replacement(sim: SimHarness) -> None:
@@ -86,13 +86,13 @@ def publish_replacement(sim: SimHarness) -> None:
 
 
 def delete_everywhere(sim: SimHarness) -> None:
-    sim.store.add_deletions([make_deletion(manifest_for(OLD))])
+    sim.store.references.add_deletions([make_deletion(manifest_for(OLD))])
     sim.delete()
 
 
 def damage(sim: SimHarness) -> None:
     overwrite(sim, sim.content_path(), 3)
-    sim.store.verify(sim.blob().blob_id)
+    sim.store.verifier.verify(sim.blob().blob_id)
 
 
 def repair(sim: SimHarness) -> None:
@@ -102,7 +102,7 @@ def repair(sim: SimHarness) -> None:
 def rebuild(sim: SimHarness) -> None:
     sim.reopen()
     for blob in sim.store.catalog.iter_blobs():
-        sim.store.verify(blob.blob_id)
+        sim.store.verifier.verify(blob.blob_id)
 
 
 def import_model(sim: SimHarness) -> None:
@@ -116,7 +116,7 @@ def download_tuned_model(sim: SimHarness) -> None:
 def damage_shared_segment(sim: SimHarness) -> None:
     overwrite(sim, get_segment_path(sim, 0), 0)
     for task_id in (TASK, OTHER):
-        sim.store.verify(sim.blob(task_id).blob_id)
+        sim.store.verifier.verify(sim.blob(task_id).blob_id)
 
 
 @dataclass(frozen=True)
@@ -212,7 +212,7 @@ def test_store_is_consistent_after_crash_at_any_step(name: str, fault: str) -> N
             break
         if scenario.kept_pieces is not None:
             if sim.blob().state == "suspect":
-                sim.store.verify(sim.blob().blob_id)
+                sim.store.verifier.verify(sim.blob().blob_id)
             assert scenario.kept_pieces <= set(sim.blob().have)
         scenario.work(sim)
         check_invariants(sim)
@@ -239,12 +239,12 @@ def test_written_blob_is_rewritten_when_startup_cannot_sync(sim: SimHarness) -> 
     kill_before_sync(sim)
     sim.disk.medium.defects.append(Defect(read_only=True))
     sim.reopen()
-    assert (sim.content(OTHER), list(sim.store.unsynced)) == (NEW, [SIGNED.blob_id])
+    assert (sim.content(OTHER), list(sim.store.catalog.unsynced_blobs)) == (NEW, [SIGNED.blob_id])
     with pytest.raises(OSError, match="ead-only"):
-        sim.store.sync_download(SIGNED.blob_id)
+        sim.store.finisher.sync_download(SIGNED.blob_id)
     sim.disk.medium.defects.clear()
-    sim.store.sync_download(SIGNED.blob_id)
-    assert not sim.store.unsynced
+    sim.store.finisher.sync_download(SIGNED.blob_id)
+    assert not sim.store.catalog.unsynced_blobs
     sim.crash()
     assert (sim.blob(OTHER).state, sim.content(OTHER)) == ("complete", NEW)
 
@@ -276,7 +276,7 @@ def test_written_blob_keeps_only_synced_pieces_after_power_loss(
 def test_startup_finishes_interrupted_deletion_but_keeps_pending_import(sim: SimHarness) -> None:
     import_file(sim)
     sim.commit([pending := make_pending(NEW)], [make_blob(NEW)])
-    sim.store.add_deletions([make_deletion(sim.manifest())])
+    sim.store.references.add_deletions([make_deletion(sim.manifest())])
     sim.crash()
     assert sim.store.catalog.get_references(TASK) == (pending,)
 
@@ -285,7 +285,7 @@ def test_startup_keeps_provisional_write_when_name_was_deleted(sim: SimHarness) 
     """The write is concurrent with the deletion, although its generation is lower."""
     signed = manifest_for(NEW)
     sim.commit([Reference.create(signed, "current", version=0, epoch=0)], [make_blob(NEW)])
-    sim.store.add_deletions([make_deletion(manifest_for(OLD, generation=2, branch=7))])
+    sim.store.references.add_deletions([make_deletion(manifest_for(OLD, generation=2, branch=7))])
     sim.crash()
     assert sim.content() == NEW
 
@@ -331,7 +331,7 @@ def test_rebuild_makes_only_published_version_current(sim: SimHarness, is_publis
 def test_rebuild_prefers_newest_file_of_blob(sim: SimHarness) -> None:
     for prepare in (import_file, link, damage):
         prepare(sim)
-    with sim.store.protect(sim.blob().blob_id):
+    with sim.store.catalog.protect(sim.blob().blob_id):
         repair(sim)
         corrupt_catalog(sim)
     rebuild(sim)
@@ -362,7 +362,7 @@ def test_rebuild_succeeds_when_disk_is_full(sim: SimHarness) -> None:
     sim.leave_free(200)
     sim.reopen()
     sim.leave_free(2**20)
-    assert sim.store.verify(sim.blob().blob_id) == ()
+    assert sim.store.verifier.verify(sim.blob().blob_id) == ()
     sim.crash()
     assert sim.content() == OLD
 

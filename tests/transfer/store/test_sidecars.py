@@ -25,16 +25,16 @@ def test_lost_tree_is_restored_from_content_or_by_download(
     path = sim.store.files.get_sidecar_path(1)
     sim.disk.remove(path) if is_missing else truncate(sim, path, 30)
     with pytest.raises(IntegrityError):
-        sim.store.load_tree(blob_id)
+        sim.store.reader.load_tree(blob_id)
     if not is_intact:
         sim.disk.flip_bit(sim.content_path(), PIECE)
-    assert sim.store.verify(blob_id) == (() if is_intact else (0, 1, 2))
+    assert sim.store.verifier.verify(blob_id) == (() if is_intact else (0, 1, 2))
     if not is_intact:
         complete_download(sim, NEW, sim.manifest())
     corrupt_catalog(sim)
     sim.reopen()
-    assert sim.store.load_tree(blob_id).digests == build_digest_tree(NEW).digests
-    assert (sim.store.verify(blob_id), sim.content()) == ((), NEW)
+    assert sim.store.reader.load_tree(blob_id).digests == build_digest_tree(NEW).digests
+    assert (sim.store.verifier.verify(blob_id), sim.content()) == ((), NEW)
 
 
 def test_compaction_bounds_size_and_keeps_live_names(
@@ -48,4 +48,4 @@ def test_compaction_bounds_size_and_keeps_live_names(
     corrupt_catalog(sim)
     sim.reopen()
     assert sim.manifest().manifest.generation == 39
-    assert sim.store.load_tree(sim.blob(OTHER).blob_id).leaf_count == 3
+    assert sim.store.reader.load_tree(sim.blob(OTHER).blob_id).leaf_count == 3

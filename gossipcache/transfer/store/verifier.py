@@ -1,0 +1,150 @@
+"""Hash stored blobs, and record which of their pieces are intact."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import closing, suppress
+from dataclasses import dataclass
+
+from gossipcache.errors import IntegrityError, NoSpace
+from gossipcache.model.ids import BlobId
+from gossipcache.protocol.bitmap import PieceSet
+from gossipcache.protocol.manifest import Manifest
+from gossipcache.system.filesystem import FileStat
+from gossipcache.transfer.store import integrity
+from gossipcache.transfer.store.catalog import WritableCatalog
+from gossipcache.transfer.store.files import ContentFiles
+from gossipcache.transfer.store.reader import BlobReader
+from gossipcache.transfer.store.rewriter import Rewriter
+from gossipcache.transfer.store.rows import Blob, LinkStamp, Segment
+from gossipcache.transfer.store.segments import Segments
+from gossipcache.transfer.store.sidecars import Sidecars
+
+
+@dataclass
+class Verifier:
+    """Verifies blobs against their Merkle trees and their manifests' digests."""
+
+    wall_time: Callable[[], float]
+    files: ContentFiles
+    catalog: WritableCatalog
+    sidecars: Sidecars
+    segments: Segments
+    reader: BlobReader
+    rewriter: Rewriter
+
+    def verify(self, blob_id: BlobId) -> tuple[int, ...]:
+        """Hash a blob's pieces, drop the corrupt ones, and return their indexes.
+
+        Raises `IntegrityError` if a linked file is being modified at this moment.
+        """
+        with self.catalog.protect(blob_id):
+            blob = self.catalog.get_blob(blob_id)
+            pieces = blob.claimed
+            before = self.files.stat(blob)
+            segments = self._restamp_segments(blob)
+            corrupt = self._find_corrupt_pieces(blob, pieces, before)
+            stat = self.files.stat(blob)
+            link, has_changed = None, False
+            if blob.link is not None and stat is not None:
+                link = LinkStamp.from_stat(stat)
+                has_changed = before is None or link != LinkStamp.from_stat(before)
+            if has_changed or segments != self._restamp_segments(blob):
+                raise IntegrityError("a file that is linked into the cache is being modified")
+            changes: dict[str, object] = {"verified_at": self.wall_time(), "segments": segments}
+            if blob.link is not None:  # Otherwise, `prepare_link` may have set it by now.
+                changes["link"] = link
+            has_right_size = stat is not None and stat.size == blob.base_size
+            has_right_size = has_right_size and all(map(self.segments.has_right_size, segments))
+            is_intact = not corrupt and pieces.complete and blob.state != "partial"
+            changes |= self._settle_state(blob, corrupt, is_sound=is_intact and has_right_size)
+            self.catalog.update_blob(
+                blob, "best_effort" if "state" in changes else "lazy", **changes
+            )
+            if is_intact and not has_right_size:  # Something was appended to the file.
+                with suppress(IntegrityError, NoSpace, OSError):
+                    self.rewriter.rewrite(
+                        self.catalog.get_blob(blob_id), self.reader.load_tree(blob_id)
+                    )
+        return corrupt
+
+    def _settle_state(
+        self, blob: Blob, corrupt: tuple[int, ...], *, is_sound: bool
+    ) -> dict[str, object]:
+        """Sync a verified blob if it was suspect, and return the changes to its row."""
+        is_suspect = blob.state == "suspect"
+        # A suspect blob may have been a download, whose pieces are only in the page cache.
+        is_synced = is_suspect and self._try_sync(blob)
+        if is_sound:
+            if not is_suspect:
+                return {}
+            if not is_synced:
+                self.catalog.set_unsynced(blob.blob_id, True)
+            state = "complete" if is_synced else "written"
+            return {
+                "state": state,
+                "checkpoint": b"",
+                "has_lost_pieces": False,
+                "unreserved_bytes": 0,
+            }
+        if blob.state == "partial" and not corrupt:
+            return {}
+        durable = blob.claimed if is_synced else blob.durable
+        return {
+            "state": "partial",
+            "checkpoint": durable.without_pieces(corrupt).to_bytes(),
+            "has_lost_pieces": blob.has_lost_pieces or bool(corrupt),
+        }
+
+    def _restamp_segments(self, blob: Blob) -> tuple[Segment, ...]:
+        """Return a blob's segments with new stamps, except those that a download is writing to."""
+        return tuple(
+            self.segments.stamp(item) if item.stamp or blob.state != "partial" else item
+            for item in blob.segments
+        )
+
+    def _try_sync(self, blob: Blob) -> bool:
+        try:
+            self.files.sync([blob])
+        except (NoSpace, OSError):
+            return False
+        return True
+
+    def _find_corrupt_pieces(
+        self, blob: Blob, pieces: PieceSet, stat: FileStat | None
+    ) -> tuple[int, ...]:
+        if stat is None or stat.kind != "file":
+            return tuple(pieces)
+        try:
+            with closing(self.files.open(blob, "read")) as file:
+                try:
+                    tree = self.reader.load_tree(blob.blob_id)
+                except IntegrityError:
+                    tree = integrity.compute_tree(file, blob.info)
+                    if tree.root != blob.info.root:
+                        raise
+                    with suppress(NoSpace, OSError):
+                        self.sidecars.restore_tree(blob, tree)
+                return integrity.find_corrupt_pieces(file, blob.info, tree, pieces)
+        except (IntegrityError, OSError) as error:
+            integrity.raise_unless_corruption(error)
+            return tuple(pieces)
+
+    def verify_digest(self, manifest: Manifest) -> None:
+        """Check that a complete blob has the digest that `manifest` claims, and remember it.
+
+        Raises `IntegrityError` if the claim is false or the stored copy is corrupt.
+        """
+        blob_id = manifest.blob.blob_id
+        with self.catalog.protect(blob_id):
+            if manifest.digest in self.catalog.get_blob(blob_id).digests:
+                return
+            tree = self.reader.load_tree(blob_id)
+            with closing(self.reader.open_complete(blob_id)) as file:
+                integrity.verify_digest(file, manifest)
+                # The digest describes the blob only if the file still is the blob.
+                integrity.verify_all_pieces(file, manifest.blob, tree)
+            with self.catalog.lock:
+                blob = self.catalog.get_blob(blob_id)
+                digests = tuple(dict.fromkeys((*blob.digests, manifest.digest)))
+                self.catalog.update_blob(blob, "lazy", digests=digests)
