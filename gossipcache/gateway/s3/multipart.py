@@ -16,20 +16,18 @@ import trio
 from msgspec.structs import replace
 
 from gossipcache.errors import GossipcacheError, TaskNotFound
-from gossipcache.gateway.objects import UPLOAD_PREFIX, ObjectStore
+from gossipcache.gateway.objects import ObjectStore
 from gossipcache.gateway.paths import MAX_CODE_POINT, PathInfo
 from gossipcache.gateway.s3.checksums import CHECKSUM_ALGORITHMS, get_checksum_header
 from gossipcache.gateway.s3.metadata import MAX_PARTS, select_stored_headers
 from gossipcache.gateway.s3.operations import S3Error, validate_part_entry
 from gossipcache.httpd.exchange import parse_uint
-from gossipcache.model.ids import AUXILIARY_PREFIX
+from gossipcache.model.ids import PART_PREFIX, UPLOAD_PREFIX
 from gossipcache.protocol.manifest import Manifest, SignedManifest
 from gossipcache.requests import DeleteRequest, ImportRequest, Metadata, TaskQuery
 from gossipcache.system.concurrency import for_each_concurrent, map_concurrent
 from gossipcache.system.filesystem import Buffer
 
-PART_PREFIX = f"{AUXILIARY_PREFIX}s3-parts/"
-"""Followed by the path and the upload id. The tag is the part number, padded so that it sorts."""
 UPLOAD_TTL_S = 86_400.0
 MIN_PART_BYTES = 5 * 2**20
 """The minimum size of every part but the last, as in S3."""

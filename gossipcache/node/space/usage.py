@@ -16,7 +16,14 @@ from typing import get_args
 
 from msgspec.structs import replace
 
-from gossipcache.model.ids import AUXILIARY_PREFIX, INTERNAL_PREFIX, BlobId, TaskId, is_hex_digest
+from gossipcache.model.ids import (
+    INTERNAL_PREFIX,
+    PART_PREFIX,
+    UPLOAD_PREFIX,
+    BlobId,
+    TaskId,
+    is_hex_digest,
+)
 from gossipcache.model.results import DiskUsage, UsageReason, UsageRow
 from gossipcache.system.filesystem import Disk, FileId
 from gossipcache.transfer.store.files import round_up_to_block
@@ -32,7 +39,10 @@ _IMPORTS = "(unfinished imports)"
 _CHECKOUTS = "(other checkouts)"
 _METADATA = "(logs, keys and indexes)"
 FREEING_HINTS = {
-    _LAYERS: "delete the images that 'gossipcache ls oci/' lists, then run 'gossipcache gc --all'",
+    _LAYERS: (
+        "delete the images that 'gossipcache ls oci/' lists, then run 'gossipcache gc --all';"
+        " a layer stays for an hour after its last push"
+    ),
     _UPLOADS: "abort them with 'aws s3api abort-multipart-upload', or let them expire after a day",
     _IMPORTS: "interrupt the commands or uploads that are importing them",
     _CHECKOUTS: "run 'gossipcache gc --all'",
@@ -98,7 +108,7 @@ class UsageMeter:
             row = UsageRow(manifest.upstream, "", "mirrored")
         elif reference.retention == "indexed":
             row = UsageRow(_LAYERS, "", reason)
-        elif manifest.cid.startswith(AUXILIARY_PREFIX):
+        elif manifest.cid.startswith((UPLOAD_PREFIX, PART_PREFIX)):
             row = UsageRow(_UPLOADS, "", reason)
         elif manifest.cid.startswith(INTERNAL_PREFIX):
             return _METADATA_ROW

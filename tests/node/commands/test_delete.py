@@ -7,9 +7,10 @@ from contextlib import closing
 import pytest
 import trio
 
-from gossipcache.errors import Busy, NodeUnreachable, NotPermitted, TaskNotFound
+from gossipcache.errors import Busy, NodeUnreachable, NotPermitted, TaskNotFound, TimedOut
 from gossipcache.node.space.usage import UsageMeter
 from gossipcache.protocol.index import compute_sha256_cid
+from gossipcache.protocol.messages.records import ReadRecordsRequest
 from gossipcache.protocol.messages.replication import (
     ReconcileRequest,
     ReconcileResponse,
@@ -397,6 +398,11 @@ def test_local_delete_keeps_last_copy_when_node_has_missed_its_rollback() -> Non
             await world.run_on_node("n1", lambda node: node.rollback(query("latest")))
             await world.delete("n1", "latest", local=True, force=True)
             assert list_states(world, "n0") == ["previous"]
+            with (
+                intercept_requests(world, "n0", ReadRecordsRequest, lose_request),
+                pytest.raises(TimedOut),
+            ):
+                await world.delete("n0", "latest", local=True)
             assert not await delete_local(world, "n0", "latest")
 
     run_in_cluster(test, nodes=2)
