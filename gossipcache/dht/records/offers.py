@@ -9,6 +9,7 @@ it, and replays it afterwards.
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Callable
 from dataclasses import dataclass
 
 from gossipcache.dht.records.task_record import TaskRecord, decode_record_in_epoch, encode_record
@@ -50,20 +51,23 @@ class OfferTable:
             limit_bytes = min(limit_bytes, MAX_TOTAL_BYTES // len(self._bytes_by_sender))
         if self._bytes_by_sender[sender] >= limit_bytes:
             return False
-        self._remove(task_id)
+        self.remove(task_id)
         offer = _Offer(encode_record(record), record.epoch, sender)
         self._offers[task_id] = offer
         self._charge(offer, 1)
         return True
 
-    def clear(self) -> list[TaskId]:
-        """Remove all offers, and return their tasks."""
-        task_ids = list(self._offers)
+    def remove_from(self, is_selected: Callable[[NodeId], bool]) -> list[TaskId]:
+        """Remove the offers of the selected senders, and return their tasks."""
+        senders = set(filter(is_selected, self._bytes_by_sender))
+        if not senders:
+            return []
+        task_ids = [task_id for task_id, offer in self._offers.items() if offer.sender in senders]
         for task_id in task_ids:
-            self._remove(task_id)
+            self.remove(task_id)
         return task_ids
 
-    def _remove(self, task_id: TaskId) -> None:
+    def remove(self, task_id: TaskId) -> None:
         offer = self._offers.pop(task_id, None)
         if offer is not None:
             self._charge(offer, -1)

@@ -169,6 +169,7 @@ class RecordDependencies:
     """Returns whether the cluster has no other scheduler, not even an unreachable one."""
     is_forgotten: Callable[[NodeId], bool]
     """Returns whether a member that is not live is known to be gone for good."""
+    is_revoked: Callable[[NodeId], bool]
     may_found_ring: Callable[[], bool]
     """Returns whether every scheduler that could have a ring is live."""
     is_first_join: Callable[[], bool]
@@ -456,6 +457,7 @@ class RecordServer:
         for key, old in before.items():
             self._wake_watches(key)
             if self.acceptor.get_register(key).value != old.value:
+                self._offers.remove(key)  # It must not hide this write in the next outage.
                 self._dependencies.on_changed(key)
         if known != self._snapshot_ring_state():
             self.trigger_reconfiguration()
@@ -586,13 +588,16 @@ class RecordServer:
         return self._reconfigurer.is_degraded(key) or self._reconfigurer.is_transfer_blocked
 
     async def _expire_offers(self) -> None:
-        """Drop the offers once all records have had a quorum for `REPLAY_PERIOD_S`."""
+        """Drop the offers of revoked members, and all of them `REPLAY_PERIOD_S` after an outage."""
         now = trio.current_time()
         has_recovered = self._reconfigurer.is_stable and not self._reconfigurer.is_degraded()
         if not has_recovered:
             self._offers_expire_at = now + REPLAY_PERIOD_S
-        elif now >= self._offers_expire_at:
-            self._unreported_changes += self._offers.clear()
+        is_over = now >= self._offers_expire_at
+        is_revoked = self._dependencies.is_revoked
+        removed = self._offers.remove_from(lambda sender: is_over or is_revoked(sender))
+        if removed:
+            self._unreported_changes += removed
             await self._report_changes()
 
     async def _handle_peek(self, _peer: Peer, message: PeekRecordsRequest) -> PeekRecordsResponse:

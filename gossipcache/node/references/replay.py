@@ -77,6 +77,7 @@ class Replayer:
         self._unconfirmed_wakeup = Wakeup()
         self._deletions_due_at = 0.0
         """The Trio time from which the provisional deletions have to be offered again."""
+        self._schedulers_changed_at = -math.inf
         self._head_start_ends_at: dict[TaskId, float] = {}
         self._scanned_epoch = 0
         self._unknown: dict[TaskId, None] = {}
@@ -143,9 +144,12 @@ class Replayer:
         A replica asks the holders of a task for the offer that it lacks, but a deletion has no
         holder.
         """
-        if trio.current_time() < self._deletions_due_at:
+        now = trio.current_time()
+        if now < self._deletions_due_at:
             return
-        self._deletions_due_at = math.inf
+        # A scheduler that has only just started may refuse what the others accept.
+        is_settling = now < self._schedulers_changed_at + OFFER_RETRY_INTERVAL_S
+        self._deletions_due_at = now + OFFER_RETRY_INTERVAL_S if is_settling else math.inf
         deletions = await self._workers.run(lambda: list(self._catalog.iter_deletions()))
         await self.offer(task_id for task_id, item in deletions if not item.epoch)
 
@@ -288,6 +292,7 @@ class Replayer:
         A deleted task is not announced, so no replica would tell us that it lacks the record.
         """
         self.add_unconfirmed(self._catalog.list_deleted_tasks())
+        self._schedulers_changed_at = trio.current_time()
         self._deletions_due_at = 0.0
 
     def on_records_read(self, reads: Mapping[TaskId, ReachableRead]) -> None:

@@ -72,6 +72,7 @@ class Node:
             schedulers=cluster.schedulers,
             is_sole_scheduler=lambda: cluster.live == [self.node_id],
             is_forgotten=lambda node: node in cluster.forgotten,
+            is_revoked=lambda _node: False,
             may_found_ring=lambda: all(
                 node.node_id in {*cluster.live, *cluster.forgotten}
                 for node in cluster.nodes

@@ -17,6 +17,7 @@ from gossipcache.node.names.deleter import UNSAVED_DELETION_WARNING
 from gossipcache.node.references.reconciler import PENDING_TTL_S, PROBE_BATCH_SIZE
 from gossipcache.node.references.replay import OFFER_RETRY_INTERVAL_S
 from gossipcache.protocol.codec import Message
+from gossipcache.protocol.index import compute_sha256_cid
 from gossipcache.protocol.messages.records import (
     OfferRecordsRequest,
     ReadRecordsRequest,
@@ -462,7 +463,7 @@ def test_idle_nodes_do_not_repeat_work_for_each_provisional_write(command: str) 
                     await world.delete("n0", name)
                 else:
                     await put(world, "n0", b"new", name, replace=True)
-            await trio.sleep(SETTLE_S)
+            await trio.sleep(OFFER_RETRY_INTERVAL_S)
             with (
                 record_requests(world, "n0", Message) as writer_requests,
                 record_requests(world, "n2", Message) as holder_requests,
@@ -480,11 +481,41 @@ def test_provisional_deletion_is_offered_again_when_scheduler_has_refused_it() -
     async def test(world: SimCluster) -> None:
         await put(world, "n0", b"old")
         async with switch_off(world, "n1"):
+            await trio.sleep(2 * OFFER_RETRY_INTERVAL_S)  # The schedulers have long been the same.
             with intercept_requests(world, "n0", OfferRecordsRequest, lose_request):
                 await world.delete("n0", "model")
                 await trio.sleep(SETTLE_S)
             await trio.sleep(OFFER_RETRY_INTERVAL_S)
             assert await read_all_tags(world, "n2") == {}
+
+    run_in_cluster(test, nodes=2, peers=1)
+
+
+def test_offer_does_not_undo_later_deletion_in_next_outage() -> None:
+    async def test(world: SimCluster) -> None:
+        async with switch_off(world, "n1"):
+            await put(world, "n2", b"never replayed", copies=1)
+            await world.kill("n2")
+        await put(world, "n0", b"confirmed")
+        await world.delete("n0", "model")
+        async with switch_off(world, "n1"):
+            listing = await world.run_on_node("n0", lambda node: node.list_cluster_tasks())
+            assert not listing.tasks
+
+    run_in_cluster(test, nodes=2, peers=1, prefixes=["model"])
+
+
+def test_provisional_deletion_of_digest_reaches_holder_when_scheduler_has_full_disk() -> None:
+    async def test(world: SimCluster) -> None:
+        digest = compute_sha256_cid(b"secret")
+        await put(world, "n0", b"secret", digest, copies=1)
+        await read_content(world, "n2", digest)
+        world.oracle.is_linearizable = False
+        await FaultInjector(world).inject(WriteError(node="n1", count=1000, for_s=4 * SETTLE_S))
+        assert not (await world.delete("n0", digest)).record_copies
+        await trio.sleep(SETTLE_S)
+        with pytest.raises(TaskNotFound):
+            await read_content(world, "n2", digest)
 
     run_in_cluster(test, nodes=2, peers=1)
 
