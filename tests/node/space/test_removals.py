@@ -31,19 +31,25 @@ def find_callers(pattern: str) -> Iterator[str]:
 
 def test_only_one_function_removes_content_files() -> None:
     callers = find_callers(r"\bfiles\.free$")
-    assert set(callers) == {"transfer.store.store:collect_garbage"}
+    assert set(callers) == {"transfer.store.garbage:collect"}
+
+
+@pytest.mark.slow
+def test_only_space_manager_evicts_for_new_content() -> None:
+    callers = find_callers(r"\.evict_for$")
+    assert {caller.partition(":")[0] for caller in callers} == {"node.space.manager"}
 
 
 @pytest.mark.slow
 def test_only_known_callers_remove_tasks() -> None:
     """A new caller may remove a last copy only for a delete, a TTL or a chosen retention."""
-    callers = find_callers(r"store\.(evict|update_references)$|reconciler\.update$")
+    callers = find_callers(r"store\.references\.(evict|update)$|reconciler\.update$")
     assert set(callers) == {
         "node.names.deleter:_delete_local_copy",
         "node.names.deleter:drop",
         "node.names.deleter:drop_local_copies",  # The user has deleted a mirrored name.
         "node.commands.mirrored:retain",  # It only ends an expiry.
-        "node.commands.pin:_fetch_or_displace",
+        "node.space.manager:evict_older_versions",
         "node.space.evictor:_remove_blobs",
         "node.space.evictor:_remove_expired_degraded",
         "node.fetch.fetcher:verify_digest",
