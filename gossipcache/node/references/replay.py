@@ -131,12 +131,7 @@ class Replayer:
             if own is None or self.can_replay(own):
                 offers[task_id] = record
         self.add_unconfirmed(offers)
-        accepted = await self._records.offer(offers)
-        refused = (record for task_id, record in offers.items() if task_id not in accepted)
-        if any(record.tombstone for record in refused):
-            retry_at = trio.current_time() + OFFER_RETRY_INTERVAL_S
-            self._deletions_due_at = min(self._deletions_due_at, retry_at)
-        return accepted
+        return await self._records.offer(offers)
 
     async def repeat_deletion_offers(self) -> None:
         """Offer all provisional deletions, if a scheduler may lack some.
