@@ -207,8 +207,12 @@ class Volume(DiskFaultState):
         if not self.medium.supports_reflinks:
             return False
         copy = self.open_in(directory, name, path, "create")
-        self._begin_mutation("write", copy.number, 0, bytes(origin.data))
-        self._reserve_space(path, len(origin.data), copy)
+        try:
+            self._begin_mutation("write", copy.number, 0, bytes(origin.data))
+            self._reserve_space(path, len(origin.data), copy)
+        except (NoSpace, OSError):
+            self.remove_in(directory, name)  # As `OsDirHandle.clone` does.
+            raise
         copy.write(0, bytes(origin.data))  # A reflink moves no data, so write defects don't apply.
         copy.corrupt_ranges = list(origin.corrupt_ranges)
         self._touch(copy)

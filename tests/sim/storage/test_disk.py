@@ -116,6 +116,15 @@ def test_crash_at_kills_process_before_operation(disk: SimDisk) -> None:
     assert read_file(disk.crash(power_loss=False), "a") == b""
 
 
+def test_clone_leaves_no_file_when_disk_is_full(disk: SimDisk) -> None:
+    file = disk.open(HOME / "a", "create")
+    file.write_at(0, bytes(9_000))
+    with pytest.raises(NoSpace):
+        disk.clone(file, HOME / "b")
+    file.close()
+    assert disk.stat(HOME / "b") is None
+
+
 def test_full_disk_raises_no_space_until_last_link_is_removed(disk: SimDisk) -> None:
     file = disk.open(HOME / "a", "create")
     with pytest.raises(NoSpace):
