@@ -79,7 +79,7 @@ def send_command(
     Each PATH is written to DIR/NAME on every host, where NAME is its last component. SSH must work
     without a prompt. A host receives only the files that differ, and passes them on to the other
     hosts. Nothing keeps running afterwards. If the transfer is interrupted, run the same command
-    again to resume. The exit code is 7 if only some hosts fail.
+    again to resume. The exit code is 7 if only some hosts fail, or if a file changed meanwhile.
     """
     from gossipcache.ssh.sender import send
 

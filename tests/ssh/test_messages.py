@@ -10,7 +10,7 @@ from gossipcache.ssh.messages import MessageParser, encode_message
 
 
 def test_parser_skips_noise_and_joins_split_lines() -> None:
-    sent: list[messages.Message] = [messages.Hello(), messages.Receiving(1, 2)]
+    sent: list[messages.Message] = [messages.Hello(), messages.Receiving(1)]
     data = b"Last login\n\xffWelcome!" + b"".join(map(encode_message, sent))
     parser = MessageParser()
     assert [found for byte in data for found in parser.feed(bytes([byte]))] == sent
