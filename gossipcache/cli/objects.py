@@ -124,8 +124,9 @@ def import_command(
 
     With -q, the command prints nothing, except for the names that --by-digest chose.
 
-    A GLOB without a slash, such as '*.json', matches at any depth, and a matching directory is
-    selected as a whole. --exclude takes precedence over --include.
+    A PATTERN is written as in .gitignore. One without a slash, such as '*.json', matches at any
+    depth, and a matching directory is selected as a whole. --exclude takes precedence over
+    --include.
 
     With --copies N, the command returns once N trusted machines have a complete copy, or warns if
     too few are available. The cluster then replaces any copy that is lost. If N is above 1, a file

@@ -14,10 +14,9 @@ from gossipcache.cli.options import (
     combine_decorators,
     format_examples,
     global_options,
-    path_filter_options,
+    pattern_options,
 )
 from gossipcache.errors import Interrupted, PartialFailure, UsageError
-from gossipcache.model.path_filter import PathFilter
 from gossipcache.model.results import HostStatus
 from gossipcache.model.units import escape_control_chars, format_size
 
@@ -62,7 +61,7 @@ ssh_options = combine_decorators(
 @click.option("--checksum", is_flag=True, help="Read every file, even those that seem unchanged.")
 @click.option("--follow-links", is_flag=True, help="Follow symbolic links inside a directory.")
 @click.option("--times", is_flag=True, help="Preserve modification times.")
-@path_filter_options
+@pattern_options
 @global_options
 def send_command(
     options: GlobalOptions,
@@ -71,7 +70,6 @@ def send_command(
     targets: tuple[str, ...],
     hosts: tuple[str, ...],
     hostfile: str | None,
-    path_filter: PathFilter,
     **flags: Any,
 ) -> None:
     """Copy files or directories to other machines, without a cluster.
@@ -99,8 +97,6 @@ def send_command(
             paths,
             targets,
             hosts=list_hosts(hosts, hostfile),
-            include=path_filter.include,
-            exclude=path_filter.exclude,
             progress=table.update,
             warn=options.warn,
             **flags,

@@ -33,6 +33,7 @@ from gossipcache.client.arguments import (
 from gossipcache.client.autostart import ensure_node_listening
 from gossipcache.client.batches import export_files, import_files
 from gossipcache.client.checkout_cache import CheckoutCache, look_up_tasks
+from gossipcache.client.exclude_files import Paths, read_exclude_files
 from gossipcache.client.exports import build_export_request, export
 from gossipcache.client.file import TaskFile, TaskWriter, read_range
 from gossipcache.client.http import ConnectionPool, warning_handler
@@ -98,9 +99,11 @@ class Cache:
         digest: Accept only content with this digest: "sha256:…", "blake3:…" or "tree:…".
         publisher: Accept only content published by the node with this id, in hex.
         version: "previous", or the number that `history` gives the current or previous version.
-        include: Glob patterns that select the files of a directory. A pattern without a slash,
-            such as "*.json", matches at any depth. A matching directory is selected as a whole.
-        exclude: Glob patterns for the files to skip, even if `include` selects them.
+        include: Patterns that select the files of a directory, written as in `.gitignore`. One
+            without a slash, such as "*.json", matches at any depth. A matching directory is
+            selected as a whole.
+        exclude: Patterns for the files to skip, even if `include` selects them.
+        exclude_from: One or more `.gitignore` files with further patterns to skip.
         timeout_s: Raise `TimedOut` after this many seconds. None means no timeout.
         progress: A callback that periodically receives a `Progress`.
     """
@@ -167,6 +170,7 @@ class Cache:
         checksum: bool = False,
         include: Patterns = (),
         exclude: Patterns = (),
+        exclude_from: Paths = (),
         replace: bool = False,
         if_digest: str | None = None,
         timeout_s: float | None = None,
@@ -222,7 +226,7 @@ class Cache:
             replace=replace,
             if_digest=if_digest,
         )
-        path_filter = PathFilter.from_patterns(include, exclude)
+        path_filter = PathFilter.from_patterns(include, exclude, read_exclude_files(exclude_from))
         return self._ensure_node().import_path(request, progress, path_filter)
 
     def import_bytes(
@@ -619,6 +623,7 @@ class Cache:
         version: Version | None = None,
         include: Patterns = (),
         exclude: Patterns = (),
+        exclude_from: Paths = (),
         local: bool = False,
         overwrite: bool = False,
         delete: bool = False,
@@ -673,7 +678,9 @@ class Cache:
             link=link,
             timeout_s=timeout_s,
             sync=sync,
-            path_filter=PathFilter.from_patterns(include, exclude),
+            path_filter=PathFilter.from_patterns(
+                include, exclude, read_exclude_files(exclude_from)
+            ),
             checksum=checksum,
             dry_run=dry_run,
             verbose=verbose,

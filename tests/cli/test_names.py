@@ -271,3 +271,20 @@ def test_listing_and_selection_work_when_directory_exceeds_quota(
         assert list_files(tmp_path / "out") == ["a.json", "big.bin"]
         assert (tmp_path / "out" / "big.bin").read_bytes() == weights
         assert not [path for path in small.home.rglob("content/**/*") if path.is_file()]
+
+
+@pytest.mark.parametrize("command", ["import", "export"])
+def test_exclude_from_follows_gitignore(
+    run: RunCli, daemon: EmbeddedDaemon, tmp_path: Path, command: str
+) -> None:
+    source, out = tmp_path / "source", tmp_path / "out"
+    for directory in ("build", "sub", "empty/build"):
+        (source / directory).mkdir(parents=True)
+    for name in (".env", "build/keep.log", "sub/build", "sub/a.log", "sub/keep.log"):
+        (source / name).write_text(name)
+    (tmp_path / "ignore").write_text("# Output\nbuild/\n\n*.log\n!keep.log\n")
+    flags = {command: ["--exclude-from", str(tmp_path / "ignore"), "--exclude", "**/.env"]}
+    assert run("import", "-i", command, str(source), *flags.get("import", [])).code == 0
+    assert run("export", command, str(out), *flags.get("export", [])).code == 0
+    found = {str(path.relative_to(out)) for path in out.rglob("*")}
+    assert found - {"empty"} == {"sub", "sub/build", "sub/keep.log"}

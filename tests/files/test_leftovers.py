@@ -120,6 +120,8 @@ def test_delete_replaces_entries_of_wrong_type(
     [
         (PathFilter(exclude=("*.log",)), {"old", "old/x.log", "x.log"}),
         (PathFilter(exclude=("/old",)), {"old", "old/x.log", "old/y"}),
+        (PathFilter(exclude=("old/", "y/")), {"old", "old/x.log", "old/y"}),
+        (PathFilter(exclude=("*", "!*/", "!y")), {"old", "old/x.log", "x.log"}),
         (PathFilter(include=("*.log",)), {"old", "old/y", "y"}),
     ],
 )
