@@ -566,6 +566,10 @@ def test_link_export_keeps_mode_of_linked_source(os_harness: StoreHarness) -> No
     source.write_bytes(random_content(2 * PIECE))
     source.chmod(0o644)
     os_harness.import_linked(PurePath(source))
+    with pytest.raises(PermissionError):  # The node then falls back to a copy.
+        os_harness.open_for_link(TASK, 0o022)
+    assert stat.S_IMODE(source.stat().st_mode) == 0o644
+    source.chmod(0o444)
     export_task(os_harness, target, link=True)
     assert target.samefile(source)
-    assert stat.S_IMODE(source.stat().st_mode) == 0o644
+    assert stat.S_IMODE(source.stat().st_mode) == 0o444

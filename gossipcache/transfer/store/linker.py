@@ -27,7 +27,8 @@ class Linker:
 
         Raises:
             OSError: The blob is packed, has moved to another file, or already has links with other
-                permissions. All links to a file share one mode.
+                permissions. All links to a file share one mode, so a writable file from `import
+                --link` is refused: making the new link read-only would change the user's original.
         """
         with self.catalog.lock:
             blob, stat = self.catalog.get_blob(blob_id), file.stat()
@@ -42,7 +43,7 @@ class Linker:
                 self.catalog.write(
                     durability, blobs=[replace(blob, link=LinkStamp.from_stat(stat))]
                 )
-            elif stat.mode & 0o555 != mode & 0o555:
+            elif stat.mode & 0o777 != mode:
                 raise OSError(errno.EPERM, "its existing links have other permissions")
 
     def prepare_segment_link(self, blob_id: BlobId, offset: int, file: DiskFile, mode: int) -> None:
@@ -60,5 +61,5 @@ class Linker:
                 raise OSError(errno.EXDEV, "the segment has been modified or replaced")
             if not (segment.is_borrowed or may_be_linked(stat)):
                 self.disk.set_mode(self.files.get_path(segment.file_number), mode)
-            elif stat.mode & 0o555 != mode & 0o555:
+            elif stat.mode & 0o777 != mode:
                 raise OSError(errno.EPERM, "its existing links have other permissions")
