@@ -9,6 +9,7 @@ from contextlib import suppress
 from functools import partial
 
 import click
+from msgspec.structs import replace
 
 from gossipcache.cli.objects import format_export_result
 from gossipcache.cli.options import (
@@ -45,7 +46,7 @@ INITIAL_BACKOFF_S, MAX_BACKOFF_S = 1.0, 30.0
 )
 @task_argument(path_option="target")
 @click.option("-O", "--output", "target", metavar="PATH", help="Same as PATH.")
-@request_options(ExportRequest, "delete")
+@request_options(ExportRequest, "delete", "force")
 @click.option(
     "--exec",
     "command",
@@ -55,12 +56,12 @@ INITIAL_BACKOFF_S, MAX_BACKOFF_S = 1.0, 30.0
 @no_start_option
 @global_options
 def follow_command(
-    options: GlobalOptions, task: TaskQuery, target: str | None, delete: bool, command: str | None
+    options: GlobalOptions, task: TaskQuery, target: str | None, command: str | None, **flags: bool
 ) -> int:
     """Keep a path up to date with a file or directory.
 
     Prints each version, writes it to PATH as 'export --overwrite' does, and then runs CMD. Without
-    PATH, nothing is downloaded.
+    PATH, nothing is downloaded. With --delete, the first export refuses an unrelated directory.
 
     Starts with the current version and runs until Ctrl-C. NAME does not have to exist yet. Versions
     that are replaced quickly may be skipped, but the latest never is. If NAME is deleted, PATH
@@ -69,7 +70,7 @@ def follow_command(
     A failed download is retried, also across a restart of the node. The command exits if PATH
     cannot be written, but not if CMD fails.
     """
-    request = _build_request(task, target, delete=delete)
+    request = _build_request(task, target, **flags)
     client = options.connect()
     warn_if_task_missing(options, client, task)
     handled, printed, backoff_s = 0, None, INITIAL_BACKOFF_S
@@ -86,6 +87,8 @@ def follow_command(
                 time.sleep(backoff_s)
                 backoff_s = min(2 * backoff_s, MAX_BACKOFF_S)
                 continue
+            if request is not None:  # PATH is ours now, however much the next version differs.
+                request = replace(request, force=True)
             handled, backoff_s = version.version, INITIAL_BACKOFF_S
             if command is not None:
                 _run_command(options, command, task, content)
@@ -110,14 +113,16 @@ def warn_if_task_missing(options: GlobalOptions, client: ControlClient, task: Ta
         )
 
 
-def _build_request(task: TaskQuery, target: str | None, *, delete: bool) -> ExportRequest | None:
+def _build_request(
+    task: TaskQuery, target: str | None, *, delete: bool, force: bool
+) -> ExportRequest | None:
     if target is None:
         if delete:
             raise click.UsageError("--delete requires PATH")
         return None
     if not target or is_stdout(target):
         raise click.UsageError(f"invalid output path: {target!r}")
-    request = build_export_request(task, target, overwrite=True, delete=delete)
+    request = build_export_request(task, target, overwrite=True, delete=delete, force=force)
     check_destination(str(request.path), overwrite=True)  # The first version may be hours away.
     return request
 

@@ -227,7 +227,8 @@ def export_command(
 
     With --delete, they are deleted once the new content is in place, and so is any entry that has
     the wrong type. Mount points, node home directories and paths that --include or --exclude leave
-    out are kept. If something cannot be deleted, the exit code is 7.
+    out are kept. If something cannot be deleted, the exit code is 7. If the directory has nothing
+    in common with NAME, the exit code is 2 and nothing changes, unless you pass --force.
 
     An update reads only the files whose size, inode or timestamps have changed since the last
     export. --checksum reads them all. Use it after writes through mmap, which may leave the

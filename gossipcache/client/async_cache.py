@@ -181,10 +181,13 @@ class AsyncCache:
         *,
         overwrite: bool = False,
         delete: bool = False,
+        force: bool = False,
         sync: bool = False,
     ) -> AsyncIterator[BatchResult[ExportResult]]:
         """Export many entries, yielding the outcome of each; see `Cache.export_files`."""
-        requests = to_export_requests(tasks, overwrite=overwrite, delete=delete, sync=sync)
+        requests = to_export_requests(
+            tasks, overwrite=overwrite, delete=delete, force=force, sync=sync
+        )
         for batch in split_into_batches(requests):
             for result in await self._run_in_thread(partial(_run_batch, export_files, batch)):
                 yield result

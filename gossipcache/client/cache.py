@@ -627,6 +627,7 @@ class Cache:
         local: bool = False,
         overwrite: bool = False,
         delete: bool = False,
+        force: bool = False,
         link: bool = False,
         sync: bool = False,
         checksum: bool = False,
@@ -647,6 +648,7 @@ class Cache:
             delete: Overwrite, and delete the other files of an existing directory, like `rsync
                 --delete`. Mount points, node home directories and paths that `include` or `exclude`
                 leave out are kept.
+            force: Let `delete` empty a directory that has nothing in common with the entry.
             link: Link to the cached file if possible, which makes the output read-only. A linked
                 file keeps the modification time of the cached one.
             sync: Flush the output to disk before returning.
@@ -667,6 +669,7 @@ class Cache:
             NotPermitted: If the destination is not writable.
             PartialFailure: If the content was exported, but `delete` could not remove a file.
             TimedOut: If the export takes longer than `timeout_s`.
+            UsageError: If `delete` would empty an unrelated directory.
         """
         task = TaskQuery(cid, tag, digest, publisher, version)
         request = build_export_request(
@@ -675,6 +678,7 @@ class Cache:
             local=local,
             overwrite=overwrite,
             delete=delete,
+            force=force,
             link=link,
             timeout_s=timeout_s,
             sync=sync,
@@ -693,6 +697,7 @@ class Cache:
         *,
         overwrite: bool = False,
         delete: bool = False,
+        force: bool = False,
         sync: bool = False,
     ) -> Iterator[BatchResult[ExportResult]]:
         """Export many entries in batches, which is much faster than `export` for small files.
@@ -706,7 +711,9 @@ class Cache:
         Yields:
             A `BatchResult` for each entry, in order; see `import_files`.
         """
-        exports = to_export_requests(tasks, overwrite=overwrite, delete=delete, sync=sync)
+        exports = to_export_requests(
+            tasks, overwrite=overwrite, delete=delete, force=force, sync=sync
+        )
         for batch in split_into_batches(exports):
             yield from export_files(self._clone()._ensure_node(), batch)
 

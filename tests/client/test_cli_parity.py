@@ -33,6 +33,7 @@ METHOD_OPTIONS = {
     ("once", "--overwrite"): "export",
     ("follow", "--output"): "export",
     ("follow", "--delete"): "export",
+    ("follow", "--force"): "export",
     ("pin", "--list"): "pins",
     ("delete", "--prefix"): "delete_prefix",
     ("delete", "--keep-last"): "delete_prefix",

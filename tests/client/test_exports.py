@@ -424,7 +424,7 @@ def test_delete_follows_own_symlinks(
     (output_dir / "old.bin").touch()
     (tmp_path / "absolute").symlink_to(output_dir)
     (tmp_path / "relative").symlink_to(f"../{tmp_path.name}/absolute/")
-    export_to(daemon, tmp_path / "relative", delete=True)
+    export_to(daemon, tmp_path / "relative", delete=True, force=True)
     assert sorted(os.listdir(output_dir)) == ["a", "link"]
 
 

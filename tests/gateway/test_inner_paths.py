@@ -179,7 +179,7 @@ def test_subdirectory_reads_like_directory(
 ) -> None:
     node, output = reader.node, tmp_path / "output"
     write_files(output, {"extra": b""})
-    node.export(name, output, delete=True)
+    node.export(name, output, delete=True, force=True)
     assert sorted(os.listdir(output)) == ["deep", "run", "up"]
     assert (output / "deep/large").read_bytes() == LARGE
     assert os.readlink(output / "up") == "../plain"

@@ -1,0 +1,110 @@
+"""Tests that `--delete` does not empty a directory that has nothing to do with the content."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import shutil
+from pathlib import Path
+
+import pytest
+
+from gossipcache.errors import UsageError
+from gossipcache.files.atomic_write import staging_dir_name
+from tests.cli.conftest import RunCli
+from tests.embedded import EmbeddedDaemon
+
+COMMON_NAMES = (".git", "README.md", "LICENSE")
+
+
+def fill(directory: Path, *names: str) -> Path:
+    """Recreate `directory` with `names`. A trailing slash makes an empty directory."""
+    shutil.rmtree(directory, ignore_errors=True)
+    directory.mkdir()
+    for name in names:
+        (directory / os.path.dirname(name)).mkdir(parents=True, exist_ok=True)
+        (directory / name).touch()
+    return directory
+
+
+def publish(daemon: EmbeddedDaemon, *names: str, cid: str = "model") -> None:
+    daemon.cache.import_file(fill(daemon.home.path / "source", *names), cid, replace=True)
+
+
+@pytest.fixture
+def data(daemon: EmbeddedDaemon, tmp_path: Path) -> Path:
+    publish(daemon, "config.json", "sub/weights", "empty/", "\udcff", *COMMON_NAMES)
+    return fill(tmp_path / "my data", "notes", *COMMON_NAMES)
+
+
+@pytest.mark.parametrize("command", ["export", "export --dry-run", "export --local", "follow"])
+def test_delete_refuses_unrelated_directory_before_download(
+    run: RunCli, daemon: EmbeddedDaemon, data: Path, command: str
+) -> None:
+    exports = daemon.log_calls("open_export")
+    assert run(*command.split(), "model", str(data), "--delete").code == UsageError.exit_code
+    assert set(os.listdir(data)) == {"notes", *COMMON_NAMES}
+    assert not exports.requests
+
+
+def test_hint_offers_two_ways_that_work(run: RunCli, data: Path) -> None:
+    words = shlex.split(run("--json", "export", "model", str(data), "--delete").error["hint"])
+    (parent,) = (word for word in words if word.endswith("/"))
+    assert run("export", "model", parent, "--delete").code == 0
+    assert set(os.listdir(data)) == {"model", "notes", *COMMON_NAMES}
+    (flag,) = (word for word in words if word.startswith("--"))
+    assert run("export", "model", str(data), "--delete", flag).code == 0
+    assert not (data / "notes").exists()
+
+
+@pytest.mark.parametrize(
+    ("arguments", "names", "code"),
+    [
+        ("model", [], 0),
+        ("model", [staging_dir_name("killed") + "/"], 0),
+        ("model", [".git"], 2),
+        ("model", ["notes", "config.json"], 0),
+        ("model", ["notes", "empty/"], 0),
+        ("model", ["notes", "\udcff"], 0),
+        ("model", ["notes", "weights"], 2),
+        ("model --include *.json", ["notes", "sub/"], 0),
+        ("model/sub", ["notes", "weights"], 0),
+        ("model/sub", ["notes", "config.json"], 2),
+    ],
+)
+def test_delete_compares_top_level_names(
+    run: RunCli, data: Path, arguments: str, names: list[str], code: int
+) -> None:
+    fill(data, *names)
+    assert run("export", *arguments.split(), str(data), "--delete").code == code
+
+
+def test_delete_accepts_earlier_export_of_same_name(daemon: EmbeddedDaemon, tmp_path: Path) -> None:
+    output = tmp_path / "output"
+    for name in ("README.md", "step-1", "step-2"):
+        publish(daemon, name)
+        daemon.cache.export("model", output, delete=True, checksum=True)
+        assert os.listdir(output) == [name]
+    publish(daemon, "step-3", cid="other")
+    with pytest.raises(UsageError):
+        daemon.cache.export("other", output, delete=True)
+    (result,) = daemon.cache.export_files([("other", output)], delete=True, force=True)
+    assert result.get().deleted == 1
+
+
+def test_delete_refuses_directory_that_was_reused(daemon: EmbeddedDaemon, data: Path) -> None:
+    daemon.cache.export("model", data, delete=True, force=True)
+    fill(data, "notes", *COMMON_NAMES)
+    with pytest.raises(UsageError):
+        daemon.cache.export("model", data, delete=True)
+
+
+@pytest.mark.slow
+def test_delete_compares_names_when_directory_is_on_other_node(
+    daemon: EmbeddedDaemon, data: Path
+) -> None:
+    peer = daemon.add_peer()
+    with pytest.raises(UsageError):
+        peer.cache.export("model", data, delete=True)
+    (data / "config.json").touch()
+    assert peer.cache.export("model", data, delete=True).deleted == 1
