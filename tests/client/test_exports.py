@@ -29,7 +29,7 @@ CONTENT = b"0123456789" * 500
 LARGE_CONTENT = Random(0).randbytes(DOWNLOADED_BYTES)
 OTHER_UID = 65534
 
-requires_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a symlink away")
+requires_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a file away")
 
 
 @pytest.fixture
@@ -463,3 +463,50 @@ def test_export_does_not_link_imported_file_when_disk_is_full(
     )
     daemon.cache.export("y", output_dir / "y")
     assert not (output_dir / "y" / "shard").samefile(source / "shard")
+
+
+@requires_root
+@pytest.mark.slow
+@pytest.mark.parametrize("link", [True, False], ids=["link", "move"])
+def test_export_copies_file_of_another_user(
+    daemon: EmbeddedDaemon, output_dir: Path, monkeypatch: pytest.MonkeyPatch, link: bool
+) -> None:
+    monkeypatch.setattr("gossipcache.transfer.store.download_finish.MIN_DETACHED_LEAVES", 1)
+    daemon.add_peer().put("x", Random(0).randbytes(2 * 2**20))
+    open_fetch = ControlClient.open_fetch
+
+    @contextmanager
+    def fetch_and_give_away(*arguments: Any) -> Iterator[Any]:
+        with open_fetch(*arguments) as (result, fds, wait_until_verified):
+            os.fchown(fds[0], OTHER_UID, -1)
+            yield result, fds, wait_until_verified
+
+    monkeypatch.setattr(ControlClient, "open_fetch", fetch_and_give_away)
+    export_to(daemon, output_dir / "out", link=link)
+    assert (output_dir / "out").stat().st_uid == os.geteuid()
+
+
+@pytest.mark.parametrize("is_stream", [True, False], ids=["stream", "in_place"])
+def test_export_without_staging_fails_when_cached_file_changes(
+    daemon: EmbeddedDaemon, output_dir: Path, monkeypatch: pytest.MonkeyPatch, is_stream: bool
+) -> None:
+    source, out = output_dir / "source", output_dir / "out"
+    source.write_bytes(LARGE_CONTENT)
+    os.utime(source, (0, 1000))
+    out.touch()
+    assert daemon.cache.import_file(source, "x", link=True, replace=True).method == "link"
+    fetch = ControlClient.fetch
+
+    def refuse_stream(*_arguments: Any, **_options: Any) -> None:
+        raise NoSpace("the store is full")
+
+    def fetch_and_edit(*arguments: Any) -> Any:
+        fetched = fetch(*arguments)
+        source.write_bytes(LARGE_CONTENT[::-1])
+        return fetched
+
+    monkeypatch.setattr(ControlClient, "stream_content", refuse_stream)
+    monkeypatch.setattr(ControlClient, "fetch", fetch_and_edit)
+    monkeypatch.setattr("os.access", lambda *_path, **_how: False)  # A read-only directory.
+    with pytest.raises(IntegrityError):
+        export_to(daemon, os.devnull if is_stream else out, overwrite=True)
