@@ -123,7 +123,8 @@ def forget_command(options: GlobalOptions, names: tuple[str, ...], yes: bool) ->
 def _warn_about_lost_files(options: GlobalOptions, client: ControlClient) -> None:
     missing = [task for task in iter_tasks_briefly(client) if not task.copies]
     # An empty file needs no copy, and cached content is expected to disappear.
-    lost = [task for task in missing if task.size and task.retention != "cache"]
+    stored = [task for task in missing if task.size or task.kind == "tree"]
+    lost = [task for task in stored if task.retention != "cache"]
     if lost:
         options.warn(
             f"no online machine has {format_task_names(lost)}",

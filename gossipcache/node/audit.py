@@ -39,5 +39,6 @@ class AuditLog:
 
     def log_task_event(self, event: str, task: Manifest, **fields: object) -> None:
         """Write an audit event that includes the name, size and digest of `task`."""
-        task_fields = {"cid": task.cid, "tag": task.tag, "size": task.size, "digest": task.digest}
-        self.log_event(event, **task_fields, **fields)
+        self.log_event(
+            event, cid=task.cid, tag=task.tag, size=task.content_size, digest=task.digest, **fields
+        )

@@ -60,9 +60,9 @@ class ProgressTracker:
         """Return the current progress, hiding stalls shorter than `MIN_REPORTED_STALL_S`."""
         is_long = trio.current_time() >= self._stalled_since + MIN_REPORTED_STALL_S
         waits_for = self.waits_for if is_long else ""
-        return Progress(
-            self.phase, self.done_bytes, self.total_bytes, dict(self.sources), waits_for
-        )
+        # A download also counts the listing and the padding of a directory, which the total omits.
+        done_bytes = min(self.done_bytes, self.total_bytes or self.done_bytes)
+        return Progress(self.phase, done_bytes, self.total_bytes, dict(self.sources), waits_for)
 
 
 async def run_with_progress(

@@ -204,7 +204,7 @@ class Scheduler:
             manifest = signed.manifest
             yield RunningTransfer(
                 TaskName(manifest.cid, manifest.tag),
-                manifest.size,
+                manifest.content_size,
                 child.node_id,
                 child.parents,
                 child.have.bit_count(),

@@ -284,7 +284,7 @@ def test_stream_export_uses_temporary_file_when_store_is_full(
     monkeypatch.setenv("TMPDIR", str(output_dir))
     with tempfile.TemporaryFile() as log:
         size = export_to(full, f"/dev/fd/{log.fileno()}").size
-        assert os.fstat(log.fileno()).st_size == size
+        assert size == len(LARGE_CONTENT)
         log.seek(0)
         if is_tree:
             with tarfile.open(fileobj=log) as archive:

@@ -74,7 +74,7 @@ def plan_write(
         same = replace(
             new,
             kind=old.kind,
-            indexed_size=old.indexed_size,
+            listed_size=old.listed_size,
             metadata=old.metadata,
             executable=old.executable,
             mtime_ns=old.mtime_ns,
