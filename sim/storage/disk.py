@@ -146,6 +146,22 @@ class SimDisk(Volume):
         assert isinstance(existing, SimFile)
         self.link_in(existing.inode, *self._lookup_parent(new), new)
 
+    def resolve_path(self, path: PurePath) -> PurePath:
+        """Follow every symlink in `path`, like realpath(3)."""
+        resolved, pending, followed = PurePath("/"), list(path.parts), 0
+        while pending:
+            name = pending.pop(0)
+            candidate = resolved.parent if name == ".." else resolved / name
+            inode = self._lookup(candidate)
+            if not isinstance(inode, SymlinkInode):
+                resolved = candidate
+                continue
+            followed += 1
+            if followed > paths.MAX_LINKS_FOLLOWED:
+                raise paths.make_os_error(errno.ELOOP, path)
+            pending[:0] = PurePath(inode.target).parts
+        return resolved
+
     def read_symlink(self, path: PurePath) -> str:
         """Return the target of a symbolic link."""
         inode = self._lookup(path)

@@ -8,7 +8,7 @@ from pathlib import PurePath
 
 from sim.storage.inodes import DirInode, FileInode, Inode, SymlinkInode
 
-_MAX_LINKS_FOLLOWED = 16
+MAX_LINKS_FOLLOWED = 16
 
 
 def lookup(root: DirInode, path: PurePath) -> Inode:
@@ -33,7 +33,7 @@ def lookup_parent(root: DirInode, path: PurePath, followed: int = 0) -> tuple[Di
             raise make_os_error(errno.ENOENT, path)
         inode = inode.entries[part]
         if isinstance(inode, SymlinkInode):
-            if followed >= _MAX_LINKS_FOLLOWED:
+            if followed >= MAX_LINKS_FOLLOWED:
                 raise make_os_error(errno.ELOOP, path)
             target = PurePath(os.path.normpath(PurePath(*parts[:depth]) / inode.target))
             inode, _ = lookup_parent(root, target / "-", followed + 1)

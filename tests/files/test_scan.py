@@ -1,0 +1,94 @@
+"""Tests for the symlinks that lead out of a scanned directory."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from gossipcache.files.scan import scan_tree
+from gossipcache.model.path_filter import ALL_PATHS
+from gossipcache.protocol.listing import FileEntry, SymlinkEntry
+from gossipcache.ssh.source import Source
+from gossipcache.system.disk import OsDisk
+from tests.embedded import EmbeddedDaemon
+
+MODEL = "hub/models--team--model"
+SNAPSHOT = f"{MODEL}/snapshots/c0ffee"
+
+
+@pytest.fixture(autouse=True)
+def hub(tmp_path: Path) -> None:
+    for directory in ("hub/blobs/ab", f"{MODEL}/blobs", f"{SNAPSHOT}/onnx"):
+        (tmp_path / directory).mkdir(parents=True)
+    (tmp_path / "hub/blobs/ab/ab12").write_text("weights")
+    (tmp_path / MODEL / "blobs/34cd").symlink_to("../../blobs/ab/ab12")
+    (tmp_path / SNAPSHOT / "onnx/model").symlink_to("../../../blobs/34cd")
+    (tmp_path / "shortcut").symlink_to(SNAPSHOT)
+
+
+@pytest.mark.parametrize(
+    ("source", "files", "links"),
+    [
+        (MODEL, [b"blobs/34cd"], [b"snapshots/c0ffee/onnx/model"]),
+        (SNAPSHOT, [b"onnx/model"], []),
+        ("shortcut", [b"onnx/model"], []),
+        ("shortcut/onnx", [b"model"], []),
+    ],
+)
+def test_scan_follows_links_that_stay_in_hub_cache(
+    tmp_path: Path, source: str, files: list[bytes], links: list[bytes]
+) -> None:
+    tree = scan_tree(OsDisk(), tmp_path / source, follow_links=False)
+
+    entries = tree.draft_listing.entries
+    assert [entry.path for entry in entries if isinstance(entry, FileEntry)] == files
+    assert [entry.path for entry in entries if isinstance(entry, SymlinkEntry)] == links
+    assert not tree.outward_links
+
+
+@pytest.mark.parametrize(
+    "target",
+    ["../../secret", "../secret", "../blobs/escape", "../blobs/loop", "../blobs/ab", "../blobs/no"],
+)
+def test_scan_keeps_link_that_leads_to_no_file_of_hub_cache(tmp_path: Path, target: str) -> None:
+    (tmp_path / "secret").touch()
+    (tmp_path / "hub/secret").touch()
+    (tmp_path / "hub/blobs/escape").symlink_to("../../secret")
+    (tmp_path / "hub/blobs/loop").symlink_to("loop")
+    (tmp_path / MODEL / "link").symlink_to(target)
+
+    tree = scan_tree(OsDisk(), tmp_path / MODEL, follow_links=False)
+
+    assert tree.entries[b"link"].entry == SymlinkEntry(b"link", target.encode())
+    assert tree.outward_links == [str(tmp_path / MODEL / "link")]
+
+
+@pytest.mark.parametrize(
+    ("target", "count"),
+    [("/usr/bin/python3", 0), ("../lib", 0), ("sub/../..", 0), ("../../hub/blobs/ab/ab12", 1)],
+)
+def test_import_and_send_warn_only_about_relative_link_that_leaves(
+    daemon: EmbeddedDaemon, tmp_path: Path, target: str, count: int
+) -> None:
+    venv = tmp_path / "venv"
+    (venv / "bin").mkdir(parents=True)
+    (venv / "bin/link").symlink_to(target)
+
+    imported = daemon.cache.import_file(venv)
+    source = Source([str(venv)], ALL_PATHS, follow_links=False, times=False, checksum=True)
+
+    assert ["--follow-links" in warning for warning in imported.warnings] == [True] * count
+    assert source.warnings == list(imported.warnings)
+
+
+@pytest.mark.parametrize(("source", "name"), [(SNAPSHOT, "m"), (MODEL, "m/snapshots/c0ffee")])
+def test_exported_snapshot_has_its_weights(
+    daemon: EmbeddedDaemon, tmp_path: Path, source: str, name: str
+) -> None:
+    daemon.cache.import_file(tmp_path / source, "m")
+
+    daemon.cache.export(name, tmp_path / "out")
+
+    assert (tmp_path / "out/onnx/model").read_text() == "weights"
+    assert not (tmp_path / "out/onnx/model").is_symlink()
