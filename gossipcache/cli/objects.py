@@ -219,7 +219,8 @@ def export_command(
 
     The result counts the files that were added, updated and deleted. An output that is already
     right is up to date, and needs no --overwrite. An existing file keeps its permissions, except
-    for the executable bit. --dry-run downloads to the cache, but leaves PATH alone.
+    for the executable bit, and unless its source is private. --dry-run downloads to the cache, but
+    leaves PATH alone.
 
     The output is verified and appears atomically. If a directory is exported to an existing
     directory, its files are added one by one, each atomically. Files that already have the right

@@ -18,6 +18,7 @@ from gossipcache.client.api import (
     Upload,
 )
 from gossipcache.client.arguments import require_byte_view
+from gossipcache.client.sources import add_file_attributes
 from gossipcache.errors import GossipcacheError, Interrupted
 from gossipcache.model.results import ContentResult, ImportResult
 from gossipcache.requests import ContentRequest, ImportRequest
@@ -252,6 +253,10 @@ class TaskWriter(io.BufferedIOBase):
     def name(self) -> str | None:
         """The name of the entry."""
         return self._request.cid
+
+    def record_mode(self, mode: int) -> None:
+        """Take the executable and private bits from `mode`. Call this before the first write."""
+        self._request = add_file_attributes(self._request, mode, 0)
 
     def writable(self) -> bool:
         """Return True, because the file is always writable."""

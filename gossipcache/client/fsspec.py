@@ -163,6 +163,7 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
         callback.set_size(size)
         if open_mode == "xb" or self._intrans:
             with open(lpath, "rb") as file, self.open(rpath, open_mode) as copy:
+                copy.record_mode(os.fstat(file.fileno()).st_mode)
                 shutil.copyfileobj(file, copy, BUFFER_BYTES)
         else:
             name, tag = _split_tag(self._strip_protocol(rpath))
@@ -170,6 +171,20 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
                 _log_warnings(
                     self._cache.import_file(lpath, name, tag, copies=self._copies, replace=True)
                 )
+        callback.relative_update(size)
+
+    def get_file(
+        self, rpath: str, lpath: Any = None, callback: Callback = DEFAULT_CALLBACK, **options: Any
+    ) -> None:
+        """Download the file `rpath`. If `lpath` is a path, this is an export."""
+        if not isinstance(lpath, str | os.PathLike) or self.isdir(rpath):
+            super().get_file(rpath, lpath, callback, **options)
+            return
+        name, tag = _split_tag(self._strip_protocol(rpath))
+        os.makedirs(os.path.dirname(os.path.abspath(lpath)), exist_ok=True)
+        with _translate_errors(rpath):
+            size = self._cache.export(name, lpath, tag, overwrite=True).size
+        callback.set_size(size)
         callback.relative_update(size)
 
     def get(

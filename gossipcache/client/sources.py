@@ -19,6 +19,7 @@ from msgspec.structs import replace
 from gossipcache.errors import NotPermitted, UsageError, from_os_error
 from gossipcache.model.units import clamp_mtime
 from gossipcache.requests import ImportRequest
+from gossipcache.system.filesystem import is_private_mode
 
 READ_CHUNK_BYTES = 1024 * 1024
 _DESCRIPTOR_PATHS = ("/dev/stdin", "/dev/fd/", "/proc/self/fd/")
@@ -104,10 +105,12 @@ def check_stdin_not_at_eof() -> None:
 
 
 def add_file_attributes(request: ImportRequest, mode: int, mtime_ns: int) -> ImportRequest:
-    """Return `request` with a file's executable bit, and with `times` its modification time."""
+    """Return `request` with a file's executable and private bits, and with `times` its mtime."""
     is_executable = bool(mode & stat.S_IXUSR)
+    # A shell may keep a here-document in a temporary file, whose mode the user has not chosen.
+    is_private = is_private_mode(mode) and not str(request.path).startswith(_DESCRIPTOR_PATHS)
     recorded_ns = clamp_mtime(mtime_ns) if request.times else None
-    return replace(request, executable=is_executable, mtime_ns=recorded_ns)
+    return replace(request, executable=is_executable, private=is_private, mtime_ns=recorded_ns)
 
 
 def read_small_file(request: ImportRequest, limit_bytes: int) -> tuple[ImportRequest, bytes] | None:

@@ -185,16 +185,27 @@ def test_implied_directory_count_is_limited(limit: int, monkeypatch: pytest.Monk
 
 
 def test_non_canonical_encoding_is_rejected() -> None:
-    entry = b"\x92\x01\xc4\x01a"
-    assert decode_listing(b"\x92\x02\x91" + entry)
+    entry, no_private = b"\x92\x01\xc4\x01a", b"\x90"
+    assert decode_listing(b"\x93\x02\x91" + entry + no_private)
     for wrong in (
-        b"\x92\x02\x91\x93\x01\xc4\x01a\x00",  # An extra field.
-        b"\x92\x02\x91\x93\x01\xc4\x01a" + b"\x91" * 2**20,  # One that is deeply nested.
-        b"\x92\x02\x91\x95\x00\xc4\x01a\x00\xc2\xc4\x20" + ZERO,  # An omitted time.
-        b"\x92\x02\xdc\x00\x01" + entry,
-        b"\x92\xcc\x02\x91" + entry,
-        b"\x92\x02\x91\x92\x01\xc5\x00\x01a",
-        b"\x92\x02\x91\x92\x01\xa1a",
+        b"\x93\x02\x91\x93\x01\xc4\x01a\x00",  # An extra field.
+        b"\x93\x02\x91\x93\x01\xc4\x01a" + b"\x91" * 2**20,  # One that is deeply nested.
+        b"\x93\x02\x91\x95\x00\xc4\x01a\x00\xc2\xc4\x20" + ZERO,  # An omitted time.
+        b"\x93\x02\xdc\x00\x01" + entry,
+        b"\x93\xcc\x02\x91" + entry,
+        b"\x93\x02\x91\x92\x01\xc5\x00\x01a",
+        b"\x93\x02\x91\x92\x01\xa1a",
     ):
         with pytest.raises(ProtocolError):
-            decode_listing(wrong)
+            decode_listing(wrong + no_private)
+
+
+@pytest.mark.parametrize(
+    "private", [(b"../",), (b"a",), (b"a/b/",), (b"c/",), (b"/",), (b"a/", b""), (b"a/", b"a/")]
+)
+def test_decode_rejects_private_directory_that_is_missing_or_misplaced(
+    private: tuple[bytes, ...],
+) -> None:
+    listing = Listing(2, (FileEntry(b"a/b", 0, False, ZERO),), private)
+    with pytest.raises(ProtocolError):
+        decode_listing(encode_listing(listing))

@@ -286,7 +286,7 @@ def check_condition(condition: WriteCondition, live: SignedManifest | None, new:
         return True
     if isinstance(condition, IfAbsentOrSame):
         return False
-    attributes = attrgetter("kind", "metadata", "executable", "mtime_ns")
+    attributes = attrgetter("kind", "metadata", "executable", "private", "mtime_ns")
     return attributes(old) != attributes(new)
 
 

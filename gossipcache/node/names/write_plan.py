@@ -77,6 +77,7 @@ def plan_write(
             listed_size=old.listed_size,
             metadata=old.metadata,
             executable=old.executable,
+            private=old.private,
             mtime_ns=old.mtime_ns,
             has_times=old.has_times,
         )

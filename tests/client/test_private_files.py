@@ -1,0 +1,174 @@
+"""Tests that what is private at the source is private in every output."""
+
+from __future__ import annotations
+
+import os
+import stat
+import tarfile
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from gossipcache import Cache
+from gossipcache.client.fsspec import CacheFileSystem
+from tests.embedded import EmbeddedDaemon
+
+MODES = {
+    ".": 0o700,
+    "empty": 0o700,
+    "keys": 0o700,
+    "keys/id": 0o600,
+    "keys/id.pub": 0o644,
+    "src": 0o755,
+    "src/run": 0o700,
+}
+
+
+@pytest.fixture(autouse=True)
+def umask() -> Iterator[None]:
+    before = os.umask(0o022)
+    yield
+    os.umask(before)
+
+
+@pytest.fixture
+def project(tmp_path: Path) -> Path:
+    root = tmp_path / "project"
+    for name, mode in MODES.items():
+        if "/" in name:
+            (root / name).write_text(name)
+        else:
+            (root / name).mkdir()
+        (root / name).chmod(mode)
+    return root
+
+
+def get_mode(path: Path) -> int:
+    return stat.S_IMODE(path.stat().st_mode)
+
+
+def list_modes(root: Path) -> dict[str, int]:
+    return {str(path.relative_to(root)): get_mode(path) for path in (root, *root.rglob("*"))}
+
+
+def test_export_keeps_files_and_directories_private(
+    cache: Cache, project: Path, tmp_path: Path
+) -> None:
+    cache.import_file(project)
+
+    cache.export("project", tmp_path / "all")
+    cache.export("project", tmp_path / "part", include=["id"])
+    cache.export("project/keys", tmp_path / "keys")
+    cache.export("project/keys/id", tmp_path / "id")
+
+    assert list_modes(tmp_path / "all") == MODES
+    assert list_modes(tmp_path / "part") == {".": 0o700, "keys": 0o700, "keys/id": 0o600}
+    assert list_modes(tmp_path / "keys") == {".": 0o700, "id": 0o600, "id.pub": 0o644}
+    assert get_mode(tmp_path / "id") == 0o600
+
+
+@pytest.mark.parametrize("options", [{}, {"exclude": ["other"]}])
+def test_tar_stream_has_private_modes(
+    cache: Cache, project: Path, tmp_path: Path, options: dict[str, Any]
+) -> None:
+    cache.import_file(project)
+
+    with (tmp_path / "tar").open("wb") as file:
+        cache.export("project", f"/dev/fd/{file.fileno()}", **options)
+
+    with tarfile.open(tmp_path / "tar") as archive:
+        members = [(member.name, member.mode) for member in archive]
+    assert members[0] == ("keys", 0o700)
+    assert sorted(members) == [item for item in MODES.items() if item[0] not in (".", "src")]
+
+
+def test_update_closes_what_became_private_and_opens_nothing(
+    cache: Cache, project: Path, tmp_path: Path
+) -> None:
+    out = tmp_path / "out"
+    cache.import_file(project)
+    cache.export("project", out)
+    for name in MODES:
+        (out / name).chmod(MODES[name] | 0o044)
+    (out / "src").chmod(0o700)
+    (out / "keys/id.pub").chmod(0o600)
+    inode = (out / "keys/id").stat().st_ino
+
+    assert cache.export("project", out, dry_run=True).updated == 5
+    assert get_mode(out) == 0o744
+    assert cache.export("project", out, overwrite=True).updated == 5
+
+    assert list_modes(out) == MODES | {"src": 0o700, "keys/id.pub": 0o600}
+    assert (out / "keys/id").stat().st_ino == inode
+    assert cache.export("project", out).updated == 0
+
+
+def test_export_leaves_shared_directory_open(cache: Cache, project: Path, tmp_path: Path) -> None:
+    shared = tmp_path / "shared"
+    shared.mkdir()
+    shared.chmod(0o1777)
+    cache.import_file(project)
+
+    cache.export("project", shared)
+
+    assert list_modes(shared) == MODES | {".": 0o1777}
+
+
+@pytest.mark.parametrize("size", [5, 2**21])
+def test_single_file_becomes_private_in_every_output(
+    cache: Cache, tmp_path: Path, size: int
+) -> None:
+    source = tmp_path / "key"
+    source.write_bytes(os.urandom(size))
+    cache.import_file(source)
+    cache.export("key", tmp_path / "linked", link=True)
+    source.chmod(0o600)
+    cache.import_file(source, replace=True)
+    cache.copy("key", "copy")
+
+    cache.export("key", tmp_path / "linked", link=True, overwrite=True)
+    cache.export("copy", tmp_path / "copied")
+    list(cache.export_files([("key", tmp_path / "batched")]))
+
+    for path in (tmp_path / "linked", tmp_path / "copied", tmp_path / "batched", cache.get("key")):
+        assert get_mode(path) & 0o477 == 0o400
+
+
+@pytest.mark.slow
+def test_linked_export_of_directory_keeps_large_file_private(
+    cache: Cache, project: Path, tmp_path: Path
+) -> None:
+    (project / "keys/id").write_bytes(os.urandom(2**24))
+    cache.import_file(project)
+
+    assert cache.export("project", tmp_path / "out", link=True).method == "link"
+
+    assert list_modes(tmp_path / "out") == MODES | {"keys/id": 0o400}
+
+
+@pytest.mark.parametrize("mode", ["overwrite", "create"])
+def test_fsspec_keeps_file_private(
+    daemon: EmbeddedDaemon, project: Path, tmp_path: Path, mode: str
+) -> None:
+    files = CacheFileSystem(home=str(daemon.home.path), skip_instance_cache=True)
+
+    files.put_file(str(project / "keys/id"), "id", mode=mode)
+    files.get("id", str(tmp_path / "new/id"))
+
+    assert get_mode(tmp_path / "new/id") == 0o600
+
+
+def test_content_without_mode_of_its_own_is_not_private(cache: Cache, tmp_path: Path) -> None:
+    cache.import_bytes(b"data", "bytes")
+    with cache.open("written", "wb") as file:
+        file.write(b"data")
+    with tempfile.TemporaryFile() as scratch:
+        cache.import_file(f"/dev/fd/{scratch.fileno()}", "descriptor")
+    cache.get_or_create("created", Path.mkdir)
+
+    for name in ("bytes", "written", "descriptor", "created"):
+        cache.export(name, tmp_path / name)
+        assert get_mode(tmp_path / name) & 0o044 == 0o044
