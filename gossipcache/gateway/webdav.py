@@ -28,9 +28,8 @@ URL_PREFIX = "/cache/"
 HTML_HEADER = ("content-type", "text/html; charset=utf-8")
 XML_HEADER = ("content-type", "application/xml; charset=utf-8")
 ALLOW_HEADER = ("allow", "GET, HEAD, PUT, DELETE, OPTIONS, PROPFIND, MKCOL, COPY, MOVE")
-BUILD_DIRECTORIES = frozenset({"ac", "cas", "ccache"})
-"""Bazel and ccache store their results in directories with these names."""
-_FAN_OUT_NAME_PATTERN = re.compile(r"(ac[0-9a-f]+|[0-9a-f]{30,62})(\.\w+)?")
+BUILD_CACHE_PREFIX = "build-cache/"
+"""Uploads under this prefix are disposable: they expire, and are evicted to make room."""
 _CAS_PATH_PATTERN = re.compile(r"cas/([0-9a-f]{64})")
 
 
@@ -75,7 +74,7 @@ class WebDavFrontend(Frontend):
             await self._paths.send(exchange, path, partial(_build_response_headers, exchange))
         except NotFound:
             # Misses are frequent in a build cache, and a listing involves every scheduler.
-            is_miss = _is_build_result(exchange) or exchange.response_started
+            is_miss = path.startswith(BUILD_CACHE_PREFIX) or exchange.response_started
             if is_miss or not await self._paths.has_entries(f"{path}/"):
                 raise
             await exchange.respond(301, b"", [("location", _build_href(f"{path}/"))])
@@ -100,7 +99,7 @@ class WebDavFrontend(Frontend):
             request = replace(
                 request, replace=True, metadata=build_metadata(stored), **condition._asdict()
             )
-        if _is_build_result(exchange):
+        if path.startswith(BUILD_CACHE_PREFIX):
             request = replace(request, retention="cache", ttl_s=CACHE_TTL_S)
         async with aclosing(exchange.iter_body()) as body:
             result = await self.objects.put(request, body)
@@ -199,15 +198,6 @@ def _parse_destination(url: str) -> str:
         if path.startswith(URL_PREFIX):
             return _parse_path(path.removeprefix(URL_PREFIX))
     raise UsageError(f"invalid Destination: {url!r}", f"use a URL under {URL_PREFIX}")
-
-
-def _is_build_result(exchange: Exchange) -> bool:
-    *directories, name = exchange.request.path
-    # Backup tools spread files over directories named 00 to ff. Unlike in Bazel's "ac", the name
-    # there starts with that of the directory (restic), or is the rest of a digest (Git and DVC).
-    if directories[-1:] == ["ac"] and _FAN_OUT_NAME_PATTERN.fullmatch(name):
-        directories.pop()
-    return not BUILD_DIRECTORIES.isdisjoint(directories)
 
 
 def _build_href(path: str) -> str:

@@ -103,7 +103,7 @@ def test_ccache(gateways: Gateways, tmp_path: Path) -> None:
         environment = {
             "CCACHE_DIR": str(tmp_path / f"own-{number}"),
             "CCACHE_REMOTE_ONLY": "1",
-            "CCACHE_REMOTE_STORAGE": f"http://{gateway.address}/cache/ccache",
+            "CCACHE_REMOTE_STORAGE": f"http://{gateway.address}/cache/build-cache/ccache",
         }
         run("ccache", "gcc", "-c", source, "-o", tmp_path / "a.o", **environment)
         stats = dict(
@@ -123,7 +123,7 @@ def test_bazel(gateways: Gateways, tmp_path: Path, monkeypatch: pytest.MonkeyPat
     libraries = str(Path(shutil.which("bazel") or "").parent.parent / "lib")
     for gateway in gateways:
         bazel = ("bazel", "--batch", f"--output_user_root={tmp_path}/{gateway.node.home.name}")
-        cache = f"--remote_cache=http://{gateway.address}/cache/bazel"
+        cache = f"--remote_cache=http://{gateway.address}/cache/build-cache/bazel"
         flags = ("--noenable_bzlmod", "--enable_workspace", cache)
         run(*bazel, "build", *flags, "//:now", LD_LIBRARY_PATH=libraries)
         built.append(Path("bazel-bin/out").read_text())

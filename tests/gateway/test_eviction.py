@@ -78,16 +78,16 @@ def test_build_results_are_evicted_least_recently_used_first(gateways: Gateways)
     one, _ = gateways
     wheel, used = os.urandom(MIB), os.urandom(MIB)
     assert one("PUT", "/cache/wheels/a.whl", wheel).status == 201
-    assert one("PUT", "/cache/ccache/ab/used", used).status == 201
-    assert one("PUT", "/cache/ccache/ab/unused", os.urandom(MIB)).status == 201
+    assert one("PUT", "/cache/build-cache/ab/used", used).status == 201
+    assert one("PUT", "/cache/build-cache/ab/unused", os.urandom(MIB)).status == 201
     for number in range(10):
         data = os.urandom(2 * MIB)
-        assert one("PUT", f"/cache/cas/{digest_of(data)[7:]}", data).status == 201
-        assert one("PUT", f"/cache/ac/{number}", os.urandom(MIB)).status == 201
-        assert one("GET", "/cache/ccache/ab/used").body == used
-    assert one("GET", f"/cache/cas/{digest_of(data)[7:]}").body == data
-    assert one("GET", "/cache/ccache/ab/unused").status == 404
-    wait_until(lambda: b"unused" not in one("GET", "/cache/ccache/ab/").body, "it is not listed")
+        assert one("PUT", f"/cache/build-cache/cas/{number}", data).status == 201
+        assert one("PUT", f"/cache/build-cache/{number}", os.urandom(MIB)).status == 201
+        assert one("GET", "/cache/build-cache/ab/used").body == used
+    assert one("GET", f"/cache/build-cache/cas/{number}").body == data
+    assert one("GET", "/cache/build-cache/ab/unused").status == 404
+    wait_until(lambda: b"unused" not in one("GET", "/cache/build-cache/ab/").body, "it is not listed")
     assert one("GET", "/cache/wheels/a.whl").body == wheel
 
 
@@ -96,24 +96,24 @@ def test_build_results_are_evicted_least_recently_used_first(gateways: Gateways)
 def test_get_misses_promptly_when_build_result_was_evicted(gateways: Gateways, size: int) -> None:
     one, two = gateways
     data = os.urandom(size)
-    assert one("PUT", "/cache/ac/result", data).status == 201
-    one.node.delete("ac/result", local=True, force=True)
+    assert one("PUT", "/cache/build-cache/result", data).status == 201
+    one.node.delete("build-cache/result", local=True, force=True)
     for gateway in gateways:  # A miss takes longer while the record or the cluster is new.
-        assert gateway("GET", "/cache/ac/result").status == 404
+        assert gateway("GET", "/cache/build-cache/result").status == 404
     for gateway in gateways:
         for method in ("GET", "HEAD"):
             started_at = time.monotonic()
-            assert gateway(method, "/cache/ac/result").status == 404
+            assert gateway(method, "/cache/build-cache/result").status == 404
             assert time.monotonic() - started_at < HOLDER_PROBE_DELAY_S
-    assert two("PUT", "/cache/ac/result", data).status == 201
-    assert one("GET", "/cache/ac/result").body == data
+    assert two("PUT", "/cache/build-cache/result", data).status == 201
+    assert one("GET", "/cache/build-cache/result").body == data
 
 
 @pytest.mark.slow
 def test_get_evicts_build_result_when_another_copy_exists() -> None:
     with cluster(nodes=2, settings=SETTINGS | {"gateway.copies": 2}) as nodes:
         one, two = map(GatewayClient, nodes)
-        assert two("PUT", "/cache/ac/result", os.urandom(10 * MIB)).status == 201
+        assert two("PUT", "/cache/build-cache/result", os.urandom(10 * MIB)).status == 201
         data = os.urandom(4 * MIB)
         one.node.import_bytes(data, "file")
         two.node.import_bytes(os.urandom(4 * MIB), "filler")
@@ -123,7 +123,7 @@ def test_get_evicts_build_result_when_another_copy_exists() -> None:
 def test_get_keeps_only_copy_of_build_result_when_store_is_full(gateways: Gateways) -> None:
     one, two = gateways
     result = os.urandom(10 * MIB)
-    assert two("PUT", "/cache/ac/result", result).status == 201
+    assert two("PUT", "/cache/build-cache/result", result).status == 201
     assert one("PUT", "/cache/file", os.urandom(10 * MIB)).status == 201
     assert two("GET", "/cache/file").status == 507
-    assert two("GET", "/cache/ac/result").body == result
+    assert two("GET", "/cache/build-cache/result").body == result

@@ -99,6 +99,7 @@ def test_cas_path_verifies_digest_and_forbids_delete(gateways: Gateways) -> None
     assert one("PUT", f"/cache/cas/{digest}", b"content").status == 201
     assert two("HEAD", f"/cache/cas/{digest}").headers["content-length"] == "7"
     assert two("GET", f"/cache/cas/{digest}").body == b"content"
+    assert one.node.stat(f"sha256:{digest}").expires_at is None
     assert one("DELETE", f"/cache/cas/{digest}").status == 405, "names may need it"
 
 
@@ -186,12 +187,14 @@ def test_put_keeps_file_when_partial_or_modified_since(gateways: Gateways) -> No
 @pytest.mark.parametrize(
     ("path", "expires"),
     [
-        ("bazel/ac/" + "1" * 64, True),
-        ("restic/data/ac/ac" + "1" * 62, False),
-        ("dvc/files/md5/ac/" + "1" * 30, False),
+        ("build-cache/bazel/ac/" + "1" * 64, True),
+        ("photos/ac/accordion.jpg", False),
+        ("ccache/cas/result", False),
+        ("photos/build-cache/result", False),
+        ("build-cache.tar", False),
     ],
 )
-def test_file_under_ac_expires_only_when_it_is_build_result(
+def test_upload_expires_only_when_it_is_in_build_cache(
     gateways: Gateways, path: str, expires: bool
 ) -> None:
     one, _ = gateways
