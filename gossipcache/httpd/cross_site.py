@@ -8,15 +8,15 @@ from gossipcache.model.ids import Address
 
 
 def check_host(request: HttpRequest, address: Address) -> None:
-    """Raise `NotPermitted` unless the Host header matches the loopback address `address`.
+    """Raise `NotPermitted` unless the Host header names localhost or the host of `address`.
 
     This defeats DNS rebinding, in which a page makes its own host name resolve to this machine.
+    The port plays no part in that, and differs from ours behind `ssh -L`.
     """
     host = add_default_port(request.headers.get("host", "").lower(), request.scheme)
-    names = (address.host, "localhost", "127.0.0.1", "::1")
-    if host in {str(Address(name, address.port)) for name in names}:
-        return
-    raise NotPermitted(f"invalid Host header: {host!r}", f"use the address {address}")
+    name = host.rpartition(":")[0].strip("[]")
+    if name not in (address.host, "localhost", "127.0.0.1", "::1"):
+        raise NotPermitted(f"invalid Host header: {host!r}", f"use {address.host} as the host")
 
 
 def check_same_origin(request: HttpRequest, *, allow_links: bool = False) -> None:

@@ -99,9 +99,22 @@ def test_site_check_accepts_omitted_default_port(port: int, scheme: str) -> None
 
     for host in ("localhost", f"localhost:{port}", "[::1]"):
         come(host)
-    for host in ("localhost:8080", "evil.example"):
+    for host in ("localhost.evil.example", "evil.example", f"evil.example:{port}"):
         with pytest.raises(NotPermitted, match="Host"):
             come(host)
+
+
+@pytest.mark.parametrize("name", ["localhost", "127.0.0.1", "[::1]"])
+def test_site_check_accepts_forwarded_port_only_from_its_own_pages(name: str) -> None:
+    access = AccessPolicy(None, Address("127.0.0.1", 7811))
+
+    def come_from(port: int) -> None:
+        headers = {"host": f"{name}:8000", "origin": f"http://{name}:{port}"}
+        access.reject_cross_site_request(HttpRequest("GET", (), (), headers, None))
+
+    come_from(8000)
+    with pytest.raises(NotPermitted):
+        come_from(8001)
 
 
 def test_unauthorized_upload_is_refused_before_body(token_gateway: GatewayClient) -> None:
