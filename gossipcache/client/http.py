@@ -90,17 +90,18 @@ class HttpConnection:
         """Connect to the node's control socket.
 
         If the default home directory is not in use, this connects to the system-wide node instead.
-        Raises `NotPermitted` if the node belongs to another user, and `OSError` if the connection
-        fails.
+        Raises `NotPermitted` if the node belongs to another user, `NodeUnreachable` if the home is
+        unavailable, and `OSError` if the connection fails.
         """
         try:
             self._connect(self._home.control_path, timeout_s)
             if self._home.is_default:
                 self._check_peer_uid()
         except (FileNotFoundError, ConnectionRefusedError, NotADirectoryError):
+            self.close()
+            self._home.check_available()  # The system-wide node is no substitute for it.
             if not self._home.is_default or self._home.is_locked():
                 raise
-            self.close()
             with suppress(OSError):  # It is not running, or this user may not use it.
                 self._connect(SYSTEM_SOCKET, timeout_s)
                 self.uses_system_node = True

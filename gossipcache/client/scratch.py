@@ -26,10 +26,10 @@ def register_scratch(home: Home, path: PurePath) -> Iterator[str]:
     The block must remove them. If the process is killed, `remove_abandoned_scratch` does.
     """
     token, root = os.urandom(8).hex(), find_checkout_root(home)
-    remove_abandoned_scratch(root)
     note = root / _NOTES_DIRECTORY / token
     with ExitStack() as stack:
-        with suppress(GossipcacheError, OSError):  # A full or read-only home must not stop us.
+        with suppress(GossipcacheError, OSError):  # A full or missing home must not stop us.
+            remove_abandoned_scratch(root)
             stack.enter_context(FileLock(note)).acquire(0)
             stack.callback(note.unlink, missing_ok=True)
             note.write_bytes(os.fsencode(os.path.abspath(path)))

@@ -7,8 +7,10 @@ from __future__ import annotations
 
 import errno
 import fcntl
+import glob
 import json
 import os
+import pwd
 import re
 import stat
 import time
@@ -28,6 +30,7 @@ from gossipcache.auth.credentials import (
 from gossipcache.errors import (
     HomeInUse,
     IntegrityError,
+    NodeUnreachable,
     NoSpace,
     NotPermitted,
     TimedOut,
@@ -52,6 +55,7 @@ SYSTEM_SOCKET = Path("/run/gossipcache/control.sock")
 MAX_SOCKET_PATH_BYTES = 100
 _PER_HOST_PREFIX = "host-"
 _OTHER_HOME_HINT = "use --home to choose a different directory"
+_MOUNT_HINT = f"check that its disk is mounted, or {_OTHER_HOME_HINT}"
 _OWN_HOME_HINT = "use --home to choose a directory that you own, or run the command as its owner"
 NODE_LOCK_TIMEOUT_S = 0.2
 """How long a starting node waits for the lock, because `Home.is_locked` also holds it briefly."""
@@ -158,11 +162,13 @@ class Home:
         """Create the directory (mode 0700) and its version file, or validate existing ones.
 
         Raises:
+            NodeUnreachable: See `check_available`.
             NotPermitted: If the directory belongs to another user or is not a home.
             NoSpace: If the disk is full.
             UnsupportedVersion: If a newer release created it.
             UsageError: If the path is not a directory.
         """
+        self.check_available()
         if self.is_per_host and not self.path.exists():
             warn_once(f"$HOME is shared with other hosts; using {self.path} for this host")
         try:
@@ -174,12 +180,22 @@ class Home:
             if isinstance(typed, NoSpace):
                 raise typed from error
             raise NotPermitted(
-                f"cannot create the home directory {self.path}: {error.strerror}", _OTHER_HOME_HINT
+                f"cannot create the home directory {self.path}: {error.strerror}", _MOUNT_HINT
             ) from error
         self._enforce_owner_and_mode()
         self.check_version()
         if not self._version_path.exists():
             self._write_version()
+
+    def check_available(self) -> None:
+        """Raise `NodeUnreachable` if the path leads through a dangling symlink."""
+        existing = _find_existing_ancestor(str(self.path))
+        if not os.path.exists(existing):
+            raise NodeUnreachable(
+                f"cannot use the home directory {self.path}:"
+                f" {os.path.realpath(existing)} is unavailable",
+                _MOUNT_HINT,
+            )
 
     def _write_version(self) -> None:
         try:
@@ -456,7 +472,7 @@ class Home:
     def _read_hosts(self) -> list[str]:
         try:
             return self._hosts_path.read_text(errors="replace").split()
-        except (FileNotFoundError, NotADirectoryError, PermissionError):
+        except OSError:
             return []
 
     def warn_if_store_is_remote(self) -> None:
@@ -537,7 +553,7 @@ def _choose_default_home() -> Home:
     is_shared = (
         is_on_network_file_system(default.path)
         or default.find_host_holding_lock() is not None
-        or any(default.path.glob(f"{_PER_HOST_PREFIX}*"))
+        or glob.glob(f"{_PER_HOST_PREFIX}*", root_dir=default.path)
     )
     return per_host if is_shared else default
 
@@ -559,16 +575,40 @@ def absolute_path(path: str) -> str:
 
 
 def _get_default_home_path() -> str:
-    """Return the user's data directory, or a temporary one if the user has no home directory."""
-    import platformdirs
+    """Return the user's data directory, even while it is unavailable.
 
-    with suppress(RuntimeError):  # There is neither $HOME nor a passwd entry.
-        directory = platformdirs.user_data_dir("gossipcache", appauthor=False)
-        if os.path.isabs(directory) and (
-            os.path.isdir(directory) or can_create_directory(directory)
-        ):
-            return directory
+    Files in a substitute would vanish once the disk is back, so only a user without a home
+    directory gets a temporary one.
+    """
+    data_home = os.environ.get("XDG_DATA_HOME", "")
+    if os.path.isabs(data_home):
+        return os.path.join(data_home, "gossipcache")
+    directory = os.path.expanduser("~/.local/share/gossipcache")
+    if os.path.isdir(directory) or _has_user_directory():
+        return directory
     return _require_owned_by_user(_user_temp_path())
+
+
+def _has_user_directory() -> bool:
+    """Return whether `$HOME` is a directory for this user to write to, now or once it is mounted.
+
+    In a container, it is often unset, `/`, `/nonexistent` or read-only.
+    """
+    directory = os.path.expanduser("~")
+    if not os.path.isabs(directory):
+        return False
+    existing = _find_existing_ancestor(directory)
+    is_dangling = not os.path.exists(existing)
+    if is_dangling or can_create_directory(directory):
+        return True
+    if directory == "/" or os.statvfs(existing).f_flag & os.ST_RDONLY:
+        return False
+    # An unmounted directory is missing or belongs to root, so only the account tells us about it.
+    with suppress(KeyError):
+        account = pwd.getpwuid(os.geteuid())
+        if account.pw_dir == directory and not account.pw_shell.endswith(("nologin", "false")):
+            return True
+    return existing == directory and os.stat(directory).st_uid == os.geteuid()
 
 
 def _user_temp_path() -> str:
@@ -598,9 +638,15 @@ def can_create_directory(directory: str) -> bool:
     """
     if not os.path.isabs(directory):
         return False
-    while not os.path.lexists(directory):
-        directory = os.path.dirname(directory)
-    return os.path.isdir(directory) and os.access(directory, os.W_OK | os.X_OK)
+    existing = _find_existing_ancestor(directory)
+    return os.path.isdir(existing) and os.access(existing, os.W_OK | os.X_OK)
+
+
+def _find_existing_ancestor(path: str) -> str:
+    """Return `path` or its nearest parent that exists, which may be a dangling symlink."""
+    while not os.path.lexists(path):
+        path = os.path.dirname(path)
+    return path
 
 
 def make_private_directories(path: Path) -> None:

@@ -87,7 +87,9 @@ def test_build_results_are_evicted_least_recently_used_first(gateways: Gateways)
         assert one("GET", "/cache/build-cache/ab/used").body == used
     assert one("GET", f"/cache/build-cache/cas/{number}").body == data
     assert one("GET", "/cache/build-cache/ab/unused").status == 404
-    wait_until(lambda: b"unused" not in one("GET", "/cache/build-cache/ab/").body, "it is not listed")
+    wait_until(
+        lambda: b"unused" not in one("GET", "/cache/build-cache/ab/").body, "it is not listed"
+    )
     assert one("GET", "/cache/wheels/a.whl").body == wheel
 
 

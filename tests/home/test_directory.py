@@ -19,6 +19,7 @@ from gossipcache.auth.trust import rotate_signing_key
 from gossipcache.errors import (
     HomeInUse,
     IntegrityError,
+    NodeUnreachable,
     NotPermitted,
     UnsupportedVersion,
     UsageError,
@@ -165,7 +166,7 @@ def test_resolve_home_expands_tilde(monkeypatch: pytest.MonkeyPatch) -> None:
     assert resolve_home(None).path == resolve_home("~/cache").path == Path("/home/me/cache")
 
 
-@pytest.mark.parametrize("user_home", [None, "/nonexistent", "/proc"])
+@pytest.mark.parametrize("user_home", [None, "/nonexistent", "/"])
 def test_home_falls_back_to_var_tmp_when_user_home_is_unusable(
     user_home: str | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -177,6 +178,41 @@ def test_home_falls_back_to_var_tmp_when_user_home_is_unusable(
     monkeypatch.setattr("pwd.getpwuid", dict[int, object]().__getitem__)
     assert resolve_home(None).path == Path(f"/var/tmp/gossipcache-{os.geteuid()}")
     assert resolve_home("/given").path == Path("/given")
+
+
+@pytest.mark.parametrize("link", ["me", "me/.local", "me/.local/share/gossipcache"])
+def test_default_home_is_unavailable_when_symlink_dangles(
+    link: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for variable in ("XDG_DATA_HOME", "GOSSIPCACHE_HOME"):
+        monkeypatch.delenv(variable, raising=False)
+    monkeypatch.setenv("HOME", str(tmp_path / "me"))
+    (tmp_path / link).parent.mkdir(parents=True, exist_ok=True)
+    (tmp_path / link).symlink_to(tmp_path / "unmounted")
+    home = resolve_home(None)
+    assert home.path == tmp_path / "me/.local/share/gossipcache"
+    with pytest.raises(NodeUnreachable):
+        home.prepare()
+
+
+@pytest.mark.parametrize(
+    ("shell", "data_home", "expected"),
+    [
+        ("/bin/bash", "", "/proc/me/.local/share/gossipcache"),
+        ("/sbin/nologin", "/proc/data", "/proc/data/gossipcache"),
+        ("/sbin/nologin", "", f"/var/tmp/gossipcache-{os.geteuid()}"),
+    ],
+)
+def test_default_home_is_temporary_only_when_nothing_names_the_missing_one(
+    shell: str, data_home: str, expected: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delenv("GOSSIPCACHE_HOME", raising=False)
+    monkeypatch.setenv("HOME", "/proc/me")
+    monkeypatch.setenv("XDG_DATA_HOME", data_home)
+    monkeypatch.setattr(os, "access", lambda path, _mode: path == "/var/tmp")
+    account = SimpleNamespace(pw_dir="/proc/me", pw_shell=shell)
+    monkeypatch.setattr("pwd.getpwuid", lambda _uid: account)
+    assert resolve_home(None).path == Path(expected)
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="chown requires root")
