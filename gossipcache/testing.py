@@ -74,7 +74,6 @@ class LocalNode(Cache):
 
     def _spawn(self) -> None:
         """Start the process, which imports its modules and then waits for `_send_flags`."""
-        self.home.mkdir(mode=0o700, exist_ok=True)
         environment = {k: text for k, text in os.environ.items() if not k.startswith("GOSSIPCACHE")}
         command = [sys.executable, "-P", "-m", "gossipcache.testing", str(self.home)]
         with fork_lock:
@@ -86,9 +85,9 @@ class LocalNode(Cache):
                 command, stdin=child_socket.fileno(), stdout=log, stderr=log, env=environment
             )
 
-    def _send_flags(self, **flags: object) -> None:
+    def _send_flags(self) -> None:
         assert self._parent_socket is not None
-        self._parent_socket.sendall(json.dumps(self._flags | flags).encode() + b"\n")
+        self._parent_socket.sendall(json.dumps(self._flags).encode() + b"\n")
 
     def _wait_until_ready(self) -> NodeStatus:
         process = self._process
@@ -132,14 +131,18 @@ def cluster(
         for number in range(nodes):
             # Disable `min_free`, so that tests do not depend on how full the disk is.
             flags = {"name": f"node-{number + 1}", "store.min_free": "0", **(settings or {})}
-            started.append(LocalNode(directory / f"node-{number + 1}", flags))
+            home = Home(directory / f"node-{number + 1}")
+            home.prepare()
+            # Unlike a flag, this lets a restarted node reuse its port.
+            home.config_path.write_text('listen = "127.0.0.1:0"\n')
+            started.append(LocalNode(home.path, flags))
             started[-1]._spawn()
         first, *others = started
-        first._send_flags(listen="127.0.0.1:0")
+        first._send_flags()
         address = first._wait_until_ready().listen
         for node in others:
             node._flags["join"] = [address]  # A node may be killed before it has saved its members.
-            node._send_flags(listen="127.0.0.1:0")
+            node._send_flags()
         for node in others:
             node._wait_until_ready()
         for node in started:

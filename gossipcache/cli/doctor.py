@@ -180,7 +180,7 @@ def _check_home(home: Home) -> str:
 def _check_settings(home: Home) -> str:
     cluster = home.read_credentials()
     check_network_settings(read_settings(home, {}), in_cluster=cluster is not None)
-    return f"cluster {cluster.cluster_id.hex()}" if cluster else "no cluster, loopback only"
+    return f"cluster {cluster.cluster_id.hex()}" if cluster else "no cluster"
 
 
 def _check_node_key(home: Home) -> str:

@@ -18,6 +18,7 @@ from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Any, cast
 
 from gossipcache.client.api import ControlClient
+from gossipcache.client.http import warning_handler
 from gossipcache.errors import (
     GossipcacheError,
     HomeInUse,
@@ -32,6 +33,7 @@ from gossipcache.home.system_node import (
     explain_missing_node,
     has_system_node,
 )
+from gossipcache.model.warnings import OPEN_PORT_WARNING
 from gossipcache.requests import LimitsChange, LimitsRequest
 from gossipcache.system.fork_safety import close_in_forked_children, fork_lock
 
@@ -126,8 +128,8 @@ def start_background_node(home: Home, mode: RunMode, flags: dict[str, object]) -
 
     home.prepare()
     home.warn_if_store_is_remote()
-    has_s3_origins = bool(read_settings(home, flags)["gateway.s3_origins"])
-    environment = _build_node_environment(has_s3_origins=has_s3_origins)
+    settings = read_settings(home, flags)
+    environment = _build_node_environment(has_s3_origins=bool(settings["gateway.s3_origins"]))
     with fork_lock:  # A forked child holding `theirs` would hide the node's exit from us.
         ours, theirs = socket.socketpair()
         close_in_forked_children(ours)
@@ -151,6 +153,9 @@ def start_background_node(home: Home, mode: RunMode, flags: dict[str, object]) -
         report = _read_startup_report(ours)
     child.wait()  # It exits as soon as it has forked the real node.
     if "ready" in report:
+        if settings.has_cluster_address and not home.credentials_path.exists():
+            # The node itself only logs this.
+            warning_handler.get()(f"{OPEN_PORT_WARNING}; run 'gossipcache cluster init'")
         return report["ready"]
     if "code" in report:
         raise from_code(report["code"], report["message"], report["hint"])

@@ -30,6 +30,7 @@ from gossipcache.home.directory import Home, RunningNode, resolve_home
 from gossipcache.home.settings import Settings, check_network_settings
 from gossipcache.model.config import NodeConfig
 from gossipcache.model.ids import Address, parse_address
+from gossipcache.model.warnings import OPEN_PORT_WARNING
 from gossipcache.node.node import Node
 from gossipcache.protocol.policy import decode_unverified_admission
 from gossipcache.protocol.signing import Identity
@@ -83,6 +84,8 @@ async def running_node(
             f"cannot start as {requested}: the cluster admitted this node only as {granted}",
             f"pass --role {granted}, or join again with a token from 'gossipcache cluster invite'",
         )
+    if networked and credentials is None:
+        _log.warning(OPEN_PORT_WARNING)
     config = await _apply_saved_addresses(home, settings, config, credentials)
     node = Node(create_real_env(), config, identity, credentials)
     async with trio.open_nursery() as nursery:
@@ -110,12 +113,12 @@ async def _apply_saved_addresses(
     home: Home, settings: Settings, config: NodeConfig, credentials: Credentials | None
 ) -> NodeConfig:
     """Add the port and the seeds that `home` remembers, after applying `forget_members`."""
-    if config.listen is None:
-        return config
     if settings["forget_members"]:
         home.forget_members()
         # The ring would keep waiting for them. Our own files are replayed into a new one.
         (home.path / format_journal_name(LOOPBACK_CLUSTER.cluster_id)).unlink(missing_ok=True)
+    if config.listen is None:
+        return config
     if settings.origin("listen") in ("file", "default"):
         config = replace(config, listen=await _reuse_previous_port(home, config.listen))
     if credentials is not None:

@@ -159,7 +159,8 @@ async def _serve_until_stopped(
 ) -> None:
     stopping, serving, draining = trio.Event(), trio.Event(), trio.Event()
     drain_timeout_s = settings["drain_timeout_s"]
-    networked = mode != "auto" or settings.has_cluster_address or home.is_member()
+    # Without credentials, the port would admit every local user.
+    networked = settings.has_cluster_address or home.credentials_path.exists()
 
     def on_signal(signum: int) -> None:
         if stopping.is_set() or draining.is_set():
@@ -214,7 +215,7 @@ async def _serve_until_stopped(
             nursery.start_soon(
                 run_and_log_errors, node.metrics, "reporting readiness", report_ready
             )
-            if not networked and not settings.has_listeners:
+            if mode == "auto" and not networked and not settings.has_listeners:
                 nursery.start_soon(_stop_when_idle, control, settings["idle_timeout_s"], stopping)
             nursery.start_soon(drain_and_stop, node)
             await stopping.wait()

@@ -158,7 +158,7 @@ class Settings:
     @property
     def has_cluster_address(self) -> bool:
         """Whether the user configured an address to listen on or to join."""
-        return any(self.origin(key) != "default" for key in ("listen", "join"))
+        return self.origin("listen") != "default" or bool(self["join"])
 
     @property
     def has_listeners(self) -> bool:

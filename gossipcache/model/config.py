@@ -145,8 +145,8 @@ class NodeConfig:
     home: PurePath
     name: str
     listen: Address | None
-    """The address on which to accept connections from other nodes. A node that was started
-    automatically opens no port unless `listen` or `join` is set."""
+    """The address on which to accept connections from other nodes. A node without a cluster
+    opens no port unless `listen` or `join` is set."""
     join: tuple[Address, ...] = ()
     advertise: Address | None = None
     """The address or host name at which other nodes reach this one, for example behind NAT."""

@@ -1,4 +1,4 @@
-"""The texts for operations that no quorum of schedulers has confirmed."""
+"""The texts of the warnings that several layers give."""
 
 WARNING_HEADER = "x-gossipcache-warning"
 OFFLINE_CAUSE = "another machine is offline"
@@ -7,3 +7,6 @@ NO_QUORUM_WARNING = (
     f"{OFFLINE_CAUSE} (no quorum): results may be out of date, and changes are synchronized later"
 )
 """Degraded reads and provisional writes share this text, so that a command prints it once."""
+OPEN_PORT_WARNING = (
+    "local users can join this node and replace its files, because it has no cluster"
+)

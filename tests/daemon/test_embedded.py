@@ -20,6 +20,7 @@ from gossipcache.daemon.embedded import running_node
 from gossipcache.daemon.listeners import ControlServer
 from gossipcache.errors import HomeInUse, NodeUnreachable, NotPermitted, UsageError
 from gossipcache.home.directory import Home
+from gossipcache.model.warnings import OPEN_PORT_WARNING
 from gossipcache.protocol.signing import Identity
 from tests.fakes.authority import FakeCluster
 
@@ -186,4 +187,4 @@ def test_documented_example_runs() -> None:
     )  # fmt: skip
     assert done.returncode == 0, done.stderr
     assert done.stdout.splitlines()[-1] == "gone everywhere"
-    assert done.stderr == ""
+    assert done.stderr.splitlines() == [OPEN_PORT_WARNING] * 2

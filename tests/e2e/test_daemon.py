@@ -138,7 +138,8 @@ def test_start_status_stop(run: Run, home: Home) -> None:
     assert started.returncode == 0, started.stderr
     assert json.loads(started.stdout)["name"] == "bg"
     status = json.loads(run("--json", "status").stdout)["node"]
-    assert status["listen"] == json.loads(started.stdout)["listen"]
+    assert json.loads(started.stdout)["listen"] == "none"
+    assert not status["listen"]
     assert os.getsid(status["pid"]) == status["pid"], "a session of its own"
     assert run("node", "stop").returncode == 0
     assert run("status").returncode == 4

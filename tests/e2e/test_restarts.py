@@ -19,6 +19,7 @@ import pytest
 from gossipcache.client.api import ControlClient
 from gossipcache.home.directory import Home
 from gossipcache.model.results import DrainResult
+from gossipcache.model.warnings import OPEN_PORT_WARNING
 from gossipcache.requests import DrainRequest
 from tests.e2e.cluster import LIMIT_S, Node, create_cluster, random_file, wait_until
 from tests.forkserver import run_forked
@@ -72,7 +73,7 @@ def machines(tmp_path: Path) -> Iterator[list[Machine]]:
 
 def test_cluster_recovers_from_full_outage_without_seed_node(machines: list[Machine]) -> None:
     first, *rest = machines[:3]
-    seed = first.start("--name", "a")["listen"]
+    seed = first.start("--name", "a", "--listen", "127.0.0.1:0")["listen"]
     places = {item.name: item.start("--name", item.name, "--join", seed)["listen"] for item in rest}
     assert first.wait_for_member_names(3) == {"a", "b", "c"}
     assert first.run("node", "stop").returncode == 0
@@ -94,6 +95,7 @@ def test_ephemeral_port_can_change_but_configured_port_cannot(
     machines: list[Machine],
 ) -> None:
     node = machines[0]
+    assert node.run("config", "set", "listen", "127.0.0.1:0").returncode == 0
     picked = node.start("--zone", "attic")["listen"]
     node.kill()
     with socket.create_server(("127.0.0.1", int(picked.rpartition(":")[2]))) as other:
@@ -131,9 +133,31 @@ def test_start_is_idempotent_unless_flags_differ(
     assert 'name="other"' in refused.stderr
 
 
+def test_standalone_node_opens_port_and_warns_only_while_asked_to(machines: list[Machine]) -> None:
+    node, other = machines[:2]
+    closed = node.run("node", "start", "--gateway", "127.0.0.1:0")
+    assert json.loads(closed.stdout)["listen"] == "none"
+    assert OPEN_PORT_WARNING not in closed.stderr
+
+    opened = node.run("node", "restart", "--listen", "127.0.0.1:0")
+    assert OPEN_PORT_WARNING in opened.stderr
+    assert OPEN_PORT_WARNING in node.home.log_path.read_text()
+    joined = other.run("node", "start", "--join", json.loads(opened.stdout)["listen"])
+    assert OPEN_PORT_WARNING in joined.stderr
+    wait_until(node.home.has_saved_members, "the node has saved the other one")
+
+    assert node.run("config", "unset", "listen").returncode == 0
+    assert json.loads(node.run("node", "restart").stdout)["listen"] == "none"
+    assert node.run("node", "restart", "--forget-members").returncode == 0
+    assert not node.home.has_saved_members()
+    created = node.run("cluster", "init", "--listen", "127.0.0.1:0")
+    assert created.returncode == 0
+    assert OPEN_PORT_WARNING not in created.stderr
+
+
 def test_start_reports_join_failures(machines: list[Machine]) -> None:
     first, lonely, stranger, copy = machines
-    seed = first.start("--name", "a")["listen"]
+    seed = first.start("--name", "a", "--listen", "127.0.0.1:0")["listen"]
     with socket.socket() as closed:
         closed.bind(("127.0.0.1", 0))
         nobody = f"127.0.0.1:{closed.getsockname()[1]}"

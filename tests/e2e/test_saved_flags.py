@@ -119,7 +119,7 @@ def test_every_flag_survives_every_kind_of_start(
 
 @pytest.mark.slow
 def test_join_flag_survives_until_members_are_forgotten(home: Home, other: Machine) -> None:
-    seed = other.start()["listen"]
+    seed = other.start("--listen", "127.0.0.1:0")["listen"]
     assert run(home, "node", "start", "--join", seed) == run(home, "node", "restart") == 0
     assert read_running(home)[0]["join"] == [seed]
     assert run(home, "node", "restart", "--forget-members") == 0
