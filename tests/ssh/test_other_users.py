@@ -130,3 +130,55 @@ def test_send_names_the_cause_when_command_belongs_to_another_user(
     with pytest.raises(UnsupportedVersion, match="another user"):
         send(model, "a:data", rsh=hosts.rsh, remote_command=str(command))
     assert not (hosts.a / "ran").exists()
+
+
+@pytest.fixture
+def venv(hosts: FakeHosts) -> Path:
+    """Create `venv/bin/gossipcache` on the host `a`. It is a symlink to a script in `tools`."""
+    for name in ("venv/bin", "tools", "shells"):
+        (hosts.a / name).mkdir(parents=True)
+    (hosts.a / "shells/sh").symlink_to("/bin/sh")
+    script = hosts.a / "tools/gossipcache"
+    script.write_text(f"#!{hosts.a}/shells/sh\ntouch ran; exit 2")
+    script.chmod(0o755)
+    (hosts.a / "venv/bin/gossipcache").symlink_to("../../tools/gossipcache")
+    return hosts.a / "venv"
+
+
+def is_run_by_send(hosts: FakeHosts, model: Path, venv: Path) -> bool:
+    with pytest.raises(UnsupportedVersion):
+        send(model, "a:data", rsh=hosts.rsh, remote_command=str(venv / "bin/gossipcache"))
+    return (hosts.a / "ran").exists()
+
+
+@requires_root
+@pytest.mark.parametrize(
+    "name", ["venv", "venv/bin/gossipcache", "tools", "tools/gossipcache", "shells", "shells/sh"]
+)
+def test_send_runs_nothing_when_another_user_owns_part_of_the_path(
+    hosts: FakeHosts, model: Path, venv: Path, name: str
+) -> None:
+    os.lchown(hosts.a / name, OTHER_ID, OTHER_ID)
+    assert not is_run_by_send(hosts, model, venv)
+
+
+@requires_root
+@pytest.mark.parametrize(
+    ("mode", "group", "is_run"),
+    [(0o757, 0, False), (0o775, OTHER_ID, False), (0o775, 0, True), (0o1777, OTHER_ID, True)],
+)
+def test_send_runs_command_only_when_no_other_user_can_replace_it(
+    hosts: FakeHosts, model: Path, venv: Path, mode: int, group: int, is_run: bool
+) -> None:
+    os.chown(venv, 0, group)
+    venv.chmod(mode)
+    assert is_run_by_send(hosts, model, venv) == is_run
+
+
+def test_send_installs_nothing_where_other_users_can_write(hosts: FakeHosts, model: Path) -> None:
+    hosts.provide_uv()
+    (hosts.a / ".local").mkdir()
+    (hosts.a / ".local").chmod(0o777)
+    with pytest.raises(NotPermitted):
+        send(model, "a:data", rsh=hosts.rsh, remote_command="/missing", install=True)
+    assert not os.listdir(hosts.a / ".local")
