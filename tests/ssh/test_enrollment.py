@@ -15,7 +15,7 @@ import pytest
 
 import gossipcache
 from gossipcache.cli.node import stop_node
-from gossipcache.errors import PartialFailure, UsageError
+from gossipcache.errors import NotPermitted, PartialFailure, UsageError
 from gossipcache.home.directory import Home
 from tests.cli.test_boot import CRONTAB_SCRIPT
 from tests.ssh.conftest import FakeHosts
@@ -101,6 +101,23 @@ def test_add_fails_alone_when_host_is_unreachable_or_in_another_cluster(lab: Lab
     assert states == ["conflict", "joined", "unreachable"]
     assert lab.homes["a"].read_credentials() == credentials
     assert not (lab.root / "a/crontab").exists()
+
+
+def test_add_refuses_untrusted_member_when_it_reports_no_cluster(lab: Lab) -> None:
+    lab.run("here", "cluster", "init")
+    invite = json.loads(lab.run("here", "--json", "cluster", "invite", "--read-only").stdout)
+    assert lab.run("a", "join", invite["code"]).returncode == 0
+    assert lab.add("a") == ["up to date"]
+    stop_node(lab.homes["a"])
+    lab.homes["a"].credentials_path.unlink()
+    lab.homes["a"].key_path.unlink()
+    assert lab.add("a", exit_code=NotPermitted.exit_code) == [NotPermitted.code]
+    assert lab.homes["a"].read_credentials() is None
+
+    # This is what the hint says.
+    invite = json.loads(lab.run("here", "--json", "cluster", "invite").stdout)
+    assert lab.run("a", "join", invite["code"]).returncode == 0
+    assert lab.add("a") == ["up to date"]
 
 
 def test_add_only_warns_when_host_cannot_start_at_boot(lab: Lab) -> None:
