@@ -22,7 +22,7 @@ from gossipcache.gateway.paths import PathInfo, PathResolver, build_metadata, ma
 from gossipcache.httpd.connection import Headers
 from gossipcache.httpd.exchange import Exchange
 from gossipcache.protocol.manifest import is_digest_cid
-from gossipcache.requests import CopyRequest, ImportRequest, TaskQuery
+from gossipcache.requests import CopyRequest, DeleteRequest, ImportRequest, TaskQuery
 
 URL_PREFIX = "/cache/"
 HTML_HEADER = ("content-type", "text/html; charset=utf-8")
@@ -74,7 +74,7 @@ class WebDavFrontend(Frontend):
             await self._paths.send(exchange, path, partial(_build_response_headers, exchange))
         except NotFound:
             # Misses are frequent in a build cache, and a listing involves every scheduler.
-            is_miss = path.startswith(BUILD_CACHE_PREFIX) or exchange.response_started
+            is_miss = _is_disposable(path) or exchange.response_started
             if is_miss or not await self._paths.has_entries(f"{path}/"):
                 raise
             await exchange.respond(301, b"", [("location", _build_href(f"{path}/"))])
@@ -99,7 +99,7 @@ class WebDavFrontend(Frontend):
             request = replace(
                 request, replace=True, metadata=build_metadata(stored), **condition._asdict()
             )
-        if path.startswith(BUILD_CACHE_PREFIX):
+        if _is_disposable(path):
             request = replace(request, retention="cache", ttl_s=CACHE_TTL_S)
         async with aclosing(exchange.iter_body()) as body:
             result = await self.objects.put(request, body)
@@ -110,11 +110,15 @@ class WebDavFrontend(Frontend):
         headers = exchange.request.headers
         if any(name.startswith("if") for name in headers):
             raise UsageError("conditional copies are not supported", "use `Overwrite: F` instead")
+        destination = _parse_destination(headers.get("destination", ""))
+        is_move = exchange.request.method == "MOVE"
+        # A moved file would stay disposable, whereas a copy is kept.
+        leaves_build_cache = _is_disposable(source) and not _is_disposable(destination)
         request = CopyRequest(
             TaskQuery(source),
-            _parse_destination(headers.get("destination", "")),
+            destination,
             replace=True,
-            move=exchange.request.method == "MOVE",
+            move=is_move and not leaves_build_cache,
             if_digest="none" if headers.get("overwrite", "").upper() == "F" else None,
         )
         if request.to_cid == source:
@@ -122,7 +126,7 @@ class WebDavFrontend(Frontend):
         try:
             await self.objects.copy(request)
         except TaskNotFound:
-            if request.move:
+            if is_move:
                 raise
             # A file inside a directory is not a blob of its own, so its bytes have to be copied.
             put = ImportRequest(None, request.to_cid, replace=True, if_digest=request.if_digest)
@@ -131,6 +135,8 @@ class WebDavFrontend(Frontend):
                 self.objects.stream(reader, 0, info.size) as chunks,
             ):
                 await self.objects.put(put, chunks)
+        if is_move and leaves_build_cache:
+            await self.objects.delete(DeleteRequest(request.task))
         await exchange.respond(201)
 
     async def _send_directory_page(self, exchange: Exchange, directory: str) -> None:
@@ -198,6 +204,10 @@ def _parse_destination(url: str) -> str:
         if path.startswith(URL_PREFIX):
             return _parse_path(path.removeprefix(URL_PREFIX))
     raise UsageError(f"invalid Destination: {url!r}", f"use a URL under {URL_PREFIX}")
+
+
+def _is_disposable(path: str) -> bool:
+    return path.startswith(BUILD_CACHE_PREFIX)
 
 
 def _build_href(path: str) -> str:

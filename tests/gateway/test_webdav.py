@@ -200,3 +200,12 @@ def test_upload_expires_only_when_it_is_in_build_cache(
     one, _ = gateways
     assert one("PUT", f"/cache/{path}", b"data").status == 201
     assert (one.node.stat(path).expires_at is not None) == expires
+
+
+def test_move_keeps_file_when_it_leaves_build_cache(gateways: Gateways) -> None:
+    one, _ = gateways
+    assert one("PUT", "/cache/build-cache/app", b"data").status == 201
+    moved = one("MOVE", "/cache/build-cache/app", headers={"Destination": "/cache/releases/app"})
+    assert moved.status == 201
+    assert one.node.stat("releases/app").expires_at is None
+    assert one("GET", "/cache/build-cache/app").status == 404
