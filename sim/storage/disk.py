@@ -194,10 +194,10 @@ class SimDisk(Volume):
         """Make the entries of the directory at `path` durable."""
         self.sync(self._lookup_dir(path))
 
-    def sync_all(self, paths: Iterable[PurePath]) -> None:
+    def sync_all(self, paths: Iterable[PurePath | str]) -> None:
         """Sync each of `paths` in turn."""
         for path in paths:
-            inode = self._lookup(path)
+            inode = self._lookup(PurePath(path))
             if not isinstance(inode, FileInode | DirInode):
                 raise OSError(errno.ELOOP, "cannot sync a symlink", str(path))
             self.sync(inode)
