@@ -29,7 +29,7 @@ def plant_markers(directory: Path, names: Sequence[str], token: str) -> Iterator
     with ExitStack() as stack:
         for number, parent in enumerate([directory, *(directory / name for name in names)]):
             marker = parent / _format_marker(token, number)
-            with suppress(OSError):  # It is missing, or not a directory that we could change.
+            with suppress(FileNotFoundError, NotADirectoryError, PermissionError):
                 marker.mkdir(0o700)
                 stack.callback(marker.rmdir)
         yield
@@ -60,14 +60,16 @@ class MarkerSearch:
             return True
         if self._directory_marker in self._list_markers(path.parent):
             return True
-        is_in_output = any(self._is_output(parent) for parent in (source, *source.parents))
+        self.check_outside_outputs(source)
         inner = self._directory if self._directory.is_relative_to(source) else source
-        if is_in_output or self._directory_marker in self._list_markers(inner):
-            raise Conflict(
-                f"cannot send {path}: it overlaps the output on this host",
-                "choose a destination that neither contains the source nor lies inside it",
-            )
+        if self._directory_marker in self._list_markers(inner):
+            raise _make_overlap_error(path)
         return False
+
+    def check_outside_outputs(self, path: Path) -> None:
+        """Raise `Conflict` if `path`, which has no symlinks, lies in any DIR/NAME."""
+        if any(map(self._is_output, (path, *path.parents))):
+            raise _make_overlap_error(path)
 
     def _is_output(self, directory: Path) -> bool:
         return bool(self._list_markers(directory) - {self._directory_marker})
@@ -81,3 +83,10 @@ class MarkerSearch:
             ours = {self._directory_marker, *self._markers.values()}
             self._entries[directory] = found & ours
         return self._entries[directory]
+
+
+def _make_overlap_error(path: Path) -> Conflict:
+    return Conflict(
+        f"cannot send {path}: it overlaps the output on this host",
+        "choose a destination that neither contains the source nor lies inside it",
+    )
