@@ -96,7 +96,7 @@ def test_misspelled_command_or_option_gets_suggestion(
 
 
 def test_unknown_option_gets_no_suggestion_when_none_is_similar(run: RunCli) -> None:
-    result = run("export", "x", "--froce")
+    result = run("export", "x", "--frobnicate")
     assert result.code == 2
     assert "did you mean" not in result.err
 
