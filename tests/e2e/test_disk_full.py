@@ -190,11 +190,11 @@ def test_stream_export_is_identical_when_store_is_full(
         full.expect_members(2)
         seed.import_file(directory / "sub" / "large", "file")
         seed.import_file(directory, "folder")
-        for cid in ("file", "folder"):
+        for cid, size in (("file", MIB + 1), ("folder", MIB + 101)):
             assert not export_to_fd(seed, cid, tmp_path / "expected")["warnings"]
             done = export_to_fd(full, cid, tmp_path / "out")
             assert filecmp.cmp(tmp_path / "expected", tmp_path / "out", shallow=False)
-            assert done["size"] == (tmp_path / "out").stat().st_size
+            assert done["size"] == size
             assert done["warnings"]
         assert full.list() == []
     assert list(temporary.iterdir()) == []

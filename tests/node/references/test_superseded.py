@@ -89,7 +89,7 @@ def test_replaced_directory_transfers_only_changed_file(
     async def test(world: SimCluster) -> None:
         world.machines["n1"].disk.make_dirs(DATA_DIR)
         await import_directory(world, "old", DIRECTORY)
-        assert await count_received_bytes(world, "first") > 8 * FILE_BYTES
+        assert await count_received_bytes(world, "first") == 8 * FILE_BYTES
         await import_directory(world, "new", DIRECTORY | {"3": make_content(9, FILE_BYTES)})
         await when(world)
         # The listing has changed too, and the file shares its end pieces with its neighbors.
