@@ -103,7 +103,9 @@ def _format_status(status: StatusResult) -> list[str]:
 def _format_machines(status: StatusResult) -> list[str]:
     def describe(member: MemberInfo) -> str:
         is_local = member.id == status.node.id
-        return "this machine" if is_local and not member.disk_fault else format_state(member)
+        if is_local and not member.disk_fault:
+            return "this machine"
+        return format_state(member)
 
     # In a large cluster, the machines that need attention must not be the ones that are cut off.
     members = sorted(status.members, key=lambda member: (describe(member) == "online", member.name))

@@ -70,7 +70,8 @@ class PathFilter(Struct, frozen=True, omit_defaults=True):
 def escape_path(path: str) -> str:
     """Return a printable pattern for the relative `path`."""
     escaped = re.sub(r"[\\*?\[]| $", r"\\\g<0>", path)
-    return "/" + "".join(char if char.isprintable() else "?" for char in escaped)
+    printable = "".join(char if char.isprintable() else "?" for char in escaped)
+    return f"/{printable}"
 
 
 def _convert_to_lines(patterns: Patterns) -> tuple[str, ...]:

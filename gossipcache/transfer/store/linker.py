@@ -33,7 +33,8 @@ class Linker:
         with self.catalog.lock:
             blob, stat = self.catalog.get_blob(blob_id), file.stat()
             current = self.files.stat(blob)
-            if blob.is_packed or blob.segments or not current or current.file_id != stat.file_id:
+            is_same_file = current is not None and current.file_id == stat.file_id
+            if blob.is_packed or blob.segments or not is_same_file:
                 raise OSError(errno.EXDEV, "the content has no file of its own")
             if blob.link is None:
                 self.disk.set_mode(self.files.get_path(blob.location.file_number), mode)

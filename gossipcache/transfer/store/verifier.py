@@ -98,10 +98,11 @@ class Verifier:
 
     def _restamp_segments(self, blob: Blob) -> tuple[Segment, ...]:
         """Return a blob's segments with new stamps, except those that a download is writing to."""
-        return tuple(
-            self.segments.stamp(item) if item.stamp or blob.state != "partial" else item
-            for item in blob.segments
-        )
+        segments = []
+        for segment in blob.segments:
+            is_being_written = blob.state == "partial" and not segment.stamp
+            segments.append(segment if is_being_written else self.segments.stamp(segment))
+        return tuple(segments)
 
     def _try_sync(self, blob: Blob) -> bool:
         try:
