@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
 
-MAX_PENDING_HANDSHAKES = 128
+MAX_PENDING_HANDSHAKES = 2048
+"""Every node of the largest cluster may connect to a blob's owner at the same moment."""
 MAX_PENDING_HANDSHAKES_PER_HOST = 64
 
 
@@ -25,29 +25,32 @@ class HandshakeLimiter:
     handshake takes milliseconds, so a Slowloris attacker mostly evicts its own connections.
     """
 
-    def __init__(
-        self,
-        limit: int = MAX_PENDING_HANDSHAKES,
-        limit_per_host: int = MAX_PENDING_HANDSHAKES_PER_HOST,
-    ) -> None:
+    def __init__(self, limit: int, limit_per_host: int = MAX_PENDING_HANDSHAKES_PER_HOST) -> None:
         self._limit, self._limit_per_host = limit, limit_per_host
-        self._pending: list[PendingHandshake] = []
+        self._by_host: dict[str, list[PendingHandshake]] = {}
         """Oldest first."""
+        self._count = 0
 
     def add(self, handshake: PendingHandshake) -> bool:
         """Track `handshake`. Return True if this evicted an older one."""
-        counts = Counter(other.host for other in self._pending)
-        is_host_full = counts[handshake.host] >= self._limit_per_host
-        is_full = is_host_full or len(self._pending) >= self._limit
+        same_host = self._by_host.get(handshake.host, [])
+        is_host_full = len(same_host) >= self._limit_per_host
+        is_full = is_host_full or self._count >= self._limit
         if is_full:
-            host = handshake.host if is_host_full else max(counts, key=counts.__getitem__)
-            oldest = next(other for other in self._pending if other.host == host)
-            self._pending.remove(oldest)
+            busiest = same_host if is_host_full else max(self._by_host.values(), key=len)
+            oldest = busiest[0]
+            self.discard(oldest)
             oldest.evict()
-        self._pending.append(handshake)
+        self._by_host.setdefault(handshake.host, []).append(handshake)
+        self._count += 1
         return is_full
 
     def discard(self, handshake: PendingHandshake) -> None:
         """Stop tracking `handshake`, if it is still tracked."""
-        if handshake in self._pending:
-            self._pending.remove(handshake)
+        same_host = self._by_host.get(handshake.host, [])
+        if handshake not in same_host:
+            return
+        same_host.remove(handshake)
+        self._count -= 1
+        if not same_host:
+            del self._by_host[handshake.host]

@@ -35,7 +35,11 @@ from gossipcache.net.connection import (
     WebSocketPieceChannel,
     run_connection,
 )
-from gossipcache.net.handshake_limiter import HandshakeLimiter, PendingHandshake
+from gossipcache.net.handshake_limiter import (
+    MAX_PENDING_HANDSHAKES,
+    HandshakeLimiter,
+    PendingHandshake,
+)
 from gossipcache.net.interface import (
     ChannelHandler,
     MessageHandler,
@@ -158,7 +162,9 @@ class ConnectionManager:
             tuple[NodeId | None, tuple[Address, ...]], Future[RpcConnection]
         ] = {}
         self._channel_counts: dict[NodeId, int] = {}
-        self._pending_handshakes = HandshakeLimiter()
+        # Strangers must not be able to use up the file descriptors that members need.
+        max_handshakes = min(MAX_PENDING_HANDSHAKES, env.max_connections // 2)
+        self._pending_handshakes = HandshakeLimiter(max(1, max_handshakes))
         self._connections: dict[trio.CancelScope, NodeConnection] = {}
         self._reverse_dial_events: dict[NodeId, trio.Event] = {}
         """For each pending reverse dial, an event that is set when the node connects."""

@@ -6,7 +6,11 @@ import pytest
 import trio
 
 from gossipcache.errors import NodeUnreachable, TimedOut
-from gossipcache.net.handshake_limiter import HandshakeLimiter, PendingHandshake
+from gossipcache.net.handshake_limiter import (
+    MAX_PENDING_HANDSHAKES,
+    HandshakeLimiter,
+    PendingHandshake,
+)
 from gossipcache.net.rpc import (
     KEEPALIVE_INTERVAL_S,
     OUTBOX_SIZE,
@@ -238,6 +242,12 @@ def test_handshake_limiter_evicts_oldest_from_busiest_host() -> None:
     limiter.discard(last)
     assert not limiter.add(make_handshake("d", "d0"))
     assert limiter.add(make_handshake("e", "e0"))
+
+
+def test_handshake_limiter_spares_a_burst_from_the_largest_cluster() -> None:
+    limiter = HandshakeLimiter(MAX_PENDING_HANDSHAKES)
+    burst = [PendingHandshake(f"host {number}", lambda: None) for number in range(2000)]
+    assert not any(map(limiter.add, burst))
 
 
 async def test_idle_connection_sends_no_pings(autojump_clock: object) -> None:
