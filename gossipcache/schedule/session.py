@@ -3,6 +3,9 @@
 The child registers with the first replica that responds and reports its progress there. If that
 replica fails, refuses or no longer owns the task, the child registers with the next one and resends
 its full piece list. It keeps its current parents in the meantime.
+
+The child returns to the owner as soon as its backoff allows. Replicas share no sessions, so the
+children of each form a swarm of their own, and every swarm costs the source one copy.
 """
 
 from __future__ import annotations
@@ -10,6 +13,7 @@ from __future__ import annotations
 import random
 from collections.abc import Callable, Collection
 from dataclasses import dataclass
+from math import inf
 
 from gossipcache.model.ids import NodeId, TaskId
 from gossipcache.model.timeouts import RPC_TIMEOUT_S
@@ -42,7 +46,6 @@ FIRST_ATTEMPT_TIMEOUT_S = 0.5
 INITIAL_BACKOFF_S = 0.25
 """Delay before retrying a replica that failed. It doubles with each failure."""
 MAX_BACKOFF_S = 10.0
-MAX_REDIRECTS = 2
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,6 +62,13 @@ class _Backoff:
     until: float
     delay_s: float
     """The length of this backoff before jitter."""
+
+
+@dataclass(slots=True)
+class _Registration:
+    replica: NodeId
+    version: int = 0
+    """The version of the latest assignment from this replica."""
 
 
 class SessionState:
@@ -89,17 +99,16 @@ class SessionState:
         self._need = PieceNeed()
         self._reports: dict[NodeId, ParentReport] = {}
         self._failed_parents: dict[NodeId, None] = {}
-        self._replica: NodeId | None = None
-        self._version = 0
+        self._accepted: _Registration | None = None
+        """Where we report. It stays in place until another replica has accepted us."""
+        self._proposed: _Registration | None = None
+        """The registration that is in flight."""
         self._redirects: tuple[NodeId, ...] = ()
-        self._redirect_count = 0
         self._backoffs: dict[NodeId, _Backoff] = {}
         self._in_flight: SendSessionRequest | None = None
-        self._in_flight_pieces = 0
-        """Bitmap of the pieces in the report that is in flight."""
-        self._last_response_at = float("-inf")
-        self._select_replica_at: float | None = float("-inf")
-        """When to select a replica again, or None to stay with the current one."""
+        self._last_response_at = -inf
+        self._select_replica_at = -inf
+        """When a better replica than the current one may be available."""
         self._has_updates = False
         self._is_urgent = False
         self.parents: tuple[NodeId, ...] | None = None
@@ -108,6 +117,11 @@ class SessionState:
         """The parents in other zones and the stripes to fetch from them."""
         self.is_deleted = False
         """Whether a replica reported the task as deleted. Once set, no more requests are sent."""
+
+    @property
+    def replica(self) -> NodeId | None:
+        """The replica that has accepted this session, if any."""
+        return None if self._accepted is None else self._accepted.replica
 
     # Local events
 
@@ -139,14 +153,15 @@ class SessionState:
     def on_ring_changed(self) -> None:
         """Select the replica again, because the task's owner may have changed or died."""
         self._redirects = ()
-        self._select_replica_at = float("-inf")
+        self._select_replica_at = -inf
 
     def build_leave_message(self) -> tuple[NodeId, LeaveTask] | None:
         """Return the current replica and the message that ends the session, if registered."""
-        if self._replica is None:
+        latest = self._proposed or self._accepted
+        if latest is None:
             return None
         complete = self._have == full_bitmap(self._piece_count)
-        return self._replica, LeaveTask(
+        return latest.replica, LeaveTask(
             task_id=self.task_id,
             blob_id=self._manifest.blob_id,
             session=self._session_id,
@@ -156,26 +171,33 @@ class SessionState:
     # Messages from replicas
 
     def on_assignment(self, message: AssignParents, sender: NodeId) -> None:
-        """Apply a pushed assignment or deletion, if it comes from the current replica."""
-        if sender != self._replica:
+        """Apply a pushed assignment or deletion, if it comes from the latest replica."""
+        # A push can overtake the response to our registration.
+        latest = self._proposed or self._accepted
+        if latest is None or sender != latest.replica:
             return
         if message.deleted:
             self.is_deleted = True
         else:
-            self._apply_assignment(message)
+            self._apply_assignment(latest, message)
 
     def on_response(self, response: SessionResponse, now: float) -> None:
         """Process the response to the request in flight."""
         request = self._finish_request(now)
         if request is None:
             return
-        if isinstance(request.message, ReportPiecesRequest) and response.status == "assigned":
-            self._unreported_pieces &= ~self._in_flight_pieces
-            for parent in request.message.failed:
-                del self._failed_parents[NodeId(parent)]
+        match response.status:
+            case "assigned":
+                self._on_assigned(request, response)
+            case "deleted":
+                self.is_deleted = True
+            case "not_replica":
+                self._back_off(request.replica, now)
+                self._redirects = tuple(NodeId(node_id) for node_id in response.replicas)
+            case "unregistered":
+                self._abandon_replica(request.replica)
         if self._unreported_pieces or self._failed_parents:
             self._has_updates = True
-        self._handle_response_status(request.replica, response, now)
 
     def on_request_failed(self, now: float) -> None:
         """Back off from the replica whose request failed or timed out."""
@@ -192,47 +214,48 @@ class SessionState:
         """
         if self._in_flight is not None or self.is_deleted:
             return None
-        return (
-            self._next_report_time() if self._select_replica_at is None else self._select_replica_at
-        )
+        return min(self._select_replica_at, self._next_report_time())
 
     def next_request(self, now: float) -> SendSessionRequest | None:
         """Return the request to send now, if any. At most one is in flight at a time."""
         if self._in_flight is not None or self.is_deleted:
             return None
-        if self._select_replica_at is not None and self._select_replica_at <= now:
-            best = self._select_replica(now)
-            if best is not None and best != self._replica:
+        if self._select_replica_at <= now:
+            best, self._select_replica_at = self._select_replica(now)
+            if best is not None and best != self.replica:
                 self._in_flight = self._build_registration(best)
                 return self._in_flight
-            self._select_replica_at = (
-                None if self._replica is not None else self._next_retry_time(now)
-            )
-        if self._replica is not None and now >= self._next_report_time():
-            self._in_flight = self._build_report(self._replica)
+        if self._accepted is not None and now >= self._next_report_time():
+            self._in_flight = self._build_report(self._accepted.replica)
         return self._in_flight
 
     def _next_report_time(self) -> float:
+        if self._accepted is None:
+            return inf
         if self._is_urgent:
             return self._last_response_at
         interval_s = HEARTBEAT_INTERVAL_S
         return self._last_response_at + (MIN_REPORT_INTERVAL_S if self._has_updates else interval_s)
 
-    def _list_live_replicas(self) -> list[NodeId]:
-        known = dict.fromkeys((*self._redirects, *self._replicas_of(self.task_id)))
-        return [replica for replica in known if self._is_alive(replica)]
+    # Choosing a replica
 
-    def _select_replica(self, now: float) -> NodeId | None:
-        for replica in self._list_live_replicas():
+    def _rank_replicas(self) -> list[NodeId]:
+        """Return the live replicas, best first.
+
+        Our own owner outranks a redirect, because it may be the redirect that is out of date.
+        """
+        on_ring = list(filter(self._is_alive, self._replicas_of(self.task_id)))
+        return [*on_ring[:1], *filter(self._is_alive, self._redirects), *on_ring[1:]]
+
+    def _select_replica(self, now: float) -> tuple[NodeId | None, float]:
+        """Return the best replica that may be used now, and when to look for a better one."""
+        retry_times: list[float] = []
+        for replica in self._rank_replicas():
             backoff = self._backoffs.get(replica)
             if backoff is None or backoff.until <= now:
-                return replica
-        return None
-
-    def _next_retry_time(self, now: float) -> float:
-        backoffs = [self._backoffs.get(replica) for replica in self._list_live_replicas()]
-        ends = [backoff.until for backoff in backoffs if backoff is not None]
-        return min(ends, default=now + HEARTBEAT_INTERVAL_S)
+                return replica, min(retry_times, default=inf)
+            retry_times.append(backoff.until)
+        return None, min(retry_times, default=now + HEARTBEAT_INTERVAL_S)
 
     def _back_off(self, replica: NodeId, now: float) -> None:
         """Stop using `replica`, and apply exponential backoff with jitter before retrying it."""
@@ -241,11 +264,17 @@ class SessionState:
         delay_s = max(INITIAL_BACKOFF_S, doubled_s)
         until = now + delay_s * (0.75 + 0.5 * self._rng.random())
         self._backoffs[replica] = _Backoff(until, delay_s)
-        self._clear_current_replica()
+        self._abandon_replica(replica)
 
-    def _clear_current_replica(self) -> None:
-        self._replica = None
-        self._select_replica_at = float("-inf")
+    def _abandon_replica(self, replica: NodeId) -> None:
+        self._proposed = None
+        if self._accepted is None or replica == self._accepted.replica:
+            self._accepted = None
+        else:
+            # We have ignored its pushes meanwhile, so ask for the current assignment.
+            self._accepted.version = 0
+            self._is_urgent = True
+        self._select_replica_at = -inf
 
     def _finish_request(self, now: float) -> SendSessionRequest | None:
         request, self._in_flight = self._in_flight, None
@@ -255,9 +284,8 @@ class SessionState:
     # Building requests and handling responses
 
     def _build_registration(self, replica: NodeId) -> SendSessionRequest:
-        have, overflow = split_runs_for_message(bitmap_to_runs(self._have))
-        self._unreported_pieces = runs_to_bitmap(overflow, self._piece_count)
-        self._replica, self._version, self._select_replica_at = replica, 0, None
+        have, _ = split_runs_for_message(bitmap_to_runs(self._have))
+        self._proposed = _Registration(replica)
         parents = tuple(
             parent for parent in self.parents or () if parent not in self._failed_parents
         )
@@ -277,7 +305,6 @@ class SessionState:
 
     def _build_report(self, replica: NodeId) -> SendSessionRequest:
         have, _ = split_runs_for_message(bitmap_to_runs(self._unreported_pieces))
-        self._in_flight_pieces = runs_to_bitmap(have, self._piece_count)
         message = ReportPiecesRequest(
             task_id=self.task_id,
             blob_id=self._manifest.blob_id,
@@ -291,32 +318,25 @@ class SessionState:
         self._has_updates = self._is_urgent = False
         return SendSessionRequest(replica, message, RPC_TIMEOUT_S)
 
-    def _handle_response_status(
-        self, replica: NodeId, response: SessionResponse, now: float
-    ) -> None:
-        match response.status:
-            case "assigned":
-                self._backoffs.pop(replica, None)
-                self._redirect_count = 0
-                self._apply_assignment(response)
-            case "deleted":
-                self.is_deleted = True
-            case "not_replica":
-                self._back_off(replica, now)
-                self._redirect_count += 1
-                self._redirects = ()
-                if self._redirect_count <= MAX_REDIRECTS:
-                    self._redirects = tuple(NodeId(node_id) for node_id in response.replicas)
-                else:
-                    self._redirect_count = 0
-            case "unregistered":
-                self._clear_current_replica()
+    def _on_assigned(self, request: SendSessionRequest, response: SessionResponse) -> None:
+        self._backoffs.pop(request.replica, None)
+        if isinstance(request.message, RegisterPeerRequest):
+            self._accepted, self._proposed = self._proposed, None
+            self._unreported_pieces = self._have
+        else:
+            for parent in request.message.failed:
+                del self._failed_parents[NodeId(parent)]
+        self._unreported_pieces &= ~runs_to_bitmap(request.message.have, self._piece_count)
+        assert self._accepted is not None
+        self._apply_assignment(self._accepted, response)
 
-    def _apply_assignment(self, assignment: SessionResponse | AssignParents) -> None:
+    def _apply_assignment(
+        self, registration: _Registration, assignment: SessionResponse | AssignParents
+    ) -> None:
         """Adopt an assignment, unless we already have a newer one."""
-        if assignment.version <= self._version:
+        if assignment.version <= registration.version:
             return
-        self._version = assignment.version
+        registration.version = assignment.version
         self.parents = tuple(NodeId(parent) for parent in assignment.parents)
         self.cross_zone_plan = CrossZonePlan(
             tuple(NodeId(parent) for parent in assignment.far), assignment.shares

@@ -49,17 +49,17 @@ SCHEDULER_MUTANTS = (
         name="session-dies-with-its-owner",
         breaks="a download finds no new parents after its scheduler dies",
         module="gossipcache.schedule.session",
-        old="if best is not None and best != self._replica:\n"
-        "                self._in_flight = self._build_registration(best)\n"
-        "                return self._in_flight\n"
-        "            self._select_replica_at = (\n"
-        "                None if self._replica is not None else self._next_retry_time(now)\n"
-        "            )\n",
-        new="if best is not None and self._last_response_at < 0:\n"
-        "                self._in_flight = self._build_registration(best)\n"
-        "                return self._in_flight\n"
-        "            self._select_replica_at = None if self._replica is not None else now + 1.0\n",
+        old="if best is not None and best != self.replica:",
+        new="if best is not None and self._last_response_at < 0:",
         scenarios=("owner-then-parent-death",),
+    ),
+    Mutant(
+        name="session-never-returns-to-its-owner",
+        breaks="a short fault splits the readers into swarms that each cost the source a copy",
+        module="gossipcache.schedule.session",
+        old="return replica, min(retry_times, default=inf)",
+        new="return replica, inf",
+        scenarios=("broadcast-owner-stalls",),
     ),
     Mutant(
         name="deletion-not-told-to-returning-holder",

@@ -59,6 +59,14 @@ class SessionHarness:
         self.state.on_response(SessionResponse(status="assigned", version=1, parents=(SEED,)), 0.0)
         return self.state
 
+    def fail_over(self) -> SessionState:
+        """Let the owner fail once, so that the session is with the second replica."""
+        assert self.expect_request(0.0).replica == OWNER
+        self.state.on_request_failed(0.0)
+        assert self.expect_request(0.0).replica == SECOND
+        self.state.on_response(SessionResponse(status="assigned", version=5, parents=(SEED,)), 0.0)
+        return self.state
+
 
 def test_session_registers_with_owner_and_stores_parents() -> None:
     harness = SessionHarness()
@@ -140,27 +148,63 @@ def test_stale_assignment_is_ignored() -> None:
     assert state.parents == (OTHER,)
 
 
-def test_session_falls_back_to_ring_after_too_many_redirects() -> None:
+def test_session_returns_to_its_owner_when_redirects_lead_nowhere() -> None:
     harness = SessionHarness()
     harness.replicas = (OWNER,)
-    request: list[NodeId] = []
-    for target in (SECOND, THIRD, SEED):
-        request.append(harness.expect_request(0.0).replica)
+    asked: list[NodeId] = []
+    for target in (SECOND, THIRD, SECOND):
+        asked.append(harness.expect_request(0.0).replica)
         harness.state.on_response(SessionResponse(status="not_replica", replicas=(target,)), 0.0)
     assert harness.state.next_request(0.0) is None
-    assert [*request, harness.expect_request(1.0).replica] == [OWNER, SECOND, THIRD, OWNER]
+    assert [*asked, harness.expect_request(1.0).replica] == [OWNER, SECOND, THIRD, OWNER]
 
 
-def test_redirect_count_resets_after_successful_registration() -> None:
+def test_session_returns_to_its_owner_when_redirect_was_out_of_date() -> None:
     harness = SessionHarness()
-    harness.replicas = (OWNER,)
-    harness.register()
-    for number, target in enumerate((SECOND, THIRD, SEED), start=1):
-        now = number * HEARTBEAT_INTERVAL_S
-        harness.expect_request(now)
-        harness.state.on_response(SessionResponse(status="not_replica", replicas=(target,)), now)
-        assert harness.expect_request(now).replica == target
-        harness.state.on_response(SessionResponse(status="assigned", version=1), now)
+    harness.expect_request(0.0)
+    harness.state.on_response(SessionResponse(status="not_replica", replicas=(THIRD,)), 0.0)
+    assert harness.expect_request(0.0).replica == THIRD
+    harness.state.on_response(SessionResponse(status="assigned", version=1), 0.0)
+    assert harness.expect_request(1.0).replica == OWNER
+
+
+def test_session_returns_to_its_owner_after_the_backoff() -> None:
+    harness = SessionHarness()
+    state = harness.fail_over()
+    retry_at = state.next_timeout()
+    assert retry_at is not None
+    assert retry_at < 2 * INITIAL_BACKOFF_S
+    assert harness.expect_request(retry_at).replica == OWNER
+    state.on_response(SessionResponse(status="assigned", version=1, parents=(OTHER,)), retry_at)
+    assert (state.replica, state.parents) == (OWNER, (OTHER,))
+    assert state.next_timeout() == retry_at + HEARTBEAT_INTERVAL_S
+
+
+@pytest.mark.parametrize("response", [None, SessionResponse(status="not_replica")])
+def test_session_keeps_reporting_elsewhere_when_its_owner_fails_again(
+    response: SessionResponse | None,
+) -> None:
+    harness = SessionHarness()
+    state = harness.fail_over()
+    state.report_pieces((1,), ())
+    assert harness.expect_request(1.0).replica == OWNER
+    if response is None:
+        state.on_request_failed(1.0)
+    else:
+        state.on_response(response, 1.0)
+    request = harness.expect_request(1.0)
+    assert isinstance(request.message, ReportPiecesRequest)
+    assert (request.replica, request.message.have) == (SECOND, (PieceRun(1, 1),))
+
+
+def test_pushed_assignment_is_kept_when_it_overtakes_the_registration() -> None:
+    harness = SessionHarness()
+    state = harness.fail_over()
+    harness.expect_request(1.0)
+    pushed = AssignParents(task_id=TASK.task_id, session=7, version=2, parents=(OTHER,))
+    state.on_assignment(pushed, OWNER)
+    state.on_response(SessionResponse(status="assigned", version=1), 1.0)
+    assert state.parents == (OTHER,)
 
 
 def test_ring_change_overrides_redirect() -> None:
@@ -272,6 +316,8 @@ def test_parent_failure_is_reported_again_after_reregistration(
     state.report_failure(SEED)
     assert isinstance(harness.expect_request(1.0).message, ReportPiecesRequest)
     state.on_response(SessionResponse(status=status), 1.0)
+    if status == "not_replica":
+        harness.replicas = (SECOND, THIRD)
     request = harness.expect_request(1.0).message
     assert isinstance(request, RegisterPeerRequest)
     assert request.parents == (), "a failed parent should not be carried over"

@@ -34,7 +34,8 @@ A session is for one blob of one task.
 
 Session messages are not signed, because they use the authenticated control connection and describe
 only the sender. A replica drops a session that has been idle for 30 seconds. A child that gets
-no response registers with the next replica, reporting all the pieces that it has.
+no response registers with the next replica, reporting all the pieces that it has. It keeps retrying
+the owner, and returns to it, because children on different replicas cannot find each other.
 """
 
 from __future__ import annotations
