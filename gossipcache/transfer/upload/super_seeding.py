@@ -2,9 +2,9 @@
 
 If all children request the same pieces from a seed, they have nothing to trade, and the seed
 uploads each piece many times. Instead, the seed suggests to each child a few pieces that it has
-suggested to no other, and more as the child requests them. Every piece is thus sent once before any
-is sent twice. After that there is no need to suggest a piece again, because the children have a
-full copy between them.
+suggested to no other, and more as the child requests them. Once every piece has been sent, the
+children have a full copy between them. A piece is suggested again only if its child is slow or has
+left.
 
 Suggestions are advisory: `DownloadCore` requests other pieces when no parent is delivering. This
 module does no I/O.
@@ -14,6 +14,7 @@ from __future__ import annotations
 
 from collections import deque
 from dataclasses import dataclass, field
+from itertools import islice
 
 from gossipcache.model.ids import NodeId
 from gossipcache.protocol.bitmap import (
@@ -36,11 +37,8 @@ SOLE_CHILD_SUGGESTION_COUNT = 16
 MAX_SUGGESTION_PIECES = 128
 MAX_RECENT_REQUESTS = 8
 """How many of a child's most recent pieces are suggested again when it disconnects."""
-SLOW_REQUEST_THRESHOLD_PER_CHILD = 12
-"""A request counts as slow once this many later requests per child have finished.
-
-This is three times the number of requests that a child keeps pending.
-"""
+SLOW_CHILD_MARGIN_PIECES = 8
+"""Keeps children from counting as slow while all of them have requested only a few pieces."""
 MAX_IGNORED_SUGGESTION_POLLS = 5
 """A child that ignores its suggestion for this many polls gets different pieces."""
 
@@ -59,10 +57,7 @@ class _ChildSuggestions:
     unwanted: int = 0
     """Pieces that the child has not asked for, if it has asked for any."""
     open_requests: int = 0
-    recent_requests: deque[tuple[int, int]] = field(
-        default_factory=lambda: deque(maxlen=MAX_RECENT_REQUESTS)
-    )
-    """Pairs of (piece index, number of finished requests when the piece was requested)."""
+    recent_requests: deque[int] = field(default_factory=lambda: deque(maxlen=MAX_RECENT_REQUESTS))
     channels: int = 1
     """The number of subscribed channels. An old one can linger after the child reconnects."""
     idle_polls: int = 0
@@ -145,7 +140,7 @@ class SuperSeeder:
         Its most recent pieces are suggested again too, since it may not have passed them on.
         """
         state = self._children.pop(child, _ChildSuggestions(0))
-        for index, _ in state.recent_requests:
+        for index in state.recent_requests:
             self._unsent |= piece_to_bitmap(index)
         self._unsuggested |= (state.suggested | state.requested) & self._unsent
 
@@ -170,7 +165,7 @@ class SuperSeeder:
             if self.has_sole_child:
                 state.requested |= state.suggested  # Do not wait until these are used up.
         state.requested |= piece_to_bitmap(index)
-        state.recent_requests.append((index, self._finished_requests))
+        state.recent_requests.append(index)
         state.open_requests += 1
         return state.needs_suggestion
 
@@ -250,16 +245,9 @@ class SuperSeeder:
     def _find_suggestion_candidates(self, state: _ChildSuggestions) -> int:
         """Return the pieces that may be suggested to a child.
 
-        Prefer pieces that were never suggested, then those never requested, then those held up by a
-        slow child. Any piece may be suggested to a sole child.
+        Prefer pieces that were never suggested, then those held up by a slow child. Any piece may
+        be suggested to a sole child.
         """
-        # With few pieces per child, most of the blob is suggested at any time and about to be
-        # requested, so suggesting those pieces again would upload all of them twice.
-        is_crowded = 2 * SUGGESTION_BATCH_PIECES * self._count_active() > self._piece_count
-        # A child that has run out of wanted pieces may want more soon, so unwanted ones count too.
-        is_exhausted = not self._unsuggested & ~(state.suggested | state.fetched_elsewhere)
-        if is_exhausted and not is_crowded:
-            self._unsuggested |= self._unsent & ~state.known_pieces
         candidates = self._unsuggested & ~state.known_pieces
         if candidates or self.has_sole_child:
             return candidates or self._all_pieces & ~state.known_pieces
@@ -267,18 +255,17 @@ class SuperSeeder:
         return self._unsuggested & ~state.known_pieces
 
     def _reclaim_delayed_pieces(self) -> int:
-        """Return the pieces in transit to slow children, so that they can be suggested again.
+        """Return the pieces that slow children hold up, so that they can be suggested again.
 
-        Each piece is returned at most once.
+        A child is slow if it has requested well under half as many pieces as another. Each piece
+        is returned at most once.
         """
-        threshold = SLOW_REQUEST_THRESHOLD_PER_CHILD * len(self._children)
+        most_requested = max(state.requested.bit_count() for state in self._children.values())
         late = 0
         for state in self._children.values():
-            waiting = (
-                list(state.recent_requests)[-state.open_requests :] if state.open_requests else []
-            )
-            for index, finished_then in waiting:
-                if self._finished_requests - finished_then > threshold:
+            if 2 * state.requested.bit_count() + SLOW_CHILD_MARGIN_PIECES < most_requested:
+                late |= state.suggested & self._unsent
+                for index in islice(reversed(state.recent_requests), state.open_requests):
                     late |= piece_to_bitmap(index)
         late &= ~self._resuggested
         self._resuggested |= late

@@ -6,7 +6,6 @@ from gossipcache.model.ids import NodeId
 from gossipcache.transfer.upload.super_seeding import (
     MAX_IGNORED_SUGGESTION_POLLS,
     MAX_RECENT_REQUESTS,
-    SLOW_REQUEST_THRESHOLD_PER_CHILD,
     SUGGESTION_BATCH_PIECES,
     SuperSeeder,
 )
@@ -61,13 +60,13 @@ def test_first_child_gets_only_next_batch_when_second_joins() -> None:
     assert not seeder.has_suggested_all(ANNE)
 
 
-def test_pieces_requested_by_formerly_sole_child_are_not_suggested_again() -> None:
+def test_pieces_suggested_to_formerly_sole_child_are_not_suggested_again() -> None:
     seeder = make_seeder(ANNE)
     serve_pieces(seeder, ANNE, seeder.next_suggestion(ANNE))
     seeder.next_suggestion(ANNE)
     seeder.add_child(BERT)
     request_pieces(seeder, ANNE, 0b11110000)
-    assert seeder.next_suggestion(BERT) == 0b111100000000
+    assert seeder.next_suggestion(BERT) == 0
 
 
 def test_reconnected_child_keeps_getting_suggestions_after_old_channel_closes() -> None:
@@ -195,6 +194,15 @@ def test_last_remaining_child_is_suggested_all_pieces() -> None:
     assert seeder.has_suggested_all(BERT)
 
 
+def test_pieces_are_not_suggested_twice_when_children_keep_pace() -> None:
+    seeder = make_seeder(ANNE, BERT)
+    for child in (ANNE, BERT):
+        serve_pieces(seeder, child, seeder.next_suggestion(child))
+    assert seeder.next_suggestion(BERT)
+    serve_pieces(seeder, ANNE, seeder.next_suggestion(ANNE))
+    assert seeder.next_suggestion(ANNE) == 0
+
+
 def test_child_without_other_sources_is_eventually_suggested_all_pieces() -> None:
     seeder = make_seeder(ANNE, BERT)
     seeder.next_suggestion(BERT)
@@ -202,9 +210,7 @@ def test_child_without_other_sources_is_eventually_suggested_all_pieces() -> Non
     for _ in range(2 * PIECES):
         pieces = seeder.next_suggestion(ANNE)
         suggested |= pieces
-        request_pieces(seeder, ANNE, pieces)
-        for _ in range(pieces.bit_count()):
-            seeder.finish_request(ANNE)
+        serve_pieces(seeder, ANNE, pieces)
     assert suggested == EVERYTHING
 
 
@@ -220,11 +226,9 @@ def test_seeder_is_idle_after_last_child_leaves() -> None:
 def test_pieces_pending_at_slow_child_are_suggested_again_once() -> None:
     seeder = make_seeder(ANNE, BERT)
     slow = seeder.next_suggestion(ANNE)
-    request_pieces(seeder, ANNE, slow)
-    serve_pieces(seeder, BERT, EVERYTHING & ~slow)
-    assert seeder.next_suggestion(BERT) == 0
-    for _ in range(3 * SLOW_REQUEST_THRESHOLD_PER_CHILD):
-        seeder.finish_request(BERT)
+    seeder.record_request(ANNE, 0)
+    for _ in range(PIECES // SUGGESTION_BATCH_PIECES - 1):
+        serve_pieces(seeder, BERT, seeder.next_suggestion(BERT))
     assert seeder.next_suggestion(BERT) == slow
     seeder.add_child(CARL)
     assert seeder.next_suggestion(CARL) == 0, "once is enough"
