@@ -12,9 +12,9 @@ ROOT = bytes(32)
     ("size", "piece_size"),
     [
         (0, MIB),
-        (512 * MIB - 1, MIB),
-        (512 * MIB, 2 * MIB),
-        (GIB, 4 * MIB),
+        (2 * GIB - 1, MIB),
+        (2 * GIB, 2 * MIB),
+        (4 * GIB, 4 * MIB),
         (256 * GIB - 1, 4 * MIB),
         (256 * GIB, 16 * MIB),
         (1024 * GIB, 16 * MIB),

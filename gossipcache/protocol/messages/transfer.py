@@ -38,7 +38,7 @@ from gossipcache.protocol.messages.records import MAX_TASKS_PER_MESSAGE, TaskIdB
 MAX_PAGE_BYTES = 32 * 1024
 MAX_HAVE_BYTES = 32 * 1024
 MAX_PAGES_PER_REQUEST = 16
-MAX_PIECES_PER_REQUEST = 16
+MAX_PIECES_PER_REQUEST = 64
 MAX_OUTSTANDING_REQUESTS = 64
 """The maximum number of pending requests per channel, not counting cancelled ones."""
 

@@ -46,7 +46,7 @@ def test_dedup_finds_pieces_of_other_version(local: StoreHarness) -> None:
 
 
 def test_dedup_assembles_piece_from_leaves_of_several_versions(local: StoreHarness) -> None:
-    first, second = random_content(601 * PIECE, seed=1), random_content(500 * PIECE + 5, seed=2)
+    first, second = random_content(2401 * PIECE, seed=1), random_content(2000 * PIECE + 5, seed=2)
     local.import_bytes(first, cid="model", tag="1")
     local.import_bytes(second, cid="model", tag="2")
     content = first + second

@@ -532,14 +532,14 @@ async def test_uncached_download_stores_and_announces_nothing(
 async def test_download_completes_when_pieces_have_several_leaves(
     board: FakeRpcNetwork, child: SwarmNode, autojump_clock: MockClock
 ) -> None:
-    content, parent = random_content(513 * PIECE + 1), SwarmNode(board, "a")
+    content, parent = random_content(2049 * PIECE + 1), SwarmNode(board, "a")
     signed = parent.harness.manifest(parent.harness.import_bytes(content))
     assert signed.manifest.piece_size == 2 * PIECE
     parent.serve()
-    child.harness.import_bytes(content[: 501 * PIECE], tag="old")
+    child.harness.import_bytes(content[: 2037 * PIECE], tag="old")
     outcome = await child.download(signed, FakeSwarm(parent.node_id))
     assert child.harness.content() == content
-    assert outcome.resumed_bytes == 500 * PIECE
+    assert outcome.resumed_bytes == 2036 * PIECE
 
 
 async def test_all_children_complete_from_slow_parent_with_one_slot(

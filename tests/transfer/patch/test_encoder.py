@@ -164,7 +164,7 @@ def test_longest_chain_rebuilds_last_version(edit: Callable[[bytes], bytes]) -> 
 
 
 def test_chain_rebuilds_pieces_of_several_leaves_in_any_order() -> None:
-    versions = make_versions(520 * 64 + 5, 3)
+    versions = make_versions(2080 * 64 + 5, 3)
     files = [BytesFile(encode_patch(*pair, leaf_size=64)) for pair in pairwise(versions)]
     info = describe_content(versions[-1], 64).info
     assert info.piece_size == 128
