@@ -35,7 +35,12 @@ from bench.seek import measure_seek
 from bench.small_files import measure_small_files
 from bench.ssh import measure_ssh
 from bench.stat import measure_latency
-from bench.transfers import measure_one_to_four, measure_one_to_twenty, measure_two_hosts
+from bench.transfers import (
+    measure_one_to_eight,
+    measure_one_to_four,
+    measure_one_to_twenty,
+    measure_two_hosts,
+)
 from bench.wan import measure_wan
 from bench.watchers import measure_watchers
 
@@ -46,6 +51,7 @@ BENCHMARKS: dict[str, Callable[[BenchmarkParams], Report]] = {
     "gil": measure_gil,
     "two-hosts": measure_two_hosts,
     "one-to-four": measure_one_to_four,
+    "one-to-eight": measure_one_to_eight,
     "one-to-twenty": measure_one_to_twenty,
     "readers": measure_readers,
     "profile": profile_export,
@@ -71,6 +77,7 @@ NEEDS_NAMESPACES = {
     "gil",
     "two-hosts",
     "one-to-four",
+    "one-to-eight",
     "one-to-twenty",
     "readers",
     "profile",

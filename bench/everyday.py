@@ -46,7 +46,7 @@ _TAR = "tar over SSH"
 
 
 @dataclass(frozen=True)
-class _Testbed:
+class Testbed:
     """A sender and its receivers, each with a node and sshd."""
 
     network: Network
@@ -132,7 +132,8 @@ class _Testbed:
 
 
 @contextmanager
-def _create_testbed(directory: Path, receivers: int) -> Iterator[_Testbed]:
+def create_testbed(directory: Path, receivers: int) -> Iterator[Testbed]:
+    """Start a sender and `receivers` other machines, with their files below `directory`."""
     with (
         create_network(directory, 1 + receivers) as network,
         run_cluster(network.machines, directory / "nodes", NODE_PORT) as nodes,
@@ -142,7 +143,7 @@ def _create_testbed(directory: Path, receivers: int) -> Iterator[_Testbed]:
             stack.enter_context(run_sshd(directory / f"ssh-{machine.name}", machine))
             for machine in network.machines
         ]
-        yield _Testbed(network, nodes, ssh_servers)
+        yield Testbed(network, nodes, ssh_servers)
 
 
 def measure_everyday(job: BenchmarkParams) -> Report:
@@ -151,7 +152,7 @@ def measure_everyday(job: BenchmarkParams) -> Report:
     if "file" in parts or "four-machines" in parts:
         write_random_file(file, job.size_bytes)
     figures = []
-    with _create_testbed(job.directory / "pair", 1) as testbed:
+    with create_testbed(job.directory / "pair", 1) as testbed:
         if "file" in parts:
             figures += _measure_file(job, testbed, file)
         if "virtualenv" in parts:
@@ -160,12 +161,12 @@ def measure_everyday(job: BenchmarkParams) -> Report:
             figures += _measure_shards(job, testbed)
     if "four-machines" in parts:
         data.remove(job.directory / "pair")
-        with _create_testbed(job.directory / "five", 4) as testbed:
+        with create_testbed(job.directory / "five", 4) as testbed:
             figures += _measure_four_receivers(job, testbed, file)
     return Report(figures)
 
 
-def _measure_file(job: BenchmarkParams, testbed: _Testbed, file: Path) -> list[Figure]:
+def _measure_file(job: BenchmarkParams, testbed: Testbed, file: Path) -> list[Figure]:
     cached, disk = "file, import + export", "disk write and sync"
     contenders: dict[str, Contender] = {
         cached: testbed.reset_after(testbed.time_import_and_export, file),
@@ -180,7 +181,7 @@ def _measure_file(job: BenchmarkParams, testbed: _Testbed, file: Path) -> list[F
     ]
 
 
-def _measure_virtualenv(job: BenchmarkParams, testbed: _Testbed) -> list[Figure]:
+def _measure_virtualenv(job: BenchmarkParams, testbed: Testbed) -> list[Figure]:
     source = job.directory / "virtualenv"
     data.create_virtualenv(source, job.size_bytes / data.FULL_SIZE_BYTES)
     modules = data.list_modules(source)
@@ -213,7 +214,7 @@ def _measure_virtualenv(job: BenchmarkParams, testbed: _Testbed) -> list[Figure]
     ]
 
 
-def _measure_shards(job: BenchmarkParams, testbed: _Testbed) -> list[Figure]:
+def _measure_shards(job: BenchmarkParams, testbed: Testbed) -> list[Figure]:
     """Time updates of `config.json`. The shards are transferred and verified only once."""
     source, rsync_output = job.directory / "model", job.directory / "rsync-model"
     size_bytes = SHARDS_PER_FILE_SIZE * job.size_bytes
@@ -245,7 +246,7 @@ def _measure_shards(job: BenchmarkParams, testbed: _Testbed) -> list[Figure]:
     return [Figure(name, ours_s, f"s (rsync {rsync_s:.2f} s)", at_most=2.0)]
 
 
-def _measure_four_receivers(job: BenchmarkParams, testbed: _Testbed, file: Path) -> list[Figure]:
+def _measure_four_receivers(job: BenchmarkParams, testbed: Testbed, file: Path) -> list[Figure]:
     testbed.network.limit_bandwidth(testbed.network.machines[0], SOURCE_LINK_BYTES_PER_S)
     name = "file to four machines"
     contenders = {

@@ -10,6 +10,7 @@ import math
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
 from functools import partial
+from pathlib import Path
 from statistics import median
 
 from bench.contenders import (
@@ -19,6 +20,7 @@ from bench.contenders import (
     start_sshd,
     time_disk_write,
 )
+from bench.everyday import create_testbed
 from bench.measure import (
     Sample,
     compute_speedup,
@@ -26,7 +28,7 @@ from bench.measure import (
     summarize_samples,
     write_random_file,
 )
-from bench.netns import Machine, create_network
+from bench.netns import create_network
 from bench.report import BenchmarkParams, Figure, Report, build_memory_figure
 from gossipcache.protocol.blob import LEAF_BYTES, choose_piece_size
 
@@ -37,6 +39,9 @@ DISK_BASELINE_LABEL = "disk write and sync"
 BROADCAST_RECEIVERS = 20
 BROADCAST_LINK_BYTES_PER_S = 5_000_000
 """40 Mbit/s each way, so that the network is the bottleneck even with 21 nodes on two CPUs."""
+CHAIN_RECEIVERS = 8
+CHAIN_LINK_BYTES_PER_S = 12_500_000
+CHAIN_LABEL = "chained tar over SSH"
 TCP_PAYLOAD_FRACTION = 1448 / 1514
 """The rate limit also counts the Ethernet, IP and TCP headers of each packet."""
 
@@ -113,6 +118,41 @@ def measure_one_to_four(job: BenchmarkParams) -> Report:
     return Report(figures, summarize_samples(samples, 4 * job.size_bytes))
 
 
+def measure_one_to_eight(job: BenchmarkParams) -> Report:
+    """Import and export a file on eight machines at 100 Mbit/s, and compare with `tar | ssh`."""
+    file = job.directory / "file"
+    write_random_file(file, job.size_bytes)
+    ours, copies = "import + export", []
+    with create_testbed(job.directory / "nine", CHAIN_RECEIVERS) as testbed:
+        network = testbed.network
+        for machine in network.machines:
+            network.limit_bandwidth(machine, CHAIN_LINK_BYTES_PER_S)
+
+        def run(source: Path) -> Sample:
+            sent_before_bytes = network.machines[0].read_traffic().sent_bytes
+            sample = testbed.time_import_and_export(source)
+            sent_bytes = network.machines[0].read_traffic().sent_bytes - sent_before_bytes
+            copies.append(sent_bytes / job.size_bytes)
+            return sample
+
+        contenders = {
+            ours: testbed.reset_after(run, file),
+            CHAIN_LABEL: testbed.reset_after(testbed.time_tar_chain, file),
+        }
+        # The links set the pace, so a round of warming up would change nothing.
+        samples = run_interleaved(contenders, job.runs, job.log, warm_up=False)
+    rate = round(CHAIN_LINK_BYTES_PER_S * TCP_PAYLOAD_FRACTION)
+    bound_s = _compute_min_broadcast_s(1 + CHAIN_RECEIVERS, job.size_bytes, rate)
+    chain_ratio = 1 / compute_speedup(samples, ours, CHAIN_LABEL)
+    figures = [
+        *(Figure(name, median(run.seconds for run in runs), "s") for name, runs in samples.items()),
+        Figure("lower bound", bound_s, "s"),
+        Figure("duration against the chain", chain_ratio, "times", at_most=1.10),
+        Figure("copies sent by the source", median(copies)),
+    ]
+    return Report(figures)
+
+
 def measure_one_to_twenty(job: BenchmarkParams) -> Report:
     """Transfer a file to twenty machines over 40 Mbit/s links and compare with the lower bound."""
     file = job.directory / "file"
@@ -128,9 +168,10 @@ def measure_one_to_twenty(job: BenchmarkParams) -> Report:
             network.limit_bandwidth(machine, BROADCAST_LINK_BYTES_PER_S)
 
         def run() -> Sample:
-            sent_before_bytes = _read_sent_bytes(sender)
+            sent_before_bytes = sender.read_traffic().sent_bytes
             sample = export("--link")
-            copies.append((_read_sent_bytes(sender) - sent_before_bytes) / job.size_bytes)
+            sent_bytes = sender.read_traffic().sent_bytes - sent_before_bytes
+            copies.append(sent_bytes / job.size_bytes)
             return sample
 
         samples = run_interleaved({LINKED_EXPORT_LABEL: run}, job.runs, job.log)
@@ -153,14 +194,6 @@ def _build_speedup_figure(
     return Figure(
         f"{ours} vs {theirs}", compute_speedup(samples, ours, theirs), "times", at_least=at_least
     )
-
-
-def _read_sent_bytes(machine: Machine) -> int:
-    """Return the number of bytes that the machine's network interface has transmitted."""
-    (line,) = (
-        line for line in machine.run("cat", "/proc/net/dev").stdout.splitlines() if "eth0" in line
-    )
-    return int(line.partition(":")[2].split()[8])
 
 
 def _compute_min_broadcast_s(nodes: int, size_bytes: int, rate_bytes_s: float) -> float:
