@@ -7,6 +7,7 @@ simulation through the `Clock` interface, with no separate driver task.
 
 from __future__ import annotations
 
+import gc
 import math
 from collections.abc import Callable
 from typing import Any, Protocol
@@ -14,6 +15,9 @@ from typing import Any, Protocol
 import trio
 
 from sim.kernel.event_heap import EventHeap, Timer
+
+STEPS_PER_COLLECTION = 20_000
+"""Finalizers can schedule tasks, so garbage is collected only after a fixed number of steps."""
 
 
 class TrioRunner(Protocol):
@@ -31,6 +35,7 @@ class SimClock(trio.abc.Clock):
         self._limit_s = limit_s
         self._now = 0.0
         self._heap = EventHeap()
+        self._steps = 0
         self._runner: TrioRunner | None = None
         self._root: trio.CancelScope | None = None
         self._on_stop: Callable[[], None] = lambda: None
@@ -78,6 +83,10 @@ class SimClock(trio.abc.Clock):
         if runner is None:
             self._now = max(self._now, deadline) if deadline < math.inf else self._now
             return 0.0 if deadline < math.inf else math.inf
+        self._steps += 1
+        if self._steps % STEPS_PER_COLLECTION == 0:
+            # A full collection would have to visit the member tables of all nodes each time.
+            gc.collect(generation=1)
         # Run shutdown and async generator finalization arrive through Trio's entry queue. Yield to
         # it, or an endless stream of events would starve them.
         if runner.entry_queue.size():

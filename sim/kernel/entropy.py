@@ -78,7 +78,7 @@ def patch_nondeterminism(
     state = random.getstate()
     random.seed(streams.get("world/global").getrandbits(64))
     was_collecting = gc.isenabled()
-    gc.disable()  # Finalizers run at unpredictable times and can schedule tasks.
+    gc.disable()  # `SimClock` collects at fixed steps instead.
     try:
         with (
             mock.patch.object(os, "urandom", urandom),
