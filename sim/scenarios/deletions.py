@@ -9,8 +9,10 @@ from dataclasses import dataclass
 
 import trio
 
+from gossipcache.dht.records.reads import Degraded
 from gossipcache.errors import GossipcacheError, NodeUnreachable, TaskNotFound
 from gossipcache.model.ids import TaskId, derive_task_id
+from gossipcache.node.references.reconciler import SUPERSEDED_IDLE_TTL_S
 from sim.cluster.cluster import SimCluster
 from sim.cluster.invariants.final_checks import SETTLE_TIMEOUT_S
 from sim.cluster.machine import NodeKilled
@@ -62,6 +64,17 @@ class _DeleteStormState:
             item.is_pending for catalog in catalogs for item in catalog.get_references(self.task_id)
         )
 
+    def has_restored_old_version(self) -> bool:
+        """Return whether a rolled back node keeps a deleted generation as a superseded version."""
+        for fault in self.ctx.faults.recorded_schedule():
+            if not isinstance(fault, OldSnapshot):
+                continue
+            catalog = self.cluster.node(fault.node).services.store.catalog
+            for item in catalog.get_references(self.task_id):
+                if item.state == "superseded" and item.generation <= self.deleted_generation:
+                    return True
+        return False
+
     def has_rolled_back_node(self) -> bool:
         """Return whether any node has been rolled back to an old disk snapshot.
 
@@ -75,7 +88,7 @@ class _DeleteStormState:
         )
 
 
-@scenario("delete-storm", limit_s=300.0)
+@scenario("delete-storm", limit_s=300.0 + 2 * SUPERSEDED_IDLE_TTL_S)
 async def delete_storm(ctx: ScenarioContext) -> None:
     """Delete a task while nodes are partitioned, wiped or rolled back; it must stay deleted."""
     cluster = ctx.cluster
@@ -110,6 +123,14 @@ async def delete_storm(ctx: ScenarioContext) -> None:
     # An old snapshot may have a pending reference, whose deadline starts again with the node.
     await cluster.expect_eventually(
         "no reference is pending", lambda: not storm.has_pending_reference(), SETTLE_TIMEOUT_S, 1.0
+    )
+    # If all replicas forgot a deletion before the name was imported again, a restored disk's old
+    # version looks replaced instead of deleted.
+    await cluster.expect_eventually(
+        "restored versions are removed",
+        lambda: not storm.has_restored_old_version(),
+        2 * SUPERSEDED_IDLE_TTL_S,
+        1.0,
     )
     for name in names:
         await _check_final_state(storm, name)
@@ -249,6 +270,9 @@ async def _check_not_found(storm: _DeleteStormState, name: str) -> None:
             name, lambda node: node.services.records.read(storm.task_id, timeout_s=0.5)
         )
         found = read.record
+        if isinstance(read, Degraded):
+            # This may be a cached record. The resolver adds the deletions that its node knows.
+            found = storm.cluster.node(name).services.replayer.merge_local(storm.task_id, found)
         head = None if found is None else found.manifest
         if head is not None and head.manifest.generation <= dead:
             storm.cluster.report_violation(
