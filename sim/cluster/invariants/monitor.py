@@ -6,12 +6,15 @@ served bytes are checked by `oracle`.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from bisect import bisect_left
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 
 import trio
 
+from gossipcache.dht.membership.broadcast import ACCUSATION_BYTES, retransmit_limit
 from gossipcache.dht.membership.member import Member
+from gossipcache.dht.membership.suspicion import DEATH_QUORUM
 from gossipcache.model.ids import BlobId, TaskId, derive_task_id
 from gossipcache.transfer.store.rows import Reference
 from sim.cluster.client import SimNode
@@ -53,6 +56,7 @@ async def monitor_invariants(cluster: SimCluster) -> None:
     and resource usage stays bounded.
     """
     nodes: dict[NodeInstance, _MonitoredNode] = {}
+    stop_times: list[float] = []
     interval_s = LARGE_CLUSTER_CHECK_INTERVAL_S if cluster.members_only else CHECK_INTERVAL_S
     async with trio.open_nursery() as nursery:
 
@@ -68,9 +72,10 @@ async def monitor_invariants(cluster: SimCluster) -> None:
             if not cluster.members_only:
                 _check_deleted_tasks_absent(cluster)
                 _check_copies_kept(cluster, nodes.values())
-            for monitored in nodes.values():
-                if not monitored.instance.is_stopping:
-                    _check_resource_bounds(cluster, monitored)
+            running = [item for item in nodes.values() if not item.instance.is_stopping]
+            stop_times += [cluster.clock.now] * (len(nodes) - len(running) - len(stop_times))
+            for monitored in running:
+                _check_resource_bounds(cluster, monitored, stop_times)
             await trio.sleep(interval_s)
 
 
@@ -254,10 +259,14 @@ def _list_copies(node: SimNode) -> dict[tuple[TaskId, BlobId], Reference]:
 # Resource bounds
 
 
-def _check_resource_bounds(cluster: SimCluster, monitored: _MonitoredNode) -> None:
+def _check_resource_bounds(
+    cluster: SimCluster, monitored: _MonitoredNode, stop_times: Sequence[float]
+) -> None:
     node, host = monitored.instance.node, monitored.instance.host
     machines = len(cluster.machines)
     port = host.ports.get(PORT)
+    recent_stops = len(stop_times) - bisect_left(stop_times, monitored.gossip_since)
+    gossip_limit = _compute_gossip_limit(machines, recent_stops)
     bounds = {
         "open streams": (len(host.streams), MAX_STREAMS_BASE + MAX_STREAMS_PER_MACHINE * machines),
         "members": (len(node.services.membership.members()), machines),
@@ -265,7 +274,7 @@ def _check_resource_bounds(cluster: SimCluster, monitored: _MonitoredNode) -> No
             port.inbox.queued_count if port is not None else 0,
             MAX_QUEUED_DATAGRAMS,
         ),
-        "gossip bytes/s": (_measure_gossip_rate(cluster, monitored), MAX_GOSSIP_BYTES_PER_S),
+        "gossip bytes/s": (_measure_gossip_rate(cluster, monitored), gossip_limit),
     }
     for what, (found, bound) in bounds.items():
         if found > bound and what not in monitored.reported:
@@ -273,6 +282,15 @@ def _check_resource_bounds(cluster: SimCluster, monitored: _MonitoredNode) -> No
             cluster.report_violation(
                 f"{monitored.instance.process.name} has {found:.0f} {what}, limit is {bound}"
             )
+
+
+def _compute_gossip_limit(machines: int, stops: int) -> int:
+    """Return a node's limit in bytes per second, for a window in which `stops` nodes have stopped.
+
+    A death is spread as `DEATH_QUORUM` accusations, and a node sends each `retransmit_limit` times.
+    """
+    death_bytes = DEATH_QUORUM * ACCUSATION_BYTES * retransmit_limit(machines)
+    return MAX_GOSSIP_BYTES_PER_S + round(stops * death_bytes / GOSSIP_RATE_WINDOW_S)
 
 
 def _measure_gossip_rate(cluster: SimCluster, monitored: _MonitoredNode) -> float:
