@@ -15,6 +15,7 @@ from sim.cluster.cluster import SimCluster
 from sim.cluster.error_log import format_error, report_logged_errors
 from sim.cluster.invariants import final_checks
 from sim.cluster.invariants.monitor import monitor_invariants
+from sim.cluster.invariants.swarms import monitor_swarms
 from sim.cluster.machine import NodeKilled
 from sim.cluster.security import cache_signature_checks
 from sim.faults import AnyFault
@@ -131,6 +132,8 @@ async def _run_and_check(body: ScenarioBody, ctx: ScenarioContext, stop: StopCon
 
             ctx.cluster.on_violation = on_violation
             nursery.start_soon(monitor_invariants, ctx.cluster)
+            if not ctx.cluster.members_only:
+                nursery.start_soon(monitor_swarms, ctx.cluster, ctx.faults.has_active_fault)
             await body(ctx)
             await final_checks.check_final_state(ctx.cluster)
             nursery.cancel_scope.cancel()

@@ -32,6 +32,11 @@ class Injection:
         self._action_timers: list[Timer] = []
         self._undo_timers: list[tuple[Timer, Callable[[], None]]] = []
 
+    @property
+    def is_active(self) -> bool:
+        """Whether any part of the fault has yet to be undone."""
+        return any(timer.is_pending for timer, _ in self._undo_timers)
+
     def add_temporary_condition(
         self,
         conditions: list[C],

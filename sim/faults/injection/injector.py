@@ -73,6 +73,10 @@ class FaultInjector:
         request.count_hits = await apply_fault(request.injection, applied)
         return applied.at_s
 
+    def has_active_fault(self) -> bool:
+        """Return whether a temporary fault is still in effect."""
+        return any(request.injection.is_active for request in self._requests)
+
     def heal(self) -> None:
         """Undo all temporary faults immediately."""
         for request in self._requests:
