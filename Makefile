@@ -13,7 +13,7 @@ LOCKED := --constraint constraints.txt
 FAIL_HANGS := -o faulthandler_timeout=300 -o faulthandler_exit_on_timeout=true
 
 .PHONY: audit check clean clients console demo deploy determinism docs lint lock mutants \
-	soak soak-cluster soak-faults test test-lowest test-slow types weights
+	scale soak soak-cluster soak-faults test test-lowest test-slow types weights
 
 # Start three nodes, import a file, kill the importer, and export the file from another node.
 demo: $(VENV)/.installed
@@ -137,6 +137,11 @@ soak: $(VENV)/.installed-dev
 	$(BIN)/python -m sim swarm --seeds $(SEEDS)
 	$(MAKE) soak-faults NODES=2 FAULTS=all
 	$(MAKE) soak-faults
+
+# Run the scenarios that stand for a fleet, with 1,000 nodes. Each of the two workers needs 8 GiB.
+SCALE := broadcast broadcast-crashes large-idle large-churn memberlist-243-cost-at-scale
+scale: $(VENV)/.installed-dev
+	$(BIN)/python -m sim swarm --seeds 1 --nodes 1000 $(SCALE:%=--scenario %)
 
 # Inject FAULTS into NODES real nodes in network namespaces for DURATION. Needs root.
 FAULTS ?= crashes

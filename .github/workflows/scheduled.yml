@@ -17,9 +17,9 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        target: [audit, clients, mutants, soak, test-lowest]
+        target: [audit, clients, mutants, scale, soak, test-lowest]
         include:
-          # Ten seeds of every scenario at its full size could exceed the time limit.
+          # Ten seeds of every scenario could exceed the time limit.
           - { target: soak, arguments: "SEEDS=${{ github.run_number }}" }
     steps:
       - uses: actions/checkout@v5

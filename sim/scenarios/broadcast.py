@@ -2,6 +2,9 @@
 
 Pieces are small but weighted: each byte takes `PIECE_WEIGHT` times as long to send. This simulates
 the timing of a 1 GiB transfer without using that much memory.
+
+A real file of that size has 1,024 pieces of 1 MiB, but a run costs CPU time in proportion to its
+pieces. Large clusters and most scenarios with faults therefore send 256 pieces of 4 MiB.
 """
 
 from __future__ import annotations
@@ -9,15 +12,16 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from dataclasses import dataclass, replace
 
 import trio
 
 from gossipcache.model.config import TransferConfig
 from gossipcache.model.results import ExportResult
-from gossipcache.protocol.blob import LEAF_BYTES, choose_piece_size
+from gossipcache.protocol.blob import LEAF_BYTES, USUAL_PIECE_BYTES, choose_piece_size
 from sim.cluster.cluster import SimCluster
 from sim.cluster.machine import NodeKilled
-from sim.faults import Kill
+from sim.faults import Kill, PartialPartition, Pause
 from sim.harness.scenario import ScenarioContext, scenario
 from sim.network.fabric import LinkProfile
 
@@ -25,13 +29,16 @@ CID = "broadcast"
 SCHEDULER_COUNT = 9
 PIECE_BYTES = 1024
 FILE_BYTES = 2**30
-PIECE_COUNT = FILE_BYTES // choose_piece_size(FILE_BYTES, LEAF_BYTES)
+PIECE_COUNT = FILE_BYTES // USUAL_PIECE_BYTES
 PIECE_WEIGHT = FILE_BYTES // (PIECE_COUNT * PIECE_BYTES)
 """Scale factor that makes a piece take as long to send as a real one."""
 LINK_BYTES_PER_S = 125e6
 """The default upload and download rate of each link: 1 Gbit/s."""
 GIGABIT_LINK = LinkProfile(host_bytes_per_s=LINK_BYTES_PER_S, piece_weight=PIECE_WEIGHT)
 SLOW_BYTES_PER_S = LINK_BYTES_PER_S / 10
+REAL_PIECE_COUNT = FILE_BYTES // choose_piece_size(FILE_BYTES, LEAF_BYTES)
+REAL_PIECE_WEIGHT = FILE_BYTES // (REAL_PIECE_COUNT * PIECE_BYTES)
+FAST_ETHERNET_LINK = LinkProfile(host_bytes_per_s=SLOW_BYTES_PER_S, piece_weight=REAL_PIECE_WEIGHT)
 SLOW_NODE_FRACTION = 0.1
 CRASH_FRACTION = 0.2
 FETCHER_CRASH_FRACTION = 0.1
@@ -42,28 +49,60 @@ SHARED_HOST_BYTES_PER_S = 1e9
 STAGGER_INTERVAL_S = 0.12
 MAX_STAGGERED_SEED_COPIES = 1.5
 MAX_WASTED_PERCENT = 1.0
+OWNER_STALL_S = 0.7
+"""Long enough for the first children to fail over, and too short for a suspicion."""
+OWNER_CUT_OFF_S = 3.0
+"""Long enough for a report to time out."""
 WARMUP_S = 3.0
 EXPORT_TIMEOUT_S = 300.0
 SEED_NODE = "n0"
 
 
-def min_broadcast_time_s(pieces: int, nodes: int, bytes_per_s: float = LINK_BYTES_PER_S) -> float:
-    """Return the minimum time for one seed to reach `nodes` others over identical links.
+@dataclass(frozen=True, slots=True)
+class _Goal:
+    """Limits on the last child's time, relative to the lower bound, and on the seed's upload."""
 
-    Assumes that each node sends one piece while receiving another (Mundinger, Weber and Weiss,
-    2008).
+    ratio: float
+    copies: float
+
+
+SMALL_CLUSTER_NODES = 17
+SMALL_CLUSTER_GOAL = _Goal(ratio=1.10, copies=1.03)
+LARGE_CLUSTER_GOAL = _Goal(ratio=1.2, copies=1.1)
+FAULT_GOAL = _Goal(ratio=1.5, copies=1.25)
+
+
+def min_broadcast_time_s(pieces: int, nodes: int, bytes_per_s: float) -> float:
+    """Return the minimum time for one seed to send `FILE_BYTES` to `nodes` others.
+
+    Assumes that the links are identical, and that each node sends one piece while receiving another
+    (Mundinger, Weber and Weiss, 2008).
     """
     rounds = pieces + math.ceil(math.log2(nodes)) - 1
-    return rounds * PIECE_BYTES * PIECE_WEIGHT / bytes_per_s
+    return rounds * FILE_BYTES / pieces / bytes_per_s
 
 
-@scenario("broadcast", nodes=1000, light=True, profile=GIGABIT_LINK)
+@scenario("broadcast", nodes=30, light=True, profile=GIGABIT_LINK)
 async def broadcast(ctx: ScenarioContext) -> None:
     """Broadcast 1 GiB from one seed to all other nodes over 1 Gbit/s links."""
-    await _BroadcastTrial(ctx).run()
+    goal = LARGE_CLUSTER_GOAL
+    if ctx.nodes <= SMALL_CLUSTER_NODES:
+        goal = SMALL_CLUSTER_GOAL
+        ctx.cluster.fabric.profile = replace(GIGABIT_LINK, piece_weight=REAL_PIECE_WEIGHT)
+    trial = _BroadcastTrial(ctx)
+    await trial.run()
+    trial.check_goal(goal)
 
 
-@scenario("broadcast-slow", nodes=1000, light=True, profile=GIGABIT_LINK)
+@scenario("broadcast-100mbit", nodes=9, light=True, profile=FAST_ETHERNET_LINK)
+async def broadcast_over_slow_links(ctx: ScenarioContext) -> None:
+    """Broadcast 1 GiB over 100 Mbit/s links, as `python -m bench one-to-eight` does."""
+    trial = _BroadcastTrial(ctx)
+    await trial.run()
+    trial.check_goal(SMALL_CLUSTER_GOAL)
+
+
+@scenario("broadcast-slow", nodes=30, light=True, profile=GIGABIT_LINK)
 async def broadcast_with_slow_nodes(ctx: ScenarioContext) -> None:
     """Broadcast 1 GiB while 10% of the nodes have a tenth of the bandwidth.
 
@@ -79,14 +118,15 @@ async def broadcast_with_slow_nodes(ctx: ScenarioContext) -> None:
     trial.record_slow_node_metrics(chosen)
 
 
-@scenario("broadcast-crashes", nodes=1000, light=True, profile=GIGABIT_LINK)
+@scenario("broadcast-crashes", nodes=30, light=True, profile=GIGABIT_LINK)
 async def broadcast_crashes(ctx: ScenarioContext) -> None:
     """Broadcast 1 GiB while killing 20% of the nodes at random times, sparing the seed."""
     trial = _BroadcastTrial(ctx)
     await trial.run(during=trial.make_crash_injector(CRASH_FRACTION))
+    trial.check_goal(FAULT_GOAL)
 
 
-@scenario("broadcast-zones", nodes=60, light=True, profile=GIGABIT_LINK)
+@scenario("broadcast-zones", nodes=30, light=True, profile=GIGABIT_LINK)
 async def broadcast_zones(ctx: ScenarioContext) -> None:
     """Broadcast 1 GiB to five zones and measure the cross-zone traffic."""
     trial = _BroadcastTrial(ctx, zones=ZONES)
@@ -94,7 +134,7 @@ async def broadcast_zones(ctx: ScenarioContext) -> None:
     trial.check_cross_zone_traffic()
 
 
-@scenario("broadcast-zones-crashes", nodes=60, light=True, profile=GIGABIT_LINK)
+@scenario("broadcast-zones-crashes", nodes=30, light=True, profile=GIGABIT_LINK)
 async def broadcast_zones_crashes(ctx: ScenarioContext) -> None:
     """Broadcast 1 GiB to five zones while killing 10% of the nodes at random times.
 
@@ -105,7 +145,7 @@ async def broadcast_zones_crashes(ctx: ScenarioContext) -> None:
     trial.check_cross_zone_traffic()
 
 
-@scenario("broadcast-zone-dies", nodes=60, light=True, profile=GIGABIT_LINK)
+@scenario("broadcast-zone-dies", nodes=30, light=True, profile=GIGABIT_LINK)
 async def broadcast_zone_dies(ctx: ScenarioContext) -> None:
     """Broadcast 1 GiB to five zones and kill one entire zone halfway through."""
     trial = _BroadcastTrial(ctx, zones=ZONES)
@@ -125,7 +165,7 @@ async def broadcast_with_staggered_starts(ctx: ScenarioContext) -> None:
         ctx.cluster.report_violation(f"the seed uploaded {copies:.2f} copies")
 
 
-@scenario("broadcast-owner-dies", nodes=100, light=True, profile=GIGABIT_LINK)
+@scenario("broadcast-owner-dies", nodes=30, light=True, profile=GIGABIT_LINK)
 async def broadcast_owner_dies(ctx: ScenarioContext) -> None:
     """Kill the owner mid-broadcast and check that no download restarts or refetches pieces."""
     trial = _BroadcastTrial(ctx)
@@ -133,6 +173,37 @@ async def broadcast_owner_dies(ctx: ScenarioContext) -> None:
     wasted = ctx.cluster.metrics["wasted %"]
     if wasted > MAX_WASTED_PERCENT:
         ctx.cluster.report_violation(f"{wasted:.2f}% of the data was fetched twice")
+
+
+@scenario("broadcast-owner-stalls", nodes=5, light=True, profile=GIGABIT_LINK)
+async def broadcast_owner_stalls(ctx: ScenarioContext) -> None:
+    """Pause the owner while the first children register; all must end up in one swarm."""
+    trial = _BroadcastTrial(ctx)
+
+    async def pause_owner() -> None:
+        await ctx.faults.inject(Pause(node=await trial.find_owner(), for_s=OWNER_STALL_S))
+
+    await trial.run(stagger_s=STAGGER_INTERVAL_S, during=pause_owner)
+    trial.check_goal(FAULT_GOAL)
+
+
+@scenario("broadcast-owner-cut-off", nodes=6, light=True, profile=GIGABIT_LINK)
+async def broadcast_owner_cut_off(ctx: ScenarioContext) -> None:
+    """Cut the owner off from half of the children for a while; they must return to its swarm."""
+    names = [f"n{number}" for number in range(ctx.nodes)]
+    # The broadcast has to outlast the longest backoff.
+    trial = _BroadcastTrial(ctx, rates=dict.fromkeys(names, LINK_BYTES_PER_S / 5))
+
+    async def cut_off_children() -> None:
+        owner, rng = await trial.find_owner(), ctx.cluster.streams.get("scenario")
+        others = [name for name in names if name not in (owner, SEED_NODE)]
+        await trio.sleep(rng.uniform(0.0, WARMUP_S))
+        for_s = rng.uniform(1.0, 5.0) * OWNER_CUT_OFF_S
+        for name in rng.sample(others, len(others) // 2):
+            await ctx.faults.inject(PartialPartition(one=owner, other=name, for_s=for_s))
+
+    await trial.run(during=cut_off_children)
+    trial.check_goal(FAULT_GOAL)
 
 
 class _BroadcastTrial:
@@ -143,15 +214,17 @@ class _BroadcastTrial:
         rates: Mapping[str, float] | None = None,
         zones: Sequence[str] = ("",),
     ) -> None:
-        """Configure a broadcast. `rates` overrides `LINK_BYTES_PER_S` for individual nodes."""
+        """Configure a broadcast. `rates` overrides the rate of the links for individual nodes."""
         self._ctx = ctx
         self._cluster = ctx.cluster
         self._rates = rates or {}
         self._zones = zones
-        self._size = PIECE_COUNT * PIECE_BYTES
+        link = ctx.cluster.fabric.profile
+        self._size = FILE_BYTES // link.piece_weight
         self._children = [f"n{number}" for number in range(1, ctx.nodes)]
-        fastest = max(self._rates.get(name, LINK_BYTES_PER_S) for name in self._children)
-        self._bound_s = min_broadcast_time_s(PIECE_COUNT, len(self._children), fastest)
+        fastest = max(self._rates.get(name, link.host_bytes_per_s) for name in self._children)
+        piece_count = self._size // PIECE_BYTES
+        self._bound_s = min_broadcast_time_s(piece_count, len(self._children), fastest)
         self._started_at = 0.0
         self._durations_s: dict[str, float] = {}
         self._results: dict[str, ExportResult] = {}
@@ -201,10 +274,14 @@ class _BroadcastTrial:
 
         return inject_fault
 
+    async def find_owner(self) -> str:
+        owner, *_ = await self._cluster.find_record_replicas(SEED_NODE, CID)
+        return owner
+
     async def kill_owner(self) -> None:
         """Kill the owner after half of the minimum broadcast time."""
         await trio.sleep(self._bound_s / 2)
-        owner, *_ = await self._cluster.find_record_replicas(SEED_NODE, CID)
+        owner = await self.find_owner()
         if owner != SEED_NODE:  # The broadcast cannot finish without the seed.
             await self._ctx.faults.inject(Kill(node=owner))
 
@@ -217,13 +294,21 @@ class _BroadcastTrial:
 
     def record_slow_node_metrics(self, slow: Sequence[str]) -> None:
         """Record separate completion time ratios for the fast and the slow nodes."""
-        slow_bound_s = self._size * PIECE_WEIGHT / SLOW_BYTES_PER_S
+        slow_bound_s = FILE_BYTES / SLOW_BYTES_PER_S
         fast_s = max(elapsed_s for name, elapsed_s in self._durations_s.items() if name not in slow)
         slow_s = max(self._durations_s[name] for name in slow)
         self._cluster.metrics |= {
             "ratio of fast nodes": round(fast_s / self._bound_s, 3),
             "ratio of slow nodes to their link": round(slow_s / slow_bound_s, 3),
         }
+
+    def check_goal(self, goal: _Goal) -> None:
+        """Report a broadcast that took too long, or that cost the seed too much."""
+        ratio, copies = self._cluster.metrics["ratio"], self.count_copies_sent(SEED_NODE)
+        if ratio > goal.ratio:
+            self._cluster.report_violation(f"the broadcast took {ratio:.3f} times the bound")
+        if copies > goal.copies:
+            self._cluster.report_violation(f"the seed uploaded {copies:.3f} copies")
 
     def check_cross_zone_traffic(self) -> None:
         """Record and check how many copies each zone received from other zones."""

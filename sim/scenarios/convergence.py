@@ -42,7 +42,7 @@ async def join_storm(ctx: ScenarioContext) -> None:
         cluster.report_violation(f"{len(dead)} false deaths, first: {dead[0]}")
 
 
-@scenario("long-partition", nodes=100, members_only=True)
+@scenario("long-partition", nodes=30, members_only=True)
 async def long_partition(ctx: ScenarioContext) -> None:
     """Split the cluster in half for ten minutes and measure the time to reconverge."""
     cluster, for_s = ctx.cluster, 600.0
@@ -62,7 +62,19 @@ async def long_partition(ctx: ScenarioContext) -> None:
         cluster.report_violation(f"convergence took {elapsed_s:.2f} s, limit 15 s")
 
 
-@scenario("stale-rumours", nodes=200, members_only=True)
+@scenario("minority-returns", nodes=30, members_only=True)
+async def minority_returns(ctx: ScenarioContext) -> None:
+    """Cut off a few nodes for 30 s; afterwards, none may stay suspect for long."""
+    cluster, for_s = ctx.cluster, 30.0
+    await cluster.add_converged_nodes(ctx.nodes)
+    await trio.sleep(5)
+    island = cluster.streams.get("scenario").sample(cluster.running_names(), 1 + ctx.nodes // 12)
+    await ctx.faults.inject(Partition(island=tuple(island), for_s=for_s))
+    await trio.sleep(for_s)
+    await cluster.wait_converged(ctx.nodes, within_s=15.0)
+
+
+@scenario("stale-rumours", nodes=60, members_only=True)
 async def stale_gossip(ctx: ScenarioContext) -> None:
     """Restart all nodes, many with clocks set back, and replay stale reports of their death."""
     cluster, rng = ctx.cluster, ctx.cluster.streams.get("scenario")

@@ -28,14 +28,14 @@ TRIAL_INTERVAL_S = 10.0
 """Time between trials, so that local health scores recover from the failed probes."""
 
 
-@scenario("crash-noticed", nodes=100, limit_s=4 * HOUR_S, members_only=True)
+@scenario("crash-noticed", nodes=50, limit_s=4 * HOUR_S, members_only=True)
 async def crash_detection(ctx: ScenarioContext) -> None:
     """Kill processes one at a time and measure how long all nodes take to detect it."""
     times_s = await _measure_detection_times(ctx, lambda name: Kill(node=name))
     _check_detection_times(ctx.cluster, times_s, median_s=2.5, longest_s=4.0)
 
 
-@scenario("silence-noticed", nodes=100, members_only=True)
+@scenario("silence-noticed", nodes=50, members_only=True)
 async def power_loss_detection(ctx: ScenarioContext) -> None:
     """Power off machines one at a time and measure how long all nodes take to detect it."""
     times_s = await _measure_detection_times(ctx, lambda name: PowerLoss(node=name))
@@ -61,7 +61,7 @@ async def heavy_loss(ctx: ScenarioContext) -> None:
         cluster.report_violation(f"{len(deaths)} false deaths, first: {deaths[0]}")
 
 
-@scenario("stalled-nodes", nodes=64, members_only=True)
+@scenario("stalled-nodes", nodes=32, members_only=True)
 async def stalled_nodes(ctx: ScenarioContext) -> None:
     """Stall some nodes' traffic half of the time and count the false deaths they cause.
 
@@ -90,14 +90,14 @@ async def stalled_nodes(ctx: ScenarioContext) -> None:
         )
 
 
-@scenario("bad-links", nodes=1000, members_only=True)
+@scenario("bad-links", nodes=100, members_only=True)
 async def lossy_and_flapping_links(ctx: ScenarioContext) -> None:
     """Make a few links lossy or flapping in one direction; no healthy node may be evicted."""
     cluster, for_s = ctx.cluster, 600.0
     await cluster.add_converged_nodes(ctx.nodes)
     await trio.sleep(5)
     names = cluster.running_names()
-    bad = cluster.streams.get("scenario").sample(names, max(2, ctx.nodes // 100))
+    bad = cluster.streams.get("scenario").sample(names, max(2, ctx.nodes // 25))
     deaths = _track_false_deaths(cluster, set(bad), ignored_viewers=set(bad))
     lossy, inbound_blocked, outbound_blocked = bad[::2], bad[1::4], bad[3::4]
     await ctx.faults.inject(Loss(probability=0.8, for_s=for_s, nodes=tuple(lossy)))

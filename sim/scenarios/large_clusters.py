@@ -1,4 +1,4 @@
-"""Run the membership protocol on a thousand nodes."""
+"""Run the membership protocol on hundreds of nodes, or on a thousand in `make scale`."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from sim.faults import Kill, Loss, Restart
 from sim.harness.scenario import ScenarioContext, scenario
 
 
-@scenario("thousand-idle", nodes=1000, members_only=True)
+@scenario("large-idle", nodes=200, members_only=True)
 async def large_cluster_idle(ctx: ScenarioContext) -> None:
     """Measure the idle traffic of a large cluster and check that its views stay stable."""
     cluster = ctx.cluster
@@ -23,7 +23,7 @@ async def large_cluster_idle(ctx: ScenarioContext) -> None:
         cluster.report_violation("views diverged in an idle cluster")
 
 
-@scenario("thousand-churn", nodes=1000, members_only=True)
+@scenario("large-churn", nodes=200, members_only=True)
 async def large_cluster_churn(ctx: ScenarioContext) -> None:
     """Kill and restart nodes in a large cluster with 2% packet loss."""
     cluster = ctx.cluster

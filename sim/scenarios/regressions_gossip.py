@@ -30,7 +30,7 @@ MAX_BYTES_PER_DEPARTURE = 4000.0
 """The most a node may send per departed member, including detection and retransmits."""
 
 
-@scenario("memberlist-243-cost-at-scale", nodes=2500, members_only=True)
+@scenario("memberlist-243-cost-at-scale", nodes=250, members_only=True)
 async def gossip_traffic_at_scale(ctx: ScenarioContext) -> None:
     """Check that per-node traffic stays low in a large cluster, idle or after a death.
 

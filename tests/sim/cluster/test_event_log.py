@@ -63,8 +63,8 @@ def test_record_view_skips_unchanged_state() -> None:
 
 def test_event_log_works_with_light_transport() -> None:
     event_log = EventLog()
-    report = run_scenario(find_scenario("thousand-churn"), seed=3, nodes=30, event_log=event_log)
-    assert report.digest == run_scenario(find_scenario("thousand-churn"), seed=3, nodes=30).digest
+    report = run_scenario(find_scenario("large-churn"), seed=3, nodes=30, event_log=event_log)
+    assert report.digest == run_scenario(find_scenario("large-churn"), seed=3, nodes=30).digest
     kill = next(fault for fault in report.schedule if fault["kind"] == "kill")
     assert ProcessEvent(kill["at_s"], kill["node"], False) in event_log.processes
     seen = {view.state for view in event_log.views if view.member == kill["node"]}

@@ -42,6 +42,10 @@ def test_broadcast_stays_efficient_when_owner_dies() -> None:
     assert metrics["wasted %"] <= 1.0
 
 
+def test_seed_uploads_one_copy_when_owner_stalls() -> None:
+    assert run_checked("broadcast-owner-stalls", 5, 1).metrics["copies sent by the seed"] <= 1.03
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["broadcast-zones", "broadcast-zones-crashes"])
 def test_file_enters_each_zone_about_once(name: str) -> None:

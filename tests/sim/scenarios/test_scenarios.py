@@ -16,7 +16,7 @@ MAX_NODES = 8
 NODE_COUNT_OVERRIDES = {
     # Too slow even at MAX_NODES.
     "bad-links": 5, "foca-31-phantom-members": 6, "heavy-loss": 4, "idle-traffic": 5,
-    "long-partition": 5, "one-to-many": 5,
+    "long-partition": 5, "one-to-many": 5, "broadcast-100mbit": 4,
     # These need more nodes to exercise the behavior under test.
     "consul-5928-gossip-storm": 16, "foca-25-refutation-flood": 16,
     "ringpop-143-perpetual-full-sync": 16, "broadcast-zone-dies": 18, "readers-idle": 14,
@@ -24,7 +24,8 @@ NODE_COUNT_OVERRIDES = {
 
 BROADCAST_SCENARIOS = {
     "broadcast", "broadcast-crashes", "broadcast-crowd", "broadcast-one-slot",
-    "broadcast-owner-dies", "broadcast-slow", "broadcast-zones", "broadcast-zones-crashes",
+    "broadcast-owner-dies", "broadcast-owner-stalls", "broadcast-slow", "broadcast-zones",
+    "broadcast-zones-crashes",
 }  # fmt: skip
 """`test_broadcast.py` runs these, and also checks their efficiency."""
 CHAOS_SCENARIOS = [name for name in load_scenarios() if name.startswith("chaos")]
