@@ -105,7 +105,7 @@ async def owner_then_parent_death(ctx: ScenarioContext) -> None:
     await cluster.start_cluster(ctx.nodes)
     owner, _, (parent, second, child, *_) = await cluster.find_record_replicas("n0", CID)
     await cluster.import_content(parent, CID, LARGE_FILE_BYTES)
-    await cluster.export(second, CID)
+    await cluster.export(second, CID, sync=True)  # Only a durable copy outlasts the kill.
     await ctx.faults.inject(Kill(node=second))
     await cluster.wait_converged(ctx.nodes - 1)
 
