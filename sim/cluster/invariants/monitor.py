@@ -73,7 +73,9 @@ async def monitor_invariants(cluster: SimCluster) -> None:
                 _check_deleted_tasks_absent(cluster)
                 _check_copies_kept(cluster, nodes.values())
             running = [item for item in nodes.values() if not item.instance.is_stopping]
-            stop_times += [cluster.clock.now] * (len(nodes) - len(running) - len(stop_times))
+            stopped_count = len(nodes) - len(running)
+            while len(stop_times) < stopped_count:
+                stop_times.append(cluster.clock.now)
             for monitored in running:
                 _check_resource_bounds(cluster, monitored, stop_times)
             await trio.sleep(interval_s)

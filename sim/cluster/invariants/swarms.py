@@ -41,9 +41,11 @@ async def monitor_swarms(cluster: SimCluster, has_active_fault: Callable[[], boo
     reported: set[SessionState] = set()
     while True:
         await trio.sleep(CHECK_INTERVAL_S)
-        now, previous, strays = cluster.clock.now, strays, {}
+        now = cluster.clock.now
+        previous, strays = strays, {}  # This forgets the sessions that have returned or ended.
         for name, session, owner in _iter_stray_sessions(cluster):
-            stray = strays[session] = previous.get(session, _Stray(now, now))
+            stray = previous.get(session, _Stray(since=now, calm_since=now))
+            strays[session] = stray
             if has_active_fault() or not _has_same_view(cluster, name, owner):
                 stray.calm_since = now
             elif now > stray.deadline and session not in reported:
@@ -52,7 +54,7 @@ async def monitor_swarms(cluster: SimCluster, has_active_fault: Callable[[], boo
 
 
 def _iter_stray_sessions(cluster: SimCluster) -> Iterator[tuple[str, SessionState, str]]:
-    """Yield the sessions that are not with their owner, between the names of reader and owner."""
+    """Yield (reader name, session, owner name) for each session that is not with its owner."""
     for name in cluster.serving_names():
         services = cluster.node(name).services
         for running in services.announcer._sessions.values():
