@@ -200,6 +200,22 @@ def test_host_needs_space_for_one_copy_and_fails_alone_without(lab: Lab) -> None
     lab.expect_only_output([tight])
 
 
+def test_host_fails_before_the_download_when_output_is_read_only(lab: Lab) -> None:
+    lab.source.unlink()
+    (lab.source / "shards").mkdir(parents=True)
+    random_file(lab.source / "shards/weights", 20 * MIB)
+    healthy, locked = lab.hosts
+    shards = f"{DESTINATION}/{NAME}/shards"
+    locked.run("install", "-D", os.devnull, f"{shards}/weights")
+    locked.run("chmod", "a-w", shards)
+
+    output = lab.send(exit_code=SOME_HOSTS_FAILED)
+
+    expect_failure(output, locked, shards)
+    assert locked.read_traffic().received_bytes < MIB
+    lab.expect_only_output([healthy])
+
+
 def test_delete_still_writes_the_files_when_a_leftover_is_undeletable(lab: Lab) -> None:
     lab.source.unlink()
     lab.source.mkdir()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import struct
 from pathlib import Path
 
 import pytest
@@ -96,15 +97,36 @@ def test_send_fails_when_the_output_is_planted_during_the_download(
         send(model, "a:public", rsh=hosts.rsh, progress=plant_when_ready)
 
 
+def share_with_team(directory: Path) -> None:
+    """Do what `chgrp`, `chmod g+s` and `setfacl --default --modify group:TEAM:rwx` do."""
+    no_id = 2**32 - 1
+    entries = [(1, 7, no_id), (4, 5, no_id), (8, 7, OTHER_ID), (16, 7, no_id), (32, 0, no_id)]
+    acl = struct.pack("<I", 2) + b"".join(struct.pack("<HHI", *entry) for entry in entries)
+    os.chown(directory, -1, OTHER_ID)
+    directory.chmod(0o2770)
+    os.setxattr(directory, "system.posix_acl_default", acl)
+
+
+def describe_access(path: Path) -> tuple[int, int, list[bytes]]:
+    status = path.stat()
+    return status.st_gid, status.st_mode, [os.getxattr(path, name) for name in os.listxattr(path)]
+
+
 @requires_root
-def test_large_file_inherits_the_group_of_its_directory(
-    hosts: FakeHosts, model: Path, public: Path
+@pytest.mark.parametrize("shared", ["data", "data/model"])
+def test_files_of_any_size_get_the_group_and_acl_of_their_directory(
+    hosts: FakeHosts, model: Path, shared: str
 ) -> None:
-    os.chown(public, -1, OTHER_ID)
-    public.chmod(0o2775)
+    output = hosts.a / "data/model"
+    output.mkdir(parents=True)
+    share_with_team(hosts.a / shared)
+    (output / "reference").touch()
     (model / "weights").write_bytes(b"x" * MIN_REUSED_BYTES)
-    send(model, "a:public", rsh=hosts.rsh)
-    assert (public / "model/weights").stat().st_gid == OTHER_ID
+
+    send(model, "a:data", rsh=hosts.rsh)
+
+    assert describe_access(output / "weights") == describe_access(output / "reference")
+    assert describe_access(output / "config") == describe_access(output / "reference")
 
 
 @requires_root
