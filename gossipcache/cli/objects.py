@@ -215,7 +215,7 @@ def export_command(
     NAME may continue with a path inside a directory, to download only that file or subdirectory.
 
     PATH defaults to the last component of NAME, in the current directory. If PATH ends with a
-    slash, the file or directory is saved inside that directory, under the same default name.
+    slash, the file or directory is saved inside that directory, which is created if necessary.
 
     The result counts the files that were added, updated and deleted. An output that is already
     right is up to date, and needs no --overwrite. An existing file keeps its permissions, except

@@ -19,7 +19,7 @@ from gossipcache.client import exports
 from gossipcache.client.api import ControlClient
 from gossipcache.client.cache import Cache
 from gossipcache.client.exports import export
-from gossipcache.errors import Conflict, IntegrityError, NoSpace, NotPermitted, UsageError
+from gossipcache.errors import Conflict, IntegrityError, NoSpace, NotFound, NotPermitted, UsageError
 from gossipcache.home.directory import Home
 from gossipcache.model.results import ExportResult, FetchResult
 from gossipcache.requests import ExportRequest, TaskQuery
@@ -111,6 +111,19 @@ def test_export_validates_target_before_fetching(daemon: EmbeddedDaemon, output_
     with pytest.raises(Conflict, match=str(output_dir / "NAME")):
         export_to(daemon, output_dir)
     assert not exports.requests
+
+
+def test_export_creates_missing_directory_only_when_it_writes(
+    daemon: EmbeddedDaemon, tmp_path: Path
+) -> None:
+    daemon.cache.import_bytes(b"content", "notes")
+    target = f"{tmp_path}/new/deep/"
+    with pytest.raises(NotFound):
+        daemon.cache.export("typo", target)
+    assert daemon.cache.export("notes", target, dry_run=True).added == 1
+    assert not (tmp_path / "new").exists()
+    daemon.cache.export("notes", target)
+    assert (tmp_path / "new/deep/notes").read_bytes() == b"content"
 
 
 @pytest.mark.parametrize("exists", [False, True])
