@@ -39,17 +39,14 @@ def add_command(
     from rich.live import Live
     from rich.text import Text
 
-    from gossipcache.ssh.destinations import check_host_name
     from gossipcache.ssh.enrollment import Enrollment, MemberStatus
     from gossipcache.ssh.failures import raise_failures
     from gossipcache.ssh.launcher import Launcher
     from gossipcache.system.signals import run_interruptibly
 
-    statuses = [MemberStatus(host) for host in dict.fromkeys(list_hosts(hosts, hostfile))]
+    statuses = [MemberStatus(host) for host in list_hosts(hosts, hostfile)]
     if not statuses:
         raise click.UsageError("missing argument HOST")
-    for status in statuses:
-        check_host_name(status.host)
     _prepare_local_node(options)
     enrollment = Enrollment(options.connect(), Launcher(**flags))
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shlex
 import sys
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
@@ -23,6 +24,17 @@ from gossipcache.model.units import escape_control_chars, format_size
 if TYPE_CHECKING:
     import rich.progress
 
+_TYPED_ARGUMENTS_KEY = "gossipcache.send.arguments"
+_RSYNC_HINTS = {
+    ("-a", "--archive"): "omit it, and add --times to preserve modification times;"
+    " directories, symlinks and the executable bit are always sent",
+    ("-r", "--recursive"): "omit it; directories are always sent with their contents",
+    ("-z", "--compress"): "omit it; large files are sent as they are, so compress them first"
+    " if the link is slow",
+    ("-P", "--progress", "--partial"): "omit it; a terminal always shows the progress,"
+    " and running the same command again resumes",
+}
+
 ssh_options = combine_decorators(
     click.option(
         "--hostfile",
@@ -37,10 +49,25 @@ ssh_options = combine_decorators(
 )
 
 
+class _SendCommand(click.Command):
+    """A command that answers the flags of rsync, and remembers its arguments for a hint."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        ctx.meta[_TYPED_ARGUMENTS_KEY] = list(args)
+        try:
+            return super().parse_args(ctx, args)
+        except click.NoSuchOption as error:
+            for names, hint in _RSYNC_HINTS.items():
+                if error.option_name in names:
+                    raise UsageError(f"unknown option {error.option_name!r}", hint) from error
+            raise
+
+
 @click.command(
     "send",
+    cls=_SendCommand,
     epilog=format_examples(
-        "send llama --hosts gpu1,gpu2,gpu3 --to /data",
+        "send llama --hosts 'gpu[1-4]' --to /data",
         "send llama --to gpu1:/data --to gpu2:/scratch --delete",
         "send llama --slurm --to /tmp",
     ),
@@ -59,7 +86,9 @@ ssh_options = combine_decorators(
 @click.option("--delete", is_flag=True, help="Delete the other files under DIR/NAME.")
 @click.option("-n", "--dry-run", is_flag=True, help="List what would change in DIR instead.")
 @click.option("--checksum", is_flag=True, help="Read every file, even those that seem unchanged.")
-@click.option("--follow-links", is_flag=True, help="Follow symbolic links inside a directory.")
+@click.option(
+    "-L", "--follow-links", is_flag=True, help="Follow symbolic links inside a directory."
+)
 @click.option("--times", is_flag=True, help="Preserve modification times.")
 @pattern_options
 @global_options
@@ -82,15 +111,7 @@ def send_command(
     from gossipcache.ssh.sender import send
 
     for path in paths:
-        if ":" in path and not os.path.lexists(path):  # This is how rsync names a destination.
-            raise UsageError(
-                f"cannot send {path}: it does not exist",
-                f"if it is the destination, use --to {path}",
-            )
-    if "-" in paths:
-        raise UsageError(
-            "cannot send stdin: it is not a file or directory", "save it to a file first"
-        )
+        _check_local_source(path, has_destination=bool(targets))
     table = _HostTable(is_live=sys.stderr.isatty() and not (options.quiet or options.no_progress))
     try:
         send(
@@ -111,10 +132,38 @@ def send_command(
 
 
 def list_hosts(lists: tuple[str, ...], hostfile: str | None) -> list[str]:
-    from gossipcache.ssh.destinations import read_hostfile
+    from gossipcache.ssh.destinations import expand_hosts, read_hostfile, split_host_list
 
-    hosts = ",".join(lists).replace(",", " ").split()
-    return hosts + read_hostfile(hostfile) if hostfile else hosts
+    patterns = split_host_list(",".join(lists))
+    if hostfile:
+        patterns += read_hostfile(hostfile)
+    return expand_hosts(patterns)
+
+
+def _check_local_source(path: str, *, has_destination: bool) -> None:
+    """Raise `UsageError` for `-`, and for the `HOST:PATH` that rsync takes as an argument."""
+    from gossipcache.ssh.destinations import parse_remote_path
+
+    if path == "-":
+        raise UsageError(
+            "cannot send stdin: it is not a file or directory", "save it to a file first"
+        )
+    remote = parse_remote_path(path)
+    if remote is None or os.path.lexists(path):
+        return
+    if not has_destination:
+        raise UsageError(
+            f"cannot send {path}: it does not exist", f"if it is the destination, use --to {path}"
+        )
+    # A relative path starts at the home directory, where a quoted tilde would not lead.
+    remote_path = remote.directory.removeprefix("~/") or "."
+    typed = click.get_current_context().meta[_TYPED_ARGUMENTS_KEY]
+    arguments = [remote_path if word == path else word for word in typed]
+    command = shlex.join(["gossipcache", "send", *arguments])
+    raise UsageError(
+        f"cannot send {path}: the source must be on this machine",
+        f"run the command there: {shlex.join(['ssh', '-A', remote.host, command])}",
+    )
 
 
 class _HostTable:

@@ -5,7 +5,8 @@ from __future__ import annotations
 import os
 import re
 import subprocess
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import islice
 from pathlib import Path
 from typing import NamedTuple
 
@@ -13,8 +14,11 @@ from gossipcache.errors import UsageError
 
 _HOST_PATTERN = r"(\w[\w.@-]*@)?[\w:][\w.:%-]*"
 """ssh passes a host to a shell for `ProxyCommand`, and would take a leading dash for an option."""
-_DESTINATION_PATTERN = r"(?P<host>[^:/\[]*(\[[^\]]*\])?):(?P<directory>.*)"
+_DESTINATION_PATTERN = r"(?P<host>([^:/\[]|\[[^\]]*\])*):(?P<directory>.*)"
 """As for rsync, a colon after a slash belongs to a path, and an IPv6 address needs brackets."""
+_RANGE_PATTERN = r"\[(\d{1,9}(-\d{1,9})?(,\d{1,9}(-\d{1,9})?)*)\]"
+"""The hostlist syntax of Slurm and pdsh, as in `gpu[01-04,7]`."""
+MAX_HOSTS_PER_RANGE = 10_000
 
 
 class Destination(NamedTuple):
@@ -32,14 +36,13 @@ def parse_destinations(targets: Sequence[str], hosts: Sequence[str]) -> list[Des
     """
     destinations, directories = [], []
     for target in targets:
-        match = re.fullmatch(_DESTINATION_PATTERN, target, re.DOTALL)
+        remote = parse_remote_path(target)
         if "\0" in target or not target:
             raise UsageError(f"invalid destination: {target!r}")
-        if match:
-            host = match["host"].replace("[", "").replace("]", "")
-            destinations.append(Destination(host, match["directory"]))
-        else:
+        if remote is None:
             directories.append(target)
+            continue
+        destinations += (remote._replace(host=host) for host in expand_hosts([remote.host]))
     if hosts and not directories:
         raise UsageError("cannot send: the hosts need a directory", "add --to DIR")
     if not targets:
@@ -47,17 +50,54 @@ def parse_destinations(targets: Sequence[str], hosts: Sequence[str]) -> list[Des
     if directories and not hosts:
         raise UsageError("cannot send: no host is named", "add --hosts A,B, or use --to HOST:DIR")
     for directory in directories:
-        destinations += (Destination(host, directory) for host in hosts)
-    for destination in destinations:
-        check_host_name(destination.host)
+        destinations += (Destination(host, directory) for host in expand_hosts(hosts))
     return list(dict.fromkeys(destinations))
 
 
-def check_host_name(host: str) -> None:
-    """Raise `UsageError` unless `host` is a plain `[USER@]HOST`."""
+def parse_remote_path(text: str) -> Destination | None:
+    """Split `HOST:PATH`, or return None for a path alone. The host is not validated."""
+    match = re.fullmatch(_DESTINATION_PATTERN, text, re.DOTALL)
+    return None if match is None else Destination(match["host"], match["directory"])
+
+
+def split_host_list(text: str) -> list[str]:
+    """Split at spaces and commas, except for those inside a range."""
+    return re.findall(r"(?:\[[^\]]*\]|[^\s,])+", text)
+
+
+def expand_hosts(patterns: Iterable[str]) -> list[str]:
+    """Return the distinct hosts that names and ranges stand for. Raises `UsageError`."""
+    hosts: list[str] = []
+    for pattern in patterns:
+        names = list(islice(_expand_ranges(pattern), MAX_HOSTS_PER_RANGE + 1))
+        if len(names) > MAX_HOSTS_PER_RANGE:
+            raise UsageError(f"invalid host range: {pattern} has over {MAX_HOSTS_PER_RANGE} hosts")
+        hosts += (re.sub(r"\[(.*:.*)\]$", r"\1", name) for name in names)  # An IPv6 address.
+    for host in hosts:
+        _check_host_name(host)
+    return list(dict.fromkeys(hosts))
+
+
+def _expand_ranges(pattern: str) -> Iterator[str]:
+    match = re.search(_RANGE_PATTERN, pattern, re.ASCII)
+    if match is None:
+        yield pattern
+        return
+    prefix, suffix = pattern[: match.start()], pattern[match.end() :]
+    for item in match[1].split(","):
+        first, _, last = item.partition("-")
+        numbers = range(int(first), int(last or first) + 1)
+        if not numbers:
+            raise UsageError(f"invalid host range: {match[0]}", "put the lower number first")
+        for number in numbers:
+            yield from _expand_ranges(prefix + str(number).zfill(len(first)) + suffix)
+
+
+def _check_host_name(host: str) -> None:
     if not re.fullmatch(_HOST_PATTERN, host, re.ASCII):
         raise UsageError(
-            f"invalid host name: {host!r}", "use [USER@]HOST, or an alias from ~/.ssh/config"
+            f"invalid host name: {host!r}",
+            "use [USER@]HOST, a range such as gpu[1-4], or an alias from ~/.ssh/config",
         )
 
 

@@ -342,7 +342,7 @@ def test_send_succeeds_when_forwarding_is_refused_or_profile_prints(lab: Lab) ->
     strict, noisy = lab.hosts
     refuse_forwarding(strict)
     (noisy.directory / ".bashrc").write_text("echo '{}'; echo warning >&2; printf 'Welcome\\377'")
-    lab.configure_ssh("*", "ExitOnForwardFailure yes")
+    lab.configure_ssh("*", "ExitOnForwardFailure yes", "RemoteCommand tmux attach")
 
     lab.send()
 

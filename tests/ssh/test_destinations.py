@@ -7,7 +7,13 @@ from pathlib import Path
 import pytest
 
 from gossipcache.errors import UsageError
-from gossipcache.ssh.destinations import list_slurm_hosts, parse_destinations, read_hostfile
+from gossipcache.ssh.destinations import (
+    expand_hosts,
+    list_slurm_hosts,
+    parse_destinations,
+    read_hostfile,
+    split_host_list,
+)
 
 
 def test_parse_destinations_combines_both_forms_without_duplicates() -> None:
@@ -36,6 +42,29 @@ def test_parse_destinations_rejects_hostile_host(host: str) -> None:
 def test_parse_destinations_rejects_incomplete_input(targets: list[str], hosts: list[str]) -> None:
     with pytest.raises(UsageError):
         parse_destinations(targets, hosts)
+
+
+@pytest.mark.parametrize(
+    ("text", "hosts"),
+    [
+        ("gpu[1-3], login", "gpu1 gpu2 gpu3 login"),
+        ("me@gpu[09-10,7].lab", "me@gpu09.lab me@gpu10.lab me@gpu7.lab"),
+        ("r[1-2]n[1-2],r1n1", "r1n1 r1n2 r2n1 r2n2"),
+        ("me@[fe80::1]", "me@fe80::1"),
+    ],
+)
+def test_host_list_expands_ranges(text: str, hosts: str) -> None:
+    assert expand_hosts(split_host_list(text)) == hosts.split()
+
+
+def test_parse_destinations_expands_range_before_the_colon() -> None:
+    assert parse_destinations(["gpu[1-2]:/[3]"], []) == [("gpu1", "/[3]"), ("gpu2", "/[3]")]
+
+
+@pytest.mark.parametrize("text", ["gpu[4-1]", "gpu[1-", "gpu[a-c]", "gpu[1-999999999]"])
+def test_host_list_rejects_invalid_range(text: str) -> None:
+    with pytest.raises(UsageError):
+        expand_hosts(split_host_list(text))
 
 
 def test_read_hostfile_returns_first_words(tmp_path: Path) -> None:
