@@ -11,6 +11,7 @@ import random
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from functools import partial
+from itertools import chain
 from typing import TypeVar
 
 from gossipcache.model.ids import NodeId
@@ -28,7 +29,10 @@ MAX_PARENTS_PER_CHILD = 5
 MAX_CANDIDATES = 64
 """How many candidate parents to sample for one assignment."""
 MAX_CHILDREN_PER_PARENT = 8
-"""Soft limit on the children of one parent, across all tasks."""
+"""Soft limit on the nodes that download from one parent, across all tasks.
+
+A node counts once, because the parent shares its upload between nodes, not between their downloads.
+"""
 FREE_SLOT_TIMEOUT_S = 2.0
 """How long a new child waits for a free slot before it is assigned an overloaded parent."""
 
@@ -67,14 +71,15 @@ class ParentAssigner:
         self._cluster = cluster
         self._holder_table = holder_table
         self._rng = rng
-        self._children_by_parent: dict[NodeId, dict[ChildSession, None]] = {}
+        self._children_by_parent: dict[NodeId, dict[NodeId, dict[ChildSession, None]]] = {}
+        """The sessions of each node that downloads from each parent."""
         self._zone_stripes: dict[tuple[SwarmKey, str], ZoneStripes] = {}
         """Keyed by swarm and zone."""
         self.scores = ParentScores()
 
     def get_children(self, parent: NodeId) -> tuple[ChildSession, ...]:
         """Return every session that downloads from `parent`."""
-        return tuple(self._children_by_parent.get(parent, ()))
+        return tuple(chain.from_iterable(self._children_by_parent.get(parent, {}).values()))
 
     def count_free_slots(self, parent: NodeId) -> int:
         """Return the number of additional children that `parent` can serve.
@@ -128,12 +133,15 @@ class ParentAssigner:
     def set_parents(self, child: ChildSession, parents: tuple[NodeId, ...]) -> None:
         """Replace a child's parents and update the reverse map."""
         for parent in child.parents:
-            children = self._children_by_parent.get(parent, {})
-            children.pop(child, None)
+            children = self._children_by_parent[parent]
+            del children[child.node_id][child]
+            if not children[child.node_id]:
+                del children[child.node_id]
             if not children:
-                self._children_by_parent.pop(parent, None)
+                del self._children_by_parent[parent]
         for parent in parents:
-            self._children_by_parent.setdefault(parent, {})[child] = None
+            children = self._children_by_parent.setdefault(parent, {})
+            children.setdefault(child.node_id, {})[child] = None
         child.parents = parents
 
     def _count_extra_parents(self, child: ChildSession, swarm: TaskSwarm, now: float) -> int:
@@ -339,15 +347,15 @@ class ParentAssigner:
     def _build_candidate(
         self, child: ChildSession, swarm: TaskSwarm, parent: NodeId, coverage: float, now: float
     ) -> ParentCandidate:
-        is_parent = parent in child.parents
+        children = self._children_by_parent.get(parent, {})
         return ParentCandidate(
             node_id=parent,
             coverage=coverage,
-            child_count=len(self._children_by_parent.get(parent, ())) - is_parent,
+            child_count=len(children) - (child.node_id in children),
             rate_bytes_s=self.scores.get_rate_bytes_s(parent),
             failure_reports=self.scores.count_failure_reports(parent, now),
             depth=swarm.get_hops_from_holder(parent),
-            is_parent=is_parent,
+            is_parent=parent in child.parents,
         )
 
 

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 import trio
@@ -49,6 +49,11 @@ SHARED_HOST_BYTES_PER_S = 1e9
 STAGGER_INTERVAL_S = 0.12
 MAX_STAGGERED_SEED_COPIES = 1.5
 MAX_WASTED_PERCENT = 1.0
+SHARD_COUNT, SHARD_PIECES, CONCURRENT_SHARDS = 8, 16, 3
+SHARD_PIECE_BYTES = 32 * 1024
+"""Large enough that a shard is not sent inline."""
+SHARD_LINK = replace(FAST_ETHERNET_LINK, piece_weight=LEAF_BYTES // SHARD_PIECE_BYTES)
+MAX_SHARD_COPIES = 1.1
 OWNER_STALL_S = 0.7
 """Long enough for the first children to fail over, and too short for a suspicion."""
 OWNER_CUT_OFF_S = 3.0
@@ -204,6 +209,39 @@ async def broadcast_owner_cut_off(ctx: ScenarioContext) -> None:
 
     await trial.run(during=cut_off_children)
     trial.check_goal(FAULT_GOAL)
+
+
+@scenario("broadcast-shards", nodes=4, light=True, profile=SHARD_LINK)
+async def broadcast_small_shards(ctx: ScenarioContext) -> None:
+    """Have all nodes fetch eight files of 16 MiB, three at a time, as the hosts of `send` do.
+
+    The last pieces of each file must not be fetched from the seed again.
+    """
+    cluster, size = ctx.cluster, SHARD_PIECES * SHARD_PIECE_BYTES
+    transfer = TransferConfig(leaf_size_bytes=SHARD_PIECE_BYTES)
+    await cluster.add_converged_nodes(ctx.nodes, schedulers=1, transfer=transfer)
+    shards = [f"shard-{number}" for number in range(SHARD_COUNT)]
+    for shard in shards:
+        await cluster.import_content(SEED_NODE, shard, size)
+    await trio.sleep(WARMUP_S)
+    started_at, seed_metrics = cluster.clock.now, cluster.node(SEED_NODE).metrics
+    sent_before = seed_metrics.value("piece_sent_bytes")
+
+    async def export_shards(name: str, pending: Iterator[str]) -> None:
+        for shard in pending:
+            await cluster.export(name, shard, timeout_s=EXPORT_TIMEOUT_S)
+
+    async with trio.open_nursery() as nursery:
+        for number in range(1, ctx.nodes):
+            pending = iter(shards)
+            for _ in range(CONCURRENT_SHARDS):
+                nursery.start_soon(export_shards, f"n{number}", pending)
+    copies = (seed_metrics.value("piece_sent_bytes") - sent_before) / (SHARD_COUNT * size)
+    bound_s = SHARD_COUNT * size * SHARD_LINK.piece_weight / SLOW_BYTES_PER_S
+    ratio = (cluster.clock.now - started_at) / bound_s
+    cluster.metrics |= {"seed copies": round(copies, 3), "ratio": round(ratio, 3)}
+    if copies > MAX_SHARD_COPIES:
+        cluster.report_violation(f"the seed uploaded {copies:.3f} copies")
 
 
 class _BroadcastTrial:

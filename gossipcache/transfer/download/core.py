@@ -85,10 +85,13 @@ PARENT_QUEUE_TIMEOUT_S = 240.0
 Without this limit, a malicious parent could occupy one of our connections forever.
 """
 SEED_SUGGESTION_TIMEOUT_S = 0.5
-"""How long to wait, with no parent delivering, before requesting unsuggested pieces from a seed.
+"""The least wait, with no parent delivering, before requesting unsuggested pieces from a seed.
 
 This must be several times the interval at which partial parents batch their `Have` messages.
 """
+MIN_LARGE_BLOB_PIECES = 256
+UNMEASURED_SUGGESTION_S = 2.0
+"""How long we assume a suggestion to take, if no parent has sent us a piece yet."""
 OVERDUE_CHECK_PIECES = 32
 """A reader stops waiting for the swarm once its piece is overtaken by one to two times this many.
 
@@ -896,16 +899,32 @@ class DownloadCore:
     # Super-seeding: a seed suggests each piece to only one child, and the children trade pieces
     # among themselves. This saves the seed from uploading everything to every child.
 
+    def _estimate_duplicate_delay_s(self) -> float:
+        """Return how long to wait before asking a seed for a piece that may be on its way.
+
+        The seed's other children need about as long for a suggestion as we do. The last pieces of
+        a large blob are not worth that wait, because their duplicates add little to the total.
+        """
+        if self._blob.piece_count >= MIN_LARGE_BLOB_PIECES:
+            return 0.0
+        measured = [parent for parent in self._parents.values() if parent.throughput.rate]
+        if not measured:
+            return UNMEASURED_SUGGESTION_S
+        seeds = [parent for parent in measured if self._picker.is_super_seeding(parent.node)]
+        size = SUGGESTION_BATCH_PIECES * self._blob.piece_size
+        fastest_s = min(parent.estimate_transfer_s(size) for parent in seeds or measured)
+        return min(fastest_s, PARENT_STALL_TIMEOUT_S)
+
     @property
     def _suggestion_timeout_s(self) -> float:
         """How long to wait for a seed's suggestions before requesting unsuggested pieces.
 
-        We do not wait for the last few pieces, because by then every parent may be a seed that
+        The last few pieces have no minimum, because by then every parent may be a seed that
         suggests them slowly.
         """
-        return (
-            SEED_SUGGESTION_TIMEOUT_S if self.missing_piece_count > SUGGESTION_BATCH_PIECES else 0.0
-        )
+        is_nearly_done = self.missing_piece_count <= SUGGESTION_BATCH_PIECES
+        min_timeout_s = 0.0 if is_nearly_done else SEED_SUGGESTION_TIMEOUT_S
+        return max(min_timeout_s, self._estimate_duplicate_delay_s())
 
     def _request_unsuggested_pieces(self, now: float) -> list[Effect]:
         """Request unsuggested pieces from super-seeding parents if no parent is delivering."""
@@ -984,6 +1003,8 @@ class DownloadCore:
         The time is when duplicating becomes worthwhile. A piece is never requested from more than
         two parents in the endgame.
         """
+        is_seed = self._picker.is_super_seeding(idle.node)
+        min_age_s = self._estimate_duplicate_delay_s() if is_seed else 0.0
         request_counts = Counter(request.index for request in self._in_flight.values())
         for request in reversed(self._in_flight.values()):
             is_single = request_counts[request.index] == 1 and request.parent is not idle
@@ -996,7 +1017,7 @@ class DownloadCore:
                 wait_s = max(
                     _ENDGAME_MIN_AGE_S, _ENDGAME_MIN_SPEEDUP * max(busy_parent_s, idle_parent_s)
                 )
-                yield 0.0 if is_slower else request.requested_at + wait_s, request
+                yield request.requested_at + max(min_age_s, 0.0 if is_slower else wait_s), request
 
     # Stall detection
 

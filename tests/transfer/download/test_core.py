@@ -17,7 +17,7 @@ from gossipcache.transfer.download.core import (
     PARENT_QUEUE_TIMEOUT_S,
     PARENT_STALL_TIMEOUT_S,
     PIPELINE_DEPTH,
-    SEED_SUGGESTION_TIMEOUT_S,
+    UNMEASURED_SUGGESTION_S,
     DownloadCore,
     InFlightRequest,
     ParentState,
@@ -471,21 +471,27 @@ def test_have_update_is_withheld_when_regular_parent_is_connected() -> None:
 
 def test_unsuggested_pieces_are_requested_after_suggestion_timeout() -> None:
     core = core_with_super_seeder()
-    assert core.next_timeout() == SEED_SUGGESTION_TIMEOUT_S
-    assert core.handle_timeout(0.0) == []
-    assert {type(effect) for effect in core.handle_timeout(SEED_SUGGESTION_TIMEOUT_S)} == {
-        FetchPiece
-    }
+    assert requested_pieces(core.handle_timeout(UNMEASURED_SUGGESTION_S - 0.1)) == []
+    assert core.next_timeout() == UNMEASURED_SUGGESTION_S
+    assert {type(effect) for effect in core.handle_timeout(UNMEASURED_SUGGESTION_S)} == {FetchPiece}
     timeout = core.next_timeout()
     assert timeout is not None
-    assert timeout > SEED_SUGGESTION_TIMEOUT_S
+    assert timeout > UNMEASURED_SUGGESTION_S
+
+
+def test_suggestion_timeout_grows_when_seed_is_slow() -> None:
+    core = core_with_super_seeder()
+    [fetch] = fetch_effects(core.handle_event(ParentHasPieces(A, 0b1), 0.0))
+    core.handle_event(PieceReceived(fetch.request_id), 1.0)
+    assert requested_pieces(core.handle_timeout(4.9)) == []
+    assert requested_pieces(core.handle_timeout(5.0))
 
 
 def test_unsuggested_pieces_are_requested_when_other_parents_queue() -> None:
     core = core_with_super_seeder(B)
     assert core.handle_event(ParentHasPieces(B, 1 << 7), 0.0) == [FetchPiece(B, 0, 7, request_id=1)]
     core.handle_event(RequestQueued(B, 1), 0.0)
-    assert len(requested_pieces(core.handle_timeout(SEED_SUGGESTION_TIMEOUT_S))) == 2
+    assert len(requested_pieces(core.handle_timeout(UNMEASURED_SUGGESTION_S))) == 2
 
 
 @pytest.mark.parametrize("trickles", [False, True])
@@ -501,16 +507,16 @@ def test_super_seeder_takes_over_when_complete_parent_stalls(
     if trickles:
         core.handle_event(BytesReceived(B, 1), late_s - 1.0)
     core.handle_timeout(late_s)
-    requested = fetch_effects(core.handle_timeout(late_s + SEED_SUGGESTION_TIMEOUT_S))
+    requested = fetch_effects(core.handle_timeout(late_s + UNMEASURED_SUGGESTION_S))
     assert {item.parent for item in requested} == {A}
 
 
 def test_unsuggested_requests_stop_when_other_parent_has_pieces() -> None:
     core = core_with_super_seeder(B)
     core.handle_timeout(0.0)
-    assert requested_pieces(core.handle_timeout(SEED_SUGGESTION_TIMEOUT_S)) == [0, 1]
-    assert core.handle_event(ParentHasPieces(B, 1 << 7), 1.0) == [FetchPiece(B, 0, 7, request_id=3)]
-    assert requested_pieces(core.handle_event(PieceReceived(1), 1.0)) == []
+    assert requested_pieces(core.handle_timeout(UNMEASURED_SUGGESTION_S)) == [0, 1]
+    assert core.handle_event(ParentHasPieces(B, 1 << 7), 3.0) == [FetchPiece(B, 0, 7, request_id=3)]
+    assert requested_pieces(core.handle_event(PieceReceived(1), 3.0)) == []
 
 
 def connected_core(*parents: NodeId, total: int = 4, present: int = 0) -> DownloadCore:
