@@ -6,20 +6,23 @@ import os
 import shlex
 import sys
 from collections.abc import Iterator
+from datetime import timedelta
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import click
 
 from gossipcache.cli.options import (
     GlobalOptions,
+    QuantityType,
     combine_decorators,
     format_examples,
     global_options,
     pattern_options,
 )
 from gossipcache.errors import Interrupted, PartialFailure, UsageError
-from gossipcache.model.results import HostStatus
-from gossipcache.model.units import escape_control_chars, format_size
+from gossipcache.model.results import HostStatus, SendSummary
+from gossipcache.model.units import escape_control_chars, format_size, parse_rate
 
 if TYPE_CHECKING:
     import rich.progress
@@ -47,6 +50,10 @@ ssh_options = combine_decorators(
     click.option("--remote-command", metavar="PATH", help="The path of gossipcache on the hosts."),
     click.option("--install", is_flag=True, help="Install this build on the hosts that lack it."),
 )
+
+
+def _parse_bwlimit(text: str) -> int:
+    return parse_rate(f"{text}KiB" if text[-1:].isdigit() else text)  # As rsync reads it.
 
 
 class _SendCommand(click.Command):
@@ -85,6 +92,12 @@ class _SendCommand(click.Command):
 @click.option("--slurm", is_flag=True, help="Send to every node of the current Slurm job.")
 @click.option("--delete", is_flag=True, help="Delete the other files under DIR/NAME.")
 @click.option("-n", "--dry-run", is_flag=True, help="List what would change in DIR instead.")
+@click.option("-v", "--verbose", is_flag=True, help="List the files that changed.")
+@click.option(
+    "--bwlimit",
+    type=QuantityType("rate", _parse_bwlimit),
+    help="Limit what this machine sends, as in 50MiB/s. A bare number means KiB/s.",
+)
 @click.option("--checksum", is_flag=True, help="Read every file, even those that seem unchanged.")
 @click.option(
     "-L", "--follow-links", is_flag=True, help="Follow symbolic links inside a directory."
@@ -112,13 +125,16 @@ def send_command(
 
     for path in paths:
         _check_local_source(path, has_destination=bool(targets))
-    table = _HostTable(is_live=sys.stderr.isatty() and not (options.quiet or options.no_progress))
+    is_live = sys.stderr.isatty() and not (options.quiet or options.no_progress)
+    table = _HostTable(is_live=is_live, dry_run=flags["dry_run"])
+    summaries: list[SendSummary] = []
     try:
         send(
             paths,
             targets,
             hosts=list_hosts(hosts, hostfile),
             progress=table.update,
+            report=summaries.append,
             warn=options.warn,
             **flags,
         )
@@ -128,7 +144,9 @@ def send_command(
         table.close()
         statuses = list(table.statuses.values())
         if statuses:
-            options.print_result({"hosts": statuses}, lambda: _format_rows(statuses))
+            summary = summaries[0] if summaries else None
+            render = partial(_format_result, statuses, summary, dry_run=flags["dry_run"])
+            options.print_result(summary or {}, render, hosts=statuses)
 
 
 def list_hosts(lists: tuple[str, ...], hostfile: str | None) -> list[str]:
@@ -169,9 +187,10 @@ def _check_local_source(path: str, *, has_destination: bool) -> None:
 class _HostTable:
     """The latest status of each host, drawn on stderr as one progress bar each if `is_live`."""
 
-    def __init__(self, *, is_live: bool) -> None:
+    def __init__(self, *, is_live: bool, dry_run: bool) -> None:
         self.statuses: dict[int, HostStatus] = {}
         self._is_live = is_live
+        self._dry_run = dry_run
         self._display: rich.progress.Progress | None = None
         self._rows: dict[int, rich.progress.TaskID] = {}
 
@@ -184,12 +203,12 @@ class _HostTable:
             self._rows[status.index] = display.add_task(status.host, total=None, outcome="")
         row = self._rows[status.index]
         if status.is_final:
-            outcome = escape_control_chars(_describe_outcome(status))
+            outcome = escape_control_chars(_describe_outcome(status, dry_run=self._dry_run))
             display.update(row, total=1, completed=int(status.error is None), outcome=outcome)
         elif status.total_bytes:
             outcome = f"{format_size(status.done_bytes)} of {format_size(status.total_bytes)}"
             display.update(row, total=status.total_bytes, completed=status.done_bytes)
-            display.update(row, outcome=outcome)
+            display.update(row, outcome=outcome + _format_pace(display.tasks[row]))
         else:
             display.update(row, outcome=status.state)
 
@@ -212,15 +231,29 @@ class _HostTable:
             self._display.stop()
 
 
-def _format_rows(statuses: list[HostStatus]) -> Iterator[str]:
+def _format_pace(row: rich.progress.Task) -> str:
+    if not row.speed or row.time_remaining is None:
+        return ""
+    return f", {format_size(row.speed)}/s, {timedelta(seconds=row.time_remaining)} left"
+
+
+def _format_result(
+    statuses: list[HostStatus], summary: SendSummary | None, *, dry_run: bool
+) -> Iterator[str]:
     width = max(len(status.host) for status in statuses)
     for status in statuses:
-        yield f"{status.host:<{width}}  {_describe_outcome(status)}"
+        yield f"{status.host:<{width}}  {_describe_outcome(status, dry_run=dry_run)}"
         for change in status.changes:
             yield f"  {change.action:<7} {change.path}"
+        unlisted_count = status.added + status.updated + status.deleted - len(status.changes)
+        if status.changes and unlisted_count:
+            yield f"  and {unlisted_count} more deleted"
+    if summary is not None and summary.size_bytes:
+        size, copies = format_size(summary.size_bytes), summary.source_bytes / summary.size_bytes
+        yield f"{size} in {summary.seconds:.1f} s; this machine sent {copies:.2f} copies"
 
 
-def _describe_outcome(status: HostStatus) -> str:
+def _describe_outcome(status: HostStatus, *, dry_run: bool) -> str:
     partial_note = f"the partial download stays in {status.partial_path}"
     if status.error is not None:
         # A host that could not delete everything has still completed its download.
@@ -238,7 +271,7 @@ def _describe_outcome(status: HostStatus) -> str:
     changes = ", ".join(f"{count} {action}" for action, count in counts.items() if count)
     if not changes:
         return "up to date"
-    if status.changes:
+    if dry_run:
         return f"would have {changes}"
     notes = " (resumed)" if status.is_resumed else ""
     if status.is_tunneled:

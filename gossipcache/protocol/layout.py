@@ -82,10 +82,8 @@ class Layout:
                 self._spans.append(span)
             self._place(file)
             span.end = self.size
-            if not is_large and span.end - span.start >= min_run_bytes:
-                rank = _compute_rank(file)
-                if rank < 2**64 // min_run_bytes:
-                    span.rank = rank
+            if not is_large and is_run_boundary(file, span.end - span.start, min_run_bytes):
+                span.rank = _compute_rank(file)
         self._pad()
 
     def choose_segments(self) -> tuple[tuple[int, int, bool], ...]:
@@ -115,6 +113,11 @@ class Layout:
             start = groups.pop().start if run.start in merged_starts else run.start
             groups.append(_Span(start, run.end, is_file=False))
         return groups
+
+
+def is_run_boundary(file: SizedFile, run_bytes: int, min_run_bytes: int) -> bool:
+    """Return whether a run ends after `file`, which is not empty and brings it to `run_bytes`."""
+    return run_bytes >= min_run_bytes and _compute_rank(file) < 2**64 // min_run_bytes
 
 
 def _compute_rank(file: SizedFile) -> int:

@@ -26,14 +26,9 @@ _STDIN, _STDOUT = 0, 1
 
 
 class SenderChannel:
-    """Exchanges messages with the sender, and ends the process soon after the sender is gone.
-
-    Attributes:
-        ended: Set when the sender has sent `Finish`, or is gone.
-    """
+    """Exchanges messages with the sender, and ends the process soon after the sender is gone."""
 
     def __init__(self) -> None:
-        self.ended = threading.Event()
         self._inbox: queue.SimpleQueue[Message] = queue.SimpleQueue()
         self._send_lock = threading.Lock()
         self.send(messages.Hello())
@@ -47,16 +42,19 @@ class SenderChannel:
                 data = data[os.write(_STDOUT, data) :]
 
     def receive(self, *kinds: type[M]) -> M:
-        """Return the next message. Raises `Interrupted` if the sender has ended the exchange."""
+        """Return the next message. A sender that is gone counts as having sent `Finish`.
+
+        Raises `Interrupted` for a `Finish` that is not among `kinds`.
+        """
         message = self._inbox.get()
+        if isinstance(message, kinds):
+            return message
         if isinstance(message, messages.Finish):
             raise Interrupted("the sender has stopped")
-        if not isinstance(message, kinds):
-            raise messages.make_unexpected_error(message)
-        return message
+        raise messages.make_unexpected_error(message)
 
     def _read_messages(self) -> None:
-        parser = messages.MessageParser()
+        parser = messages.MessageParser(messages.MAX_SENDER_LINE_BYTES)
         with suppress(OSError, ProtocolError):
             while data := self._read_before_timeout():
                 for message in parser.feed(data):
@@ -71,8 +69,6 @@ class SenderChannel:
         return os.read(_STDIN, _READ_BYTES) if is_readable else b""
 
     def _deliver(self, message: Message) -> None:
-        if isinstance(message, messages.Finish):
-            self.ended.set()
         if not isinstance(message, messages.Heartbeat):
             self._inbox.put(message)
 

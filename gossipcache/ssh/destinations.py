@@ -34,7 +34,8 @@ def parse_destinations(targets: Sequence[str], hosts: Sequence[str]) -> list[Des
     Raises:
         UsageError: A host name is invalid, or hosts or directories are missing.
     """
-    destinations, directories = [], []
+    destinations: list[Destination] = []
+    directories = []
     for target in targets:
         remote = parse_remote_path(target)
         if "\0" in target or not target:

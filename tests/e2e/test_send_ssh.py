@@ -5,11 +5,13 @@ from __future__ import annotations
 import compileall
 import json
 import os
+import shutil
 import signal
 import subprocess
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
+from itertools import permutations
 from pathlib import Path
 
 import pytest
@@ -19,6 +21,8 @@ from bench.directory_data import verify_copy
 from bench.measure import MIB
 from bench.netns import COMMAND_TIMEOUT_S, GOSSIPCACHE_COMMAND, Machine
 from bench.ssh_hosts import HOME, TEMPORARY_DIRECTORY, USER_ID, SshNetwork, create_ssh_network
+from gossipcache.ssh.broadcast import MAX_INLINE_BYTES
+from gossipcache.ssh.messages import HOST_PORT
 from tests.e2e.cluster import random_file
 
 pytestmark = pytest.mark.slow
@@ -31,6 +35,7 @@ RESUMED_BYTES = 128 * MIB
 """An interruption loses the requests in flight, which are a few MiB whatever the file's size."""
 LINK_BYTES_PER_S = 20 * MIB
 """Slow enough to interrupt a large file half-way."""
+SLOW_LINK_BYTES_PER_S = 12_500_000
 SOME_HOSTS_FAILED = 7
 EXIT_LIMIT_S, LOST_LINK_LIMIT_S = 5.0, 20.0
 
@@ -40,7 +45,8 @@ class Lab:
 
     def __init__(self, machines: SshNetwork) -> None:
         self.network, self.sender, self.hosts = machines
-        self.source = random_file(self.sender.directory / NAME, 1000)
+        # Anything smaller would travel inside SSH, and start no node.
+        self.source = random_file(self.sender.directory / NAME, MAX_INLINE_BYTES + 1)
         self.permanent_pids: set[int] = set()
         self.accept_running_processes()
 
@@ -73,6 +79,25 @@ class Lab:
         for host in hosts:
             self.network.remove_bandwidth_limit(host)
         return process
+
+    def create_model(self, shard_count: int, shard_bytes: int) -> None:
+        """Make the source a directory of shards, named 0, 1 and so on, and two small files."""
+        self.source.unlink()
+        self.source.mkdir()
+        for name in ("config.json", "README.md"):
+            random_file(self.source / name, 100)
+        for number in range(shard_count):
+            random_file(self.source / str(number), shard_bytes)
+
+    def place_files(self, host: Machine, *names: str) -> None:
+        """Give a host some files of the source, as an interrupted copy would have."""
+        host.run("mkdir", "-p", f"{DESTINATION}/{NAME}")
+        for name in names:
+            copy = shutil.copy(self.source / name, get_path(host, f"{DESTINATION}/{NAME}"))
+            os.chown(copy, USER_ID, USER_ID)
+
+    def count_sent_bytes(self) -> int:
+        return self.sender.read_traffic().sent_bytes
 
     def count_received_bytes(self) -> list[int]:
         return [host.read_traffic().received_bytes for host in self.hosts]
@@ -175,6 +200,67 @@ def test_send_leaves_only_output(lab: Lab) -> None:
 
     lab.expect_only_output(lab.hosts)
     assert [find_row(output, host) for host in lab.hosts] == ["up to date"] * 2
+
+
+@pytest.mark.parametrize("shard_bytes", [4 * MIB, 24 * MIB])
+def test_source_sends_one_copy_when_hosts_have_different_leftovers(
+    lab: Lab, shard_bytes: int
+) -> None:
+    lab.create_model(96 * MIB // shard_bytes, shard_bytes)
+    lab.place_files(lab.hosts[0], "config.json", "0")
+    lab.place_files(lab.hosts[1], "README.md")
+    lab.network.limit_bandwidth(lab.as_root(lab.sender), SLOW_LINK_BYTES_PER_S)
+
+    output = lab.send()
+
+    lab.expect_only_output(lab.hosts)
+    assert lab.count_sent_bytes() <= 1.15 * 96 * MIB
+    assert "warning" not in output
+
+
+def test_complete_host_serves_a_new_one_when_source_is_slow(lab: Lab) -> None:
+    lab.create_model(4, 48 * MIB)
+    lab.place_files(lab.hosts[0], *os.listdir(lab.source))
+    lab.network.limit_bandwidth(lab.as_root(lab.sender), SLOW_LINK_BYTES_PER_S // 10)
+
+    lab.send()
+
+    lab.expect_only_output(lab.hosts)
+    assert lab.count_sent_bytes() <= 0.15 * 4 * 48 * MIB
+
+
+@pytest.mark.parametrize("shard_bytes", [8 * MIB, 48 * MIB])
+def test_rerun_keeps_what_has_arrived_when_a_small_file_was_edited(
+    lab: Lab, shard_bytes: int
+) -> None:
+    size_bytes, lab.hosts = 192 * MIB, lab.hosts[:1]
+    lab.create_model(size_bytes // shard_bytes, shard_bytes)
+    lab.network.limit_bandwidth(lab.as_root(lab.sender), LINK_BYTES_PER_S)
+    process = lab.sender.start_process(*GOSSIPCACHE_COMMAND, *lab.build_arguments())
+    while (first_bytes := lab.count_sent_bytes()) < 0.7 * size_bytes:
+        assert process.poll() is None, process.communicate()[0]
+        time.sleep(0.01)
+    process.send_signal(signal.SIGINT)
+    process.communicate(timeout=COMMAND_TIMEOUT_S)
+    random_file(lab.source / "config.json", 200)
+
+    lab.send()
+
+    lab.expect_only_output(lab.hosts)
+    assert lab.count_sent_bytes() - first_bytes <= 0.4 * size_bytes
+
+
+def test_send_names_the_port_that_firewalled_hosts_have_to_open(lab: Lab) -> None:
+    random_file(lab.source, LARGE_BYTES)
+    lab.network.limit_bandwidth(lab.as_root(lab.sender), LINK_BYTES_PER_S)
+    for host, other in permutations(lab.hosts):
+        lab.network.block_traffic(host, other, port=HOST_PORT)
+
+    [warning] = [line for line in lab.send().splitlines() if line.startswith("warning:")]
+
+    lab.expect_only_output(lab.hosts)
+    for word in (*(host.name for host in lab.hosts), f"port {HOST_PORT}"):
+        assert word in warning
 
 
 def test_host_fails_alone_when_unreachable(lab: Lab) -> None:

@@ -211,8 +211,13 @@ def test_export_matches_rsync(daemon: EmbeddedDaemon, tmp_path: Path, seed: int)
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_send_matches_rsync(hosts: FakeHosts, tmp_path: Path, seed: int) -> None:
+@pytest.mark.parametrize("route", ["inline", "swarm"])
+def test_send_matches_rsync(
+    hosts: FakeHosts, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, route: str, seed: int
+) -> None:
     source = tmp_path / "model"
+    if route == "swarm":
+        monkeypatch.setattr("gossipcache.ssh.broadcast.MAX_INLINE_BYTES", 0)
 
     def update(options: dict[str, Any]) -> None:
         send(source, "a:data", rsh=hosts.rsh, **options)

@@ -79,6 +79,15 @@ def model(tmp_path: Path) -> Path:
     return model
 
 
+def create_files(directory: Path, count: int, size_bytes: int) -> Path:
+    """Create a directory of random files, named 00, 01 and so on."""
+    directory.mkdir(parents=True)
+    for number in range(count):
+        (directory / f"{number:02}").write_bytes(os.urandom(size_bytes))
+    time.sleep(CLOCK_TICK_NS / 10**9)
+    return directory
+
+
 def send_to_both(hosts: FakeHosts, path: Any, **options: Any) -> tuple[HostStatus, ...]:
     return send(path, "data", hosts=["a", "b"], rsh=hosts.rsh, **options)
 

@@ -12,7 +12,7 @@ from gossipcache.ssh.messages import MessageParser, encode_message
 def test_parser_skips_noise_and_joins_split_lines() -> None:
     sent: list[messages.Message] = [messages.Hello(), messages.Receiving(1)]
     data = b"Last login\n\xffWelcome!" + b"".join(map(encode_message, sent))
-    parser = MessageParser()
+    parser = MessageParser(100)
     assert [found for byte in data for found in parser.feed(bytes([byte]))] == sent
 
 
@@ -23,10 +23,9 @@ def test_parser_skips_noise_and_joins_split_lines() -> None:
 )
 def test_parser_rejects_malformed_message(payload: bytes) -> None:
     with pytest.raises(ProtocolError):
-        MessageParser().feed(b"gossipcache-message:" + payload + b"\n")
+        MessageParser(100).feed(b"gossipcache-message:" + payload + b"\n")
 
 
-def test_parser_rejects_endless_line(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(messages, "MAX_LINE_BYTES", 100)
+def test_parser_rejects_endless_line() -> None:
     with pytest.raises(ProtocolError):
-        MessageParser().feed(bytes(101))
+        MessageParser(100).feed(bytes(101))

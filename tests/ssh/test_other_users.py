@@ -11,7 +11,7 @@ import pytest
 from gossipcache import send
 from gossipcache.errors import GossipcacheError, NotPermitted, UnsupportedVersion
 from gossipcache.model.results import HostStatus
-from gossipcache.ssh.output import MIN_REUSED_BYTES
+from gossipcache.protocol.blob import LARGE_FILE_BYTES
 from tests.ssh.conftest import FakeHosts
 
 OTHER_ID = 12345
@@ -26,6 +26,7 @@ def model(tmp_path: Path) -> Path:
     model = tmp_path / "model"
     model.mkdir()
     (model / "config").write_text("one")
+    (model / "weights").write_bytes(b"x" * LARGE_FILE_BYTES)  # Without it, no node would start.
     return model
 
 
@@ -121,7 +122,6 @@ def test_files_of_any_size_get_the_group_and_acl_of_their_directory(
     output.mkdir(parents=True)
     share_with_team(hosts.a / shared)
     (output / "reference").touch()
-    (model / "weights").write_bytes(b"x" * MIN_REUSED_BYTES)
 
     send(model, "a:data", rsh=hosts.rsh)
 
