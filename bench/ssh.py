@@ -8,7 +8,11 @@ the results of a broadcast.
 
 from __future__ import annotations
 
+import os
 import shlex
+import shutil
+import signal
+import time
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -30,14 +34,18 @@ from bench.measure import (
 )
 from bench.netns import GOSSIPCACHE_COMMAND, TrafficCounters
 from bench.report import BenchmarkParams, Figure, Report
-from bench.ssh_hosts import HOME, SshNetwork, create_ssh_network
+from bench.ssh_hosts import HOME, USER_ID, SshNetwork, create_ssh_network
+from gossipcache.model.units import format_size
 
 SEND, RSYNC, TAR = "gossipcache send", "parallel rsync loop", "chained tar over SSH"
+BASELINE = "baseline's send"
 LINK_MBIT_PER_S = 100
+MAX_BASELINE_RATIO = 1.15
 SMALL_FILE_COUNT, SMALL_FILE_BYTES = 5000, 4000
 CHANGED_FILE_COUNT = 100
 _NAME = "model"
-_OUTPUT_DIRECTORIES = {SEND: "send", RSYNC: "rsync", TAR: "tar"}
+_OUTPUT_DIRECTORIES = {SEND: "send", RSYNC: "rsync", TAR: "tar", BASELINE: "baseline"}
+_BASELINE_SCRIPT = "baseline-gossipcache"
 
 _Samples = Mapping[str, Sequence[Sample]]
 
@@ -53,9 +61,38 @@ class _Testbed:
         for host in self._hosts:
             host.run("mkdir", *_OUTPUT_DIRECTORIES.values())
 
-    def limit_links(self) -> None:
+    def install_baseline(self, checkout: Path) -> None:
+        """Give each machine a script that runs another commit. The user must be able to read it."""
+        command = shlex.join(["env", f"PYTHONPATH={checkout}", *GOSSIPCACHE_COMMAND])
         for machine in self._network.machines:
-            self._network.limit_bandwidth(machine, LINK_MBIT_PER_S * 1_000_000 // 8)
+            script = machine.directory / _BASELINE_SCRIPT
+            script.write_text(f'#!/bin/sh\nexec {command} "$@"\n')
+            script.chmod(0o755)
+
+    def limit_links(self, mbit_per_s: int = LINK_MBIT_PER_S, *, only_sender: bool = False) -> None:
+        for machine in self._network.machines[: 1 if only_sender else None]:
+            self._network.limit_bandwidth(machine, mbit_per_s * 1_000_000 // 8)
+
+    def place_files(self, tool: str, names_by_host: Sequence[Sequence[str]]) -> None:
+        """Give the first hosts some of the source's files, as an interrupted copy would have."""
+        for output, names in zip(self._list_outputs(tool), names_by_host, strict=False):
+            output.mkdir()
+            for name in names:
+                shutil.copy2(self.source / name, output)
+            for path in (output, *output.iterdir()):
+                os.chown(path, USER_ID, USER_ID)
+
+    def interrupt_copy(self, tool: str, sent_bytes: float) -> None:
+        """Start a run of `tool`, and press Ctrl-C once the sender has sent `sent_bytes`."""
+        limit = self._sender.read_traffic().sent_bytes + sent_bytes
+        processes = [self._sender.start_process(*words) for words in self._build_commands(tool)]
+        while self._sender.read_traffic().sent_bytes < limit:
+            if any(process.poll() is not None for process in processes):
+                raise RuntimeError(f"{tool} ended before it could be interrupted")
+            time.sleep(0.02)
+        for process in processes:
+            process.send_signal(signal.SIGINT)
+            process.wait()
 
     def time_update(self, tool: str) -> Sample:
         """Time one run of `tool` over its earlier outputs, and verify them."""
@@ -86,9 +123,12 @@ class _Testbed:
     def _build_commands(self, tool: str) -> list[list[str]]:
         names = [host.name for host in self._hosts]
         directory = f"{HOME}/{_OUTPUT_DIRECTORIES[tool]}"
+        arguments = ["send", "-q", _NAME, "--hosts", ",".join(names), "--to", directory]
         if tool == SEND:
-            destination = ["--hosts", ",".join(names), "--to", directory]
-            return [[*GOSSIPCACHE_COMMAND, "send", "-q", _NAME, *destination]]
+            return [[*GOSSIPCACHE_COMMAND, *arguments]]
+        if tool == BASELINE:
+            script = f"{HOME}/{_BASELINE_SCRIPT}"
+            return [[script, *arguments, "--remote-command", script]]
         if tool == RSYNC:
             return [["rsync", "-a", _NAME, f"{name}:{directory}"] for name in names]
         unpack = shlex.join(["tar", "-xC", directory])
@@ -100,7 +140,10 @@ class _Testbed:
 def _create_testbed(job: BenchmarkParams, host_count: int) -> Iterator[_Testbed]:
     directory = job.directory / "machines"
     with create_ssh_network(directory, host_count) as machines:
-        yield _Testbed(machines)
+        testbed = _Testbed(machines)
+        if job.baseline is not None:
+            testbed.install_baseline(job.baseline)
+        yield testbed
     data.remove(directory)
 
 
@@ -139,8 +182,93 @@ def _measure_broadcast(
     figures = _summarize_times(case, samples, min_rsync_speedup=min_rsync_speedup)
     tar_ratio = 1 / compute_speedup(samples, SEND, TAR)
     figures.append(Figure(f"{case}: duration against tar", tar_ratio, "times", None, max_tar_ratio))
-    for tool in contenders:
-        copies = median(sender.sent_bytes for sender, *_ in testbed.traffic[tool]) / size_bytes
+    return figures + _summarize_copies(case, testbed, size_bytes, max_copies)
+
+
+def _measure_used_hosts(
+    job: BenchmarkParams,
+    *,
+    case: str,
+    host_count: int,
+    prepare: Callable[[_Testbed, str], None],
+    max_copies: float,
+    sender_mbit_per_s: int = LINK_MBIT_PER_S,
+) -> list[Figure]:
+    """Count what the source sends of a model, after `prepare` has given the hosts some of it."""
+    size_bytes = _scale(job, 192 * MIB)
+    with _create_testbed(job, host_count) as testbed:
+        data.create_model(testbed.source, size_bytes)
+        (testbed.source / "README.md").write_text("hello\n")
+        testbed.limit_links(sender_mbit_per_s, only_sender=True)
+
+        def prepare_and_copy(tool: str) -> Sample:
+            prepare(testbed, tool)
+            return testbed.time_copy(tool)
+
+        contenders = {tool: partial(prepare_and_copy, tool) for tool in (SEND, RSYNC)}
+        warm_bytes = 2 * host_count * size_bytes
+        samples = run_interleaved(
+            contenders, job.runs, job.log, warm_bytes=warm_bytes, warm_up=False
+        )
+    figures = _summarize_times(case, samples)
+    return figures + _summarize_copies(case, testbed, size_bytes, max_copies)
+
+
+def _place_leftovers(testbed: _Testbed, tool: str) -> None:
+    testbed.place_files(tool, [["config.json"], ["README.md"]])
+
+
+def _complete_two_hosts(testbed: _Testbed, tool: str) -> None:
+    testbed.place_files(tool, [os.listdir(testbed.source)] * 2)
+
+
+def _interrupt_and_edit(testbed: _Testbed, tool: str) -> None:
+    size_bytes = sum(path.stat().st_size for path in data.walk_files(testbed.source))
+    testbed.interrupt_copy(tool, 0.7 * size_bytes)
+    data.edit_config(testbed.source)
+
+
+def _measure_one_line(job: BenchmarkParams) -> list[Figure]:
+    with _create_testbed(job, 1) as testbed:
+        data.create_model(testbed.source, _scale(job, 192 * MIB))
+
+        def edit_and_update(tool: str) -> Sample:
+            data.edit_config(testbed.source)
+            return testbed.time_update(tool)
+
+        # The warm-up round makes the first copies.
+        samples = _time_tools(job, edit_and_update, (SEND, RSYNC))
+    case, ratio = "one line changed on 1 host", 1 / compute_speedup(samples, SEND, RSYNC)
+    figure = Figure(f"{case}: duration against rsync", ratio, "times", at_most=3.5)
+    return [*_summarize_times(case, samples), figure]
+
+
+def _measure_many_files(
+    job: BenchmarkParams, *, nominal_count: int, file_bytes: int, mbit_per_s: int
+) -> list[Figure]:
+    file_count = max(1, _scale(job, nominal_count))
+    size_bytes = file_count * file_bytes
+    with _create_testbed(job, 3) as testbed:
+        for number in range(file_count):
+            path = testbed.source / str(number // data.FILES_PER_DIRECTORY) / str(number)
+            path.parent.mkdir(parents=True, exist_ok=True)
+            path.write_bytes(os.urandom(file_bytes))
+        testbed.limit_links(mbit_per_s)
+        samples = _time_tools(job, testbed.time_copy, _add_baseline(job, SEND, RSYNC), size_bytes)
+    case = f"{file_count} files of {format_size(file_bytes)} to 3 hosts at {mbit_per_s} Mbit/s"
+    return _summarize_times(case, samples) + _summarize_copies(case, testbed, size_bytes, None)
+
+
+def _add_baseline(job: BenchmarkParams, *tools: str) -> Sequence[str]:
+    return tools if job.baseline is None else (*tools, BASELINE)
+
+
+def _summarize_copies(
+    case: str, testbed: _Testbed, size_bytes: int, max_copies: float | None
+) -> list[Figure]:
+    figures = []
+    for tool, runs in testbed.traffic.items():
+        copies = median(sender.sent_bytes for sender, *_ in runs) / size_bytes
         goal = max_copies if tool == SEND else None
         figures.append(Figure(f"{case}: source's upload, {tool}", copies, "copies", at_most=goal))
     return figures
@@ -150,7 +278,8 @@ def _measure_large_file(job: BenchmarkParams) -> list[Figure]:
     size_bytes = _scale(job, 4096 * MIB)
     with _create_testbed(job, 1) as testbed:
         write_random_file(testbed.source, size_bytes)
-        samples = _time_tools(job, testbed.time_copy, (SEND, RSYNC, TAR), size_bytes)
+        tools = _add_baseline(job, SEND, RSYNC, TAR)
+        samples = _time_tools(job, testbed.time_copy, tools, size_bytes)
     case = f"{size_bytes / MIB:g} MiB to 1 host, unlimited"
     return _summarize_times(case, samples, min_rsync_speedup=1.0)
 
@@ -226,6 +355,10 @@ def _summarize_times(
         figures.append(Figure(f"{case}: {tool}", median(times_s), unit, at_most=goal))
     speedup = compute_speedup(samples, SEND, RSYNC)
     figures.append(Figure(f"{case}: speedup over rsync", speedup, "times", min_rsync_speedup))
+    if BASELINE in samples:
+        ratio = 1 / compute_speedup(samples, SEND, BASELINE)
+        name = f"{case}: duration against the baseline"
+        figures.append(Figure(name, ratio, "times", at_most=MAX_BASELINE_RATIO))
     return figures
 
 
@@ -235,6 +368,35 @@ _MEASURE_PART: Mapping[str, Callable[[BenchmarkParams], list[Figure]]] = {
     ),
     "four-hosts": partial(
         _measure_broadcast, host_count=4, nominal_mib=128, max_tar_ratio=1.3, max_copies=1.15
+    ),
+    "leftovers": partial(
+        _measure_used_hosts,
+        case="3 hosts with different leftovers",
+        host_count=3,
+        prepare=_place_leftovers,
+        max_copies=1.15,
+    ),
+    "new-host": partial(
+        _measure_used_hosts,
+        case="a new host beside 2 complete ones, source at 20 Mbit/s",
+        host_count=3,
+        prepare=_complete_two_hosts,
+        max_copies=0.15,
+        sender_mbit_per_s=20,
+    ),
+    "rerun": partial(
+        _measure_used_hosts,
+        case="a rerun after Ctrl-C at 70 % and an edit",
+        host_count=1,
+        prepare=_interrupt_and_edit,
+        max_copies=0.4,
+    ),
+    "one-line": _measure_one_line,
+    "many-shards": partial(
+        _measure_many_files, nominal_count=60, file_bytes=16 * MIB, mbit_per_s=500
+    ),
+    "small-files": partial(
+        _measure_many_files, nominal_count=20_000, file_bytes=10_000, mbit_per_s=500
     ),
     "large-file": _measure_large_file,
     "unchanged": _measure_unchanged_model,
