@@ -123,8 +123,8 @@ def send_command(
     """
     from gossipcache.ssh.sender import send
 
-    for path in paths:
-        _check_local_source(path, has_destination=bool(targets))
+    for position, path in enumerate(paths):
+        _check_local_source(path, may_be_destination=position > 0 and not targets)
     is_live = sys.stderr.isatty() and not (options.quiet or options.no_progress)
     table = _HostTable(is_live=is_live, dry_run=flags["dry_run"])
     summaries: list[SendSummary] = []
@@ -158,7 +158,7 @@ def list_hosts(lists: tuple[str, ...], hostfile: str | None) -> list[str]:
     return expand_hosts(patterns)
 
 
-def _check_local_source(path: str, *, has_destination: bool) -> None:
+def _check_local_source(path: str, *, may_be_destination: bool) -> None:
     """Raise `UsageError` for `-`, and for the `HOST:PATH` that rsync takes as an argument."""
     from gossipcache.ssh.destinations import parse_remote_path
 
@@ -169,7 +169,7 @@ def _check_local_source(path: str, *, has_destination: bool) -> None:
     remote = parse_remote_path(path)
     if remote is None or os.path.lexists(path):
         return
-    if not has_destination:
+    if may_be_destination:
         raise UsageError(
             f"cannot send {path}: it does not exist", f"if it is the destination, use --to {path}"
         )
@@ -177,6 +177,8 @@ def _check_local_source(path: str, *, has_destination: bool) -> None:
     remote_path = remote.directory.removeprefix("~/") or "."
     typed = click.get_current_context().meta[_TYPED_ARGUMENTS_KEY]
     arguments = [remote_path if word == path else word for word in typed]
+    if "--to" not in typed and len(typed) > 1 and parse_remote_path(arguments[-1]):
+        arguments.insert(-1, "--to")  # rsync takes the destination as its last argument.
     command = shlex.join(["gossipcache", "send", *arguments])
     raise UsageError(
         f"cannot send {path}: the source must be on this machine",

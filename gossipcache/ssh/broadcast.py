@@ -16,16 +16,17 @@ import trio
 from msgspec.structs import replace
 
 from gossipcache.errors import GossipcacheError, ProtocolError, SourceChanged
-from gossipcache.model.results import HostStatus, SendSummary
+from gossipcache.model.ids import derive_node_id
+from gossipcache.model.results import FileChange, HostStatus, SendSummary
 from gossipcache.ssh import messages
 from gossipcache.ssh.destinations import Destination
 from gossipcache.ssh.external_file import ExternalFile
-from gossipcache.ssh.failures import describe_failure
+from gossipcache.ssh.failures import describe_failure, raise_first_failure
 from gossipcache.ssh.launcher import MAX_CONCURRENT_LOGINS, HostConnection, Launcher
 from gossipcache.ssh.parts import Demand, PartList, PublishedBlob
 from gossipcache.ssh.sharing import HostTraffic, find_separated_hosts
 from gossipcache.ssh.source import Source
-from gossipcache.system.concurrency import unwrap_single_error
+from gossipcache.system.filesystem import decode_path
 
 if TYPE_CHECKING:
     from gossipcache.ssh.cluster import TemporaryCluster
@@ -119,9 +120,10 @@ class Broadcast:
         needed: set[int] = set()
         traffic = []
         for host in self._hosts:
-            if host.attempt is None or host.status.error:
+            if host.attempt is None:
                 continue
-            needed.update(host.attempt.plan.needed)
+            if host.status.error is None:
+                needed.update(host.attempt.plan.needed)
             if host.attempt.traffic is not None:
                 traffic.append(host.attempt.traffic)
         swarm_bytes = 0 if self._cluster is None else self._cluster.count_sent_bytes()
@@ -129,7 +131,7 @@ class Broadcast:
             size_bytes=self._source.measure(needed),
             source_bytes=self._inline_bytes + swarm_bytes,
             seconds=seconds,
-            separated_hosts=find_separated_hosts(traffic),
+            separated_hosts=find_separated_hosts(traffic, swarm_bytes),
         )
 
     async def _serve_host(self, host: _Host) -> None:
@@ -159,7 +161,7 @@ class Broadcast:
                 connection = await stack.enter_async_context(connecting)
                 await connection.receive(messages.Hello)
             await self._compare(host, connection)
-            try:
+            with raise_first_failure():
                 async with trio.open_nursery() as nursery:
                     if host.attempt is not None:
                         nursery.start_soon(self._send_offers, host, host.attempt)
@@ -168,8 +170,6 @@ class Broadcast:
                     for other in self._hosts:  # They may be downloading from this one.
                         await other.finished.wait()
                     nursery.cancel_scope.cancel()
-            except BaseExceptionGroup as group:
-                raise unwrap_single_error(group) from None
             await connection.finish()
 
     async def _install(self, host: _Host) -> None:
@@ -252,7 +252,9 @@ class Broadcast:
                     host.update(partial_path=os.fsdecode(partial_path))
                     cluster = await self._start_cluster()
                     await attempt.connection.send(cluster.admit(public_key))
-                    attempt.traffic = HostTraffic(host.destination.host, public_key)
+                    attempt.traffic = HostTraffic(
+                        host.destination.host, derive_node_id(public_key).hex()
+                    )
                     attempt.joined.set()
                 case messages.Receiving(done_bytes):  # It may need only some files of a pack.
                     host.update(done_bytes=min(done_bytes, host.status.total_bytes))
@@ -263,15 +265,15 @@ class Broadcast:
 
     def _complete(self, host: _Host, attempt: _Attempt, done: messages.Done) -> None:
         if attempt.traffic is not None:
-            attempt.traffic.record_download(attempt.demand.downloads, done)
+            attempt.traffic.done = done
         inline_bytes = self._source.measure(file.position for file in attempt.plan.inline_files)
         host.update(
             state="done",
             added=done.added,
             updated=done.updated,
             deleted=done.deleted,
-            changes=done.changes,
-            network_bytes=inline_bytes + done.network_bytes,
+            changes=tuple(FileChange(action, decode_path(path)) for action, path in done.changes),
+            network_bytes=inline_bytes + sum(done.part_bytes.values()),
             is_resumed=done.is_resumed,
             is_tunneled=done.is_tunneled,
         )

@@ -2,17 +2,31 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 
 from gossipcache.errors import GossipcacheError, PartialFailure, from_code, normalize_error
 from gossipcache.model.results import ErrorReport
 from gossipcache.model.units import format_count
+from gossipcache.system.concurrency import leaf_exceptions
 
 
 def describe_failure(exception: GossipcacheError | OSError) -> ErrorReport:
     """Return the form in which a host's status holds its error."""
     error = normalize_error(exception)
     return ErrorReport(error.code, error.message, error.hint)
+
+
+@contextmanager
+def raise_first_failure() -> Iterator[None]:
+    """Raise only the first of a nursery's errors, since several tasks often fail for one cause."""
+    try:
+        yield
+    except BaseExceptionGroup as group:
+        errors = leaf_exceptions(group)
+        if len(errors) == 1 or all(isinstance(item, GossipcacheError | OSError) for item in errors):
+            raise errors[0] from None
+        raise
 
 
 def raise_failures(action: str, outcomes: Sequence[tuple[str, ErrorReport | None]]) -> None:

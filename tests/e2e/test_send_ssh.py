@@ -223,7 +223,7 @@ def test_complete_host_serves_a_new_one_when_source_is_slow(lab: Lab) -> None:
     lab.place_files(lab.hosts[0], *os.listdir(lab.source))
     lab.network.limit_bandwidth(lab.as_root(lab.sender), SLOW_LINK_BYTES_PER_S // 10)
 
-    lab.send()
+    lab.send("--times")  # This also updates the files of the complete host.
 
     lab.expect_only_output(lab.hosts)
     assert lab.count_sent_bytes() <= 0.15 * 4 * 48 * MIB
@@ -250,8 +250,22 @@ def test_rerun_keeps_what_has_arrived_when_a_small_file_was_edited(
     assert lab.count_sent_bytes() - first_bytes <= 0.4 * size_bytes
 
 
+def test_obsolete_download_makes_room_when_disk_is_nearly_full(lab: Lab) -> None:
+    lab.hosts = lab.hosts[:1]
+    lab.mount_disk(lab.hosts[0], RESUMED_BYTES + 8 * MIB)
+    process = lab.start_large_transfer(RESUMED_BYTES)
+    process.send_signal(signal.SIGINT)
+    process.communicate(timeout=COMMAND_TIMEOUT_S)
+    random_file(lab.source, RESUMED_BYTES - 1)
+
+    lab.send()
+
+    lab.expect_only_output(lab.hosts)
+
+
 def test_send_names_the_port_that_firewalled_hosts_have_to_open(lab: Lab) -> None:
     random_file(lab.source, LARGE_BYTES)
+    os.truncate(lab.source, LARGE_BYTES + 2 * MIB)  # Zeros are not downloaded.
     lab.network.limit_bandwidth(lab.as_root(lab.sender), LINK_BYTES_PER_S)
     for host, other in permutations(lab.hosts):
         lab.network.block_traffic(host, other, port=HOST_PORT)
