@@ -12,6 +12,7 @@ from __future__ import annotations
 import os
 import shutil
 import subprocess
+import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
@@ -77,6 +78,14 @@ def create_ssh_network(directory: Path, host_count: int) -> Iterator[SshNetwork]
             _start_sshd(machine)
         sender, *hosts = map(_switch_to_user, network.machines)
         yield SshNetwork(network, sender, hosts)
+
+
+def hide_installation(network: Network, host: Machine) -> None:
+    """Make `host` a machine that has neither our package nor the Python that runs it."""
+    as_root = next(machine for machine in network.machines if machine.name == host.name)
+    for directory in (Path(sys.prefix), Path(sys.base_prefix), Path(__file__).resolve().parents[1]):
+        if not directory.is_relative_to("/usr"):
+            as_root.run("mount", "-t", "tmpfs", "-o", "mode=755", "none", directory)
 
 
 def _write_client_files(directory: Path, network: Network) -> None:

@@ -10,30 +10,38 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from gossipcache.cli.options import GlobalOptions, format_examples, global_options
-from gossipcache.cli.send import list_hosts, ssh_options
+from gossipcache.cli.send import list_hosts, report_installations, ssh_options
 from gossipcache.errors import GossipcacheError, Interrupted
-from gossipcache.model.units import escape_control_chars
+from gossipcache.model.units import escape_control_chars, format_size
 
 if TYPE_CHECKING:
     from gossipcache.ssh.enrollment import MemberStatus
 
 
 @click.command(
-    "add", epilog=format_examples("cluster add gpu2 gpu3", "cluster add --hostfile hosts --install")
+    "add", epilog=format_examples("cluster add gpu2 gpu3", "cluster add --hostfile hosts --upgrade")
 )
 @click.argument("hosts", metavar="HOST...", nargs=-1)
 @ssh_options
+@click.option("--upgrade", is_flag=True, help="Restart the nodes that run another build.")
 @global_options
 def add_command(
-    options: GlobalOptions, /, hosts: tuple[str, ...], hostfile: str | None, **flags: Any
+    options: GlobalOptions,
+    /,
+    hosts: tuple[str, ...],
+    hostfile: str | None,
+    install: bool,
+    upgrade: bool,
+    **flags: Any,
 ) -> None:
     """Add machines to the cluster over SSH.
 
     Each host becomes a trusted member whose node starts at boot. If this machine has no cluster,
-    one is created first. SSH must work without a prompt. A host in another cluster is refused.
+    one is created first. SSH must work without a prompt, and gossipcache copies itself to a host
+    that lacks it. A host in another cluster is refused.
 
-    With --install, members that run another build are upgraded, one at a time, and keep their
-    files. The exit code is 7 if only some hosts fail.
+    With --upgrade, members restart one at a time, and keep their files. The exit code is 7 if only
+    some hosts fail.
     """
     from rich.console import Console
     from rich.live import Live
@@ -41,14 +49,16 @@ def add_command(
 
     from gossipcache.ssh.enrollment import Enrollment, MemberStatus
     from gossipcache.ssh.failures import raise_failures
+    from gossipcache.ssh.install import Installer
     from gossipcache.ssh.launcher import Launcher
     from gossipcache.system.signals import run_interruptibly
 
     statuses = [MemberStatus(host) for host in list_hosts(hosts, hostfile)]
     if not statuses:
         raise click.UsageError("missing argument HOST")
-    _prepare_local_node(options)
-    enrollment = Enrollment(options.connect(), Launcher(**flags))
+    is_founder = _prepare_local_node(options)
+    installer = Installer(Launcher(**flags), may_install=install)
+    enrollment = Enrollment(options.connect(), installer, upgrade=upgrade)
 
     def render() -> Text:
         return Text("\n".join(map(escape_control_chars, _format_rows(statuses))))
@@ -60,15 +70,23 @@ def add_command(
             run_interruptibly(partial(enrollment.run, statuses))
     except KeyboardInterrupt:
         raise Interrupted("interrupted", "run the same command again to continue") from None
+    report_installations(options, statuses)
     options.print_result({"hosts": statuses}, lambda: _format_rows(statuses))
     for status in statuses:
+        if status.profile:
+            options.notify(f"{status.host}: added ~/.local/bin to the PATH in {status.profile}")
         if status.warning:
             options.warn(f"{status.host}: {status.warning}")
+    if is_founder and all(status.error for status in statuses):
+        options.notify(
+            "no host has joined, but this machine's node keeps running;"
+            " to undo that, run 'gossipcache node disable' and 'gossipcache cluster leave'"
+        )
     raise_failures("add", [(status.host, status.error) for status in statuses])
 
 
-def _prepare_local_node(options: GlobalOptions) -> None:
-    """Make sure that this machine is a running member of a cluster."""
+def _prepare_local_node(options: GlobalOptions) -> bool:
+    """Make sure that this machine is a running member, and return whether its cluster is new."""
     from gossipcache.home.system_node import has_system_node
     from gossipcache.ssh.member import is_outdated, run_command
 
@@ -76,7 +94,7 @@ def _prepare_local_node(options: GlobalOptions) -> None:
     if is_outdated(options.home) and options.home.is_member():
         options.warn("this machine's node runs another build", "run 'gossipcache node restart'")
     if options.home.is_member() or has_system_node(options.home):
-        return
+        return False
     # A separate process holds the enrollment lock only briefly. This machine may be a host too.
     run_here = partial(run_command, *(["--home", options.home_path] if options.home_path else []))
     recovery = run_here("cluster", "init")["recovery_file"]
@@ -85,6 +103,7 @@ def _prepare_local_node(options: GlobalOptions) -> None:
         options.notify(f"this machine starts at boot ({run_here('node', 'enable')['method']})")
     except GossipcacheError as error:
         options.warn(error.message, error.hint)
+    return True
 
 
 def _format_rows(statuses: Sequence[MemberStatus]) -> Iterator[str]:
@@ -93,6 +112,8 @@ def _format_rows(statuses: Sequence[MemberStatus]) -> Iterator[str]:
         row = f"{status.host:<{width}}  {status.state}"
         if status.error:
             row += f"  {status.error.message}"
+        elif status.state == "installing" and status.total_bytes:
+            row += f", {format_size(status.sent_bytes)} of {format_size(status.total_bytes)}"
         elif status.boot_method:
             row += f"; starts at boot ({status.boot_method})"
         yield row

@@ -19,6 +19,7 @@ from gossipcache.errors import GossipcacheError, TimedOut
 from gossipcache.home.directory import Home
 from gossipcache.home.host import is_on_network_file_system
 from gossipcache.model.results import BootMethod
+from gossipcache.system.build import protect_copy
 
 COMMAND_TIMEOUT_S = 30.0
 _UNIT_TEMPLATE = """\
@@ -51,6 +52,7 @@ class BootEntry:
 
     def install(self) -> BootMethod:
         """Write the entry, replacing any earlier one, and return the method that it uses."""
+        protect_copy(f"boot-{self.name}")
         # Every host that shares the directory would run the unit, whereas a crontab is local.
         if not is_on_network_file_system(self._unit_path) and _enable_lingering():
             self._write_unit()

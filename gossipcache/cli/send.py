@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import shlex
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from datetime import timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -22,10 +22,19 @@ from gossipcache.cli.options import (
 )
 from gossipcache.errors import Interrupted, PartialFailure, UsageError
 from gossipcache.model.results import HostStatus, SendSummary
-from gossipcache.model.units import escape_control_chars, format_size, parse_rate
+from gossipcache.model.units import (
+    MAX_NAMES_IN_MESSAGE,
+    escape_control_chars,
+    format_size,
+    format_truncated_list,
+    parse_rate,
+)
+from gossipcache.system.build import BUILDS_DIRECTORY
 
 if TYPE_CHECKING:
     import rich.progress
+
+    from gossipcache.ssh.enrollment import MemberStatus
 
 _TYPED_ARGUMENTS_KEY = "gossipcache.send.arguments"
 _RSYNC_HINTS = {
@@ -48,7 +57,13 @@ ssh_options = combine_decorators(
         "-e", "--rsh", default="ssh", metavar="COMMAND", help="Use this command instead of ssh."
     ),
     click.option("--remote-command", metavar="PATH", help="The path of gossipcache on the hosts."),
-    click.option("--install", is_flag=True, help="Install this build on the hosts that lack it."),
+    click.option(
+        "--no-install",
+        "install",
+        flag_value=False,
+        default=True,
+        help="Fail on the hosts that lack this build, instead of copying it there.",
+    ),
 )
 
 
@@ -117,9 +132,8 @@ def send_command(
     """Copy files or directories to other machines, without a cluster.
 
     Each PATH is written to DIR/NAME on every host, where NAME is its last component. SSH must work
-    without a prompt. A host receives only the files that differ, and passes them on to the other
-    hosts. Nothing keeps running afterwards. If the transfer is interrupted, run the same command
-    again to resume. The exit code is 7 if only some hosts fail, or if a file changed meanwhile.
+    without a prompt, and gossipcache copies itself to a host that lacks it. A host receives only
+    the files that differ, and passes them on to the others. Run the same command again to resume.
     """
     from gossipcache.ssh.sender import send
 
@@ -143,6 +157,7 @@ def send_command(
     finally:
         table.close()
         statuses = list(table.statuses.values())
+        report_installations(options, statuses)
         if statuses:
             summary = summaries[0] if summaries else None
             render = partial(_format_result, statuses, summary, dry_run=flags["dry_run"])
@@ -156,6 +171,19 @@ def list_hosts(lists: tuple[str, ...], hostfile: str | None) -> list[str]:
     if hostfile:
         patterns += read_hostfile(hostfile)
     return expand_hosts(patterns)
+
+
+def report_installations(
+    options: GlobalOptions, statuses: Sequence[HostStatus | MemberStatus]
+) -> None:
+    """Say where this command has left a copy of gossipcache, and how to remove it."""
+    sizes = {status.host: status.install_bytes for status in statuses if status.install_bytes}
+    if not sizes:
+        return
+    hosts = format_truncated_list(list(sizes), MAX_NAMES_IN_MESSAGE)
+    size = format_size(sum(sizes.values()))
+    options.notify(f"installed gossipcache in ~/{BUILDS_DIRECTORY} on {hosts} ({size} sent)")
+    options.notify(f"to remove it when no node runs there: ssh HOST rm -r {BUILDS_DIRECTORY}")
 
 
 def _check_local_source(path: str, *, may_be_destination: bool) -> None:
@@ -209,10 +237,12 @@ class _HostTable:
             display.update(row, total=1, completed=int(status.error is None), outcome=outcome)
         elif status.total_bytes:
             outcome = f"{format_size(status.done_bytes)} of {format_size(status.total_bytes)}"
+            if status.state == "installing":
+                outcome = f"installing, {outcome}"
             display.update(row, total=status.total_bytes, completed=status.done_bytes)
             display.update(row, outcome=outcome + _format_pace(display.tasks[row]))
         else:
-            display.update(row, outcome=status.state)
+            display.reset(row, outcome=status.state)  # The data has a speed of its own.
 
     def _start_display(self) -> rich.progress.Progress:
         from rich.console import Console
@@ -260,13 +290,15 @@ def _describe_outcome(status: HostStatus, *, dry_run: bool) -> str:
     if status.error is not None:
         # A host that could not delete everything has still completed its download.
         is_written = status.error.code == PartialFailure.code
-        if status.done_bytes and not is_written:
+        if status.partial_path and status.done_bytes and not is_written:
             return f"failed  {status.error.message}; {partial_note}"
         return f"failed  {status.error.message}"
     if status.state == "receiving":
         return f"stopped  {partial_note}"
     if not status.is_final:
         return "stopped"
+    if status.needs_install:
+        return "would install gossipcache, without which it cannot compare the files"
     if status.shared_with:
         return f"done    shares its directory with {status.shared_with}"
     counts = {"added": status.added, "updated": status.updated, "deleted": status.deleted}

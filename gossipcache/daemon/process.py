@@ -18,6 +18,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
+from zlib import crc32
 
 import trio
 
@@ -31,7 +32,7 @@ from gossipcache.home.directory import Home, RunMode, RunningNode
 from gossipcache.home.settings import Settings
 from gossipcache.node.node import Node
 from gossipcache.requests import StopRequest
-from gossipcache.system.build import compute_build_id
+from gossipcache.system.build import compute_build_id, protect_copy
 from gossipcache.system.concurrency import run_and_log_errors, supervise, unwrap_single_error
 from gossipcache.system.daemonize import detach, find_low_hard_limits, raise_open_file_limit
 
@@ -202,6 +203,7 @@ async def _serve_until_stopped(
                 gateway=gateway_address,
                 metrics=metrics_address,
             )
+            protect_copy(f"node-{crc32(bytes(home.path)):08x}")
             running = RunningNode(os.getpid(), mode, ready, settings.to_json(), compute_build_id())
             try:
                 home.write_running_node(running)

@@ -7,6 +7,6 @@ Start with `sender` and its `broadcast`, and with `receiver` and its `download`.
 the two sides, and `source` and `output` find out which files a host lacks. `markers` keeps a host
 from changing the source.
 
-`enrollment` and `member` are the two sides of `cluster add`, and `install` and `install_script`
-those of `--install`.
+`enrollment` and `member` are the two sides of `cluster add`, and both commands `install` a `bundle`
+on a host that lacks this build.
 """

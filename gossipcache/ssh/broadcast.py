@@ -15,13 +15,14 @@ from typing import TYPE_CHECKING
 import trio
 from msgspec.structs import replace
 
-from gossipcache.errors import GossipcacheError, ProtocolError, SourceChanged
+from gossipcache.errors import GossipcacheError, ProtocolError, SourceChanged, UnsupportedVersion
 from gossipcache.model.ids import derive_node_id
 from gossipcache.model.results import FileChange, HostStatus, SendSummary
 from gossipcache.ssh import messages
 from gossipcache.ssh.destinations import Destination
 from gossipcache.ssh.external_file import ExternalFile
 from gossipcache.ssh.failures import describe_failure, raise_first_failure
+from gossipcache.ssh.install import Installer
 from gossipcache.ssh.launcher import MAX_CONCURRENT_LOGINS, HostConnection, Launcher
 from gossipcache.ssh.parts import Demand, PartList, PublishedBlob
 from gossipcache.ssh.sharing import HostTraffic, find_separated_hosts
@@ -58,6 +59,13 @@ class _Host:
         if self.status.is_final:
             self.finished.set()
 
+    def report_upload(self, sent_bytes: int, size_bytes: int) -> None:
+        self.update(
+            state="installing",
+            done_bytes=sent_bytes,
+            total_bytes=size_bytes,
+        )
+
 
 @dataclasses.dataclass
 class _Attempt:
@@ -76,6 +84,7 @@ class Broadcast:
 
     Args:
         upload_rate: The limit on what this machine sends, in bytes per second.
+        install: Whether to copy this build to the hosts that lack it.
     """
 
     def __init__(
@@ -85,6 +94,8 @@ class Broadcast:
         launcher: Launcher,
         progress: StatusCallback,
         upload_rate: int | None,
+        *,
+        install: bool,
     ) -> None:
         self._source = source
         self._request = request
@@ -94,7 +105,9 @@ class Broadcast:
         self._reserved_port = socket.socket()
         self._reserved_port.bind(("", 0))
         self._port: int = self._reserved_port.getsockname()[1]
-        self._launcher = dataclasses.replace(launcher, tunnel_port=self._port)
+        launcher = dataclasses.replace(launcher, tunnel_port=self._port)
+        self._installer = Installer(launcher, may_install=install and not request.dry_run)
+        self._would_install = install and request.dry_run and not launcher.remote_command
         self._hosts: list[_Host] = []
         self._logins = trio.CapacityLimiter(MAX_CONCURRENT_LOGINS)
         self._source_lock = trio.Lock()
@@ -141,8 +154,10 @@ class Broadcast:
             try:
                 await self._visit_host(host)
             except (GossipcacheError, OSError) as error:
+                if isinstance(error, UnsupportedVersion) and self._would_install:
+                    host.update(state="done", needs_install=True)
                 # To a host, such a file looks corrupt or unavailable, so the error does not tell.
-                if not await trio.to_thread.run_sync(self._has_source_changed, host):
+                elif not await trio.to_thread.run_sync(self._has_source_changed, host):
                     host.update(state="failed", error=describe_failure(error))
 
     def _has_source_changed(self, host: _Host) -> bool:
@@ -155,11 +170,10 @@ class Broadcast:
         max_line_bytes = messages.compute_line_limit(self._request, self._source.listing)
         async with AsyncExitStack() as stack:
             async with self._logins:
-                if self._launcher.install:
-                    await self._install(host)
-                connecting = self._launcher.connect(host.destination.host, max_line_bytes)
+                connecting = self._installer.connect(
+                    host.destination.host, host.report_upload, max_line_bytes
+                )
                 connection = await stack.enter_async_context(connecting)
-                await connection.receive(messages.Hello)
             await self._compare(host, connection)
             with raise_first_failure():
                 async with trio.open_nursery() as nursery:
@@ -172,16 +186,11 @@ class Broadcast:
                     nursery.cancel_scope.cancel()
             await connection.finish()
 
-    async def _install(self, host: _Host) -> None:
-        from gossipcache.ssh.install import ensure_installed
-
-        launcher = dataclasses.replace(self._launcher, tunnel_port=None)
-        on_install = partial(host.update, state="installing")
-        await ensure_installed(launcher, host.destination.host, on_install)
-
     async def _compare(self, host: _Host, connection: HostConnection) -> None:
         name, directory = host.destination
-        host.update(state="comparing")
+        if host.status.state == "installing":
+            host.update(install_bytes=host.status.done_bytes)
+        host.update(state="comparing", done_bytes=0, total_bytes=0)
         request = replace(
             self._request, index=host.status.index, host=name, directory=os.fsencode(directory)
         )

@@ -1,101 +1,148 @@
-"""Install this build on a host, as a wheel that `install_script` puts into a virtualenv."""
+"""Start this build on a host, after copying it there if necessary. `bundle` packs the copy."""
 
 from __future__ import annotations
 
-import importlib.metadata
-import io
-import shlex
-import tomllib
-import zipfile
-from collections.abc import Callable
-from contextlib import suppress
-from functools import cache
-from pathlib import Path
+import os
+from collections.abc import AsyncIterator, Callable
+from contextlib import AsyncExitStack, asynccontextmanager
+from dataclasses import replace
+from typing import Literal
 
 import trio
 
-from gossipcache.errors import UnsupportedVersion
-from gossipcache.model.version import __version__
-from gossipcache.ssh import install_script, messages
-from gossipcache.ssh.launcher import VENV_PATH, Launcher
-from gossipcache.system.build import compute_build_id
+from gossipcache.errors import GossipcacheError, TimedOut, UnsupportedVersion
+from gossipcache.ssh import messages
+from gossipcache.ssh.launcher import HostConnection, Launcher, format_build_path
 
-_PACKAGE = Path(__file__).parent.parent
-_WHEEL_FILE = "Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n"
-_BOOTSTRAP = (
-    "import json, signal, sys; "
-    "signal.alarm(300); "  # A link that dies during the upload does not close stdin.
-    'request = json.loads(sys.stdin.readline().partition(":")[2]); '
-    "signal.alarm(0); "
-    'exec(request["script"])'
+UploadCallback = Callable[[int, int], None]
+"""Called with the bytes of an archive that have been sent, and with its size."""
+ArchiveKind = Literal["runtime", "source"]
+
+SETUP_TIMEOUT_S = 900.0
+"""How long a host may take after the upload, perhaps with a slow package index."""
+MAX_CAUSE_CHARS = 300
+_OTHER_ARCHITECTURE_STATUS, _SETUP_STATUS = 101, 102
+_ARCHITECTURE_SCRIPT = (
+    '[ "$(uname -m)" = {machine} ] || {{ echo "it is $(uname -m)" >&2; exit {status}; }}; '
 )
-"""Runs the script of an `Install` message."""
+_UNPACK_SCRIPT = (
+    'set -e; umask go-w; build={build}; builds=${{build%/*}}; mkdir -p "$builds"; '
+    'can_start() {{ "$1/bin/python" -I -c "import gossipcache.daemon.process, numpy"; }}; '
+    'is_intact() {{ "$build/bin/gossipcache" --version | grep -q . && can_start "$build"; }}; '
+    # A host that shares the directory may have been faster.
+    "if is_intact 2>/dev/null; then exit; fi; "
+    'draft=$(mktemp -d "$builds/draft-XXXXXX"); mkdir "$draft/new"; '
+    "trap 'cd /; rm -rf \"$draft\"' EXIT; trap 'exit 1' HUP PIPE TERM; "
+    # A link that dies during the upload does not close stdin.
+    'cd "$draft/new"; errors=$(timeout 3600 head -c {size} | tar xzmof - 2>&1) || '
+    # The last complaint of tar is only a summary.
+    '{{ echo "$errors" | grep . | head -n 1 >&2; exit 1; }}; '
+    # The end of stdin now means that the sender is gone.
+    "exec 3<&0 </dev/null; {{ cat; kill 0; }} <&3 >/dev/null 2>&1 & "
+    "[ ! -f setup ] || sh setup >&2 || exit {setup_status}; "
+    'can_start "$draft/new" || exit {setup_status}; '
+    # Copies appear and disappear by a rename, so each is complete or absent.
+    'cd "$builds"; if [ -e "$build" ] && ! is_intact; then mv "$build" "$draft/broken"; fi; '
+    'mv -T "$draft/new" "$build" || [ -d "$build" ]; '
+    # The launcher touches the copy that it starts. See also `system.build.protect_copy`.
+    "for old in $(find . -mindepth 1 -maxdepth 1 -type d -mtime +7); do "
+    '  ls -l | grep -qF -- "-> ${{old#./}}" || mv "$old" "$draft" || true; '
+    "done"
+)
+"""The whole script is a single line, because the login shell that passes it to `sh` may be csh."""
 
 
-async def ensure_installed(launcher: Launcher, host: str, on_install: Callable[[], None]) -> None:
-    """Install this build on `host` unless it has it. `on_install` is called beforehand."""
-    with suppress(UnsupportedVersion):
-        async with launcher.connect(host) as connection:
-            await connection.receive(messages.Hello)
-            return
-    on_install()
-    request = await trio.to_thread.run_sync(_build_request)
-    async with launcher.run_script(host, _build_shell_script()) as connection:
-        await connection.send(request)
-        await connection.receive(messages.Done)
+class _UnusableArchive(Exception):
+    """An archive does not work on a host, although the other kind may."""
 
 
-def _build_shell_script() -> str:
-    failure = messages.Failed(
-        UnsupportedVersion.code,
-        "cannot install gossipcache: python3 is missing",
-        "install Python 3.11 or later on the host",
-    )
-    line = messages.encode_message(failure).decode().strip()
-    venv = VENV_PATH.format(build_id=compute_build_id())
-    return (
-        f"command -v python3 >/dev/null || {{ echo {shlex.quote(line)}; exit; }}; "
-        f"exec python3 -I -c {shlex.quote(_BOOTSTRAP)} {venv}"
-    )
+class Installer:
+    """Connects to hosts. It packs each kind of archive at most once.
 
-
-@cache
-def _build_request() -> messages.Install:
-    return messages.Install(Path(install_script.__file__).read_text(), *build_wheel())
-
-
-def build_wheel() -> tuple[str, bytes]:
-    """Repack the running package, and return the file name and the content of the wheel.
-
-    The wheel has no entry points, because `install_script` writes the command itself.
+    Args:
+        may_install: Whether to copy this build to a host that lacks it.
     """
-    stem = f"gossipcache-{__version__}"
-    metadata = f"Metadata-Version: 2.1\nName: gossipcache\nVersion: {__version__}\n"
-    metadata += "".join(f"Requires-Dist: {requirement}\n" for requirement in _list_requirements())
-    buffer = io.BytesIO()
-    with zipfile.ZipFile(buffer, "w", zipfile.ZIP_DEFLATED, strict_timestamps=False) as wheel:
-        # An editable installation does not record its files, so we have to look for them.
-        for path in _PACKAGE.rglob("*"):
-            if path.is_file() and path.suffix != ".pyc":
-                wheel.write(path, path.relative_to(_PACKAGE.parent))
-        wheel.writestr(f"{stem}.dist-info/METADATA", metadata)
-        wheel.writestr(f"{stem}.dist-info/WHEEL", _WHEEL_FILE)
-        record_name = f"{stem}.dist-info/RECORD"
-        names = [*wheel.namelist(), record_name]
-        wheel.writestr(record_name, "".join(f"{name},,\n" for name in names))
-    return f"{stem}-py3-none-any.whl", buffer.getvalue()
 
+    def __init__(self, launcher: Launcher, *, may_install: bool) -> None:
+        self._launcher = launcher
+        self._may_install = may_install and not launcher.remote_command
+        self._archives: dict[ArchiveKind, bytes] = {}
+        self._pack_lock = trio.Lock()
 
-def _list_requirements() -> list[str]:
-    # The metadata of an editable installation may be older than the source.
-    with suppress(OSError, ValueError, KeyError):
-        project = tomllib.loads((_PACKAGE.parent / "pyproject.toml").read_text())["project"]
-        if project["name"] == "gossipcache":
-            return list(project["dependencies"])
-    try:
-        return importlib.metadata.requires("gossipcache") or []
-    except importlib.metadata.PackageNotFoundError:
-        raise UnsupportedVersion(
-            "cannot install gossipcache: this copy has no package metadata",
-            "install it on this machine with pip, pipx or uv",
-        ) from None
+    @asynccontextmanager
+    async def connect(
+        self,
+        host: str,
+        on_upload: UploadCallback,
+        max_line_bytes: int = messages.MAX_HOST_LINE_BYTES,
+    ) -> AsyncIterator[HostConnection]:
+        """Start `gossipcache remote` on `host` for the block, and wait for its `Hello`.
+
+        Raises `UnsupportedVersion` if the host lacks this build, and may not or cannot get it.
+        """
+        async with AsyncExitStack() as stack:
+
+            async def greet() -> HostConnection:
+                connecting = self._launcher.connect(host, max_line_bytes)
+                connection = await stack.enter_async_context(connecting)
+                await connection.receive(messages.Hello)
+                return connection
+
+            try:
+                connection = await greet()
+            except UnsupportedVersion:
+                if not self._may_install:
+                    raise
+                await stack.aclose()
+                await self._install(host, on_upload)
+                connection = await greet()
+            yield connection
+
+    async def _install(self, host: str, on_upload: UploadCallback) -> None:
+        on_upload(0, 0)
+        try:
+            await self._upload(host, "runtime", on_upload)
+        except _UnusableArchive as copy_error:
+            try:
+                await self._upload(host, "source", on_upload)
+            except _UnusableArchive as error:
+                raise UnsupportedVersion(
+                    f"cannot install gossipcache: a copy of this machine's does not run there"
+                    f" ({copy_error}), and installing from its package index failed ({error})",
+                    f"install this build on {host} yourself, and pass its path as --remote-command",
+                ) from None
+
+    async def _upload(self, host: str, kind: ArchiveKind, on_upload: UploadCallback) -> None:
+        archive = await self._pack(kind)
+        script = _UNPACK_SCRIPT.format(
+            build=format_build_path(), size=len(archive), setup_status=_SETUP_STATUS
+        )
+        if kind == "runtime":
+            machine = os.uname().machine
+            check = _ARCHITECTURE_SCRIPT.format(machine=machine, status=_OTHER_ARCHITECTURE_STATUS)
+            script = check + script
+        async with replace(self._launcher, tunnel_port=None).run_script(host, script) as connection:
+            await connection.upload(archive, lambda sent: on_upload(sent, len(archive)))
+            status, stderr = await connection.wait_for_exit(SETUP_TIMEOUT_S)
+        if status is None:
+            raise TimedOut("cannot install gossipcache: timed out", f"check the load on {host}")
+        cause = stderr[-1][:MAX_CAUSE_CHARS] if stderr else f"exit status {status}"
+        if status in (_OTHER_ARCHITECTURE_STATUS, _SETUP_STATUS):
+            raise _UnusableArchive(cause)
+        if status:
+            raise GossipcacheError(
+                f"cannot install gossipcache: {cause}",
+                f"check that {host} has tar and gzip, and 200 MB of space in your home directory",
+            )
+
+    async def _pack(self, kind: ArchiveKind) -> bytes:
+        from gossipcache.ssh import bundle
+
+        async with self._pack_lock:
+            if kind not in self._archives:
+                pack = bundle.pack_runtime if kind == "runtime" else bundle.pack_source
+                try:
+                    self._archives[kind] = await trio.to_thread.run_sync(pack)
+                except (UnsupportedVersion, OSError) as error:
+                    raise _UnusableArchive(str(error)) from error
+        return self._archives[kind]

@@ -3,26 +3,23 @@
 from __future__ import annotations
 
 import json
-import os
 import shlex
 import subprocess
 import sys
 import time
 from contextlib import suppress
-from pathlib import Path
 from typing import Any
 
-from gossipcache.errors import GossipcacheError, QuorumLost, from_code
+from gossipcache.errors import GossipcacheError, NodeUnreachable, QuorumLost, from_code
 from gossipcache.home.directory import Home, resolve_home
 from gossipcache.model.results import BootMethod
 from gossipcache.ssh import messages
 from gossipcache.ssh.channel import SenderChannel
-from gossipcache.ssh.launcher import VENV_PATH
+from gossipcache.ssh.user_command import provide_command
 from gossipcache.system.build import compute_build_id
 
 READY_TIMEOUT_S = 60.0
 _READY_INTERVAL_S = 0.5
-_COMMAND_HEADER = b"#!/bin/sh\n# Written by 'gossipcache cluster add'.\n"
 
 
 def become_member(channel: SenderChannel) -> None:
@@ -33,15 +30,19 @@ def become_member(channel: SenderChannel) -> None:
     is_running = home.find_running_node() is not None
     channel.send(messages.Membership(cluster_id, is_running, is_outdated(home)))
     request = channel.receive(messages.Enroll)
-    if request.invite:
-        run_command("join", "-", stdin=request.invite)
-    elif request.restart:
-        run_command("node", "restart")
-    boot_method, boot_warning = _enable_node(home)
-    command_warning = _write_user_command()
-    _wait_until_ready()
+    try:
+        if request.invite:
+            run_command("join", "-", stdin=request.invite)
+        elif request.restart:
+            run_command("node", "restart")
+        boot_method, boot_warning = _enable_node(home)
+        command_warning, profile = provide_command()
+        _wait_until_ready()
+    except (NodeUnreachable, QuorumLost):
+        channel.send(messages.Isolated())
+        return
     warning = "; ".join(filter(None, (boot_warning, command_warning)))
-    channel.send(messages.Enrolled(boot_method, warning))
+    channel.send(messages.Enrolled(boot_method, warning, profile))
 
 
 def is_outdated(home: Home) -> bool:
@@ -83,24 +84,3 @@ def _wait_until_ready() -> None:
             return
         time.sleep(_READY_INTERVAL_S)
     run_command("node", "ready")
-
-
-def _write_user_command() -> str:
-    """Make `~/.local/bin/gossipcache` run this build, if necessary. Return a warning or ""."""
-    path = Path.home() / ".local/bin/gossipcache"
-    is_ours = path.is_file() and path.read_bytes().startswith(_COMMAND_HEADER)
-    if Path(sys.prefix).name.startswith(compute_build_id()):  # `--install` has put us here.
-        command = VENV_PATH.format(build_id=compute_build_id()) + "/bin/gossipcache"
-    elif is_ours:
-        command = shlex.join([sys.executable, "-P", "-m", "gossipcache"])
-    else:
-        return ""
-    if os.path.lexists(path) and not is_ours:
-        return f"{path} is not ours to replace; this build is {sys.prefix}/bin/gossipcache"
-    path.parent.mkdir(parents=True, exist_ok=True)
-    # Hosts that share the directory may write at the same time.
-    draft = path.with_name(f".gossipcache-{os.urandom(8).hex()}")
-    draft.write_bytes(_COMMAND_HEADER + os.fsencode(f'exec {command} "$@"\n'))
-    draft.chmod(0o755)
-    draft.rename(path)
-    return ""

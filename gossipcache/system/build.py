@@ -1,9 +1,15 @@
-"""Tell builds of this package apart."""
+"""Tell builds of this package apart, and keep the copies of them that are in use."""
 
+import os
+import sys
+from contextlib import suppress
 from functools import cache
 from pathlib import Path
 
 from blake3 import blake3
+
+BUILDS_DIRECTORY = ".local/share/gossipcache-builds"
+"""Where `send` and `cluster add` put their copies, below a host's home directory."""
 
 
 @cache
@@ -14,3 +20,23 @@ def compute_build_id() -> str:
         hasher.update(blake3(bytes(path.relative_to(package))).digest())
         hasher.update(blake3(path.read_bytes()).digest())
     return hasher.hexdigest(8)
+
+
+def is_copy() -> bool:
+    """Return whether another machine has installed the running build here."""
+    prefix = Path(sys.prefix)
+    return prefix.parent.name == Path(BUILDS_DIRECTORY).name
+
+
+def protect_copy(user: str) -> None:
+    """Keep the running build, if it is a copy, until `user` on this host protects another.
+
+    An installation removes the old copies to which no symlink points.
+    """
+    if not is_copy():
+        return
+    link = Path(sys.prefix).with_name(f"{user}-{os.uname().nodename}")
+    with suppress(OSError):  # A node must start even on a full disk.
+        draft = link.with_name(f"{link.name}-{os.getpid()}")
+        draft.symlink_to(Path(sys.prefix).name)
+        draft.rename(link)

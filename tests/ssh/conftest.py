@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import sys
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -25,16 +24,6 @@ PATH=$PWD/../bin:$PATH
 if [ -e profile ]; then . ./profile; fi
 HOME=$PWD XDG_CACHE_HOME=$PWD/.cache exec sh -c "$3"
 """
-FAKE_UV = """\
-#!/bin/sh -e
-echo "$1" >>uv.log
-for last; do :; done
-if [ "$1" = venv ]; then exec {python} -m venv --without-pip "$last"; fi
-packages=$(echo "$(dirname "$last")"/lib/*/site-packages)
-{python} -m zipfile --extract "$last" "$packages"
-echo {dependencies} >"$packages/dependencies.pth"
-if [ -e after-pip ]; then . ./after-pip; fi
-"""
 
 
 class FakeHosts:
@@ -48,14 +37,13 @@ class FakeHosts:
         ssh.write_text(FAKE_SSH)
         ssh.chmod(0o755)
         self.rsh = str(ssh)
+        (root / "bin").mkdir()
 
-    def provide_uv(self) -> None:
-        """Let `--install` work without an index. It ends with the host's file `after-pip`."""
-        dependencies = Path(pytest.__file__).parent.parent
-        uv = self.a.parent / "bin/uv"
-        uv.parent.mkdir(exist_ok=True)
-        uv.write_text(FAKE_UV.format(python=sys.executable, dependencies=dependencies))
-        uv.chmod(0o755)
+    def provide_command(self, name: str, script: str) -> None:
+        """Put a shell script first on the `PATH` of both hosts."""
+        path = self.a.parent / "bin" / name
+        path.write_text(f"#!/bin/sh\n{script}")
+        path.chmod(0o755)
 
 
 @pytest.fixture

@@ -15,14 +15,13 @@ import pytest
 
 import gossipcache
 from gossipcache.cli.node import stop_node
-from gossipcache.errors import NotPermitted, PartialFailure, UsageError
+from gossipcache.errors import NotPermitted, PartialFailure, UnsupportedVersion, UsageError
 from gossipcache.home.directory import Home
+from gossipcache.system.build import BUILDS_DIRECTORY
 from tests.cli.test_boot import CRONTAB_SCRIPT
 from tests.ssh.conftest import FakeHosts
 
 pytestmark = pytest.mark.slow
-
-INSTALL = ("--install", "--remote-command", "/missing/gossipcache")
 
 
 class Lab:
@@ -33,10 +32,8 @@ class Lab:
         self.homes = {name: Home(self.root / name / "node") for name in ("here", "a", "b")}
         self.source = Path(gossipcache.__file__).parent.parent
         self._rsh = hosts.rsh
-        hosts.provide_uv()
-        for name, script in {"loginctl": "exit 1", "crontab": CRONTAB_SCRIPT}.items():
-            (self.root / "bin" / name).write_text(f"#!/bin/sh\n{script}")
-            (self.root / "bin" / name).chmod(0o755)
+        hosts.provide_command("loginctl", "exit 1")
+        hosts.provide_command("crontab", CRONTAB_SCRIPT)
         for name, home in self.homes.items():
             home.prepare()
             home.config_path.write_text(f'name = "{name}"\nlisten = "127.0.0.1:0"\n')
@@ -122,11 +119,8 @@ def test_add_refuses_untrusted_member_when_it_reports_no_cluster(lab: Lab) -> No
 
 def test_add_only_warns_when_host_cannot_start_at_boot(lab: Lab) -> None:
     (lab.root / "bin/crontab").write_text("#!/bin/sh\nexit 1")
-    assert lab.add("a", "b", *INSTALL) == ["joined", "joined"]
-    assert (lab.root / "a/.local/bin/gossipcache").exists()
-    lab.change_build("errors.py", "# Changed.\n")
-    rows = lab.add_and_report("a", "b", *INSTALL)
-    assert [(row["state"], row["boot_method"]) for row in rows] == [("upgraded", None)] * 2
+    rows = lab.add_and_report("a", "b")
+    assert [(row["state"], row["boot_method"]) for row in rows] == [("joined", None)] * 2
     assert all(row["warning"] for row in rows)
 
 
@@ -134,15 +128,18 @@ def test_add_upgrades_members_and_keeps_their_files(lab: Lab) -> None:
     ours, foreign = (lab.root / name / ".local/bin/gossipcache" for name in "ab")
     foreign.parent.mkdir(parents=True)
     foreign.write_text("foreign")
-    assert lab.add("a", "b", *INSTALL) == ["joined", "joined"]
+    assert lab.add("a", "b") == ["joined", "joined"]
     assert lab.run("a", "import", "-i", "file", __file__).returncode == 0
     lab.change_build("errors.py", "# Changed.\n")
-    assert lab.add("a", "b", *INSTALL) == ["upgraded", "upgraded"]
+    assert lab.add("a", exit_code=None) == [UnsupportedVersion.code]
+    assert lab.add("a", "b", "--upgrade") == ["upgraded", "upgraded"]
     running = lab.homes["a"].find_running_node()
     assert running is not None
     assert running.build_id in (lab.root / "a/crontab").read_text()
     assert running.build_id in ours.read_text()
     assert foreign.read_text() == "foreign"
+    links = filter(Path.is_symlink, (lab.root / "a" / BUILDS_DIRECTORY).iterdir())
+    assert sorted(link.name.partition("-")[0] for link in links) == ["boot", "member", "node"]
     assert lab.run("b", "export", "file", "-O", "-").stdout == Path(__file__).read_text()
     subprocess.run([ours, "--version"], env=os.environ | {"HOME": str(lab.root / "a")}, check=True)
 
@@ -150,7 +147,7 @@ def test_add_upgrades_members_and_keeps_their_files(lab: Lab) -> None:
 def test_add_stops_upgrading_when_new_build_does_not_start(lab: Lab) -> None:
     lab.add("a", "b")
     lab.change_build("daemon/process.py", "del compute_build_id\n")
-    assert "conflict" in lab.add("a", "b", *INSTALL, exit_code=None)
+    assert "conflict" in lab.add("a", "b", "--upgrade", exit_code=None)
     assert sum(lab.homes[name].is_locked() for name in "ab") == 1
 
 

@@ -195,12 +195,3 @@ def test_send_runs_command_only_when_no_other_user_can_replace_it(
     os.chown(venv, 0, group)
     venv.chmod(mode)
     assert is_run_by_send(hosts, model, venv) == is_run
-
-
-def test_send_installs_nothing_where_other_users_can_write(hosts: FakeHosts, model: Path) -> None:
-    hosts.provide_uv()
-    (hosts.a / ".local").mkdir()
-    (hosts.a / ".local").chmod(0o777)
-    with pytest.raises(NotPermitted):
-        send(model, "a:data", rsh=hosts.rsh, remote_command="/missing", install=True)
-    assert not os.listdir(hosts.a / ".local")

@@ -1,0 +1,262 @@
+"""Pack this installation as an archive from which another machine can run it.
+
+    bin/gossipcache, bin/python    sh scripts
+    packages/                      our package, with a `pyproject.toml`, and its dependencies
+    libexec/, stdlib/              the interpreter with its fixed search path, and its modules
+    lib/, libc/                    shared libraries; `libc/` is for hosts with an older glibc
+
+The archive for other architectures has only our package, and a script that installs the rest.
+"""
+
+from __future__ import annotations
+
+import gzip
+import importlib.metadata
+import io
+import json
+import os
+import re
+import subprocess
+import sys
+import sysconfig
+import tarfile
+import tomllib
+from collections.abc import Iterable, Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+
+from gossipcache.errors import UnsupportedVersion
+from gossipcache.model.version import __version__
+
+_PACKAGE = Path(__file__).parent.parent
+_GZIP_MEMBER_BYTES = 4 * 2**20
+_UNUSED_PATH = re.compile(
+    r"(^|/)(tests?|_tests|__pycache__|site-packages|dist-packages|config-3[^/]*|ensurepip|idlelib"
+    r"|lib2to3|pydoc_data|tkinter|turtledemo|distutils|pygments|markdown_it)(/|$)"
+    r"|\.(pyi|a|h)$|^\.\./|^sitecustomize|numpy/(f2py|fft|random)/"
+    r"|^lib-dynload/(_test|_tkinter|_sqlite|_curses|_g?dbm|readline|nis|_codecs_)"
+)
+_GLIBC_NAME = re.compile(r"ld-|lib(c|m|dl|rt|util|pthread|resolv)\.so")
+_SYSTEM_PATH = re.compile(r"/($|(usr|lib|lib64)(/|$))")
+"""Only root can write there, on any host."""
+_PYTHON_SCRIPT = """\
+#!/bin/sh
+root=${{0%/*}}/..
+# The newer glibc runs the code of both machines, including the host's name service modules.
+version=$(getconf GNU_LIBC_VERSION 2>/dev/null)
+if [ "${{version#*.}}" -ge {glibc_minor} ] 2>/dev/null; then
+    for loader in /lib64/{loader} /lib/{loader}; do
+        [ -x $loader ] && exec $loader --library-path "$root/lib" "$root/libexec/python" "$@"
+    done
+fi
+exec "$root/libc/{loader}" --library-path "$root/libc:$root/lib" "$root/libexec/python" "$@"
+"""
+_SEARCH_PATH = "../stdlib\n../stdlib/lib-dynload\n../packages\nimport site\n"
+"""A `._pth` file, which spares us variables that child processes would inherit."""
+_SITECUSTOMIZE = """\
+import os, sys
+sys.prefix = sys.exec_prefix = os.path.abspath(__file__ + "/../..")
+sys.executable = sys.prefix + "/bin/python"
+"""
+_COMMAND_SCRIPT = '#!/bin/sh\nexec "${0%/*}/python" -I -m gossipcache "$@"\n'
+_SETUP_SCRIPT = """\
+#!/bin/sh
+set -e
+export PATH="$PATH:$HOME/.local/bin" UV_NO_WRAP=1
+wanted='--quiet --only-binary :all: --requirement requirements.txt --constraint constraints.txt'
+is_usable='import sys, ensurepip; sys.exit(sys.version_info < (3, 11))'
+if command -v uv; then
+    uv venv --no-project --allow-existing --python '>=3.11' .
+    uv pip install --python bin/python $wanted
+else
+    # RHEL and Ubuntu keep `python3` old, and install later versions beside it. The newest is the
+    # most likely to have wheels for our versions.
+    for python in python3.14 python3.13 python3.12 python3 python3.11 ''; do
+        [ "$python" ] || { echo 'it has neither uv nor Python 3.11 or newer with venv'; exit 1; }
+        "$python" -I -c "$is_usable" 2>/dev/null && break
+    done
+    "$python" -I -m venv .
+    log=$(bin/python -I -m pip install --disable-pip-version-check --no-compile $wanted 2>&1) || {
+        # The last line of pip is only a link to its manual.
+        echo "$(bin/python --version): $(echo "$log" | grep -m 1 ^ERROR)"
+        exit 1
+    }
+fi
+echo ../../../packages >"$(echo lib/python*/site-packages)/gossipcache.pth"
+"""
+_PROJECT_TEMPLATE = """\
+[build-system]
+requires = ["hatchling"]
+build-backend = "hatchling.build"
+
+[project]
+name = "gossipcache"
+version = "{version}"
+dependencies = {dependencies}
+entry-points."fsspec.specs".gossipcache = "gossipcache.client.fsspec:CacheFileSystem"
+"""
+"""Tells a copy what it depends on, and lets users install the library from it."""
+
+
+def pack_runtime() -> bytes:
+    """Return a tar.gz archive for hosts of our architecture, which need nothing else.
+
+    Raises `UnsupportedVersion` if this installation cannot be copied.
+    """
+    if Path(sys.prefix, "libexec/python._pth").exists():  # We are such a copy ourselves.
+        return _pack(_read_files(_list_files(Path(sys.prefix), "")))
+    paths = {"libexec/python": Path(sys.executable).resolve()}
+    paths |= _list_files(Path(sysconfig.get_path("stdlib")), "stdlib/")
+    for distribution in _list_dependencies():
+        for path in distribution.files or ():
+            if not _UNUSED_PATH.search(str(path)):
+                paths[f"packages/{path}"] = Path(str(path.locate()))
+    libraries, search_path = _find_libraries(paths)
+    loaders = [path.name for path in libraries.values() if path.name.startswith("ld-linux")]
+    if not loaders:
+        raise UnsupportedVersion("this machine's Python does not use glibc")
+    files = _read_files(paths | libraries)
+    library_prefixes = (path.parent.parent for path in libraries.values())
+    prefixes = [Path(sys.base_prefix), Path(sys.prefix), *library_prefixes, *search_path]
+    _disable_prefixes(files, prefixes)
+    glibc_minor = str(os.confstr("CS_GNU_LIBC_VERSION")).split(".")[1]
+    scripts = {
+        "bin/python": _PYTHON_SCRIPT.format(loader=loaders[0], glibc_minor=glibc_minor),
+        "libexec/python._pth": _SEARCH_PATH,
+        "stdlib/sitecustomize.py": _SITECUSTOMIZE,
+    }
+    return _pack(files | _collect_own_files(scripts))
+
+
+def pack_source() -> bytes:
+    """Return a tar.gz archive for any host that has Python and a package index."""
+    # The host's Python may need other dependencies than ours, so the versions only constrain.
+    pins = [f"{found.name}=={found.version}" for found in _list_dependencies()]
+    scripts = {
+        "requirements.txt": "\n".join(_list_requirements()),
+        "constraints.txt": "\n".join(pins),
+        "setup": _SETUP_SCRIPT,
+    }
+    return _pack(_collect_own_files(scripts))
+
+
+def _collect_own_files(scripts: Mapping[str, str]) -> dict[str, bytes]:
+    """Return our package and its command, along with `scripts`."""
+    dependencies = json.dumps(_list_requirements())
+    project = _PROJECT_TEMPLATE.format(version=__version__, dependencies=dependencies)
+    texts = {"bin/gossipcache": _COMMAND_SCRIPT, "packages/pyproject.toml": project, **scripts}
+    # An editable installation does not record its files, so we have to look for them.
+    package = _read_files(_list_files(_PACKAGE, "packages/gossipcache/"))
+    return package | {name: text.encode() for name, text in texts.items()}
+
+
+def _list_requirements() -> list[str]:
+    # The metadata of an editable installation may be older than the source, and a copy has none.
+    with suppress(OSError, ValueError, KeyError):
+        project = tomllib.loads((_PACKAGE.parent / "pyproject.toml").read_text())["project"]
+        if project["name"] == "gossipcache":
+            return list(project["dependencies"])
+    try:
+        return _drop_extras(importlib.metadata.requires("gossipcache"))
+    except importlib.metadata.PackageNotFoundError:
+        raise UnsupportedVersion(
+            "this machine's gossipcache has no package metadata",
+            "install it on this machine with pip, pipx or uv",
+        ) from None
+
+
+def _drop_extras(requirements: Iterable[str] | None) -> list[str]:
+    return [item for item in requirements or () if "extra ==" not in item]
+
+
+def _list_dependencies() -> list[importlib.metadata.Distribution]:
+    """Follow every requirement that is installed, which saves us from evaluating markers."""
+    found: dict[str, importlib.metadata.Distribution] = {}
+    pending = _list_requirements()
+    while pending:
+        with suppress(importlib.metadata.PackageNotFoundError):
+            distribution = importlib.metadata.distribution(re.split(r"[^\w.-]", pending.pop())[0])
+            if distribution.name not in found:
+                found[distribution.name] = distribution
+                pending += _drop_extras(distribution.requires)
+    return list(found.values())
+
+
+def _find_libraries(paths: Mapping[str, Path]) -> tuple[dict[str, Path], list[Path]]:
+    """Return the further libraries that `paths` need, and the directories that they name."""
+    binaries = [paths["libexec/python"], *(path for path in paths.values() if path.suffix == ".so")]
+    report = subprocess.run(
+        ["ldd", *binaries],
+        env=os.environ | {"LD_DEBUG": "libs"},
+        capture_output=True,
+        errors="surrogateescape",
+        check=False,
+    )
+    # Wheels bring libraries of their own.
+    packed = {path.resolve() for path in paths.values() if ".so" in path.name}
+    libraries = {}
+    for line in set(re.findall(r"^\t(?:\S+ => )?(/.+) \(0x", report.stdout, re.MULTILINE)):
+        path = Path(os.path.normpath(line))
+        if path.resolve() not in packed:
+            directory = "libc" if _GLIBC_NAME.match(path.name) else "lib"
+            libraries[f"{directory}/{path.name}"] = Path(line)
+    searched = re.findall(r"search path=(.*)\t\t\(R(?:UN)?PATH from", report.stderr)
+    return libraries, [Path(entry) for entry in ":".join(searched).split(":")]
+
+
+def _disable_prefixes(files: dict[str, bytes], prefixes: Iterable[Path]) -> None:
+    """Misspell some of our directories wherever they are compiled in, as in `/_ome/alice`.
+
+    Another user of a host could create them, and put a library or an OpenSSL configuration there.
+    Only root can create the misspelled path. We change nothing else, because a linker lets a string
+    such as a version number share the end of another.
+    """
+    spellings = {text for path in prefixes for text in (str(path), os.path.realpath(path))}
+    outermost: list[str] = []
+    for text in sorted(spellings):
+        is_covered = any(text.startswith(f"{outer}/") for outer in outermost)
+        if text.startswith("/") and not _SYSTEM_PATH.match(text) and not is_covered:
+            outermost.append(text)
+    for prefix in map(os.fsencode, outermost):
+        pattern = re.compile(re.escape(prefix) + rb"(?![\w.-])")
+        for name, data in files.items():
+            if prefix in data:
+                files[name] = pattern.sub(lambda match: b"/_" + match[0][2:], data)
+
+
+def _list_files(root: Path, prefix: str) -> dict[str, Path]:
+    """Return the files below `root` that we use, by their names in the archive."""
+    return {f"{prefix}{path}": root / path for path in _walk(root, "")}
+
+
+def _walk(root: Path, directory: str) -> Iterator[str]:
+    for entry in os.scandir(root / directory):
+        path = directory + entry.name
+        if _UNUSED_PATH.search(path):
+            continue
+        if entry.is_dir():
+            yield from _walk(root, f"{path}/")
+        else:
+            yield path
+
+
+def _read_files(paths: Mapping[str, Path]) -> dict[str, bytes]:
+    # Distributions remove some files that the metadata lists, or that symlinks point to.
+    return {name: path.read_bytes() for name, path in paths.items() if path.is_file()}
+
+
+def _pack(files: Mapping[str, bytes]) -> bytes:
+    buffer = io.BytesIO()
+    with tarfile.open(fileobj=buffer, mode="w", format=tarfile.GNU_FORMAT) as archive:
+        for name, data in files.items():
+            info = tarfile.TarInfo(name)
+            info.size = len(data)
+            info.mode = 0o755 if data.startswith((b"#!", b"\x7fELF")) else 0o644
+            archive.addfile(info, io.BytesIO(data))
+    # A gzip file may have several members (RFC 1952), so threads can compress one each.
+    view, size = buffer.getbuffer(), _GZIP_MEMBER_BYTES
+    members = (view[start : start + size] for start in range(0, len(view), size))
+    with ThreadPoolExecutor(os.cpu_count()) as executor:
+        return b"".join(executor.map(partial(gzip.compress, compresslevel=1), members))

@@ -1,0 +1,78 @@
+"""Make `gossipcache` run this build in the login shell of a new member."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import subprocess
+import sys
+from contextlib import suppress
+from pathlib import Path
+
+from gossipcache.ssh.launcher import format_build_path
+from gossipcache.system.build import is_copy, protect_copy
+
+LOGIN_TIMEOUT_S = 15.0
+_COMMAND_HEADER = b"#!/bin/sh\n# Written by 'gossipcache cluster add'.\n"
+_PROFILE_LINE = b'\nexport PATH="$HOME/.local/bin:$PATH"  # Added by gossipcache cluster add.\n'
+_PROFILES = {
+    "bash": (".bash_profile", ".bash_login", ".profile"),
+    "dash": (".profile",),
+    "sh": (".profile",),
+    "zsh": (".zprofile",),
+}
+"""Each shell reads the first of its files that exists."""
+
+
+def provide_command() -> tuple[str, str]:
+    """Write `~/.local/bin/gossipcache`, and put that directory on the `PATH`, as far as necessary.
+
+    Returns:
+        A warning, and the name of the profile that was extended. Either may be empty.
+    """
+    path = Path.home() / ".local/bin/gossipcache"
+    shell = os.environ.get("SHELL", "/bin/sh")
+    is_ours = path.is_file() and path.read_bytes().startswith(_COMMAND_HEADER)
+    if os.path.lexists(path) and not is_ours:
+        if is_copy():
+            return f"{path} is not ours to replace; this build is {sys.prefix}/bin/gossipcache", ""
+    elif is_copy() or is_ours or not _is_on_login_path(shell):
+        _write_command(path)
+    if _is_on_login_path(shell):
+        return "", ""
+    profiles = [Path.home() / name for name in _PROFILES.get(Path(shell).name, ())]
+    with suppress(IndexError, OSError):
+        profile = next(filter(Path.exists, profiles), profiles[-1])
+        with profile.open("a+b") as file:
+            file.seek(0)
+            if _PROFILE_LINE not in file.read():
+                file.write(_PROFILE_LINE)
+        return "", f"~/{profile.name}"
+    return f"add {path.parent} to your PATH there", ""
+
+
+def _write_command(path: Path) -> None:
+    command = shlex.join([sys.executable, "-P", "-m", "gossipcache"])
+    if is_copy():
+        protect_copy("member")
+        command = f"{format_build_path()}/bin/gossipcache"
+    path.parent.mkdir(0o755, parents=True, exist_ok=True)
+    # Hosts that share the directory may write at the same time.
+    draft = path.with_name(f".gossipcache-{os.urandom(8).hex()}")
+    draft.write_bytes(_COMMAND_HEADER + os.fsencode(f'exec {command} "$@"\n'))
+    draft.chmod(0o755)
+    draft.rename(path)
+
+
+def _is_on_login_path(shell: str) -> bool:
+    with suppress(OSError, subprocess.TimeoutExpired):
+        result = subprocess.run(
+            [shell, "-l"],
+            input=b"command -v gossipcache\n",
+            stdout=subprocess.DEVNULL,
+            stderr=subprocess.DEVNULL,
+            timeout=LOGIN_TIMEOUT_S,
+            check=False,
+        )
+        return result.returncode == 0
+    return False
