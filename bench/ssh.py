@@ -34,8 +34,9 @@ from bench.measure import (
 )
 from bench.netns import GOSSIPCACHE_COMMAND, TrafficCounters
 from bench.report import BenchmarkParams, Figure, Report
-from bench.ssh_hosts import HOME, USER_ID, SshNetwork, create_ssh_network
+from bench.ssh_hosts import HOME, USER_ID, SshNetwork, create_ssh_network, hide_installation
 from gossipcache.model.units import format_size
+from gossipcache.system.build import BUILDS_DIRECTORY
 
 SEND, RSYNC, TAR = "gossipcache send", "parallel rsync loop", "chained tar over SSH"
 BASELINE = "baseline's send"
@@ -68,6 +69,15 @@ class _Testbed:
             script = machine.directory / _BASELINE_SCRIPT
             script.write_text(f'#!/bin/sh\nexec {command} "$@"\n')
             script.chmod(0o755)
+
+    def uninstall(self) -> None:
+        """Remove gossipcache from the hosts, so that the next `send` has to copy it there."""
+        for host in self._hosts:
+            host.run("rm", "-rf", BUILDS_DIRECTORY)
+
+    def hide_installation(self) -> None:
+        for host in self._hosts:
+            hide_installation(self._network, host)
 
     def limit_links(self, mbit_per_s: int = LINK_MBIT_PER_S, *, only_sender: bool = False) -> None:
         for machine in self._network.machines[: 1 if only_sender else None]:
@@ -291,6 +301,22 @@ def _measure_tiny_file(job: BenchmarkParams) -> list[Figure]:
     return _summarize_times("6 bytes to 1 host", samples, max_s=2.5)
 
 
+def _measure_bare_host(job: BenchmarkParams) -> list[Figure]:
+    with _create_testbed(job, 1) as testbed:
+        testbed.source.write_text("hello\n")
+        testbed.hide_installation()
+
+        def install_and_copy(tool: str) -> Sample:
+            testbed.uninstall()
+            return testbed.time_copy(tool)
+
+        samples = _time_tools(job, install_and_copy, (SEND, RSYNC))
+    case = "6 bytes to 1 host without gossipcache"
+    upload_mb = median(sender.sent_bytes for sender, _ in testbed.traffic[SEND]) / 1e6
+    upload = Figure(f"{case}: upload", upload_mb, "MB", at_most=60)
+    return [*_summarize_times(case, samples, max_s=10), upload]
+
+
 def _measure_unchanged_model(job: BenchmarkParams) -> list[Figure]:
     with _create_testbed(job, 4) as testbed:
         data.create_model(testbed.source, job.size_bytes)
@@ -401,6 +427,7 @@ _MEASURE_PART: Mapping[str, Callable[[BenchmarkParams], list[Figure]]] = {
     "large-file": _measure_large_file,
     "unchanged": _measure_unchanged_model,
     "tiny-file": _measure_tiny_file,
+    "bare-host": _measure_bare_host,
     "changed-files": _measure_changed_files,
 }
 PARTS = tuple(_MEASURE_PART)
