@@ -79,7 +79,7 @@ def add_command(
             options.warn(f"{status.host}: {status.warning}")
     if is_founder and all(status.error for status in statuses):
         options.notify(
-            "no host has joined, but this machine's node keeps running;"
+            "no host was added, but this machine's node keeps running;"
             " to undo that, run 'gossipcache node disable' and 'gossipcache cluster leave'"
         )
     raise_failures("add", [(status.host, status.error) for status in statuses])

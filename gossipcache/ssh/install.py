@@ -10,7 +10,7 @@ from typing import Literal
 
 import trio
 
-from gossipcache.errors import GossipcacheError, TimedOut, UnsupportedVersion
+from gossipcache.errors import GossipcacheError, NodeUnreachable, TimedOut, UnsupportedVersion
 from gossipcache.ssh import messages
 from gossipcache.ssh.launcher import HostConnection, Launcher, format_build_path
 
@@ -21,17 +21,21 @@ ArchiveKind = Literal["runtime", "source"]
 SETUP_TIMEOUT_S = 900.0
 """How long a host may take after the upload, perhaps with a slow package index."""
 MAX_CAUSE_CHARS = 300
-_OTHER_ARCHITECTURE_STATUS, _SETUP_STATUS = 101, 102
+_OTHER_ARCHITECTURE_STATUS, _SETUP_STATUS, _SSH_FAILURE_STATUS = 101, 102, 255
 _ARCHITECTURE_SCRIPT = (
     '[ "$(uname -m)" = {machine} ] || {{ echo "it is $(uname -m)" >&2; exit {status}; }}; '
 )
 _UNPACK_SCRIPT = (
     'set -e; umask go-w; build={build}; builds=${{build%/*}}; mkdir -p "$builds"; '
-    'can_start() {{ "$1/bin/python" -I -c "import gossipcache.daemon.process, numpy"; }}; '
+    # These imports also compile what the first command needs, so we use two cores.
+    'can_start() {{ "$1/bin/python" -I -c "import numpy, gossipcache.ssh.receiver" & other=$!; '
+    '  "$1/bin/python" -I -c "import gossipcache.daemon.process" && wait $other; }}; '
+    'list_users() {{ ls -l "$builds" | grep -F -- "-> ${{1##*/}}"; }}; '
     'is_intact() {{ "$build/bin/gossipcache" --version | grep -q . && can_start "$build"; }}; '
     # A host that shares the directory may have been faster.
     "if is_intact 2>/dev/null; then exit; fi; "
-    'draft=$(mktemp -d "$builds/draft-XXXXXX"); mkdir "$draft/new"; '
+    # A copy is private, because Python later adds bytecode to it under the user's umask.
+    'draft=$(mktemp -d "$builds/draft-XXXXXX"); mkdir -m 700 "$draft/new"; '
     "trap 'cd /; rm -rf \"$draft\"' EXIT; trap 'exit 1' HUP PIPE TERM; "
     # A link that dies during the upload does not close stdin.
     'cd "$draft/new"; errors=$(timeout 3600 head -c {size} | tar xzmof - 2>&1) || '
@@ -42,11 +46,17 @@ _UNPACK_SCRIPT = (
     "[ ! -f setup ] || sh setup >&2 || exit {setup_status}; "
     'can_start "$draft/new" || exit {setup_status}; '
     # Copies appear and disappear by a rename, so each is complete or absent.
-    'cd "$builds"; if [ -e "$build" ] && ! is_intact; then mv "$build" "$draft/broken"; fi; '
+    'cd "$builds"; if [ -e "$build" ] && ! is_intact; then '
+    '  if list_users "$build" | grep -qvF -- "-$(uname -n) ->"; then '
+    '    echo "$build does not start here, but another host uses it" >&2; exit {setup_status}; '
+    "  fi; "
+    '  mv "$build" "$draft/broken"; '
+    "fi; "
     'mv -T "$draft/new" "$build" || [ -d "$build" ]; '
     # The launcher touches the copy that it starts. See also `system.build.protect_copy`.
     "for old in $(find . -mindepth 1 -maxdepth 1 -type d -mtime +7); do "
-    '  ls -l | grep -qF -- "-> ${{old#./}}" || mv "$old" "$draft" || true; '
+    '  case $old in ./draft-*) ;; *) [ -e "$old/packages/pyproject.toml" ] || continue ;; esac; '
+    '  list_users "$old" || mv "$old" "$draft" || true; '
     "done"
 )
 """The whole script is a single line, because the login shell that passes it to `sh` may be csh."""
@@ -129,6 +139,8 @@ class Installer:
         cause = stderr[-1][:MAX_CAUSE_CHARS] if stderr else f"exit status {status}"
         if status in (_OTHER_ARCHITECTURE_STATUS, _SETUP_STATUS):
             raise _UnusableArchive(cause)
+        if status == _SSH_FAILURE_STATUS:
+            raise NodeUnreachable(f"cannot install gossipcache: {cause}", "run the command again")
         if status:
             raise GossipcacheError(
                 f"cannot install gossipcache: {cause}",

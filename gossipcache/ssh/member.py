@@ -30,17 +30,17 @@ def become_member(channel: SenderChannel) -> None:
     is_running = home.find_running_node() is not None
     channel.send(messages.Membership(cluster_id, is_running, is_outdated(home)))
     request = channel.receive(messages.Enroll)
-    try:
-        if request.invite:
+    if request.invite:
+        try:
             run_command("join", "-", stdin=request.invite)
-        elif request.restart:
-            run_command("node", "restart")
-        boot_method, boot_warning = _enable_node(home)
-        command_warning, profile = provide_command()
-        _wait_until_ready()
-    except (NodeUnreachable, QuorumLost):
-        channel.send(messages.Isolated())
-        return
+        except NodeUnreachable:
+            channel.send(messages.Isolated())
+            return
+    elif request.restart:
+        run_command("node", "restart")
+    boot_method, boot_warning = _enable_node(home)
+    command_warning, profile = provide_command()
+    _wait_until_ready()
     warning = "; ".join(filter(None, (boot_warning, command_warning)))
     channel.send(messages.Enrolled(boot_method, warning, profile))
 
