@@ -122,6 +122,7 @@ class Machines:
                 f"GOSSIPCACHE_LISTEN={address}:7101",
             ]
             (directory / "mnt").mkdir(parents=True)
+            (directory / ".profile").write_text('PATH="$HOME/.local/bin:$PATH"')  # As on Debian.
             (directory / "profile").write_text(shlex.join(["export", *variables]))
 
     def read_gateway(self, machine: str, path: str) -> bytes:
