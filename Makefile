@@ -13,7 +13,7 @@ LOCKED := --constraint constraints.txt
 FAIL_HANGS := -o faulthandler_timeout=300 -o faulthandler_exit_on_timeout=true
 
 .PHONY: audit check clean clients console demo deploy determinism docs lint lock mutants \
-	scale soak soak-cluster soak-faults test test-lowest test-slow types weights
+	scale soak soak-faults test test-lowest test-slow types weights
 
 # Start three nodes, import a file, kill the importer, and export the file from another node.
 demo: $(VENV)/.installed
@@ -127,7 +127,7 @@ mutants: $(VENV)/.installed-dev
 	$(BIN)/python -m sim mutants
 
 # Run the tests that are too slow for CI, every scenario with each of SEEDS, and the fault checker.
-SEEDS ?= 1..10
+SEEDS ?= 1
 SOAK_DETERMINISM := owner-death delete-storm partition-heal mass-restart weather \
 	two-replicas-killed fault-crash-loop cortex-2130-same-name-new-address minutes-of-use \
 	patch-lost-holders
@@ -143,18 +143,14 @@ SCALE := broadcast broadcast-crashes large-idle large-churn memberlist-243-cost-
 scale: $(VENV)/.installed-dev
 	$(BIN)/python -m sim swarm --seeds 1 --nodes 1000 $(SCALE:%=--scenario %)
 
-# Inject FAULTS into NODES real nodes in network namespaces for DURATION. Needs root.
+# Inject FAULTS into NODES real nodes in network namespaces for DURATION. Needs root. To look for
+# leaks: make soak-faults NODES=30 DURATION=2h FAULT_ARGS='--rate 5 --check-leaks'
 FAULTS ?= crashes
 NODES ?= 5
 DURATION ?= 10m
 soak-faults: $(VENV)/.installed-dev
 	$(BIN)/python -m tests.faults --faults $(FAULTS) --nodes $(NODES) --duration $(DURATION) \
-		$(if $(SEED),--seed $(SEED))
-
-# Inject FAULTS into 30 nodes for HOURS, and check them for leaks. Needs root.
-HOURS ?= 2
-soak-cluster: $(VENV)/.installed-dev
-	$(BIN)/python -m tests.faults --faults $(FAULTS) --duration $(HOURS)h --nodes 30 --rate 5 --check-leaks
+		$(if $(SEED),--seed $(SEED)) $(FAULT_ARGS)
 
 # Compile the test modules once, or every worker would do so in a fresh clone. Errors are ignored
 # here, because the test run reports them.

@@ -10,6 +10,42 @@ permissions:
   contents: read
 
 jobs:
+  check:
+    name: ${{ matrix.runner }}, Python ${{ matrix.python }}
+    runs-on: ${{ matrix.runner }}
+    timeout-minutes: 60
+    strategy:
+      fail-fast: false
+      matrix:
+        runner: [ubuntu-24.04, ubuntu-24.04-arm]
+        python: ["3.11", "3.14"]
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: ${{ matrix.python }}
+      # Without root, the tests that use network namespaces would be skipped.
+      - run: sudo env "PATH=$PATH" "LD_LIBRARY_PATH=$LD_LIBRARY_PATH" .ci/run
+
+  unprivileged:
+    name: Without root, Python ${{ matrix.python }}
+    runs-on: ubuntu-24.04
+    timeout-minutes: 15
+    strategy:
+      fail-fast: false
+      matrix:
+        python: ["3.11", "3.12", "3.13", "3.14"]
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: ${{ matrix.python }}
+      - run: make test
+
   make:
     name: make ${{ matrix.target }}
     runs-on: ubuntu-24.04
@@ -17,9 +53,9 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        target: [audit, clients, mutants, scale, soak, test-lowest]
+        target: [audit, clients, console, deploy, docs, mutants, scale, soak, test-lowest]
         include:
-          # Ten seeds of every scenario could exceed the time limit.
+          # Each week tries another seed.
           - { target: soak, arguments: "SEEDS=${{ github.run_number }}" }
     steps:
       - uses: actions/checkout@v5
@@ -31,6 +67,8 @@ jobs:
           python-version: "3.11"
       - if: matrix.target == 'clients'
         uses: mamba-org/setup-micromamba@v2
+      - if: matrix.target == 'deploy'
+        uses: azure/setup-helm@v4
       # Without root, the tests that use network namespaces would be skipped.
       - run: sudo env "PATH=$PATH" "LD_LIBRARY_PATH=$LD_LIBRARY_PATH" make ${{ matrix.target }} ${{ matrix.arguments }}
       - if: failure()
