@@ -1,4 +1,4 @@
 """A black-box fault checker: real nodes, concurrent clients, injected faults, a checked history.
 
-Run it with `python -m tests.faults`. CONTRIBUTING.md describes what it checks.
+Run it with `python -m tests.faults`. docs/how-to/fault-checker.md describes what it checks.
 """
