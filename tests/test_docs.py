@@ -16,9 +16,11 @@ import pytest
 
 from gossipcache.cli.app import cli
 from gossipcache.home.settings import load_settings
+from sim.runner.discovery import load_scenarios
 
 ROOT = Path(__file__).resolve().parent.parent
 PAGES = sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/*.md"), *ROOT.glob("docs/[!_]*/*.md")])
+PROMISES = (ROOT / "docs/explanation/promises.md").read_text()
 
 
 def test_generated_docs_are_up_to_date() -> None:
@@ -41,6 +43,22 @@ def test_links_lead_to_existing_pages_and_headings() -> None:
             if not target.exists() or (anchor and anchor not in list_anchors(target)):
                 broken.append(f"{page.name}: {path}#{anchor}")
     assert not broken
+
+
+def test_promises_name_existing_tests() -> None:
+    named = re.findall(r"`(tests/[^`:]+)(?:::([^`]+))?`", PROMISES)
+    assert named
+    for path, test in named:
+        source = (ROOT / path).read_text()
+        if test:
+            assert f"def {test}(" in source, f"{path} has no {test}"
+
+
+def test_promises_name_existing_scenarios() -> None:
+    lines = re.findall(r"^- scenarios? (.+)$", PROMISES, re.MULTILINE)
+    named = set(re.findall(r"`(.+?)`", " ".join(lines)))
+    assert named
+    assert named <= set(load_scenarios())
 
 
 def iter_example_commands() -> Iterator[tuple[str, list[str]]]:
