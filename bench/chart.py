@@ -1,6 +1,6 @@
 """Draw the README's bar chart from the table that `python -m bench ssh` prints.
 
-python -m bench.chart bench/RESULTS.md > docs/images/broadcast.svg
+python -m bench ssh --part eight-hosts | python -m bench.chart - > docs/images/broadcast.svg
 """
 
 from __future__ import annotations

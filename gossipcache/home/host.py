@@ -1,4 +1,8 @@
-"""Identify hosts, processes and network file systems, to support shared home directories."""
+"""Identify hosts, processes and network file systems, to support shared home directories.
+
+A host is identified by its name. Clones share `/etc/machine-id`, and a diskless machine gets a new
+one at each boot.
+"""
 
 from __future__ import annotations
 

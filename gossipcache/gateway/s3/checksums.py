@@ -23,6 +23,7 @@ class _Crc:
     """A CRC calculator with a `hashlib`-style interface."""
 
     def __init__(self, model: str, size_bytes: int) -> None:
+        # awscrt has these too, but boto3 changes its behaviour when it finds that package.
         import anycrc  # Only S3 checksums need this extension module.
 
         self._model = anycrc.Model(model)
