@@ -57,6 +57,14 @@ def parse_node_id(text: str) -> NodeId | None:
     return NodeId(bytes.fromhex(text)) if is_id else None
 
 
+def is_listed(cid: str, retention: str) -> bool:
+    """Return whether users see a task under its own name.
+
+    They see neither internal tasks nor the members of an index, which count towards its size.
+    """
+    return retention != "indexed" and not cid.startswith(INTERNAL_PREFIX)
+
+
 def is_hex_digest(text: str) -> bool:
     """Return whether `text` is a 256-bit value in lowercase hexadecimal."""
     return re.fullmatch("[0-9a-f]{64}", text) is not None

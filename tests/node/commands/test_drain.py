@@ -9,7 +9,7 @@ import trio
 
 from gossipcache.errors import Busy, NoSpace, NotPermitted, QuorumLost
 from gossipcache.model.config import StoreConfig, TransferConfig
-from gossipcache.model.ids import derive_task_id
+from gossipcache.model.ids import MIRROR_PREFIX, derive_task_id
 from gossipcache.model.results import DrainResult, Progress
 from gossipcache.protocol.messages.schedule import AnnounceRequest, CopiesRequest, CopiesResponse
 from sim.cluster.client import SimNode
@@ -56,6 +56,19 @@ def test_drain_copies_unreplicated_tasks() -> None:
         await world.kill("n0")
         for cid in ("one", "two", "shared"):
             await world.export("n2", cid)
+
+    run_in_cluster(test)
+
+
+def test_drain_hands_off_internal_tasks_without_reporting_them() -> None:
+    async def test(world: SimCluster) -> None:
+        internal = f"{MIRROR_PREFIX}model"
+        await world.import_content("n0", "report", SIZE)
+        await world.import_content("n0", internal, SIZE)
+        await world.import_content("n0", f"{MIRROR_PREFIX}everywhere", SIZE, copies=3)
+        assert await world.run_on_node("n0", drain) == DrainResult(1, 1, SIZE, warnings=())
+        await world.kill("n0")
+        assert list_holders(world, internal)
 
     run_in_cluster(test)
 
