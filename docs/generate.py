@@ -27,7 +27,6 @@ import gossipcache.protocol.messages
 import gossipcache.protocol.policy
 from gossipcache import errors
 from gossipcache.cli.app import COMMANDS, cli, load_command
-from gossipcache.cli.node import run_command
 from gossipcache.home.settings import load_settings
 from gossipcache.model import config
 from gossipcache.protocol.codec import Message
@@ -223,7 +222,7 @@ def _format_range(low: int | None, high: int | None, unit: str) -> str:
 
 
 def render_settings() -> str:
-    """Render the settings page from the fields of `NodeConfig`."""
+    """Render the settings page from the docstrings in `model.config`. Each setting needs one."""
     lines = [
         "# Settings\n",
         "Set these in `config.toml` in the node's home, or in the environment, where",
@@ -239,20 +238,20 @@ def render_settings() -> str:
         "| setting | default | meaning |",
         "|---|---|---|",
     ]
-    flags = {flag.name: flag.help for flag in run_command.params if isinstance(flag, click.Option)}
-    docs = flags | _parse_field_docs(config.NodeConfig)
-    docs["idle_timeout_s"] = "A node that was started automatically exits when idle this long."
+    docs = _parse_field_docs(config.TopLevelConfig)
     for item in fields(config.NodeConfig):
         if is_dataclass(item.default_factory):
             group = item.default_factory
             docs |= {f"{item.name}.{name}": doc for name, doc in _parse_field_docs(group).items()}
     for setting in load_settings({}, {}, "", "").list_public():
         default = "" if setting.value in (None, (), "") else f"`{_format_value(setting.value)}`"
-        lines.append(f"| `{setting.key}` | {default} | {docs.get(setting.key, '')} |")
+        lines.append(f"| `{setting.key}` | {default} | {docs[setting.key]} |")
     return "\n".join(lines) + "\n"
 
 
 def _format_value(value: object) -> str:
+    if isinstance(value, bool):
+        return str(value).lower()  # As in TOML.
     return ",".join(sorted(value)) if isinstance(value, frozenset) else str(value)
 
 

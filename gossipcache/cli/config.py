@@ -36,7 +36,10 @@ APPLY_SETTING_TIMEOUT_S = 5.0
 
 @click.group("config")
 def config_group() -> None:
-    """Show and change this node's settings."""
+    """Show and change this node's settings.
+
+    Each setting is described in docs/reference/settings.md.
+    """
 
 
 @config_group.command("show", epilog=format_examples("config show"))

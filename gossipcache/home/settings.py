@@ -17,20 +17,9 @@ from pathlib import PurePath
 from typing import Any, Literal
 
 from gossipcache.errors import NotPermitted, UnsupportedVersion, UsageError
-from gossipcache.model.config import ALL_ROLES, INTERNAL, NodeConfig, Role
+from gossipcache.model.config import INTERNAL, NodeConfig, TopLevelConfig
 from gossipcache.model.ids import Address, is_ip_address
-from gossipcache.model.setting_types import (
-    MAX_NAME_BYTES,
-    AbsolutePath,
-    AddressList,
-    Duration,
-    Interval,
-    NodeName,
-    UnicastAddress,
-    ZoneName,
-    get_parser,
-    is_number,
-)
+from gossipcache.model.setting_types import MAX_NAME_BYTES, AbsolutePath, get_parser, is_number
 from gossipcache.model.units import format_truncated_list
 
 CONFIG_VERSION = 1
@@ -81,41 +70,23 @@ class _SettingSpec:
         return ENV_PREFIX + self.key.replace(".", "_").upper()
 
 
-_TOP_LEVEL_SPECS = (
-    _SettingSpec("name", NodeName, None),
-    _SettingSpec("listen", Address, Address("127.0.0.1", 0)),
-    _SettingSpec("join", AddressList, ()),
-    _SettingSpec("forget_members", bool, False, is_internal=True),
-    _SettingSpec("advertise", UnicastAddress, None),
-    _SettingSpec("interface", str, None),
-    _SettingSpec("roles", frozenset[Role], ALL_ROLES),
-    _SettingSpec("zone", ZoneName, ""),
-    _SettingSpec("metrics", Address, None),
-    _SettingSpec("shared_socket", AbsolutePath, None),
-    _SettingSpec("insecure_plaintext", bool, False),
-    _SettingSpec("drain_timeout_s", Duration, 0.0),
-    _SettingSpec("idle_timeout_s", Interval, 1800.0),
-    _SettingSpec("log_level", Literal["debug", "info", "warning", "error"], "info"),
-    _SettingSpec("log_format", Literal["human", "json"], "human"),
-)
-
 _SECTIONS: dict[str, Any] = {
     field.name: field.type for field in fields(NodeConfig) if is_dataclass(field.default_factory)
 }
 
 
-def _build_section_specs(name: str, section: Any) -> dict[str, _SettingSpec]:
+def _build_section_specs(prefix: str, section: Any) -> dict[str, _SettingSpec]:
     """Return a specification for each field of the dataclass `section`, keyed by dotted name."""
     specs = {}
     for field in fields(section):
-        key = f"{name}.{field.name}"
+        key = prefix + field.name
         specs[key] = _SettingSpec(key, field.type, field.default, field.metadata == INTERNAL)
     return specs
 
 
-_SPECS = {spec.key: spec for spec in _TOP_LEVEL_SPECS}
+_SPECS = _build_section_specs("", TopLevelConfig)
 for _name, _section in _SECTIONS.items():
-    _SPECS |= _build_section_specs(_name, _section)
+    _SPECS |= _build_section_specs(f"{_name}.", _section)
 
 
 class Settings:

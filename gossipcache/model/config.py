@@ -13,26 +13,75 @@ from typing import Literal
 from gossipcache.model.ids import Address
 from gossipcache.model.setting_types import (
     AbsolutePath,
+    AddressList,
     BucketList,
     Duration,
     HttpOrigin,
     Interval,
     Multiplier,
+    NodeName,
     PositiveCount,
     Rate,
     RegistryList,
     Size,
     SizeOrPercentage,
+    UnicastAddress,
+    ZoneName,
 )
 
 Role = Literal["peer", "scheduler"]
 ALL_ROLES: frozenset[Role] = frozenset(("peer", "scheduler"))
+DEFAULT_LISTEN_ADDRESS = Address("127.0.0.1", 0)
 
 INTERNAL = {"is_internal": True}
 """The metadata of a field that is not a setting: `config.toml` and `config set` refuse it.
 
 Tests of real processes set it in the environment.
 """
+
+
+@dataclass(frozen=True, slots=True)
+class TopLevelConfig:
+    """The settings that precede the first table of `config.toml`."""
+
+    name: NodeName | None = None
+    """The name under which other machines show this one. Defaults to the first label of the
+    hostname."""
+    listen: Address = DEFAULT_LISTEN_ADDRESS
+    """The address on which to accept connections from other nodes, over TCP and UDP. Port 0 picks a
+    free port. A node without a cluster opens no port unless `listen` or `join` is set."""
+    join: AddressList = ()
+    """The addresses of members through which to find the cluster. `dns:NAME:PORT` stands for every
+    address of that name."""
+    forget_members: bool = field(default=False, metadata=INTERNAL)
+    """Whether to discard the remembered members at the start."""
+    advertise: UnicastAddress | None = None
+    """The address or host name at which other nodes reach this one, for example behind NAT."""
+    interface: str | None = None
+    """The network interface through which to download, such as `eth1`, from the machines that it
+    reaches. Defaults to the one with the highest nominal speed."""
+    roles: frozenset[Role] = ALL_ROLES
+    """What the node does. A `peer` stores and transfers content. A `scheduler` stores the records
+    of names, and tells peers where to download."""
+    zone: ZoneName = ""
+    """The node's rack, site or availability zone. Nodes prefer to download within their zone."""
+    metrics: Address | None = None
+    """The address on which to serve Prometheus metrics. Disabled by default."""
+    shared_socket: AbsolutePath | None = None
+    """The path of a second control socket, for the group that owns its directory. Those users can
+    import and export files, but cannot administer the node."""
+    insecure_plaintext: bool = False
+    """Whether the gateway may listen beyond loopback without TLS. Its tokens and content then cross
+    the network unencrypted."""
+    drain_timeout_s: Duration = 0.0
+    """How long the node may spend after SIGTERM on handing its records and last copies to other
+    machines. With 0, it stops without doing so."""
+    idle_timeout_s: Interval = 1800.0
+    """How long a node that was started automatically may be idle before it exits."""
+    log_level: Literal["debug", "info", "warning", "error"] = "info"
+    """The least severe events to log: `debug`, `info`, `warning` or `error`."""
+    log_format: Literal["human", "json"] = "human"
+    """The format of the log: `human` for text with logfmt fields, or `json`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,8 +151,9 @@ class StoreConfig:
     It should cover a reboot. Set it on the schedulers. A node that was drained, forgotten or
     revoked gets none."""
     crash_grace_period_s: Duration = 20.0
-    """The same for a node that has crashed or is unreachable, up to `repair_grace_period_s`.
-    Raise it if machines reboot without stopping the node and always come back."""
+    """How long a node that has crashed or is unreachable may stay offline before its copies are
+    created elsewhere, up to `repair_grace_period_s`. Raise it if machines reboot without stopping
+    the node and always come back."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -128,8 +178,8 @@ class GatewayConfig:
     oci_origins: RegistryList = ()
     """The container registries to mirror, such as `docker.io` or `http://registry.example:5000`."""
     oci_auth_file: AbsolutePath | None = None
-    """A Docker `config.json` with logins for those registries. Every client of the gateway can
-    then pull what they allow."""
+    """A Docker `config.json` with logins for the mirrored registries. Every client of the gateway
+    can then pull what they allow."""
     s3_origins: BucketList = ()
     """The buckets to mirror, such as `https://s3.eu-west-1.amazonaws.com/BUCKET`. The node uses its
     own AWS credentials, and every client of the gateway can read what they allow."""
@@ -140,22 +190,17 @@ class GatewayConfig:
 
 @dataclass(frozen=True, slots=True)
 class NodeConfig:
-    """The complete configuration of one node."""
+    """The complete configuration of one node. `TopLevelConfig` describes the plain fields."""
 
     home: PurePath
     name: str
     listen: Address | None
-    """The address on which to accept connections from other nodes. A node without a cluster
-    opens no port unless `listen` or `join` is set."""
+    """None if the node has no cluster, and so opens no port."""
     join: tuple[Address, ...] = ()
     advertise: Address | None = None
-    """The address or host name at which other nodes reach this one, for example behind NAT."""
     interface: str | None = None
-    """The network interface through which to download, such as `eth1`, from the machines that it
-    reaches. Defaults to the one with the highest nominal speed."""
     roles: frozenset[Role] = ALL_ROLES
     zone: str = ""
-    """The node's rack, site or availability zone. Nodes prefer to download within their zone."""
     is_temporary: bool = False
     """Whether the node exists only for one `send`; see `gossipcache.ssh.temporary_node`."""
     swim: SwimConfig = field(default_factory=SwimConfig)

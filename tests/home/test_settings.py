@@ -33,7 +33,9 @@ class ExampleSection:
 
 
 def test_setting_is_parsed_by_declared_type(monkeypatch: pytest.MonkeyPatch) -> None:
-    specs = settings_module._SPECS | settings_module._build_section_specs("example", ExampleSection)
+    specs = settings_module._SPECS | settings_module._build_section_specs(
+        "example.", ExampleSection
+    )
     monkeypatch.setattr(settings_module, "_SPECS", specs)
     monkeypatch.setitem(settings_module._SECTIONS, "example", ExampleSection)
     assert load()["example.verbose"] is True
