@@ -16,49 +16,44 @@ from gossipcache.client.http import warning_handler
 from gossipcache.errors import GossipcacheError, Interrupted, UsageError, normalize_error
 from gossipcache.model.version import __version__
 
-# Each command's `module:attribute` in this package, by section of `--help`.
-COMMAND_SECTIONS = {
-    "Files": {
-        "import": "objects:import_command",
-        "export": "objects:export_command",
-        "once": "once:once_command",
-        "ls": "store:ls_command",
-        "stat": "objects:stat_command",
-        "cp": "names:cp_command",
-        "mv": "names:mv_command",
-        "delete": "objects:delete_command",
-        "history": "history:history_command",
-        "rollback": "names:rollback_command",
-        "follow": "follow:follow_command",
-    },
-    "Sharing": {
-        "send": "send:send_command",
-        "remote": "remote:remote_command",
-        "push": "replication:push_command",
-        "pin": "replication:pin_command",
-        "unpin": "replication:unpin_command",
-    },
-    "Cluster": {
-        "cluster": "cluster:cluster_group",
-        "join": "enrollment:join_command",
-        "members": "cluster:members_command",
-        "ring": "cluster:ring_command",
-    },
-    "Node": {
-        "status": "status:status_command",
-        "node": "node:node_group",
-        "config": "config:config_group",
-        "gc": "store:gc_command",
-        "verify": "store:verify_command",
-        "doctor": "doctor:doctor_command",
-    },
-    "Other": {
-        "demo": "demo:demo_command",
-        "help": "about:help_command",
-        "version": "about:version_command",
-    },
+# Each command's `module:attribute` in this package, in the order of the reference.
+COMMANDS = {
+    "import": "objects:import_command",
+    "export": "objects:export_command",
+    "once": "once:once_command",
+    "ls": "store:ls_command",
+    "stat": "objects:stat_command",
+    "cp": "names:cp_command",
+    "mv": "names:mv_command",
+    "delete": "objects:delete_command",
+    "history": "history:history_command",
+    "rollback": "names:rollback_command",
+    "follow": "follow:follow_command",
+    "send": "send:send_command",
+    "remote": "remote:remote_command",
+    "push": "replication:push_command",
+    "pin": "replication:pin_command",
+    "unpin": "replication:unpin_command",
+    "cluster": "cluster:cluster_group",
+    "join": "enrollment:join_command",
+    "members": "cluster:members_command",
+    "ring": "cluster:ring_command",
+    "status": "status:status_command",
+    "node": "node:node_group",
+    "config": "config:config_group",
+    "gc": "store:gc_command",
+    "verify": "store:verify_command",
+    "doctor": "doctor:doctor_command",
+    "demo": "demo:demo_command",
+    "help": "about:help_command",
+    "version": "about:version_command",
 }
-COMMANDS = {name: path for section in COMMAND_SECTIONS.values() for name, path in section.items()}
+# The commands that `--help` describes. It only names the others, so that it fits one screen.
+HELP_SECTIONS = {
+    "Start here": ("cluster add", "import", "stat", "export", "delete", "send"),
+    "Files": ("ls", "history", "rollback", "follow", "pin"),
+    "Machines": ("status", "cluster", "node", "config", "doctor"),
+}
 ALIASES = {"rm": "delete"}
 
 
@@ -69,11 +64,21 @@ def load_command(name: str) -> click.Command:
     return command
 
 
+def _summarize(path: str) -> str:
+    """Return the first sentence of the help of a command, such as `cluster add`."""
+    name, _, subcommand = path.partition(" ")
+    command = load_command(name)
+    if subcommand:
+        assert isinstance(command, click.Group)
+        command = command.commands[subcommand]
+    return command.get_short_help_str(limit=sys.maxsize)
+
+
 class LazyGroup(click.Group):
     """The root command, which imports a subcommand only when it is used."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
-        """Return the command names in the order of `--help`."""
+        """Return the names of all commands."""
         return list(COMMANDS)
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
@@ -93,16 +98,14 @@ class LazyGroup(click.Group):
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """Write the commands by section, followed by the options."""
-        width = max(map(len, COMMANDS))
-        for title, names in COMMAND_SECTIONS.items():
-            commands = {name: load_command(name) for name in names}
-            rows = [
-                (name.ljust(width), command.get_short_help_str(limit=sys.maxsize))
-                for name, command in commands.items()
-                if not command.hidden
-            ]
+        described = [path for paths in HELP_SECTIONS.values() for path in paths]
+        width = max(map(len, described))
+        for title, paths in HELP_SECTIONS.items():
             with formatter.section(title):
-                formatter.write_dl(rows)
+                formatter.write_dl([(path.ljust(width), _summarize(path)) for path in paths])
+        visible = [name for name in COMMANDS if not load_command(name).hidden]
+        with formatter.section("More commands"):
+            formatter.write_text(", ".join(name for name in visible if name not in described))
         click.Command.format_options(self, ctx, formatter)
 
     def invoke(self, ctx: click.Context) -> object:
@@ -116,7 +119,7 @@ class LazyGroup(click.Group):
 @click.group(
     cls=LazyGroup,
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100},
-    epilog="\b\nRun 'gossipcache COMMAND --help' for more information on a command.\n"
+    epilog="\b\nRun 'gossipcache COMMAND --help' for more. The manual is docs/ in the source.\n"
     'Shell completion: eval "$(_GOSSIPCACHE_COMPLETE=bash_source gossipcache)"',
 )
 @global_options

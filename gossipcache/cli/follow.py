@@ -41,7 +41,7 @@ INITIAL_BACKOFF_S, MAX_BACKOFF_S = 1.0, 30.0
     "follow",
     epilog=format_examples(
         "follow model -t latest",
-        "follow model /srv/model --delete --exec 'systemctl reload inference'",
+        "follow model /srv/model --delete --exec 'systemctl reload app'",
     ),
 )
 @task_argument(path_option="target")

@@ -85,21 +85,21 @@ def _resolve_path_option(
 _setting_options = combine_decorators(
     click.option("--name", metavar="NAME", help="Node name (default: the hostname)."),
     click.option("--listen", metavar="HOST:PORT",
-                 help="Address for cluster traffic (TCP and UDP). Port 0 picks a free port."),
+                 help="Address for cluster traffic (TCP and UDP)."),
     click.option("--join", multiple=True, metavar="HOST:PORT",
-                 help="Address of a member to join, or dns:NAME:PORT. Can be repeated."),
+                 help="A member to join, or dns:NAME:PORT. Repeatable."),
     click.option("--forget-members", is_flag=True, hidden=True,
                  help="Discard the remembered members and any saved --join address."),
     click.option("--advertise", metavar="HOST:PORT",
-                 help="Address or host name that other nodes connect to, if not --listen."),
+                 help="Address that other nodes use, if not --listen."),
     click.option("--role", "roles", multiple=True, type=click.Choice(("peer", "scheduler")),
                  hidden=True, help="Role of this node (default: both). Can be repeated."),
     click.option("--zone", metavar="ZONE",
-                 help="Rack or data center. Nodes prefer to download within their zone."),
+                 help="Rack or site within which to prefer downloads."),
     click.option("--gateway", metavar="HOST:PORT",
-                 help="Serve the HTTP, S3, OCI and Hugging Face gateway on this address."),
+                 help="Serve the HTTP, S3, OCI and Hugging Face gateway."),
     click.option("--gateway-tokens", metavar="FILE", callback=_resolve_path_option,
-                 help="File of gateway access tokens, with lines such as 'write TOKEN'."),
+                 help="Access tokens, as lines such as 'write TOKEN'."),
     click.option("--gateway-cert", metavar="FILE", callback=_resolve_path_option,
                  help="TLS certificate for the gateway (PEM)."),
     click.option("--gateway-key", metavar="FILE", callback=_resolve_path_option,
@@ -180,9 +180,8 @@ def start_command(options: GlobalOptions, /, **flags: object) -> None:
     Returns once the node is ready, or immediately if it is already running with these flags. The
     flags are saved in config.toml for later starts; remove one with 'gossipcache config unset KEY'.
 
-    If no member is reachable, the node runs alone and keeps retrying. On the first join, the
-    command then exits with code 4; later starts only print a warning. The exit code is 10 if --join
-    points to a different cluster.
+    If no member is reachable, the node runs alone and keeps retrying. For the exit codes, see
+    docs/reference/homes.md.
     """
     check_system_node_not_hidden(options.home, "start the node")
     _start_node(options, _flags_to_settings(flags))

@@ -116,36 +116,8 @@ def import_command(
 ) -> None:
     """Add a file or directory to the cache.
 
-    The name is the last component of PATH, unless you pass -i or --by-digest. Use - as PATH to read
-    from stdin, which needs one of the two. A colon in a name does not start a tag; use -t for that.
-
-    Each PATH gets its own name and line of output. Nothing is imported if a PATH does not exist, or
-    if two would have the same name. If only some of the imports fail, the exit code is 7.
-
-    With -q, the command prints nothing, except for the names that --by-digest chose.
-
-    A PATTERN is written as in .gitignore. One without a slash, such as '*.json', matches at any
-    depth, and a matching directory is selected as a whole. --exclude takes precedence over
-    --include.
-
-    With --copies N, the command returns once N trusted machines have a complete copy, or warns if
-    too few are available. The cluster then replaces any copy that is lost. If N is above 1, a file
-    that is imported with --link does not count.
-
-    When a directory is imported again, only the files whose size, inode or timestamps have changed
-    are read. --checksum reads them all. Use it after writes through mmap, which may leave the
-    timestamps as they are, and on NFS, which caches them. A file that was imported with --link
-    also needs it after an edit that kept its size and restored its modification time.
-
-    In a directory, --link applies to the 250 largest files of 16 MiB or more.
-
-    Importing identical content again repairs the local copy and applies --link to it. For a
-    directory, that takes --checksum. The entry keeps the longest --ttl, the highest --copies and
-    any --pin.
-
-    Importing different content under an existing name fails with exit code 8 unless you pass
-    --replace. Downloads that are already running finish with the old content, and 'rollback'
-    restores it.
+    The name is the last component of PATH, unless you pass -i. Use - as PATH to read from stdin.
+    For the details, see docs/reference/import-export.md.
     """
     request = ImportRequest(**flags)
     paths = path if source is None else (source, *path)
@@ -194,7 +166,6 @@ def stat_command(options: GlobalOptions, /, **fields: Any) -> None:
     "export",
     epilog=format_examples(
         "export models/weights.bin",
-        "export model -t v2 weights.bin",
         "export model /srv/ --delete --dry-run",
         "export model/config.json -",
         "export model --include '*.json'",
@@ -212,41 +183,9 @@ def export_command(
 ) -> None:
     """Download a file or directory from the cache.
 
-    NAME may continue with a path inside a directory, to download only that file or subdirectory.
-
-    PATH defaults to the last component of NAME, in the current directory. If PATH ends with a
-    slash, the file or directory is saved inside that directory, which is created if necessary.
-
-    The result counts the files that were added, updated and deleted. An output that is already
-    right is up to date, and needs no --overwrite. An existing file keeps its permissions, except
-    for the executable bit, and unless its source is private. --dry-run downloads to the cache, but
-    leaves PATH alone.
-
-    The output is verified and appears atomically. If a directory is exported to an existing
-    directory, its files are added one by one, each atomically. Files that already have the right
-    content are not rewritten. Other files are kept, and named in a warning.
-
-    With --delete, they are deleted once the new content is in place, and so is any entry that has
-    the wrong type. Mount points, node home directories and paths that --include or --exclude leave
-    out are kept. If something cannot be deleted, the exit code is 7. If the directory has nothing
-    in common with NAME, the exit code is 2 and nothing changes, unless you pass --force.
-
-    An update reads only the files whose size, inode or timestamps have changed since the last
-    export. --checksum reads them all. Use it after writes through mmap, which may leave the
-    timestamps as they are, and on NFS, which caches them.
-
-    If an earlier version is cached, only a patch is downloaded where that is faster. The result
-    shows how much was transferred; with --json, that is network_bytes.
-
-    In a directory, --link applies to files of 16 MiB or more.
-
-    With --include or --exclude (see 'import'), only the selected files are downloaded.
-
-    Stdout (-), pipes, devices and bind-mounted files are written in place, so a failure can leave
-    partial output. A directory is streamed as a tar archive.
-
-    Content that does not fit in the cache is downloaded without caching, and cannot be resumed. A
-    stream is then buffered in $TMPDIR (default: /var/tmp).
+    NAME may continue with a path inside a directory. PATH defaults to the last component of NAME.
+    If PATH ends with a slash, the output is saved inside it. For the details, see
+    docs/reference/import-export.md.
     """
     if target == "":
         raise click.UsageError("invalid output path: ''")

@@ -66,16 +66,10 @@ def once_command(
     directory to a temporary path. That is imported, and all callers export it to PATH.
 
     The temporary path replaces {} in an argument such as {} or --output={}. A script finds it in
-    $GOSSIPCACHE_OUTPUT. It is under $TMPDIR (default: /var/tmp). COMMAND's stdout goes to stderr.
+    $GOSSIPCACHE_OUTPUT.
 
-    If COMMAND fails, nothing is imported, the exit code is 1, and the next caller runs its own
-    COMMAND. The same happens if the caller or its node dies. --timeout limits the wait for other
-    callers and the download, but not COMMAND.
-
-    If NAME is unavailable, but a member that is offline may have it, NAME is not replaced. COMMAND
-    then runs for this caller alone, and its result is saved to PATH with a warning.
-
-    If too many machines are offline to agree on one caller, each machine runs COMMAND.
+    If COMMAND fails, nothing is imported, and the next caller runs its own. For other failures, see
+    docs/reference/failures.md.
     """
     if not target:
         raise click.UsageError("invalid output path: ''")

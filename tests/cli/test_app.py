@@ -6,17 +6,20 @@ import json
 import re
 import subprocess
 import sys
+from collections.abc import Iterator
 from pathlib import Path
 
+import click
 import pytest
 
 from gossipcache import __version__
-from gossipcache.cli.app import main
+from gossipcache.cli.app import cli, main
 from gossipcache.home.directory import Home
 from tests.cli.conftest import RunCli
 from tests.embedded import EmbeddedDaemon, found_cluster
 
-REFERENCE = (Path(__file__).parents[2] / "docs/reference/cli.md").read_text()
+ROOT = Path(__file__).parents[2]
+REFERENCE = (ROOT / "docs/reference/cli.md").read_text()
 
 
 @pytest.mark.parametrize("command", ["unpin x", "gc", "verify", "members", "ring"])
@@ -68,6 +71,34 @@ def test_version_and_help_commands_match_flags(run: RunCli) -> None:
     assert "import" in run("--help").out
     assert run("help").out == run("--help").out
     assert run("help", "node", "run").out == run("node", "run", "-h").out
+
+
+def iter_command_paths(command: click.Command, *path: str) -> Iterator[tuple[str, ...]]:
+    yield path
+    if isinstance(command, click.Group):
+        context = click.Context(command)
+        for name in command.list_commands(context):
+            subcommand = command.get_command(context, name)
+            assert subcommand is not None
+            yield from iter_command_paths(subcommand, *path, name)
+
+
+@pytest.mark.parametrize("path", list(iter_command_paths(cli)), ids=" ".join)
+def test_help_fits_one_screen_and_names_existing_pages(
+    run: RunCli, monkeypatch: pytest.MonkeyPatch, path: tuple[str, ...]
+) -> None:
+    monkeypatch.setenv("COLUMNS", "80")
+    text = run(*path, "--help").out
+    lines = text.splitlines()
+    assert 0 < len(lines) <= 40
+    assert max(map(len, lines)) <= 80
+    for page in re.findall(r"docs/\S*\w", text):
+        assert (ROOT / page).is_file()
+
+
+def test_help_starts_with_commands_of_readme(run: RunCli) -> None:
+    described = re.findall(r"^  (\w[\w ]*?)  ", run("--help").out, re.MULTILINE)
+    assert described[:6] == ["cluster add", "import", "stat", "export", "delete", "send"]
 
 
 def test_output_is_text_unless_json_is_requested(run: RunCli, daemon: EmbeddedDaemon) -> None:

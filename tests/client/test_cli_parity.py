@@ -8,7 +8,7 @@ import click
 import pytest
 
 from gossipcache import AsyncCache, Cache
-from gossipcache.cli.app import COMMAND_SECTIONS, load_command
+from gossipcache.cli.app import COMMANDS, load_command
 
 METHOD_BY_COMMAND = {
     "import": "import_file",
@@ -19,7 +19,11 @@ METHOD_BY_COMMAND = {
     "once": "get_or_create",
 }
 """Other commands have a method of the same name."""
-FILE_COMMANDS = [*COMMAND_SECTIONS["Files"], "gc", "status", "push", "pin", "unpin"]
+OTHER_COMMANDS = {
+    *("send", "remote", "cluster", "join", "members", "ring"),
+    *("node", "config", "verify", "doctor", "demo", "help", "version"),
+}
+FILE_COMMANDS = [name for name in COMMANDS if name not in OTHER_COMMANDS]
 
 PRESENTATION_OPTIONS = {"--json", "--quiet", "--no-progress", "--yes", "--exec"}
 """Options that only control output, prompts or shell hooks."""
