@@ -25,6 +25,7 @@ ROOT = Path(__file__).resolve().parent.parent
 TUTORIAL = (ROOT / "docs/tutorial.md").read_text()
 GUIDE = (ROOT / "docs/how-to/small-lab.md").read_text()
 SEND_GUIDE = (ROOT / "docs/how-to/send-to-hosts.md").read_text()
+UNINSTALL_GUIDE = (ROOT / "docs/how-to/uninstall.md").read_text()
 MIB = 2**20
 INSTALLERS = ("pipx ", "rm ")
 """Commands that install or remove gossipcache, which the test's machines share."""
@@ -64,7 +65,7 @@ def test_small_lab_guide_prints_documented_output(tmp_path: Path) -> None:
         # Tests stay off the internet, so a fake stands in for the Hub and its model.
         guide = GUIDE.replace("https://huggingface.co", hub.address)
         guide = guide.replace("sentence-transformers/all-MiniLM-L6-v2", "me/model")
-        for step in list_steps(guide):
+        for step in list_steps(guide + UNINSTALL_GUIDE):
             if step.command.startswith(INSTALLERS):
                 continue
             if "hf download" in step.command:

@@ -120,6 +120,7 @@ class LazyGroup(click.Group):
     cls=LazyGroup,
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100},
     epilog="\b\nRun 'gossipcache COMMAND --help' for more. The manual is docs/ in the source.\n"
+    "To uninstall, also from the hosts of 'send', see docs/how-to/uninstall.md.\n"
     'Shell completion: eval "$(_GOSSIPCACHE_COMPLETE=bash_source gossipcache)"',
 )
 @global_options
