@@ -193,7 +193,7 @@ class ParentConnection:
                 assert isinstance(error, _BlobRefusedError)
                 final_event = ParentRefused(self._node, error.refusal.code)
             except* (ProtocolError, IntegrityError):
-                final_event = ParentLost(self._node, hostile=True)
+                final_event = ParentLost(self._node, cause="hostile")
             if not self._scope.cancel_called:
                 self._emit(final_event)
 

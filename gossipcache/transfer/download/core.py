@@ -449,10 +449,10 @@ class DownloadCore:
                 self._remove_parent(node)
                 self._backoffs.pop(node, None)
                 self._back_off(node, now)
-            case ParentLost(node, hostile=hostile, cause=cause) if node in parents:
+            case ParentLost(node, cause=cause) if node in parents:
                 self._remove_parent(node)
-                self._penalize_parent(node, "hostile" if hostile else cause, now)
-                if hostile:
+                self._penalize_parent(node, cause, now)
+                if cause == "hostile":
                     self._banned.add(node)
             case BufferBudgetChanged(pieces):
                 self._budget = pieces

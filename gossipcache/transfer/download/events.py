@@ -106,9 +106,8 @@ class ParentLost(Struct, frozen=True):
     parent: NodeId
     graceful: bool = False
     """The parent closed an idle channel, which does not count as a fault."""
-    hostile: bool = False
-    """The parent violated the protocol or sent a corrupt tree page, and is to be banned."""
     cause: FaultCause = "broken"
+    """A hostile parent violated the protocol or sent a corrupt tree page, and is to be banned."""
 
 
 class BufferBudgetChanged(Struct, frozen=True):

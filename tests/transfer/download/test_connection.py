@@ -101,7 +101,7 @@ class BreakingChannel:
 @pytest.mark.parametrize(
     ("last_word", "ending"),
     [
-        (ProtocolError("garbage"), ParentLost(PARENT, hostile=True)),
+        (ProtocolError("garbage"), ParentLost(PARENT, cause="hostile")),
         (BlobRefused(code="damaged"), ParentRefused(PARENT, "damaged")),
         (trio.EndOfChannel(), ParentLost(PARENT, graceful=True)),
     ],
