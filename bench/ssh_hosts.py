@@ -13,7 +13,7 @@ import os
 import shutil
 import subprocess
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
@@ -78,6 +78,16 @@ def create_ssh_network(directory: Path, host_count: int) -> Iterator[SshNetwork]
             _start_sshd(machine)
         sender, *hosts = map(_switch_to_user, network.machines)
         yield SshNetwork(network, sender, hosts)
+
+
+def rename_machines(network: Network, names: Sequence[str]) -> None:
+    """Give the machines other host names, by which the user's `ssh` also finds them."""
+    pairs = list(zip(names, network.machines, strict=True))
+    entries = "".join(f"Host {name}\nHostName {machine.address}\n" for name, machine in pairs)
+    for name, machine in pairs:
+        machine.run("hostname", name)
+        with (machine.directory / ".ssh/config").open("a") as config:
+            config.write(entries)
 
 
 def hide_installation(network: Network, host: Machine) -> None:

@@ -1,4 +1,4 @@
-"""Record the terminal image that the README shows: `send` to four hosts, of which one is full.
+"""Record the terminal image that the README shows: `send` to two hosts, and then a third.
 
 The hosts are network namespaces with a real sshd, so this needs root and OpenSSH:
 
@@ -17,13 +17,16 @@ from pathlib import Path
 from rich.console import Console
 
 from bench.netns import Machine
-from bench.ssh_hosts import USER_ID, create_ssh_network
+from bench.ssh_hosts import create_ssh_network, hide_installation, rename_machines
 
 MIB = 2**20
-HOST_NAMES = ("gpu1", "gpu2", "gpu3", "gpu4")
-SEND = f"gossipcache send model --hosts {','.join(HOST_NAMES)} --to /mnt"
-STEPS = ((SEND, 7), ("ssh gpu4 rm /mnt/old.bin", 0), (SEND, 0))
-"""Each command, and its expected exit code."""
+HOST_NAMES = ("gpu2", "gpu3", "gpu4")
+STEPS = (
+    "gossipcache send model --hosts gpu2,gpu3 --to data",
+    "gossipcache send model --hosts gpu2,gpu3,gpu4 --to data",
+)
+LINK_BYTES_PER_S = 100_000_000 // 8
+TIMEOUT_S = 300.0
 
 
 def create_model(directory: Path) -> None:
@@ -32,20 +35,11 @@ def create_model(directory: Path) -> None:
     (directory / "model.safetensors").write_bytes(os.urandom(128 * MIB))
 
 
-def prepare_hosts(sender: Machine, hosts: list[Machine]) -> None:
-    """Give each host a name and a small disk, and fill the last one's. `hosts` run as root."""
-    with (sender.directory / ".ssh/config").open("a") as config:
-        for name, host in zip(HOST_NAMES, hosts, strict=True):
-            config.write(f"Host {name}\nHostName {host.address}\n")
-            host.run("mount", "-t", "tmpfs", "-o", f"size=200m,uid={USER_ID}", "none", "/mnt")
-    hosts[-1].run("fallocate", "--length", "150MiB", "/mnt/old.bin")
-
-
 def record_steps(console: Console, sender: Machine) -> None:
     path = f"{Path(sys.executable).parent}:{os.defpath}"
-    for command, exit_code in STEPS:
+    for command in STEPS:
         script = f"PATH={path} PYTHONUNBUFFERED=1 {command} 2>&1"
-        output = sender.run("sh", "-c", script, exit_code=exit_code).stdout
+        output = sender.run("sh", "-c", script, timeout_s=TIMEOUT_S).stdout
         console.print(f"[bold green]$[/] [bold]{command}", highlight=False)
         console.print(output, markup=False, highlight=False, end="")
 
@@ -53,11 +47,14 @@ def record_steps(console: Console, sender: Machine) -> None:
 def record_send(directory: Path) -> str:
     """Run `STEPS` on machines below `directory`, and return their transcript as an SVG."""
     console = Console(record=True, width=106, file=io.StringIO())
-    with create_ssh_network(directory, len(HOST_NAMES)) as (network, sender, _):
+    with create_ssh_network(directory, len(HOST_NAMES)) as (network, sender, hosts):
         create_model(sender.directory / "model")
-        prepare_hosts(sender, network.machines[1:])
+        rename_machines(network, ("gpu1", *HOST_NAMES))
+        network.limit_bandwidth(network.machines[0], LINK_BYTES_PER_S)
+        for host in hosts:
+            hide_installation(network, host)
         record_steps(console, sender)
-    svg = console.export_svg(title="Four hosts, of which one is full")
+    svg = console.export_svg(title="Hosts that have only sshd, and a source with 100 Mbit/s")
     # Browsers do not load external fonts for an SVG that is embedded as an image.
     return re.sub(r"@font-face \{.*?\}", "", svg, flags=re.DOTALL)
 

@@ -8,13 +8,16 @@ import re
 import shutil
 import subprocess
 import sys
-from contextlib import closing
+from contextlib import ExitStack, closing
 from pathlib import Path
 
 import pytest
 
+from bench.directory_data import verify_copy
 from bench.netns import NamespacesUnavailable
-from docs.record_send import record_send
+from bench.ssh_hosts import create_ssh_network, hide_installation, rename_machines
+from docs.record_send import create_model, record_send
+from tests.e2e.test_bare_hosts import provide_cron, run_in_login_shell
 from tests.fakes.origin import FakeHub
 from tests.transcripts import (
     COMMAND_TIMEOUT_S,
@@ -29,10 +32,9 @@ from tests.transcripts import (
 ROOT = Path(__file__).resolve().parent.parent
 README = (ROOT / "README.md").read_text()
 RECORDING = (ROOT / "docs/images/send.svg").read_text()
-MIB = 2**20
 
 
-SEND, INSTALL, CACHE, MIRROR = (
+CACHE, SEND, INSTALL, MIRROR = (
     list(parse_steps(block)) for block in find_blocks(README, "console")
 )
 
@@ -57,7 +59,7 @@ def read_recording(svg: str) -> list[str]:
     return [html.unescape(text).replace("\xa0", " ") for text in texts if text.strip()]
 
 
-def test_recording_shows_first_example() -> None:
+def test_recording_shows_the_example_of_send() -> None:
     (send,) = SEND
     assert read_recording(RECORDING)[:2] == ["$", send.command]
 
@@ -73,16 +75,31 @@ def test_recording_matches_real_run(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_cache_example_reaches_every_machine(tmp_path: Path, env: dict[str, str]) -> None:
-    weights = os.urandom(9 * MIB)
-    (tmp_path / "gpu1/model").mkdir(parents=True)
-    (tmp_path / "gpu1/model/model.safetensors").write_bytes(weights)
-    with closing(Machines(tmp_path, env)) as machines:
-        machines.add("gpu2", "gpu3")
-        for step in CACHE:
-            machines.check(step)
-    for name in ("gpu2", "gpu3"):
-        assert (tmp_path / name / "mnt/model/model.safetensors").read_bytes() == weights
+def test_examples_work_in_order_on_machines_that_have_only_sshd(tmp_path: Path) -> None:
+    with ExitStack() as stack:
+        try:
+            network, sender, hosts = stack.enter_context(create_ssh_network(tmp_path, 2))
+        except NamespacesUnavailable as error:
+            pytest.skip(str(error))
+        machines = dict(zip(("gpu1", "gpu2", "gpu3"), (sender, *hosts), strict=True))
+        rename_machines(network, list(machines))
+        for machine in network.machines:
+            provide_cron(machine)
+            (machine.directory / ".profile").write_text('PATH="$HOME/.local/bin:$PATH"')
+        for host in hosts:
+            hide_installation(network, host)
+        (sender.directory / ".profile").write_text(f'PATH="{Path(sys.executable).parent}:$PATH"')
+        create_model(sender.directory / "model")
+
+        for step in (*CACHE, *SEND):
+            output = run_in_login_shell(machines[step.machine], f"{step.command} 2>&1").splitlines()
+            assert not step.output or normalize(output) == normalize(step.output), output
+        (example,) = find_blocks(README, "python")
+        script = f"{example}print((path / 'config.json').read_text())"
+        assert sender.run(sys.executable, "-W", "error", "-c", script).stdout == "{}\n"
+
+        verify_copy(sender.directory / "model", hosts[0].directory / "model")
+        verify_copy(sender.directory / "model", hosts[1].directory / "data/model")
 
 
 @pytest.mark.slow
@@ -99,7 +116,7 @@ def test_mirror_example_serves_model_of_hub(tmp_path: Path, env: dict[str, str])
 @pytest.mark.slow
 def test_python_example_returns_imported_file(tmp_path: Path, env: dict[str, str]) -> None:
     (example,) = find_blocks(README, "python")
-    (tmp_path / "weights.bin").write_bytes(b"weights")
+    (tmp_path / "model").write_bytes(b"weights")
     env |= {"GOSSIPCACHE_HOME": str(tmp_path / "home"), "PYTHONPATH": str(ROOT)}
     try:
         result = subprocess.run(
