@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from gossipcache.client.autostart import freeze_gc_after_imports
+from gossipcache.client.autostart import build_python_path, freeze_gc_after_imports
 from gossipcache.client.cache import Cache
 from gossipcache.errors import GossipcacheError, NodeUnreachable
 from gossipcache.home.directory import Home
@@ -75,6 +75,7 @@ class LocalNode(Cache):
     def _spawn(self) -> None:
         """Start the process, which imports its modules and then waits for `_send_flags`."""
         environment = {k: text for k, text in os.environ.items() if not k.startswith("GOSSIPCACHE")}
+        environment["PYTHONPATH"] = build_python_path(environment)
         command = [sys.executable, "-P", "-m", "gossipcache.testing", str(self.home)]
         with fork_lock:
             self._parent_socket, child_socket = socket.socketpair()

@@ -15,6 +15,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
 from gossipcache.client.api import ControlClient
@@ -285,7 +286,26 @@ def _build_node_environment(*, has_s3_origins: bool) -> dict[str, str]:
         paths = os.environ[name]
         if paths:
             environment[name] = os.pathsep.join(map(os.path.abspath, paths.split(os.pathsep)))
+    environment["PYTHONPATH"] = build_python_path(environment)
     return environment
+
+
+def build_python_path(environment: Mapping[str, str]) -> str:
+    """Return the `PYTHONPATH` with which a child finds the same packages as this process.
+
+    A notebook or a packaged application may have added them to `sys.path` only.
+    """
+    package_root = Path(__file__).resolve().parents[2]
+    # The user's own files there could shadow a module that only the node imports.
+    program_directories = [path for path in (Path(), Path(sys.argv[0]).parent) if path.exists()]
+    paths = environment.get("PYTHONPATH", "").split(os.pathsep)
+    for entry in sys.path:
+        with suppress(OSError):  # The entry or the working directory does not exist.
+            path = Path(entry).resolve(strict=True)
+            is_program_directory = any(map(path.samefile, program_directories))
+            if path == package_root or not is_program_directory:
+                paths.append(str(path))
+    return os.pathsep.join(filter(None, paths))
 
 
 def _read_startup_report(report: socket.socket) -> dict[str, str]:
