@@ -107,8 +107,8 @@ class _Swarm:
         self.job.log(f"{part}: {self.copies[part][-1]:.2f} copies")
         for reader in readers:
             with Cache(reader.home, start=False) as cache:
-                for task in cache.tasks():
-                    cache.delete(task.cid, local=True)
+                for task in cache.list(local=True):
+                    cache.delete(task.name, local=True)
         return Sample(duration_s, 0.0)
 
     def _read(

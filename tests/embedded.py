@@ -180,7 +180,7 @@ class EmbeddedDaemon:
 
     def read_all(self) -> dict[tuple[str, str], bytes]:
         """Return the content of every name in the cluster, by cid and tag."""
-        names = [(task.cid, task.tag) for task in self.cache.list_all().tasks]
+        names = [(task.name, task.tag) for task in self.cache.list()]
         return {(cid, tag): self.cache.read(cid, tag=tag) for cid, tag in names}
 
     def corrupt(self, fragment: bytes) -> None:

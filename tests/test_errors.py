@@ -1,11 +1,11 @@
 """Tests for the exception hierarchy."""
 
-from gossipcache.errors import GossipcacheError, NotFound, TaskNotFound, UsageError, from_code
+from gossipcache.errors import EntryNotFound, GossipcacheError, NotFound, UsageError, from_code
 
 
 def test_from_code_returns_task_not_found_for_shared_code() -> None:
     error = from_code(NotFound.code, "missing")
-    assert type(error) is TaskNotFound
+    assert type(error) is EntryNotFound
     assert error.exit_code == NotFound.exit_code == 3
 
 

@@ -6,7 +6,7 @@ from pathlib import Path
 import trio
 
 from gossipcache import AsyncCache, Cache, open_node
-from gossipcache.errors import Conflict, TaskNotFound
+from gossipcache.errors import Conflict, EntryNotFound
 
 
 async def main(directory: Path) -> None:
@@ -35,7 +35,7 @@ async def main(directory: Path) -> None:
         await b.delete("model", "v1")
         try:
             await a.stat("model", "v1")
-        except TaskNotFound:
+        except EntryNotFound:
             print("gone everywhere")
 
 
@@ -48,7 +48,7 @@ async def get_listen_address(cache: AsyncCache) -> str:
 def use_background_node() -> None:
     """Use the synchronous API, with a node that runs in its own process."""
     cache = Cache()  # Starts a standalone node if none is running.
-    name = cache.import_bytes(b"hello", by_digest=True).cid
+    name = cache.import_bytes(b"hello", by_digest=True).name
     with cache.open(name) as file:
         print(file.read())
 

@@ -44,9 +44,9 @@ def load(file: BinaryIO, names: Collection[str] = ()) -> Iterator[Tensor]:
             yield Tensor(name, entry["dtype"], tuple(entry["shape"]), file.read(stop - start))
 
 
-def main(cid: str, *names: str) -> None:
+def main(entry: str, *names: str) -> None:
     """Print each tensor as soon as it arrives."""
-    with Cache() as cache, cache.open(cid, whole=not names) as file:
+    with Cache() as cache, cache.open(entry, whole=not names) as file:
         for tensor in load(file, names):
             shape = "x".join(map(str, tensor.shape))
             print(tensor.name, tensor.dtype, shape, len(tensor.data), "bytes", flush=True)

@@ -38,7 +38,7 @@ from gossipcache.model.ids import (
     parse_node_id,
     selector_matches_node,
 )
-from gossipcache.model.results import ClusterTask, MemberInfo, NamedNode, RecoveryResult
+from gossipcache.model.results import ClusterEntry, MemberInfo, NamedNode, RecoveryResult
 from gossipcache.model.units import (
     format_age,
     format_truncated_list,
@@ -181,7 +181,7 @@ def _matches_any_selector(selectors: Iterable[str], node_id_hex: str, name: str)
     return any(selector_matches_node(selector, node_id_hex, name) for selector in selectors)
 
 
-def iter_tasks_briefly(client: ControlClient) -> Iterator[ClusterTask]:
+def iter_tasks_briefly(client: ControlClient) -> Iterator[ClusterEntry]:
     """Yield the cluster's tasks for a warning, and stop early rather than fail or take long."""
     deadline = time.monotonic() + SOLE_COPY_SEARCH_TIMEOUT_S
     with suppress(GossipcacheError):
@@ -195,7 +195,7 @@ def _warn_about_sole_copies(
     options: GlobalOptions, client: ControlClient, leaving: set[str]
 ) -> bool:
     """Warn about tasks that only the nodes in `leaving` hold, and return whether any exist."""
-    lost: list[ClusterTask] = []
+    lost: list[ClusterEntry] = []
     for task in iter_tasks_briefly(client):
         leaving_holders = [
             node for node in task.holders if _matches_any_selector(leaving, node.node, node.name)

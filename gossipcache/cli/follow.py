@@ -30,7 +30,7 @@ from gossipcache.errors import (
     PartialFailure,
     UsageError,
 )
-from gossipcache.model.results import ExportResult, TaskVersion
+from gossipcache.model.results import EntryVersion, ExportResult
 from gossipcache.model.units import format_utc
 from gossipcache.requests import ExportRequest, StatRequest, TaskQuery
 
@@ -109,7 +109,7 @@ def warn_if_task_missing(options: GlobalOptions, client: ControlClient, task: Ta
     if found.path:
         raise UsageError(
             f"cannot follow {task.cid!r}: it is part of a directory",
-            f"follow {found.cid!r} instead",
+            f"follow {found.name!r} instead",
         )
 
 
@@ -128,7 +128,7 @@ def _build_request(
 
 
 def _try_export(
-    options: GlobalOptions, client: ControlClient, request: ExportRequest, version: TaskVersion
+    options: GlobalOptions, client: ControlClient, request: ExportRequest, version: EntryVersion
 ) -> ExportResult | None:
     """Update the output, or return None after a failure that may pass by itself."""
     try:
@@ -147,7 +147,7 @@ def _try_export(
 
 
 def _run_command(
-    options: GlobalOptions, command: str, task: TaskQuery, content: TaskVersion | ExportResult
+    options: GlobalOptions, command: str, task: TaskQuery, content: EntryVersion | ExportResult
 ) -> None:
     variables = {"CID": task.cid, "TAG": task.tag}
     variables |= {"VERSION": str(content.version), "DIGEST": content.digest}
@@ -156,5 +156,5 @@ def _run_command(
         options.notify(f"warning: --exec command exited with status {process.returncode}")
 
 
-def _format_version(version: TaskVersion) -> str:
-    return f"{version.version}  {format_utc(version.at)}  {version.name}"
+def _format_version(version: EntryVersion) -> str:
+    return f"{version.version}  {format_utc(version.at)}  {version.publisher_name}"

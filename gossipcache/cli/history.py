@@ -41,6 +41,6 @@ def _format_history(history: HistoryResult) -> list[str]:
     rows = []
     for item in history.versions:
         state = states.get(item.version, "") if item.digest else "deleted"
-        machine = format_machine_name(item.name, item.publisher)
+        machine = format_machine_name(item.publisher_name, item.publisher)
         rows.append((item.version, format_utc(item.at), machine, state))
     return format_table(("VERSION", "TIME", "MACHINE", "STATE"), rows)

@@ -71,7 +71,8 @@ def rollback_command(options: GlobalOptions, /, **fields: Any) -> None:
 def _copy(options: GlobalOptions, source: str, tag: str, **fields: Any) -> None:
     request = CopyRequest(TaskQuery(source, tag), **fields)
     result = options.connect().send(request)
-    verb, name = "moved" if request.move else "copied", format_task_name(request.task)
+    verb = "moved" if request.move else "copied"
+    name = format_task_name(request.task)
     _print_result(options, result, f"{verb} {name} to {format_task_name(result)}")
 
 

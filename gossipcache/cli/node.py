@@ -20,7 +20,7 @@ from gossipcache.cli.options import (
     read_token_argument,
     request_options,
 )
-from gossipcache.cli.output import NamedTask, format_task_name
+from gossipcache.cli.output import NamedEntry, format_task_name
 from gossipcache.client.api import ControlClient
 from gossipcache.errors import (
     Conflict,
@@ -444,7 +444,7 @@ def _warn_about_sole_copies(options: GlobalOptions, sole_copies: UnreplicatedTas
         )
 
 
-def format_task_names(tasks: Iterable[NamedTask]) -> str:
+def format_task_names(tasks: Iterable[NamedEntry]) -> str:
     """Return an abbreviated list of the names of `tasks`, for use in a warning."""
     return format_truncated_list([format_task_name(task) for task in tasks], MAX_NAMES_IN_MESSAGE)
 

@@ -45,10 +45,10 @@ from gossipcache.client.exports import build_export_request, export, is_stdout
 from gossipcache.client.http import PipeChunk
 from gossipcache.client.sources import ImportSource, check_stdin_not_at_eof, choose_name
 from gossipcache.errors import (
+    EntryNotFound,
     GossipcacheError,
     Interrupted,
     PartialFailure,
-    TaskNotFound,
     UsageError,
     from_code,
 )
@@ -153,7 +153,7 @@ def stat_command(options: GlobalOptions, /, **fields: Any) -> None:
     request = StatRequest(**fields)
     info = options.connect().send(request)
     if request.local and not info.local.complete:
-        raise TaskNotFound(
+        raise EntryNotFound(
             f"{request.task.cid!r} is not fully cached on this node",
             "omit --local to search the cluster",
         )
@@ -332,14 +332,14 @@ def _confirm_delete(client: ControlClient, task: TaskQuery) -> None:
     """
     try:
         versions = client.send(HistoryRequest(task)).versions
-    except TaskNotFound:
+    except EntryNotFound:
         return  # It may be mirrored, and then its origin still has it.
     if not versions or not versions[-1].digest:
         return  # Already deleted.
     latest = versions[-1]
     if latest.publisher == client.send(StatusRequest()).id:
         return
-    _confirm(f"{task.cid!r} was published by {latest.name}. Delete it from all nodes?")
+    _confirm(f"{task.cid!r} was published by {latest.publisher_name}. Delete it from all nodes?")
 
 
 def _confirm(prompt: str) -> None:
@@ -467,7 +467,7 @@ def _print_import_result(
     is_named_by_digest = request.cid is None
     if options.quiet:
         # The caller knows every name, except one that is derived from the content.
-        lines = [result.cid] if is_named_by_digest else []
+        lines = [result.name] if is_named_by_digest else []
     else:
         lines = [_format_import_result(result, source if is_named_by_digest else None)]
     options.print_result(result, lambda: lines, **more)

@@ -15,6 +15,7 @@ import msgspec
 from gossipcache.errors import GossipcacheError
 from gossipcache.model.results import ClusterOverview, DiskUsage, MemberInfo, NodeStatus, Progress
 from gossipcache.model.units import escape_control_chars, format_count, format_size
+from gossipcache.requests import TaskQuery
 
 if TYPE_CHECKING:
     import rich.progress
@@ -88,19 +89,20 @@ def format_json(result: object, **more: object) -> str:
     return json.dumps(msgspec.to_builtins(result) | msgspec.to_builtins(more))
 
 
-class NamedTask(Protocol):
-    """A query or a result that names a task."""
+class NamedEntry(Protocol):
+    """A result that names an entry."""
 
     @property
-    def cid(self) -> str: ...
+    def name(self) -> str: ...
 
     @property
     def tag(self) -> str: ...
 
 
-def format_task_name(task: NamedTask) -> str:
+def format_task_name(task: NamedEntry | TaskQuery) -> str:
     """Return `name (tag v1)`, falling back to the task id if the name is unknown."""
-    name = task.cid or getattr(task, "task_id", "")
+    name = task.cid if isinstance(task, TaskQuery) else task.name
+    name = name or getattr(task, "entry_id", "")
     return f"{name} (tag {task.tag})" if task.tag else name
 
 

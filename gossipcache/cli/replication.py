@@ -17,7 +17,7 @@ from gossipcache.cli.options import (
 )
 from gossipcache.cli.output import format_table, format_task_name, format_transfer_size
 from gossipcache.errors import PartialFailure, UsageError
-from gossipcache.model.results import PinnedTask, PushedCopy
+from gossipcache.model.results import PinnedEntry, PushedCopy
 from gossipcache.model.units import format_count
 from gossipcache.requests import PinRequest, PinsRequest, PushRequest, TaskQuery, UnpinRequest
 
@@ -101,12 +101,12 @@ def unpin_command(options: GlobalOptions, task: TaskQuery) -> None:
     options.print_result(result, lambda: [f"unpinned {format_task_name(result)}"], pinned=False)
 
 
-def _format_pin_row(task: PinnedTask) -> tuple[object, ...]:
+def _format_pin_row(task: PinnedEntry) -> tuple[object, ...]:
     state = f"{task.state} ({task.cause})" if task.cause else task.state
     # Mirrored content has no digest, and an empty file has no size.
     has_content = bool(task.size or task.digest)
     size = format_transfer_size(task.size, task.network_bytes) if has_content else "-"
-    return task.cid, task.tag or "-", state, size, task.digest or "-"
+    return task.name, task.tag or "-", state, size, task.digest or "-"
 
 
 def _format_copy_state(copy: PushedCopy) -> str:

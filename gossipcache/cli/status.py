@@ -48,7 +48,7 @@ def status_command(options: GlobalOptions, verbose: bool) -> None:
     client = options.connect()
     status = collect_status(client)
     lines = _format_status(status)
-    node = msgspec.structs.asdict(status.node)
+    node = msgspec.to_builtins(status.node)
     if verbose or options.is_json:
         local = _describe_local_state(options, client)
         lines += ["", *_format_details(status.node, local)]
@@ -128,7 +128,7 @@ def _format_details(node: NodeStatus, local: _LocalState) -> list[str]:
         ("socket", f"{local.control} ({_SOCKET_REASONS[local.chosen]})"),
         ("address", node.listen or "none (standalone)"),
         ("machines", f"{node.members_alive} online"),
-        ("cache", f"{format_count(node.tasks, 'file')}, {format_size(node.store_bytes)} used"),
+        ("cache", f"{format_count(node.entries, 'file')}, {format_size(node.store_bytes)} used"),
         ("quota", f"{format_size(node.quota_bytes)}, {format_size(quota_free_bytes)} free"),
     ]
     if len(node.roles) == 1:
@@ -142,7 +142,7 @@ def _format_details(node: NodeStatus, local: _LocalState) -> list[str]:
 
 
 def _format_transfer(transfer: TransferInfo) -> str:
-    is_mirrored = transfer.cid.startswith(MIRROR_PREFIX)
+    is_mirrored = transfer.name.startswith(MIRROR_PREFIX)
     name = "a mirrored file" if is_mirrored else format_task_name(transfer)
     percent = 100 * transfer.pieces_present // max(transfer.pieces, 1)
     line = f"{transfer.node.name} is downloading {name}: {percent}% of {format_size(transfer.size)}"

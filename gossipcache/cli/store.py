@@ -22,7 +22,7 @@ from gossipcache.cli.output import (
 )
 from gossipcache.client.api import ControlClient
 from gossipcache.errors import IntegrityError, PartialFailure, from_code
-from gossipcache.model.results import ClusterTask, ClusterTasks, GcResult, UsageRow, VerifyResult
+from gossipcache.model.results import ClusterEntry, ClusterTasks, GcResult, UsageRow, VerifyResult
 from gossipcache.model.units import (
     format_age,
     format_count,
@@ -194,7 +194,7 @@ def verify_command(options: GlobalOptions, task: TaskQuery | None) -> None:
 
 def _format_usage_row(row: UsageRow) -> tuple[object, ...]:
     return (
-        row.cid,
+        row.name,
         row.tag or "-",
         format_size(row.disk_bytes),
         format_reason(row.reason) + (", pinned" if row.pinned else ""),
@@ -203,12 +203,12 @@ def _format_usage_row(row: UsageRow) -> tuple[object, ...]:
     )
 
 
-def _format_cluster_row(task: ClusterTask, now: float) -> tuple[object, ...]:
+def _format_cluster_row(task: ClusterEntry, now: float) -> tuple[object, ...]:
     names = [node.name for node in task.holders]
     more = task.copies - len(names)
     publisher = format_machine_name(task.publisher.name, task.publisher.node)
     return (
-        task.cid,
+        task.name,
         task.tag or "-",
         format_size(task.size),
         task.copies,

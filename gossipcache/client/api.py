@@ -27,13 +27,13 @@ from gossipcache.client.http import (
 from gossipcache.client.sources import ImportSource, add_file_attributes, read_small_file
 from gossipcache.errors import (
     Busy,
+    EntryNotFound,
     GossipcacheError,
     Interrupted,
     NodeUnreachable,
     NoSpace,
     NotPermitted,
     QuorumLost,
-    TaskNotFound,
     TimedOut,
     UnsupportedVersion,
     UsageError,
@@ -47,11 +47,11 @@ from gossipcache.model.results import (
     ClaimResult,
     ClusterTasks,
     ContentResult,
+    EntryVersion,
     FetchResult,
     ImportResult,
     Progress,
     ProgressCallback,
-    TaskVersion,
 )
 from gossipcache.model.warnings import OFFLINE_CAUSE
 from gossipcache.requests import (
@@ -187,7 +187,7 @@ class ControlClient:
         """Like `list_cluster_tasks`, with one more row for each mirrored model, image or bucket."""
         listing = self.list_cluster_tasks(prefix)
         tasks = [*listing.tasks, *self.send(MirroredRequest(prefix))]
-        tasks.sort(key=lambda task: (task.cid, task.tag))
+        tasks.sort(key=lambda task: (task.name, task.tag))
         return msgspec.structs.replace(listing, tasks=tuple(tasks))
 
     def iter_cluster_task_pages(self, prefix: str = "") -> Iterator[ClusterTasks]:
@@ -348,7 +348,7 @@ class ControlClient:
             line.get_result()
             response.finish()
 
-    def wait_for_version(self, task: TaskQuery, after: int) -> TaskVersion:
+    def wait_for_version(self, task: TaskQuery, after: int) -> EntryVersion:
         """Wait until the task has a version newer than `after`, and return the newest one.
 
         Pass 0 to accept any version. Keeps waiting across restarts of the node. A consistent client
@@ -361,7 +361,7 @@ class ControlClient:
                     continue
                 if not self._consistent or version in self.send(HistoryRequest(task)).versions:
                     return version
-            except (Interrupted, NodeUnreachable, TaskNotFound, TimedOut):
+            except (Interrupted, NodeUnreachable, EntryNotFound, TimedOut):
                 if self.is_aborted:
                     raise
             time.sleep(RECONNECT_DELAY_S)

@@ -34,9 +34,9 @@ _BINARY_MODE_HINT = 'open the file with mode "rb"'
 T = TypeVar("T")
 R = TypeVar("R", ImportResult, ExportResult)
 Importable = AnyPath | tuple[AnyPath, str] | ImportRequest
-"""A path, a (path, cid) pair, or a complete request."""
+"""A path, a (path, name) pair, or a complete request."""
 Exportable = tuple[str, AnyPath] | ExportRequest
-"""A (cid, output path) pair, or a complete request."""
+"""A (name, output path) pair, or a complete request."""
 
 
 def to_absolute_path(path: AnyPath) -> PurePath:
@@ -218,7 +218,7 @@ def to_import_requests(files: Iterable[Importable], *, by_digest: bool) -> Itera
 def to_export_requests(tasks: Iterable[Exportable], **options: Any) -> Iterator[ExportRequest]:
     """Convert the items passed to `Cache.export_files` to export requests.
 
-    `options` applies only to items that are given as (cid, path) pairs.
+    `options` applies only to items that are given as (name, path) pairs.
     """
     for task in tasks:
         if isinstance(task, ExportRequest):

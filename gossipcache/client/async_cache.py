@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Itera
 from contextlib import asynccontextmanager
 from functools import partial, wraps
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Concatenate, Literal, ParamSpec, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Concatenate, Literal, ParamSpec, Self, TypeVar, overload
 
 from anyio import CapacityLimiter, from_thread, get_cancelled_exc_class, to_thread
 from anyio.lowlevel import RunVar
@@ -25,8 +25,15 @@ from gossipcache.client.arguments import (
 )
 from gossipcache.client.batches import export_files, import_files
 from gossipcache.client.cache import Cache
-from gossipcache.client.file import TaskWriter
-from gossipcache.model.results import ExportResult, ImportResult, ProgressCallback, TaskVersion
+from gossipcache.client.file import EntryWriter
+from gossipcache.model.results import (
+    ClusterEntry,
+    EntryVersion,
+    ExportResult,
+    ImportResult,
+    LocalEntry,
+    ProgressCallback,
+)
 from gossipcache.requests import TaskQuery
 
 if TYPE_CHECKING:
@@ -106,16 +113,26 @@ class AsyncCache:
     pin = _make_async(Cache.pin)
     unpin = _make_async(Cache.unpin)
     pins = _make_async(Cache.pins)
-    tasks = _make_async(Cache.tasks)
-    list_all = _make_async(Cache.list_all)
     usage = _make_async(Cache.usage)
     gc = _make_async(Cache.gc)
     status = _make_async(Cache.status)
     members = _make_async(Cache.members)
 
+    @overload
+    async def list(
+        self, prefix: str = "", *, local: Literal[False] = False
+    ) -> tuple[ClusterEntry, ...]: ...
+
+    @overload
+    async def list(self, prefix: str = "", *, local: Literal[True]) -> tuple[LocalEntry, ...]: ...
+
+    async def list(self, prefix: str = "", *, local: Any = False) -> Any:
+        """List the entries of the cluster or of this node; see `Cache.list`."""
+        return await self._run_in_thread(lambda cache: cache.list(prefix, local=local))
+
     async def get_or_create(
         self,
-        cid: str,
+        name: str,
         create: Callable[[Path], Awaitable[object]],
         tag: str = "",
         *,
@@ -130,7 +147,7 @@ class AsyncCache:
         async with from_thread.BlockingPortal() as portal:
             call = partial(
                 cache.get_or_create,
-                cid,
+                name,
                 partial(portal.call, create),
                 tag,
                 ttl_s=ttl_s,
@@ -148,24 +165,24 @@ class AsyncCache:
 
     @asynccontextmanager
     async def open(
-        self, cid: str, mode: Literal["rb", "wb", "xb"] = "rb", **options: Any
-    ) -> AsyncIterator[AsyncTaskFile]:
+        self, name: str, mode: Literal["rb", "wb", "xb"] = "rb", **options: Any
+    ) -> AsyncIterator[AsyncEntryFile]:
         """Open an entry for the duration of an `async with` block; see `Cache.open`.
 
         A cancelled write publishes nothing. The file is unusable after a cancelled call.
         """
         cache = self._cache._clone()
-        file = await _call_in_thread(cache, lambda: cache.open(cid, mode, **options))
+        file = await _call_in_thread(cache, lambda: cache.open(name, mode, **options))
         try:
-            yield AsyncTaskFile(cache, file)
+            yield AsyncEntryFile(cache, file)
             await _call_in_thread(cache, lambda: file.__exit__(None, None, None))
         finally:
-            if isinstance(file, TaskWriter):
+            if isinstance(file, EntryWriter):
                 file.discard()
 
-    def watch(self, cid: str, tag: str = "") -> AsyncIterator[TaskVersion]:
+    def watch(self, name: str, tag: str = "") -> AsyncIterator[EntryVersion]:
         """Return an async iterator over the versions of an entry; see `Cache.watch`."""
-        return _VersionIterator(self, TaskQuery(cid, tag))
+        return _VersionIterator(self, TaskQuery(name, tag))
 
     async def import_files(
         self, files: Iterable[Importable], *, by_digest: bool = False
@@ -177,7 +194,7 @@ class AsyncCache:
 
     async def export_files(
         self,
-        tasks: Iterable[Exportable],
+        entries: Iterable[Exportable],
         *,
         overwrite: bool = False,
         delete: bool = False,
@@ -186,7 +203,7 @@ class AsyncCache:
     ) -> AsyncIterator[BatchResult[ExportResult]]:
         """Export many entries, yielding the outcome of each; see `Cache.export_files`."""
         requests = to_export_requests(
-            tasks, overwrite=overwrite, delete=delete, force=force, sync=sync
+            entries, overwrite=overwrite, delete=delete, force=force, sync=sync
         )
         for batch in split_into_batches(requests):
             for result in await self._run_in_thread(partial(_run_batch, export_files, batch)):
@@ -197,7 +214,7 @@ class AsyncCache:
         return await _call_in_thread(cache, partial(work, cache))
 
 
-class AsyncTaskFile:
+class AsyncEntryFile:
     """The binary file that `AsyncCache.open` yields."""
 
     def __init__(self, cache: Cache, file: io.BufferedIOBase) -> None:
@@ -206,7 +223,7 @@ class AsyncTaskFile:
     @property
     def result(self) -> ImportResult | None:
         """The entry that a written file was published as, once the block has exited."""
-        return self._file.result if isinstance(self._file, TaskWriter) else None
+        return self._file.result if isinstance(self._file, EntryWriter) else None
 
     async def read(self, count: int = -1) -> bytes:
         """Read up to `count` bytes, or the rest of the file."""
@@ -244,7 +261,7 @@ async def _call_in_thread(
         raise
 
 
-class _VersionIterator(AsyncIterator[TaskVersion]):
+class _VersionIterator(AsyncIterator[EntryVersion]):
     """The async iterator returned by `AsyncCache.watch`.
 
     This is a class because Trio warns about abandoned async generators.
@@ -253,7 +270,7 @@ class _VersionIterator(AsyncIterator[TaskVersion]):
     def __init__(self, cache: AsyncCache, task: TaskQuery) -> None:
         self._cache, self._task, self._last = cache, task, 0
 
-    async def __anext__(self) -> TaskVersion:
+    async def __anext__(self) -> EntryVersion:
         task, last = self._task, self._last
         version = await self._cache._run_in_thread(
             lambda cache: cache._wait_for_version(task, last)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import io
 import os
-import re
 import sys
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
@@ -35,16 +34,17 @@ from gossipcache.client.batches import export_files, import_files
 from gossipcache.client.checkout_cache import CheckoutCache, look_up_tasks
 from gossipcache.client.exclude_files import Paths, read_exclude_files
 from gossipcache.client.exports import build_export_request, export
-from gossipcache.client.file import TaskFile, TaskWriter, read_range
+from gossipcache.client.file import EntryFile, EntryWriter, read_range
 from gossipcache.client.http import ConnectionPool, warning_handler
 from gossipcache.client.maintenance import collect_garbage, collect_status
 from gossipcache.client.once import get_or_create, move_output
-from gossipcache.client.prefix_delete import plan_deletion, run_deletion
+from gossipcache.client.prefix_delete import plan_deletion, require_complete, run_deletion
 from gossipcache.client.sources import choose_name
 from gossipcache.errors import (
     FAILOVER_ERRORS,
+    EntryNotFound,
     GossipcacheError,
-    TaskNotFound,
+    TimedOut,
     UsageError,
     WrongType,
 )
@@ -52,24 +52,24 @@ from gossipcache.home.directory import find_checkout_root, resolve_home
 from gossipcache.model.ids import derive_task_id, encode_task_name
 from gossipcache.model.path_filter import PathFilter, Patterns
 from gossipcache.model.results import (
-    ClusterTasks,
+    ClusterEntry,
     DeleteResult,
     DirectoryFile,
     DiskUsage,
+    EntryVersion,
     ExportResult,
     GcResult,
     HistoryResult,
     ImportResult,
-    LocalTask,
+    LocalEntry,
     MemberInfo,
-    PinnedTask,
+    PinnedEntry,
     PrefixDeleteResult,
     ProgressCallback,
     PushResult,
     ResolveResult,
     StatResult,
     StatusResult,
-    TaskVersion,
 )
 from gossipcache.requests import MAX_SMALL_IMPORT_BYTES, ImportRequest, TaskQuery, Version
 
@@ -78,8 +78,6 @@ if TYPE_CHECKING:
 
 READ_BUFFER_BYTES = 128 * 1024
 R = TypeVar("R")
-FILE_MODE_PATTERN = "[rwxa]([bt]?\\+?|\\+[bt])"
-"""Matches the modes of the built-in `open`."""
 
 
 class Cache:
@@ -89,12 +87,12 @@ class Cache:
         cache.import_file("model.pt", "model", "v1")    # on one machine
         weights = torch.load(cache.get("model", "v1"))  # on any other
 
-    A file or directory in the cache is an *entry*; identifiers call it a *task*. A `Cache` is
+    A file or directory in the cache is an *entry*. A `Cache` is
     thread-safe, fork-safe and picklable. Use `AsyncCache` in async programs. All exceptions are
     defined in `gossipcache.errors`.
 
     These arguments have the same meaning in every method:
-        cid: The entry's name, such as "model" or "team/data.parquet".
+        name: The entry's name, such as "model" or "team/data.parquet".
         tag: A version tag, such as "v1". Each tag of a name is a separate entry.
         digest: Accept only content with this digest: "sha256:…", "blake3:…" or "tree:…".
         publisher: Accept only content published by the node with this id, in hex.
@@ -156,7 +154,7 @@ class Cache:
     def import_file(
         self,
         path: AnyPath,
-        cid: str | None = None,
+        name: str | None = None,
         tag: str = "",
         *,
         by_digest: bool = False,
@@ -180,7 +178,7 @@ class Cache:
 
         Args:
             path: The file or directory to import.
-            cid: The name to store it under. Defaults to the last component of `path`.
+            name: The name to store it under. Defaults to the last component of `path`.
             by_digest: Name it after its content instead: "sha256:…", or "tree:…" for a directory.
             ttl_s: Delete the entry from all nodes after this many seconds.
             copies: The number of trusted machines that keep a complete copy. The call waits for
@@ -203,7 +201,7 @@ class Cache:
 
         Raises:
             Conflict: If the name already has different content, or `if_digest` does not match.
-            IntegrityError: If `cid` is a digest that does not match the content.
+            IntegrityError: If `name` is a digest that does not match the content.
             NoSpace: If the content does not fit in the cache.
             SourceChanged: If the file is modified during the import.
             TimedOut: If the import takes longer than `timeout_s`.
@@ -212,7 +210,7 @@ class Cache:
         source = to_absolute_path(path)
         request = ImportRequest(
             source,
-            choose_name(source, cid, by_digest=by_digest),
+            choose_name(source, name, by_digest=by_digest),
             tag,
             ttl_s,
             copies,
@@ -232,7 +230,7 @@ class Cache:
     def import_bytes(
         self,
         content: AnyContent,
-        cid: str | None = None,
+        name: str | None = None,
         tag: str = "",
         *,
         by_digest: bool = False,
@@ -247,8 +245,8 @@ class Cache:
     ) -> ImportResult:
         """Add in-memory or streamed data to the cache.
 
-        It needs either `cid` or `by_digest`. The other arguments, the result and further exceptions
-        are the same as for `import_file`.
+        It needs either `name` or `by_digest`. The other arguments, the result and further
+        exceptions are the same as for `import_file`.
 
         Args:
             content: A buffer such as `bytes` or an array, a binary file object, or an iterable of
@@ -263,7 +261,7 @@ class Cache:
         parts = iter_content_chunks(content)
         request = ImportRequest(
             None,
-            choose_name(None, cid, by_digest=by_digest),
+            choose_name(None, name, by_digest=by_digest),
             tag,
             ttl_s,
             copies,
@@ -286,7 +284,7 @@ class Cache:
         This is a generator: files are imported only as you iterate over it.
 
         Args:
-            files: Paths, (path, cid) pairs or `gossipcache.requests.ImportRequest` objects.
+            files: Paths or (path, name) pairs.
             by_digest: Name plain paths after their content, rather than their last component.
 
         Yields:
@@ -298,7 +296,7 @@ class Cache:
 
     def get(
         self,
-        cid: str,
+        name: str,
         tag: str = "",
         *,
         digest: str | None = None,
@@ -320,13 +318,13 @@ class Cache:
             checkouts exceed the node's quota. You may delete it at any time.
 
         Raises:
-            TaskNotFound: If the entry does not exist.
+            EntryNotFound: If the entry does not exist.
             NodeUnreachable: If no node with a copy is reachable.
             IntegrityError: If the content fails verification.
             NoSpace: If there is not enough disk space.
             TimedOut: If the download takes longer than `timeout_s`.
         """
-        task = TaskQuery(cid, tag, digest, publisher, version)
+        task = TaskQuery(name, tag, digest, publisher, version)
         client = self._ensure_node()
         resolve = requests.ResolveRequest(task, timeout_s=timeout_s)
         info = client.send(resolve)
@@ -370,7 +368,7 @@ class Cache:
 
     def get_or_create(
         self,
-        cid: str,
+        name: str,
         create: Callable[[Path], object],
         tag: str = "",
         *,
@@ -412,7 +410,7 @@ class Cache:
         def keep_private(output: Path, warning: str) -> Path:
             warning_handler.get()(warning)
             # A random digest keeps `get` from ever returning this checkout.
-            task = TaskQuery(cid, tag, f"private:{os.urandom(16).hex()}")
+            task = TaskQuery(name, tag, f"private:{os.urandom(16).hex()}")
             size_bytes = sum(path.lstat().st_size for path in (output, *output.rglob("*")))
             move, look_up = partial(move_output, output), partial(look_up_tasks, client)
             checkouts = CheckoutCache(self._checkout_root)
@@ -420,9 +418,9 @@ class Cache:
 
         path, imported = get_or_create(
             client,
-            ImportRequest(None, cid, tag, ttl_s, copies, times=times),
+            ImportRequest(None, name, tag, ttl_s, copies, times=times),
             create,
-            partial(self.get, cid, tag, timeout_s=timeout_s, progress=progress),
+            partial(self.get, name, tag, timeout_s=timeout_s, progress=progress),
             keep_private,
             timeout_s=timeout_s,
             on_progress=progress,
@@ -433,7 +431,7 @@ class Cache:
 
     def read(
         self,
-        cid: str,
+        name: str,
         tag: str = "",
         *,
         path: str | PurePath | None = None,
@@ -447,15 +445,15 @@ class Cache:
         """Return the content of an entry, or a byte range of it.
 
         Args:
-            cid: A name, or a path inside a directory, such as "dataset/part-1". A directory is read
-                as a tar archive.
-            path: A path inside the directory `cid`, even one that another name hides.
+            name: A name, or a path inside a directory, such as "dataset/part-1". A directory is
+                read as a tar archive.
+            path: A path inside the directory `name`, even one that another name hides.
             offset: The position of the first byte to read.
             count: The maximum number of bytes to read. The node downloads only the pieces that
                 cover the range. Defaults to the rest of the content.
 
         Raises:
-            TaskNotFound: If the entry or `path` does not exist.
+            EntryNotFound: If the entry or `path` does not exist.
             NodeUnreachable: If no node with a copy is reachable.
             IntegrityError: If the content fails verification.
             TimedOut: If the read takes longer than `timeout_s`.
@@ -465,7 +463,10 @@ class Cache:
             raise UsageError(f"invalid offset: {offset}", "pass an offset of 0 or more")
         if count is not None and count <= 0:
             return b""
-        task, member = TaskQuery(cid, tag, digest, publisher, version), _normalize_member_path(path)
+        task, member = (
+            TaskQuery(name, tag, digest, publisher, version),
+            _normalize_member_path(path),
+        )
         request = requests.ContentRequest(task, member, sparse=True, timeout_s=timeout_s)
         stop = None if count is None else offset + count
         buffer = io.BytesIO()  # getvalue() does not copy the buffer.
@@ -475,7 +476,7 @@ class Cache:
     @overload
     def open(
         self,
-        cid: str,
+        name: str,
         mode: Literal["rb"] = "rb",
         *,
         tag: str = "",
@@ -487,9 +488,9 @@ class Cache:
     ) -> io.BufferedReader: ...
 
     @overload
-    def open(  # type: ignore[overload-overlap]  # These modes take precedence over tags.
+    def open(
         self,
-        cid: str,
+        name: str,
         mode: Literal["wb", "xb"],
         *,
         tag: str = "",
@@ -498,14 +499,11 @@ class Cache:
         no_wait: bool = False,
         pin: bool = False,
         if_digest: str | None = None,
-    ) -> TaskWriter: ...
-
-    @overload
-    def open(self, cid: str, mode: str, **options: Any) -> io.BufferedReader: ...
+    ) -> EntryWriter: ...
 
     def open(
-        self, cid: str, mode: str = "rb", *, tag: str = "", **options: Any
-    ) -> io.BufferedReader | TaskWriter:
+        self, name: str, mode: str = "rb", *, tag: str = "", **options: Any
+    ) -> io.BufferedReader | EntryWriter:
         """Open an entry as a binary file. Wrap the file in `io.TextIOWrapper` for text.
 
             with cache.open("checkpoint", "wb") as file:
@@ -521,35 +519,31 @@ class Cache:
 
         Args:
             mode: "rb" to read, "wb" to create or replace the entry, or "xb" to create it only.
-                A value that is not a mode of the built-in `open` is a tag to read, as in the other
-                methods: `open("model", "v1")`.
             **options: For writing, those of `import_file`: `ttl_s`, `copies`, `no_wait`, `pin` and
                 `if_digest`. For reading, `digest`, `publisher`, `version`, and:
 
-                - `path`: See `read`, which also describes `cid`.
+                - `path`: See `read`, which also describes `name`.
                 - `whole`: Whether to download the rest of the file in the background (the
                   default). If false, only the pieces that you read are downloaded. They have
                   at most 4 MiB, or 16 MiB in an entry of 256 GiB or more.
 
         Raises:
-            TaskNotFound: If the entry or `path` does not exist. Reads raise it if the entry is
+            EntryNotFound: If the entry or `path` does not exist. Reads raise it if the entry is
                 deleted, or if it was replaced and all copies of the opened version are gone.
-            UsageError: For any other mode, such as "r", or if both `mode` and `tag` are tags.
+            UsageError: For any other mode, such as "r".
         """
         if mode == "rb":
-            return self._open_reader(cid, tag, **options)
+            return self._open_reader(name, tag, **options)
         if mode in ("wb", "xb"):
-            return self._open_writer(cid, tag, is_exclusive=mode == "xb", **options)
-        if tag or re.fullmatch(FILE_MODE_PATTERN, mode):
-            raise UsageError(
-                f"invalid mode: {mode!r}",
-                "use 'rb', 'wb' or 'xb', and wrap the file in io.TextIOWrapper for text",
-            )
-        return self._open_reader(cid, mode, **options)
+            return self._open_writer(name, tag, is_exclusive=mode == "xb", **options)
+        raise UsageError(
+            f"invalid mode: {mode!r}",
+            "use 'rb', 'wb' or 'xb', and wrap the file in io.TextIOWrapper for text",
+        )
 
     def _open_reader(
         self,
-        cid: str,
+        name: str,
         tag: str,
         *,
         path: str | PurePath | None = None,
@@ -558,13 +552,13 @@ class Cache:
         publisher: str | None = None,
         version: Version | None = None,
     ) -> io.BufferedReader:
-        task = TaskQuery(cid, tag, digest, publisher, version)
+        task = TaskQuery(name, tag, digest, publisher, version)
         request = requests.ContentRequest(task, _normalize_member_path(path), sparse=not whole)
-        return io.BufferedReader(TaskFile(self._ensure_node, request), READ_BUFFER_BYTES)
+        return io.BufferedReader(EntryFile(self._ensure_node, request), READ_BUFFER_BYTES)
 
     def _open_writer(
         self,
-        cid: str,
+        name: str,
         tag: str,
         *,
         is_exclusive: bool,
@@ -574,13 +568,13 @@ class Cache:
         pin: bool = False,
         if_digest: str | None = None,
         autocommit: bool = True,
-        writer_type: type[TaskWriter] = TaskWriter,
-    ) -> TaskWriter:
-        encode_task_name(cid, tag)
+        writer_type: type[EntryWriter] = EntryWriter,
+    ) -> EntryWriter:
+        encode_task_name(name, tag)
         self._ensure_node()  # Fail before the caller produces the content.
         request = ImportRequest(
             None,
-            cid,
+            name,
             tag,
             ttl_s,
             copies,
@@ -593,7 +587,7 @@ class Cache:
 
     def files(
         self,
-        cid: str,
+        name: str,
         tag: str = "",
         *,
         digest: str | None = None,
@@ -607,14 +601,14 @@ class Cache:
             a single file.
 
         Raises:
-            TaskNotFound: If the entry does not exist.
+            EntryNotFound: If the entry does not exist.
             NodeUnreachable: If no node with a copy is reachable.
         """
-        return self._send(requests.FilesRequest(TaskQuery(cid, tag, digest, publisher, version)))
+        return self._send(requests.FilesRequest(TaskQuery(name, tag, digest, publisher, version)))
 
     def export(
         self,
-        cid: str,
+        name: str,
         path: AnyPath,
         tag: str = "",
         *,
@@ -639,7 +633,7 @@ class Cache:
         """Download an entry to `path`. The output is verified and appears atomically.
 
         Args:
-            cid: A name, or a path inside a directory, such as "model/config.json".
+            name: A name, or a path inside a directory, such as "model/config.json".
             path: The destination. A string that ends with a slash means "inside this directory".
                 A directory is merged into an existing one file by file. Files that already have
                 the right content are not rewritten, and other files are named in a warning.
@@ -661,7 +655,7 @@ class Cache:
             many files were `added`, `updated` and `deleted`.
 
         Raises:
-            TaskNotFound: If the entry does not exist.
+            EntryNotFound: If the entry does not exist.
             Conflict: If an existing file differs and `overwrite` is false.
             NodeUnreachable: If no node with a copy is reachable.
             IntegrityError: If the content fails verification.
@@ -671,7 +665,7 @@ class Cache:
             TimedOut: If the export takes longer than `timeout_s`.
             UsageError: If `delete` would empty an unrelated directory.
         """
-        task = TaskQuery(cid, tag, digest, publisher, version)
+        task = TaskQuery(name, tag, digest, publisher, version)
         request = build_export_request(
             task,
             to_output_path(path),
@@ -693,7 +687,7 @@ class Cache:
 
     def export_files(
         self,
-        tasks: Iterable[Exportable],
+        entries: Iterable[Exportable],
         *,
         overwrite: bool = False,
         delete: bool = False,
@@ -703,21 +697,21 @@ class Cache:
         """Export many entries in batches, which is much faster than `export` for small files.
 
         This is a generator: entries are exported only as you iterate over it. The other arguments
-        are the same as for `export`, and apply only to pairs.
+        are the same as for `export`.
 
         Args:
-            tasks: (cid, path) pairs or `gossipcache.requests.ExportRequest` objects.
+            entries: (name, path) pairs.
 
         Yields:
             A `BatchResult` for each entry, in order; see `import_files`.
         """
         exports = to_export_requests(
-            tasks, overwrite=overwrite, delete=delete, force=force, sync=sync
+            entries, overwrite=overwrite, delete=delete, force=force, sync=sync
         )
         for batch in split_into_batches(exports):
             yield from export_files(self._clone()._ensure_node(), batch)
 
-    def exists(self, cid: str, tag: str = "", *, timeout_s: float = 10.0) -> bool:
+    def exists(self, name: str, tag: str = "", *, timeout_s: float = 10.0) -> bool:
         """Return whether `stat` finds the entry.
 
         Raises:
@@ -725,14 +719,14 @@ class Cache:
             TimedOut: If the lookup takes longer than `timeout_s`.
         """
         try:
-            self.stat(cid, tag, timeout_s=timeout_s)
-        except TaskNotFound:
+            self.stat(name, tag, timeout_s=timeout_s)
+        except EntryNotFound:
             return False
         return True
 
     def stat(
         self,
-        cid: str,
+        name: str,
         tag: str = "",
         *,
         digest: str | None = None,
@@ -746,14 +740,14 @@ class Cache:
             local: Check only this node's cache.
 
         Raises:
-            TaskNotFound: If the entry does not exist.
+            EntryNotFound: If the entry does not exist.
             NodeUnreachable: If no copy is reachable.
             TimedOut: If the lookup takes longer than `timeout_s`.
         """
-        task = TaskQuery(cid, tag, digest, publisher)
+        task = TaskQuery(name, tag, digest, publisher)
         return self._send(requests.StatRequest(task, local, timeout_s))
 
-    def watch(self, cid: str, tag: str = "") -> Iterator[TaskVersion]:
+    def watch(self, name: str, tag: str = "") -> Iterator[EntryVersion]:
         """Yield the current version of an entry, then each new version as it is published.
 
             for version in cache.watch("policy", "latest"):
@@ -764,27 +758,27 @@ class Cache:
         """
         after = 0
         while True:
-            version = self._wait_for_version(TaskQuery(cid, tag), after)
+            version = self._wait_for_version(TaskQuery(name, tag), after)
             yield version
             after = version.version
 
-    def history(self, cid: str, tag: str = "", *, timeout_s: float = 10.0) -> HistoryResult:
+    def history(self, name: str, tag: str = "", *, timeout_s: float = 10.0) -> HistoryResult:
         """Return the most recent versions of an entry, oldest first.
 
         Raises:
-            TaskNotFound: If the entry does not exist.
+            EntryNotFound: If the entry does not exist.
             TimedOut: If the lookup takes longer than `timeout_s`.
         """
-        return self._send(requests.HistoryRequest(TaskQuery(cid, tag), timeout_s))
+        return self._send(requests.HistoryRequest(TaskQuery(name, tag), timeout_s))
 
-    def _wait_for_version(self, task: TaskQuery, after: int) -> TaskVersion:
+    def _wait_for_version(self, task: TaskQuery, after: int) -> EntryVersion:
         # Only the first call may start a node. Later calls wait for it to come back.
         client = self._client if after else self._ensure_node()
         return client.wait_for_version(task, after)
 
     def push(
         self,
-        cid: str,
+        name: str,
         tag: str = "",
         *,
         to: str | Iterable[str] = "all",
@@ -805,10 +799,10 @@ class Cache:
             A result whose `copies` lists the outcome on each node, with the cause of any failure.
 
         Raises:
-            TaskNotFound: If the entry does not exist.
+            EntryNotFound: If the entry does not exist.
             UsageError: If `to` matches no node.
         """
-        task = TaskQuery(cid, tag, digest, publisher)
+        task = TaskQuery(name, tag, digest, publisher)
         names = (to,) if isinstance(to, str) else tuple(to)
         return self._send(requests.PushRequest(task, names, no_wait, timeout_s), progress)
 
@@ -832,7 +826,7 @@ class Cache:
             replace: Replace the destination if it already exists.
 
         Raises:
-            TaskNotFound: If the source does not exist.
+            EntryNotFound: If the source does not exist.
             Conflict: If the destination has different content and `replace` is false.
             NodeUnreachable: If no node with a copy is reachable.
         """
@@ -857,18 +851,18 @@ class Cache:
             requests.CopyRequest(task, destination, to_tag, replace, move=True, timeout_s=timeout_s)
         )
 
-    def rollback(self, cid: str, tag: str = "", *, timeout_s: float | None = None) -> ImportResult:
+    def rollback(self, name: str, tag: str = "", *, timeout_s: float | None = None) -> ImportResult:
         """Make the previous version of an entry current again. A second call undoes the first.
 
         Raises:
-            TaskNotFound: If the entry does not exist or has no previous version.
+            EntryNotFound: If the entry does not exist or has no previous version.
             NodeUnreachable: If no node with a copy of that version is reachable.
         """
-        return self._send(requests.RollbackRequest(TaskQuery(cid, tag), timeout_s))
+        return self._send(requests.RollbackRequest(TaskQuery(name, tag), timeout_s))
 
     def delete(
         self,
-        cid: str,
+        name: str,
         tag: str = "",
         *,
         digest: str | None = None,
@@ -891,11 +885,11 @@ class Cache:
             time removes its copy when it learns of the deletion.
 
         Raises:
-            TaskNotFound: If the entry does not exist.
+            EntryNotFound: If the entry does not exist.
             NotPermitted: If the caller may not delete the entry.
             TimedOut: If the deletion cannot be recorded in time.
         """
-        task = TaskQuery(cid, tag, digest, publisher)
+        task = TaskQuery(name, tag, digest, publisher)
         result = self._send(requests.DeleteRequest(task, local, force, timeout_s))
         CheckoutCache(self._checkout_root).remove_task(task)
         return result
@@ -933,12 +927,12 @@ class Cache:
 
     def pin(
         self,
-        cid: str,
+        name: str,
         tag: str = "",
         *,
         no_wait: bool = False,
         progress: ProgressCallback | None = None,
-    ) -> PinnedTask:
+    ) -> PinnedEntry:
         """Keep the latest version of an entry on this node, until `unpin` is called.
 
         The pin survives restarts, and the entry does not have to exist yet. The node retains the
@@ -950,44 +944,53 @@ class Cache:
         Args:
             no_wait: Return before the download is complete.
         """
-        return self._send(requests.PinRequest(TaskQuery(cid, tag), no_wait), progress)
+        return self._send(requests.PinRequest(TaskQuery(name, tag), no_wait), progress)
 
-    def unpin(self, cid: str, tag: str = "") -> None:
+    def unpin(self, name: str, tag: str = "") -> None:
         """Stop updating an entry on this node, and allow its copy to be evicted.
 
         Raises:
-            TaskNotFound: If the entry is neither pinned nor stored on this node.
+            EntryNotFound: If the entry is neither pinned nor stored on this node.
         """
-        self._send(requests.UnpinRequest(TaskQuery(cid, tag)))
+        self._send(requests.UnpinRequest(TaskQuery(name, tag)))
 
-    def pins(self) -> tuple[PinnedTask, ...]:
+    def pins(self) -> tuple[PinnedEntry, ...]:
         """Return the pins of this node, and whether each is up to date."""
         return self._send(requests.PinsRequest())
 
-    def tasks(self, prefix: str = "") -> tuple[LocalTask, ...]:
-        """List the entries cached on this node.
+    @overload
+    def list(
+        self, prefix: str = "", *, local: Literal[False] = False
+    ) -> tuple[ClusterEntry, ...]: ...
 
-        Args:
-            prefix: List only names that start with this string.
-        """
-        return self._send(requests.LocalListRequest(prefix))
+    @overload
+    def list(self, prefix: str = "", *, local: Literal[True]) -> tuple[LocalEntry, ...]: ...
 
-    def list_all(self, prefix: str = "", *, mirrored: bool = True) -> ClusterTasks:
+    def list(
+        self, prefix: str = "", *, local: bool = False
+    ) -> tuple[ClusterEntry | LocalEntry, ...]:
         """List the entries of the whole cluster, sorted by name and tag.
 
+        Each mirrored model, image or bucket is one item of the kind "mirror". If the listing may be
+        incomplete, a warning is logged.
+
         Args:
             prefix: List only names that start with this string.
-            mirrored: Add a row of the kind "mirror" for each mirrored model, image or bucket.
-
-        Returns:
-            The listing. It may be incomplete if two or more schedulers do not respond, in which
-            case its `silent` attribute names them.
+            local: List what this node stores instead.
 
         Raises:
-            TimedOut: If no scheduler responds.
+            TimedOut: If no scheduler responds, or if a `consistent` listing may be incomplete.
         """
-        client = self._ensure_node()
-        return client.list_with_mirrored(prefix) if mirrored else client.list_cluster_tasks(prefix)
+        if local:
+            return self._send(requests.LocalListRequest(prefix))
+        listing = self._ensure_node().list_with_mirrored(prefix)
+        try:
+            require_complete(listing, prefix)
+        except TimedOut as error:
+            if self._consistent:
+                raise
+            warning_handler.get()(f"the listing may be incomplete: {error.message}")
+        return listing.tasks
 
     def usage(self, prefix: str = "") -> DiskUsage:
         """Measure everything that takes space on this node, and say why it is there.

@@ -49,8 +49,8 @@ def read_range(
         return content.finish()
 
 
-class TaskFile(io.RawIOBase):
-    """A raw, seekable file that reads one version of a task through range requests.
+class EntryFile(io.RawIOBase):
+    """A raw, seekable file that reads one version of an entry through range requests.
 
     A large read is a single request. Small reads are served from a readahead window that grows
     while access is sequential. `find_node` is called for each request because an idle node may
@@ -219,7 +219,7 @@ class TaskFile(io.RawIOBase):
         self._is_cached = content.is_cached
 
 
-class TaskWriter(io.BufferedIOBase):
+class EntryWriter(io.BufferedIOBase):
     """A file that streams into the cache, and publishes its content when it is closed.
 
     With `autocommit=False`, `close` leaves the decision to a later `commit` or `discard`, as

@@ -23,11 +23,11 @@ from fsspec.utils import other_paths, stringify_path
 from msgspec.structs import replace
 
 from gossipcache.client.cache import Cache
-from gossipcache.client.file import TaskWriter
+from gossipcache.client.file import EntryWriter
 from gossipcache.client.http import warning_handler
 from gossipcache.client.prefix_delete import require_complete
-from gossipcache.errors import Conflict, NoSpace, NotPermitted, TaskNotFound
-from gossipcache.model.results import ClusterTask, ImportResult, StatResult
+from gossipcache.errors import Conflict, EntryNotFound, NoSpace, NotPermitted
+from gossipcache.model.results import ClusterEntry, ImportResult, StatResult
 
 if TYPE_CHECKING:
     from _typeshed import ReadableBuffer
@@ -36,14 +36,14 @@ BUFFER_BYTES = 2**20
 
 
 class _CopyStep(NamedTuple):
-    """A task, or a file in it, and the name and tag that it is copied to."""
+    """An entry, or a file in it, and the name and tag that it is copied to."""
 
     task: StatResult
     target: tuple[str, str]
 
 
 class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has no types
-    """An fsspec file system backed by the cluster's tasks.
+    """An fsspec file system backed by the cluster's entries.
 
     Writing a file replaces the task with that name. See `Cache` for the `home` and `start`
     arguments, `Cache.open` for `whole`, and `Cache.import_file` for `copies`, which applies to
@@ -75,7 +75,7 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
         return stripped.lstrip("/") if isinstance(stripped, str) else stripped
 
     def ls(self, path: str, detail: bool = True, **_options: Any) -> list[Any]:
-        """List the children of `path`, which is a directory task or a prefix of task names."""
+        """List the children of `path`, which is a directory entry or a prefix of names."""
         path = self._strip_protocol(path)
         base, tag = _split_tag(path)
         parent = f"{path}/" if path else ""
@@ -140,7 +140,7 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
         count = None if end is None else max(0, end - first)
         with _translate_errors(path):
             return self._cache.read(
-                task.cid, tag, path=task.path or None, offset=first, count=count
+                task.name, tag, path=task.path or None, offset=first, count=count
             )
 
     def pipe_file(self, path: str, value: bytes, mode: str = "overwrite", **options: Any) -> None:
@@ -220,7 +220,7 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
         on_error: str | None = None,
         **_options: Any,
     ) -> None:
-        """Copy what `path1` matches. Only files that are copied out of a directory task are read.
+        """Copy what `path1` matches. Only files that are copied out of a directory are read.
 
         Files that have disappeared are skipped if `on_error` is "ignore", which is the default for
         a recursive copy.
@@ -231,12 +231,12 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
         for task, (name, tag) in self._plan_copy(
             *paths, keep_directories=recursive and maxdepth is None, ignored=ignored
         ):
-            with suppress(*ignored), _translate_errors(task.cid):
+            with suppress(*ignored), _translate_errors(task.name):
                 if not task.path:
-                    self._cache.copy(task.cid, name, task.tag, to_tag=tag, replace=True)
+                    self._cache.copy(task.name, name, task.tag, to_tag=tag, replace=True)
                     continue
                 with (
-                    self.open(_join_tag(f"{task.cid}/{task.path}", task.tag)) as file,
+                    self.open(_join_tag(f"{task.name}/{task.path}", task.tag)) as file,
                     self.open(_join_tag(name, tag), "wb") as copy,
                 ):
                     shutil.copyfileobj(file, copy, BUFFER_BYTES)
@@ -249,7 +249,7 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
         maxdepth: int | None = None,
         **_options: Any,
     ) -> None:
-        """Rename the tasks that `path1` matches. Only a pattern needs `recursive`.
+        """Rename the entries that `path1` matches. Only a pattern needs `recursive`.
 
         The base class copies and then deletes `path1`, including anything that it did not copy.
         """
@@ -266,17 +266,17 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
             is_recursive = recursive or not self._is_pattern(source)
             paths = self._pair_paths(source, target, is_recursive, maxdepth, self.isdir)
             steps += self._plan_copy(*paths, keep_directories=maxdepth is None)
-        in_use = {(step.task.cid, step.task.tag) for step in steps}
+        in_use = {(step.task.name, step.task.tag) for step in steps}
         for task, target in steps:
             if task.path:
-                raise _make_member_error("move", f"{task.cid}/{task.path}")
+                raise _make_member_error("move", f"{task.name}/{task.path}")
             if target in in_use:
                 message = "cannot move onto another of the moved files"
                 raise OSError(errno.EINVAL, message, _join_tag(*target))
             in_use.add(target)
         for task, (name, tag) in steps:
-            with _translate_errors(task.cid):
-                self._cache.move(task.cid, name, task.tag, to_tag=tag, replace=True)
+            with _translate_errors(task.name):
+                self._cache.move(task.name, name, task.tag, to_tag=tag, replace=True)
 
     def _pair_paths(
         self,
@@ -334,7 +334,7 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
                 with suppress(*ignored):
                     self.info(source)  # Raises unless it is a prefix of other names.
                 continue
-            if old == new or (task.cid, task.tag) in covered:
+            if old == new or (task.name, task.tag) in covered:
                 continue
             if task.kind == "tree":
                 if task.path or not keep_directories or self.exists(target):
@@ -353,34 +353,34 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
         """Do nothing; see `mkdir`."""
 
     def rm(self, path: Any, recursive: bool = False, maxdepth: int | None = None) -> None:
-        """Delete tasks on all nodes, including those under `path` if `recursive`.
+        """Delete entries on all nodes, including those under `path` if `recursive`.
 
         A directory task can only be deleted as a whole, so `maxdepth` spares it. Nothing is deleted
         if one of the paths is missing or cannot be deleted.
         """
         if maxdepth is not None and maxdepth < 1:
             raise ValueError(f"invalid maxdepth: {maxdepth}")
-        tasks: list[ClusterTask] = []
+        tasks: list[ClusterEntry] = []
         for item in map(stringify_path, [path] if isinstance(path, str | os.PathLike) else path):
             if self._is_pattern(item):
                 tasks += self._select_matches(item, recursive, maxdepth)
             else:
                 tasks += self._select_tasks(item, recursive, maxdepth)
-        for cid, tag in dict.fromkeys((task.cid, task.tag) for task in tasks):
+        for cid, tag in dict.fromkeys((task.name, task.tag) for task in tasks):
             # Another client may have been faster.
-            with _translate_errors(cid), suppress(TaskNotFound):
+            with _translate_errors(cid), suppress(EntryNotFound):
                 self._cache.delete(cid, tag)
 
     def rm_file(self, path: str) -> None:
         """Delete one file on all nodes. `path` is not a pattern."""
         (task,) = self._select_tasks(path, recursive=False, maxdepth=None)
         with _translate_errors(path):
-            self._cache.delete(task.cid, task.tag)
+            self._cache.delete(task.name, task.tag)
 
     def _select_matches(
         self, pattern: str, recursive: bool, maxdepth: int | None
-    ) -> list[ClusterTask]:
-        """Return the tasks that `rm` deletes for a glob pattern."""
+    ) -> list[ClusterEntry]:
+        """Return the entries that `rm` deletes for a glob pattern."""
         matches = self.glob(pattern, maxdepth=maxdepth, detail=True)
         if not matches:
             raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), pattern)
@@ -391,15 +391,15 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
         paths = [path for path in expanded if not self.isdir(path)]
         return [task for path in paths for task in self._select_tasks(path, False, None)]
 
-    def _select_tasks(self, path: str, recursive: bool, maxdepth: int | None) -> list[ClusterTask]:
-        """Return the tasks that `rm` deletes for a literal path."""
+    def _select_tasks(self, path: str, recursive: bool, maxdepth: int | None) -> list[ClusterEntry]:
+        """Return the entries that `rm` deletes for a literal path."""
         name, tag = _split_tag(self._strip_protocol(path))
         if not name:  # Most likely an unset variable.
             raise PermissionError(errno.EPERM, "cannot delete the root directory", path)
         tasks = [
             task
             for task in self._list_tasks(name)
-            if task.tag == tag and f"{task.cid}/".startswith(f"{name}/")
+            if task.tag == tag and f"{task.name}/".startswith(f"{name}/")
         ]
         if not tasks:
             self.info(path)  # Raises unless it is in a directory task.
@@ -407,7 +407,7 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
         if recursive and maxdepth is None:
             return tasks
         depth = name.count("/") + (maxdepth if recursive and maxdepth else 0)
-        files = [task for task in tasks if task.kind != "tree" and task.cid.count("/") <= depth]
+        files = [task for task in tasks if task.kind != "tree" and task.name.count("/") <= depth]
         if not files and not recursive:
             raise IsADirectoryError(errno.EISDIR, os.strerror(errno.EISDIR), path)
         return files
@@ -453,7 +453,7 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
             raise NotImplementedError(f"invalid mode: {mode!r}\nhint: use 'rb', 'wb' or 'xb'")
         task = self._stat_file(name, tag)
         with _translate_errors(path):
-            file = self._cache.open(task.cid, tag=tag, path=task.path or None, whole=self._whole)
+            file = self._cache.open(task.name, tag=tag, path=task.path or None, whole=self._whole)
         file.size = file.seek(0, os.SEEK_END)  # type: ignore[attr-defined]  # fsspec reads it
         file.seek(0)
         return file
@@ -466,24 +466,24 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
         return task
 
     def _stat(self, name: str, tag: str) -> StatResult:
-        """Describe a task or a path inside one, or raise `FileNotFoundError`."""
+        """Describe an entry or a path inside one, or raise `FileNotFoundError`."""
         if not name:
             raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), name)
         with _translate_errors(_join_tag(name, tag)):
             return self._cache.stat(name, tag)
 
-    def _list_tasks(self, prefix: str) -> tuple[ClusterTask, ...]:
-        return require_complete(self._cache.list_all(prefix, mirrored=False), prefix)
+    def _list_tasks(self, prefix: str) -> tuple[ClusterEntry, ...]:
+        return require_complete(self._cache._ensure_node().list_cluster_tasks(prefix), prefix)
 
-    def _list_tasks_under(self, name: str, tag: str) -> dict[str, ClusterTask]:
-        """Return the tasks whose names start with `name/`, by relative name."""
+    def _list_tasks_under(self, name: str, tag: str) -> dict[str, ClusterEntry]:
+        """Return the entries whose names start with `name/`, by relative name."""
         prefix = f"{name}/" if name else ""
         tasks = self._list_tasks(prefix)
-        return {task.cid.removeprefix(prefix): task for task in tasks if task.tag == tag}
+        return {task.name.removeprefix(prefix): task for task in tasks if task.tag == tag}
 
 
-class _FileWriter(TaskWriter):
-    """A `TaskWriter` that raises the built-in exceptions."""
+class _FileWriter(EntryWriter):
+    """An `EntryWriter` that raises the built-in exceptions."""
 
     def write(self, buffer: ReadableBuffer, /) -> int:
         with self._translate_errors():
@@ -526,7 +526,7 @@ def _to_open_mode(mode: str) -> str:
     return "xb" if mode == "create" else "wb"
 
 
-def _build_info(path: str, task: StatResult | ClusterTask) -> dict[str, Any]:
+def _build_info(path: str, task: StatResult | ClusterEntry) -> dict[str, Any]:
     # `datasets` keys its cache by the ETag. A path in a directory has that of the directory.
     info = {"name": path, "size": task.size, "type": "file"}
     if task.kind == "tree":
@@ -549,7 +549,7 @@ def _translate_errors(path: str) -> Iterator[None]:
     """
     try:
         yield
-    except TaskNotFound as error:
+    except EntryNotFound as error:
         raise FileNotFoundError(errno.ENOENT, str(error), path) from error
     except NotPermitted as error:
         raise PermissionError(errno.EACCES, str(error), path) from error

@@ -29,7 +29,7 @@ def collect_status(client: ControlClient) -> StatusResult:
     problems = overview.problems
     missing = [pin for pin in send(requests.PinsRequest()) if pin.state == "missing"]
     if missing:
-        message = f"cannot download the pinned file {missing[0].cid!r}: {missing[0].cause}"
+        message = f"cannot download the pinned file {missing[0].name!r}: {missing[0].cause}"
         hint = "run 'gossipcache pin --list' to check on all pins"
         problems += (ErrorReport(NodeUnreachable.code, message, hint),)
     disk = None
@@ -55,7 +55,7 @@ def collect_garbage(
         # These go first, because the node keeps the content that a checkout has hard links to.
         rows = client.send(requests.UsageRequest()).rows
         kept = [row for row in rows if row.pinned or row.reason == "imported"]
-        kept_ids = {derive_task_id(row.cid, row.tag).hex() for row in kept}
+        kept_ids = {derive_task_id(row.name, row.tag).hex() for row in kept}
         removed.update(checkouts.remove_all_except(kept_ids, dry_run=dry_run))
     result, refusal = GcResult((), 0, 0, dry_run), None
     try:

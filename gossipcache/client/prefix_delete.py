@@ -8,18 +8,18 @@ from gossipcache.client.api import ControlClient
 from gossipcache.client.checkout_cache import CheckoutCache
 from gossipcache.errors import (
     Conflict,
+    EntryNotFound,
     GossipcacheError,
     PartialFailure,
-    TaskNotFound,
     TimedOut,
     UsageError,
     from_code,
 )
-from gossipcache.model.results import ClusterTask, ClusterTasks, PrefixDeleteResult
+from gossipcache.model.results import ClusterEntry, ClusterTasks, PrefixDeleteResult
 from gossipcache.requests import DeleteRequest, ResolveRequest, TaskQuery
 
 
-def require_complete(listing: ClusterTasks, prefix: str) -> tuple[ClusterTask, ...]:
+def require_complete(listing: ClusterTasks, prefix: str) -> tuple[ClusterEntry, ...]:
     """Return the tasks under `prefix`, or raise `TimedOut` if a scheduler did not respond."""
     if listing.silent:
         names = ", ".join(node.name for node in listing.silent)
@@ -48,15 +48,15 @@ def run_deletion(
     client: ControlClient, plan: PrefixDeleteResult, checkouts: CheckoutCache, timeout_s: float
 ) -> tuple[PrefixDeleteResult, GossipcacheError | None]:
     """Carry out `plan`, continuing after failures, and return the result and their summary."""
-    deleted, kept = list[ClusterTask](), list(plan.kept)
+    deleted, kept = list[ClusterEntry](), list(plan.kept)
     errors, pending = list[GossipcacheError](), set[str]()
     for task in plan.deleted:
-        query = TaskQuery(task.cid, task.tag)
+        query = TaskQuery(task.name, task.tag)
         # A condition needs a quorum. Without one, we can only look again just before we delete.
         version = None if plan.degraded else task.version
         request = DeleteRequest(query, timeout_s=timeout_s, record_version=version)
         try:
-            with suppress(TaskNotFound):  # Another client, such as another rank, was faster.
+            with suppress(EntryNotFound):  # Another client, such as another rank, was faster.
                 if plan.degraded and client.send(ResolveRequest(query)).digest != task.digest:
                     kept.append(task)
                     continue

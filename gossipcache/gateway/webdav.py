@@ -14,7 +14,7 @@ from urllib.parse import quote, unquote, urlsplit
 
 from msgspec.structs import replace
 
-from gossipcache.errors import NotFound, NotPermitted, TaskNotFound, UsageError
+from gossipcache.errors import EntryNotFound, NotFound, NotPermitted, UsageError
 from gossipcache.gateway.context import FrontendContext
 from gossipcache.gateway.frontend import Frontend
 from gossipcache.gateway.objects import CACHE_TTL_S, check_public_name, format_etag
@@ -125,7 +125,7 @@ class WebDavFrontend(Frontend):
             raise NotPermitted(f"cannot copy {source!r} onto itself", "change the Destination")
         try:
             await self.objects.copy(request)
-        except TaskNotFound:
+        except EntryNotFound:
             if is_move:
                 raise
             # A file inside a directory is not a blob of its own, so its bytes have to be copied.

@@ -27,7 +27,7 @@ from gossipcache.model.results import (
     DrainResult,
     ImportResult,
     LimitsInfo,
-    PinnedTask,
+    PinnedEntry,
     ProgressCallback,
     PushResult,
 )
@@ -295,7 +295,7 @@ class Node:
 
     async def pin(
         self, request: PinRequest, *, progress: ProgressCallback | None = None
-    ) -> PinnedTask:
+    ) -> PinnedEntry:
         """Keep the latest version of a task on this node."""
         return await run_with_progress(progress, partial(self.services.pins.pin, request))
 

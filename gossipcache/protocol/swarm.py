@@ -43,7 +43,7 @@ class ParentSource(Protocol):
         """Wait for the next assignment of parents and return it, best parent first.
 
         The first call returns as soon as any scheduler responds. Each assignment replaces the
-        previous one, and is empty if no node is known to have pieces. Raises `TaskNotFound` if the
+        previous one, and is empty if no node is known to have pieces. Raises `EntryNotFound` if the
         task has been deleted.
         """
 

@@ -19,7 +19,7 @@ from math import inf
 
 import trio
 
-from gossipcache.errors import GossipcacheError, NodeUnreachable, TaskNotFound, TimedOut
+from gossipcache.errors import EntryNotFound, GossipcacheError, NodeUnreachable, TimedOut
 from gossipcache.model.ids import BlobId, NodeId, TaskId
 from gossipcache.net.interface import Peer, RpcTransport
 from gossipcache.protocol.manifest import SignedManifest
@@ -478,7 +478,7 @@ class SchedulerSession:
         while self._assignment == self._last_returned and not self._state.is_deleted:
             await self._assignment_changed.wait()
         if self._state.is_deleted:
-            raise TaskNotFound(f"{self._cid!r} was deleted", "import it again to restore it")
+            raise EntryNotFound(f"{self._cid!r} was deleted", "import it again to restore it")
         self._last_returned = self._assignment
         return self._state.parents or ()
 

@@ -147,12 +147,12 @@ class Oracle:
 
     def acknowledge_write(self, write: Mutation, result: ImportResult) -> None:
         """Record that an import, a copy or a rollback succeeded."""
-        task, write.ends_at = (result.cid, result.tag), self._get_time()
+        task, write.ends_at = (result.name, result.tag), self._get_time()
         write.is_acknowledged, write.is_provisional = True, not result.record_copies
         if write.content is not None:
             contents = self.model.histories[task].contents
             if contents.setdefault(result.digest, write.content) != write.content:
-                self._report(f"an import of {result.cid!r} reported the digest of other content")
+                self._report(f"an import of {result.name!r} reported the digest of other content")
         self.check_version(task, "a write", result.version, result.digest, write.floor)
         if not self._may_be_undone(task, write):
             self.model.acknowledged[task] = None
@@ -161,9 +161,9 @@ class Oracle:
         self, result: ImportResult, tree: Tree, tar: bytes, stored: bytes
     ) -> None:
         """Record a directory import and check that the importer's `tar` matches `tree`."""
-        task = result.cid, result.tag
+        task = result.name, result.tag
         if _tar_to_tree(tar) != tree:
-            self._report(f"directory {result.cid!r} differs from what was imported")
+            self._report(f"directory {result.name!r} differs from what was imported")
         self.model.trees[task] = tree
         self.model.contents[task] = self.model.histories[task].contents[result.digest] = tar
         self._imported[len(stored)][stored] = None

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from gossipcache.auth.invites import WANTED_SCHEDULERS
 from gossipcache.dht.records.client import ManifestWrite
 from gossipcache.dht.records.task_record import TaskRecord
-from gossipcache.errors import GossipcacheError, TaskNotFound
+from gossipcache.errors import EntryNotFound, GossipcacheError
 from gossipcache.model.ids import derive_task_id
 from gossipcache.protocol.manifest import sign_manifest
 from gossipcache.protocol.policy import WriteGrant
@@ -224,7 +224,7 @@ class _FaultRun:
         check_recovered(cluster, cluster.running_names(), may_change_epoch=self._may_change_epoch)
         await check_writes_survive(cluster, machine, self._writes)
         for cid in ("forbidden", *(() if self._may_change_epoch else ("deleted",))):
-            with suppress(TaskNotFound):
+            with suppress(EntryNotFound):
                 await cluster.stat(machine, cid)
                 cluster.report_violation(f"{cid!r} exists")
         await cluster.delete(machine, "jobs/result")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import trio
 
-from gossipcache.errors import NotPermitted, TaskNotFound
+from gossipcache.errors import EntryNotFound, NotPermitted
 from sim.cluster.cluster import PIECE_BYTES, SimCluster
 from sim.cluster.invariants import final_checks
 from sim.faults import Kill, Partition, Restart
@@ -144,7 +144,7 @@ async def long_running_workload(ctx: ScenarioContext) -> None:
 async def _check_not_found(cluster: SimCluster, name: str) -> None:
     try:
         await cluster.stat(name, CID)
-    except TaskNotFound:
+    except EntryNotFound:
         return
     cluster.report_violation(f"{name} still finds the deleted task")
 
@@ -153,6 +153,6 @@ async def _expect_copy_dropped(cluster: SimCluster, name: str) -> None:
     node = cluster.node(name)
     await cluster.expect_eventually(
         f"{name} dropped its copy",
-        lambda: not any(task.cid == CID for task in node.list_tasks()),
+        lambda: not any(task.name == CID for task in node.list_tasks()),
         within_s=30.0,
     )

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 import trio
 
 from gossipcache.dht.records.reads import Degraded
-from gossipcache.errors import GossipcacheError, NodeUnreachable, TaskNotFound
+from gossipcache.errors import EntryNotFound, GossipcacheError, NodeUnreachable
 from gossipcache.model.ids import TaskId, derive_task_id
 from gossipcache.node.references.reconciler import SUPERSEDED_IDLE_TTL_S
 from sim.cluster.cluster import SimCluster
@@ -288,7 +288,7 @@ async def _check_final_state(storm: _DeleteStormState, name: str) -> None:
             cluster.report_violation(f"{name} still holds generation {stored.generation}")
     try:
         await cluster.stat(name, storm.cid)
-    except (TaskNotFound, NodeUnreachable) as error:
+    except (EntryNotFound, NodeUnreachable) as error:
         if storm.is_reimported:
             cluster.report_violation(
                 f"{name} cannot find the task imported after the deletion: {error.message}"

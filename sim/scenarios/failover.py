@@ -9,7 +9,7 @@ from itertools import count
 
 import trio
 
-from gossipcache.errors import GossipcacheError, NodeUnreachable, TaskNotFound, TimedOut
+from gossipcache.errors import EntryNotFound, GossipcacheError, NodeUnreachable, TimedOut
 from gossipcache.model.ids import derive_task_id
 from sim.cluster.cluster import SimCluster
 from sim.faults import AnyFault, Kill, Pause
@@ -167,7 +167,7 @@ async def _monitor_task_never_missing(cluster: SimCluster, name: str) -> None:
             await cluster.stat(name, "report", timeout_s=2.0)
         except TimedOut:
             cluster.metrics["stat timeouts"] = cluster.metrics.get("stat timeouts", 0) + 1
-        except (TaskNotFound, NodeUnreachable) as error:
+        except (EntryNotFound, NodeUnreachable) as error:
             cluster.report_violation(
                 f"stat on {name} reported the task as missing: {error.message}"
             )

@@ -104,7 +104,7 @@ async def _monitor_unpublished_tasks_hidden(cluster: SimCluster, name: str) -> N
     while True:
         for task in node.list_tasks():
             references = node.services.store.catalog.get_references(
-                derive_task_id(task.cid, task.tag)
+                derive_task_id(task.name, task.tag)
             )
             if all(item.state == "unpublished" for item in references):
                 cluster.report_violation(f"{name} lists a task whose record is not published yet")

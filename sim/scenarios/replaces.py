@@ -11,7 +11,7 @@ from functools import partial
 
 import trio
 
-from gossipcache.errors import GossipcacheError, NoSpace, TaskNotFound
+from gossipcache.errors import EntryNotFound, GossipcacheError, NoSpace
 from gossipcache.model.config import StoreConfig
 from gossipcache.requests import ImportRequest
 from sim.cluster.client import SimNode
@@ -101,7 +101,7 @@ class _ReplaceStorm:
         mutations = cluster.oracle.model.histories[read.cid, ""].mutations
         if isinstance(read.error, NoSpace):
             return
-        if isinstance(read.error, TaskNotFound):
+        if isinstance(read.error, EntryNotFound):
             if not any(mutation.is_delete for mutation in mutations):
                 cluster.report_violation(f"a read of {read.cid!r} failed: {read.error.message}")
             return
@@ -170,7 +170,7 @@ async def kill_during_replace(ctx: ScenarioContext) -> None:
         reader = rng.choice(cluster.running_names())
         try:
             await cluster.export(reader, command, timeout_s=30.0)
-        except TaskNotFound:
+        except EntryNotFound:
             if command != "move":
                 raise
             await cluster.export(reader, "move-target", timeout_s=30.0)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import trio
 
-from gossipcache.errors import GossipcacheError, TaskNotFound
+from gossipcache.errors import EntryNotFound, GossipcacheError
 from gossipcache.model.results import ExportResult
 from sim.cluster.machine import NodeKilled
 from sim.faults import Kill, LyingParent, Restart
@@ -125,6 +125,6 @@ async def delete_during_batch_export(ctx: ScenarioContext) -> None:
         for name in cluster.running_names():
             try:
                 await cluster.stat(name, cid)
-            except TaskNotFound:
+            except EntryNotFound:
                 continue
             cluster.report_violation(f"{name} still finds deleted task {cid}")

@@ -14,10 +14,10 @@ from msgspec import structs
 
 from gossipcache.cli.app import main
 from gossipcache.client.api import ControlClient
-from gossipcache.errors import NotPermitted, TaskNotFound, TimedOut, UsageError
+from gossipcache.errors import EntryNotFound, NotPermitted, TimedOut, UsageError
 from gossipcache.home.directory import Home
 from gossipcache.model.ids import INTERNAL_PREFIX
-from gossipcache.model.results import NamedNode
+from gossipcache.model.results import ClusterTasks, NamedNode
 from gossipcache.requests import ImportRequest
 from gossipcache.testing import LocalNode, cluster
 from tests.cli.conftest import FakeTerminal, RunCli
@@ -42,7 +42,7 @@ def home(nodes: list[LocalNode]) -> Home:
 
 
 def list_names(node: LocalNode, prefix: str) -> list[str]:
-    return [task.cid for task in node.list_all(prefix).tasks]
+    return [task.name for task in node.list(prefix)]
 
 
 def list_files(directory: Path) -> list[str]:
@@ -166,7 +166,7 @@ def test_delete_prefix_keeps_entry_when_replaced_after_listing(
 
     publisher.import_bytes(b"old", "late/a", replace=True)
     monkeypatch.setattr(ControlClient, "list_cluster_tasks", list_and_replace)
-    assert [task.cid for task in publisher.delete_prefix("late/").kept] == ["late/a"]
+    assert [task.name for task in publisher.delete_prefix("late/").kept] == ["late/a"]
     assert publisher.read("late/a") == b"new"
 
 
@@ -174,7 +174,7 @@ def test_delete_prefix_deletes_nothing_when_listing_is_incomplete(
     publisher: LocalNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     publisher.import_bytes(b"data", "incomplete/a")
-    listing = structs.replace(publisher.list_all("incomplete/"), silent=(NamedNode("00", "c"),))
+    listing = ClusterTasks(publisher.list("incomplete/"), silent=(NamedNode("00", "c"),))
     monkeypatch.setattr(ControlClient, "iter_cluster_task_pages", lambda *_: [listing])
     with pytest.raises(TimedOut):
         publisher.delete_prefix("incomplete/")
@@ -250,7 +250,7 @@ def test_export_downloads_only_selected_files(
     archive = run("export", "model", "-", "--include", "*.txt").out.encode()
     with tarfile.open(fileobj=io.BytesIO(archive)) as tar:
         assert tar.getnames() == ["sub/d.txt"]
-    with pytest.raises(TaskNotFound):
+    with pytest.raises(EntryNotFound):
         publisher.export("model", tmp_path / "none", include="*.none")
     assert not (tmp_path / "none").exists()
 

@@ -37,6 +37,6 @@ def test_drain_stops_node_only_after_copying_all_files(run: RunCli, daemon: Embe
     assert not daemon.stopped.is_set()
     peer = daemon.add_peer()
     assert run("node", "drain", "--force").code == 0
-    assert [task.cid for task in peer.cache.tasks()] == ["x"]
+    assert [task.name for task in peer.cache.list(local=True)] == ["x"]
     assert daemon.stopped.wait(10)
     assert run("node", "drain").code == 4

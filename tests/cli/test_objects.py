@@ -519,10 +519,10 @@ def test_delete_local_removes_last_copy_only_with_force(
 ) -> None:
     daemon.put("x", b"data", "t")
     assert run("delete", "-i", "x", "-t", "t", "--local").code != 0
-    assert daemon.cache.tasks()
+    assert daemon.cache.list(local=True)
     result = run("--json", "delete", "-i", "x", "-t", "t", "--local", "--force")
     assert [copy["dropped"] for copy in result.json["copies"]] == [True]
-    assert not daemon.cache.tasks()
+    assert not daemon.cache.list(local=True)
 
 
 def test_delete_succeeds_when_holder_does_not_confirm(run: RunCli, daemon: EmbeddedDaemon) -> None:

@@ -52,7 +52,7 @@ def test_usage_adds_up_to_du(crowded: EmbeddedDaemon) -> None:
             break
     assert usage.total_bytes == before
     assert sum(row.disk_bytes for row in usage.rows) == sum(usage.by_reason.values()) == before
-    sizes = {(row.cid, row.reason): row.disk_bytes // MIB for row in usage.rows}
+    sizes = {(row.name, row.reason): row.disk_bytes // MIB for row in usage.rows}
     assert sizes["own", "imported"] + sizes["same", "imported"] == 1
     assert sizes["own", "previous"] == sizes["linked", "imported"] == 1
     assert (sizes["cached", "cached"], sizes["cached", "checkout"]) == (2, 0)
@@ -63,10 +63,10 @@ def test_usage_adds_up_to_du(crowded: EmbeddedDaemon) -> None:
 def test_gc_all_leaves_only_imported_and_pinned_files(crowded: EmbeddedDaemon) -> None:
     kept = crowded.cache.get("pinned")
     crowded.cache.gc(all=True, dry_run=True)
-    assert "cached" in [task.cid for task in crowded.cache.tasks()]
+    assert "cached" in [task.name for task in crowded.cache.list(local=True)]
     crowded.cache.gc(all=True)
     rows = [row for row in crowded.cache.usage().rows if row.reason not in ("metadata", "checkout")]
-    assert [(row.cid, row.reason) for row in rows if row.reason != "partial"] == [
+    assert [(row.name, row.reason) for row in rows if row.reason != "partial"] == [
         ("linked", "imported"),
         ("own", "imported"),
         ("packed", "imported"),
@@ -83,7 +83,7 @@ def test_gc_all_keeps_download_when_it_is_last_copy(daemon: EmbeddedDaemon) -> N
     daemon.cache.delete("model", local=True, force=True)
     # `read` can return while the node still uses the blob, and `gc` skips what is in use.
     wait_until(lambda: peer.cache.gc(all=True).kept_last_copies == 1, "gc to keep the copy")
-    assert [task.cid for task in peer.cache.tasks()] == ["model"]
+    assert [task.name for task in peer.cache.list(local=True)] == ["model"]
 
 
 @pytest.mark.slow

@@ -16,9 +16,9 @@ def test_ls_pin_unpin_gc_and_verify_call_node(run: RunCli, daemon: EmbeddedDaemo
     daemon.put("x", b"data")
     assert run("--json", "ls").json["tasks"][0]["cid"] == "x"
     assert run("pin", "-i", "x").code == 0
-    assert daemon.cache.tasks()[0].pinned
+    assert daemon.cache.list(local=True)[0].pinned
     assert run("unpin", "x").code == 0
-    assert not daemon.cache.tasks()[0].pinned
+    assert not daemon.cache.list(local=True)[0].pinned
     assert run("unpin", "none").code == 3
     assert run("pin", "none").code == 0
     assert run("--json", "gc", "--dry-run").json["dry_run"] is True

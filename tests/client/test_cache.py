@@ -34,9 +34,9 @@ from gossipcache.client.arguments import AnyContent
 from gossipcache.client.batches import import_files
 from gossipcache.errors import (
     Conflict,
+    EntryNotFound,
     IntegrityError,
     NodeUnreachable,
-    TaskNotFound,
     TimedOut,
     UsageError,
     WrongType,
@@ -71,32 +71,37 @@ def test_methods_return_typed_results(daemon: EmbeddedDaemon, cache: Cache, tmp_
     assert isinstance(exported, ExportResult)
     assert (tmp_path / "out").read_bytes() == b"content"
 
-    assert [task.cid for task in cache.tasks()] == ["x"]
+    assert [task.name for task in cache.list(local=True)] == ["x"]
     assert [(copy.node, copy.dropped) for copy in cache.delete("x", "t").copies] == [
         (daemon.node_id, True)
     ]
-    assert cache.tasks() == ()
+    assert cache.list(local=True) == ()
 
 
-def test_list_all_returns_cluster_tasks(daemon: EmbeddedDaemon, cache: Cache) -> None:
+def test_list_returns_cluster_entries(
+    daemon: EmbeddedDaemon, cache: Cache, caplog: pytest.LogCaptureFixture
+) -> None:
     for cid in ("b/2", "a", "b/1"):
         cache.import_bytes(b"content", cid)
-    assert [task.cid for task in cache.list_all().tasks] == ["a", "b/1", "b/2"]
-    found = cache.list_all("b/")
-    assert [(task.cid, task.size, task.copies) for task in found.tasks] == [
+    assert [task.name for task in cache.list()] == ["a", "b/1", "b/2"]
+    found = cache.list(prefix="b/")
+    assert [(task.name, task.size, task.copies) for task in found] == [
         ("b/1", 7, 1),
         ("b/2", 7, 1),
     ]
-    assert found.silent == ()
+    assert "incomplete" not in caplog.text
     daemon.report_silent_schedulers("c", "d")
-    assert [node.name for node in cache.list_all().silent] == ["c", "d"]
+    assert len(cache.list()) == 3
+    assert "c, d" in caplog.text
+    with pytest.raises(TimedOut):
+        Cache(daemon.home.path, consistent=True).list()
 
 
 def test_errors_are_typed(cache: Cache, tmp_path: Path) -> None:
     cache.import_bytes(b"one", "x")
     with pytest.raises(Conflict):
         cache.import_bytes([b"t", b"wo"], "x")
-    with pytest.raises(TaskNotFound):
+    with pytest.raises(EntryNotFound):
         cache.open("y")
 
 
@@ -162,13 +167,13 @@ def test_get_rejects_non_string_cid(cache: Cache) -> None:
 
 
 def test_hints_use_keyword_arguments_instead_of_flags(cache: Cache, tmp_path: Path) -> None:
-    cache.import_bytes(b"data", "x")
+    cache.import_bytes(b"data", name="x")
     (tmp_path / "out").write_bytes(b"mine")
     with pytest.raises(Conflict, match="overwrite=True"):
         cache.export("x", tmp_path / "out")
     with pytest.raises(Conflict, match=f"{tmp_path}/NAME"):
         cache.export("x", tmp_path)
-    assert "tag=v1" in str(TaskNotFound("not found", "specify -t v1"))
+    assert "tag=v1" in str(EntryNotFound("not found", "specify -t v1"))
 
 
 @pytest.mark.parametrize(
@@ -226,11 +231,11 @@ def test_cache_reconnects_after_close(cache: Cache) -> None:
 
 
 def test_error_includes_hint_and_survives_pickling(cache: Cache) -> None:
-    with pytest.raises(TaskNotFound) as caught:
+    with pytest.raises(EntryNotFound) as caught:
         cache.stat("x")
     assert str(caught.value) == f"{caught.value.message}\nhint: {caught.value.hint}"
     for clone in (copy.copy(caught.value), loads(dumps(caught.value))):
-        assert isinstance(clone, TaskNotFound)
+        assert isinstance(clone, EntryNotFound)
         assert (str(clone), clone.hint) == (str(caught.value), caught.value.hint)
 
 
@@ -238,10 +243,10 @@ def test_exists_pin_and_ranged_read(cache: Cache) -> None:
     cache.import_bytes(b"data", "x")
     assert (cache.exists("x"), cache.exists("y")) == (True, False)
     cache.pin("x")
-    assert [task.pinned for task in cache.tasks("x")] == [True]
+    assert [task.pinned for task in cache.list("x", local=True)] == [True]
     cache.unpin("x")
-    assert [task.pinned for task in cache.tasks()] == [False]
-    assert cache.tasks("y") == ()
+    assert [task.pinned for task in cache.list(local=True)] == [False]
+    assert cache.list("y", local=True) == ()
     assert cache.read("x") == b"data"
     assert (cache.read("x", offset=2), cache.read("x", offset=9)) == (b"ta", b"")
     assert (cache.read("x", count=2), cache.read("x", count=0)) == (b"da", b"")
@@ -292,7 +297,7 @@ def test_unclosed_cache_emits_no_warnings(daemon: EmbeddedDaemon) -> None:
 
 def test_call_raises_node_unreachable_when_no_node_runs(tmp_path: Path) -> None:
     with pytest.raises(NodeUnreachable):
-        Cache(tmp_path / "nowhere", start=False).tasks()
+        Cache(tmp_path / "nowhere", start=False).list(local=True)
 
 
 def test_open_returns_seekable_file(cache: Cache) -> None:
@@ -406,8 +411,8 @@ def test_async_cache_works_on_each_backend(
         digest = (await cache.import_bytes(b"0123456789", "x")).digest
         await cache.export("x", tmp_path / "out")
         assert await cache.read("x", offset=2, count=3) == b"234"
-        assert [task.cid for task in await cache.tasks()] == ["x"]
-        with pytest.raises(TaskNotFound):
+        assert [task.name for task in await cache.list(local=True)] == ["x"]
+        with pytest.raises(EntryNotFound):
             await cache.stat("y")
         async for version in cache.watch("x"):
             assert version.digest == digest
@@ -485,12 +490,12 @@ def test_package_imports_lazily() -> None:
 def test_import_takes_name_from_path_unless_by_digest(cache: Cache, tmp_path: Path) -> None:
     path = tmp_path / "weights.bin"
     path.write_bytes(b"weights")
-    assert cache.import_file(path).cid == "weights.bin"
-    assert [result.get().cid for result in cache.import_files([path])] == ["weights.bin"]
-    digest = cache.import_file(path, by_digest=True).cid
+    assert cache.import_file(path).name == "weights.bin"
+    assert [result.get().name for result in cache.import_files([path])] == ["weights.bin"]
+    digest = cache.import_file(path, by_digest=True).name
     assert digest.startswith("sha256:")
-    assert [result.get().cid for result in cache.import_files([path], by_digest=True)] == [digest]
-    assert cache.import_bytes(b"weights", by_digest=True).cid == digest
+    assert [result.get().name for result in cache.import_files([path], by_digest=True)] == [digest]
+    assert cache.import_bytes(b"weights", by_digest=True).name == digest
     with pytest.raises(UsageError, match="cid=NAME or by_digest=True"):
         cache.import_bytes(b"weights")
 
@@ -502,7 +507,7 @@ def test_batch_import_and_export_report_each_file(cache: Cache, tmp_path: Path) 
         path.write_text(path.name)
     named = [(path, path.name) for path in paths]
     results = list(cache.import_files([*named, tmp_path / "none"]))
-    assert [result.get().cid for result in results[:-1]] == [path.name for path in paths]
+    assert [result.get().name for result in results[:-1]] == [path.name for path in paths]
     assert [result.path for result in results] == [*paths, tmp_path / "none"]
     assert isinstance(results[-1].error, UsageError)
     with pytest.raises(UsageError):
@@ -511,7 +516,7 @@ def test_batch_import_and_export_report_each_file(cache: Cache, tmp_path: Path) 
     (tmp_path / "out").mkdir()
     outputs = [(path.name, tmp_path / "out" / path.name) for path in paths]
     exported = list(cache.export_files([*outputs, ("none", tmp_path / "out" / "none")]))
-    assert isinstance(exported[-1].error, TaskNotFound)
+    assert isinstance(exported[-1].error, EntryNotFound)
     assert all(isinstance(result.get(), ExportResult) for result in exported[:-1])
     assert (tmp_path / "out" / paths[-1].name).read_text() == paths[-1].name
 
@@ -564,13 +569,14 @@ def test_batch_import_checks_if_digest(cache: Cache, tmp_path: Path) -> None:
     assert [type(result.error) for result in cache.import_files(requests)] == [Conflict, NoneType]
 
 
-def test_list_all_names_schedulers_when_silent_for_one_page_only(
-    cache: Cache, monkeypatch: pytest.MonkeyPatch
+def test_list_names_schedulers_when_silent_for_one_page_only(
+    cache: Cache, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     silent = tuple(NamedNode(name, name) for name in "cd")
     pages = [ClusterTasks((), nodes) for nodes in ((), silent, ())]
     monkeypatch.setattr(ControlClient, "iter_cluster_task_pages", lambda *_: iter(pages))
-    assert [node.name for node in cache.list_all().silent] == ["c", "d"]
+    cache.list()
+    assert "c, d" in caplog.text
 
 
 def test_import_forwards_no_wait(daemon: EmbeddedDaemon, cache: Cache, tmp_path: Path) -> None:
@@ -598,9 +604,9 @@ def test_export_restores_mtime_only_when_imported_with_times(cache: Cache, tmp_p
 def test_history_returns_versions(cache: Cache) -> None:
     imported = cache.import_bytes(b"data", "x", "v1")
     history = cache.history("x", "v1")
-    assert (history.cid, history.tag) == ("x", "v1")
+    assert (history.name, history.tag) == ("x", "v1")
     assert [version.digest for version in history.versions] == [imported.digest]
-    with pytest.raises(TaskNotFound):
+    with pytest.raises(EntryNotFound):
         cache.history("x")
 
 
@@ -608,7 +614,7 @@ def test_pin_is_listed_when_entry_does_not_exist_yet(cache: Cache) -> None:
     pinned = cache.pin("x")
     assert (pinned.state, cache.pins()) == ("waiting", (pinned,))
     cache.unpin("x")
-    with pytest.raises(TaskNotFound):
+    with pytest.raises(EntryNotFound):
         cache.unpin("x")
 
 
@@ -616,11 +622,11 @@ def test_listings_hide_internal_tasks_and_index_members(
     daemon: EmbeddedDaemon, cache: Cache, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     daemon.put("visible", b"data")
-    (visible,) = cache.tasks()
-    internal = replace(visible, cid=f"{INTERNAL_PREFIX}upload")
-    member = replace(visible, cid="member", retention="indexed")
+    (visible,) = cache.list(local=True)
+    internal = replace(visible, name=f"{INTERNAL_PREFIX}upload")
+    member = replace(visible, name="member", retention="indexed")
     monkeypatch.setattr(daemon.node, "list_tasks", lambda: (internal, member, visible))
-    assert cache.tasks() == (visible,)
+    assert cache.list(local=True) == (visible,)
 
 
 def test_push_forwards_no_wait(daemon: EmbeddedDaemon, cache: Cache) -> None:

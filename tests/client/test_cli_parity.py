@@ -12,7 +12,7 @@ from gossipcache.cli.app import COMMANDS, load_command
 
 METHOD_BY_COMMAND = {
     "import": "import_file",
-    "ls": "list_all",
+    "ls": "list",
     "follow": "watch",
     "cp": "copy",
     "mv": "move",
@@ -29,7 +29,7 @@ PRESENTATION_OPTIONS = {"--json", "--quiet", "--no-progress", "--yes", "--exec"}
 """Options that only control output, prompts or shell hooks."""
 CONSTRUCTOR_OPTIONS = {"--home": "home", "--no-start": "start", "--consistent": "consistent"}
 METHOD_OPTIONS = {
-    ("ls", "--all"): "list_all",
+    ("ls", "--all"): "list",
     ("ls", "--local"): "usage",
     ("ls", "--files"): "files",
     ("ls", "--tag"): "files",
@@ -61,7 +61,8 @@ def has_counterpart(cls: type, command: str, option: click.Option) -> bool:
     if (command, flag) in METHOD_OPTIONS:
         return hasattr(cls, METHOD_OPTIONS[command, flag])
     method = getattr(cls, METHOD_BY_COMMAND.get(command, command))
-    return RENAMED_OPTIONS.get((command, flag), option.name) in inspect.signature(method).parameters
+    parameter = "name" if flag == "--cid" else RENAMED_OPTIONS.get((command, flag), option.name)
+    return parameter in inspect.signature(method).parameters
 
 
 @pytest.mark.parametrize("cls", [Cache, AsyncCache])

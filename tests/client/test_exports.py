@@ -325,7 +325,7 @@ def test_batch_export_entries_fail_independently(daemon: EmbeddedDaemon, output_
     ]
     results = list(cache.export_files(tasks, overwrite=True))
     os.close(writing)
-    expected = ["NoneType", "UsageError", "NoneType", "TaskNotFound"]
+    expected = ["NoneType", "UsageError", "NoneType", "EntryNotFound"]
     assert [type(result.error).__name__ for result in results] == expected
     assert [result.path for result in results] == [Path(path) for _, path in tasks]
     assert (output_dir / "one").read_bytes() == CONTENT

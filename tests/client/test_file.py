@@ -111,22 +111,13 @@ def test_writer_raises_node_error_and_stays_failed(tmp_path: Path) -> None:
             file.close()
 
 
-def test_open_reads_tag_when_second_argument_is_not_mode(
-    daemon: EmbeddedDaemon, cache: Cache
-) -> None:
-    daemon.put("x", b"data", "v1")
-    assert cache.open("x", "v1").read() == cache.open("x", "rb", tag="v1").read() == b"data"
-    with pytest.raises(UsageError):
-        cache.open("x", "ab", tag="v1")
-
-
-@pytest.mark.parametrize("mode", ["r", "rt", "w", "ab", "r+b", "rb+"])
+@pytest.mark.parametrize("mode", ["r", "rt", "w", "ab", "r+b", "rb+", "bw", "v1"])
 def test_open_rejects_unsupported_mode_even_when_it_is_a_tag(
     daemon: EmbeddedDaemon, cache: Cache, mode: str
 ) -> None:
     daemon.put("x", b"data", mode)
     with pytest.raises(UsageError):
-        cache.open("x", mode)
+        cache.open("x", mode)  # type: ignore[call-overload]
     assert cache.open("x", tag=mode).read() == b"data"
 
 

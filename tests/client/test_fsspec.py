@@ -33,8 +33,8 @@ def files(node: LocalNode) -> Iterator[Any]:
     """Yield a file system over an empty cache."""
     files = CacheFileSystem(str(node.home), start=False)
     yield files
-    for task in node.list_all().tasks:
-        node.delete(task.cid, task.tag)
+    for task in node.list():
+        node.delete(task.name, task.tag)
 
 
 @pytest.fixture
@@ -48,7 +48,7 @@ def tree(files: Any, node: LocalNode, tmp_path: Path) -> Any:
 
 
 def list_names(node: LocalNode) -> list[str]:
-    return [task.cid for task in node.list_all().tasks]
+    return [task.name for task in node.list()]
 
 
 def test_written_file_can_be_read_back_by_name_and_tag(files: Any, node: LocalNode) -> None:
@@ -88,7 +88,7 @@ def test_info_etag_changes_when_entry_is_replaced(
 def test_ls_agrees_with_info(tree: Any, node: LocalNode) -> None:
     for path in ("d", "d/set"):
         assert tree.ls(path) == [tree.info(name) for name in tree.ls(path, detail=False)]
-    published_at = {task.cid: task.created_at for task in node.list_all().tasks}
+    published_at = {task.name: task.created_at for task in node.list()}
     assert tree.info("d/a")["mtime"] == published_at["d/a"]
     assert tree.info("d/set/c")["mtime"] == published_at["d/set"]
 
@@ -145,7 +145,7 @@ def test_copy_and_move_read_no_content(files: Any, node: LocalNode) -> None:
     files.copy("a?tag=v1", "b")
     files.mv("b", "c")
     assert count_streaming_reads(node) == reads
-    assert [(task.cid, task.tag) for task in node.list_all().tasks] == [("a", "v1"), ("c", "")]
+    assert [(task.name, task.tag) for task in node.list()] == [("a", "v1"), ("c", "")]
     assert files.cat_file("c") == b"content"
     assert count_streaming_reads(node) > reads
 

@@ -14,7 +14,7 @@ import pytest
 
 from gossipcache.client.api import ControlClient
 from gossipcache.client.http import HttpConnection, MalformedResponse
-from gossipcache.errors import Busy, GossipcacheError, NodeUnreachable, TaskNotFound
+from gossipcache.errors import Busy, EntryNotFound, GossipcacheError, NodeUnreachable
 from gossipcache.home.directory import Home
 from gossipcache.httpd.ndjson import encode_line
 from gossipcache.model.results import ImportResult
@@ -222,7 +222,7 @@ def test_connection_is_reusable_after_errors_and_large_responses(tmp_path: Path)
     with EmbeddedDaemon(Home(tmp_path / "home")) as daemon:
         daemon.put("x", bytes(3_000_000))
         client = ControlClient(daemon.home)
-        with pytest.raises(TaskNotFound):
+        with pytest.raises(EntryNotFound):
             client.send(StatRequest(TaskQuery("y")))
         assert client.has_idle_connection()
         content = b"".join(client.stream_content(ContentRequest(TaskQuery("x"))))
@@ -250,7 +250,7 @@ def test_client_is_thread_safe(tmp_path: Path) -> None:
             daemon.put(cid, b"data")
         client = ControlClient(daemon.home)
         with ThreadPoolExecutor(8) as pool:
-            found = pool.map(lambda cid: client.send(StatRequest(TaskQuery(cid))).cid, cids)
+            found = pool.map(lambda cid: client.send(StatRequest(TaskQuery(cid))).name, cids)
             assert list(found) == cids
 
 

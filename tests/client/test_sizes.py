@@ -21,7 +21,7 @@ def test_directory_size_omits_listing_and_padding(cache: Cache, tmp_path: Path, 
 
     assert imported.size == reports[-1].done_bytes == size
     assert cache.stat("data").size == size
-    assert [task.size for task in cache.tasks()] == [size]
+    assert [task.size for task in cache.list(local=True)] == [size]
     assert cache.copy("data", "copy").size == size
     for exported in (
         cache.export("copy", tmp_path / "all"),

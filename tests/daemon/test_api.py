@@ -22,10 +22,10 @@ from msgspec.structs import replace
 from gossipcache.client.api import ControlClient
 from gossipcache.daemon.listeners import FIRST_REQUEST_GRACE_S, ControlServer
 from gossipcache.errors import (
+    EntryNotFound,
     IntegrityError,
     Interrupted,
     NodeUnreachable,
-    TaskNotFound,
     TimedOut,
     UsageError,
 )
@@ -74,11 +74,11 @@ def test_cid_with_special_characters_round_trips(
     daemon: EmbeddedDaemon, client: ControlClient, cid: str
 ) -> None:
     daemon.put(cid, b"data", "t/1")
-    assert client.send(StatRequest(TaskQuery(cid, "t/1"))).cid == cid
+    assert client.send(StatRequest(TaskQuery(cid, "t/1"))).name == cid
 
 
 def test_client_raises_original_error_class(client: ControlClient) -> None:
-    with pytest.raises(TaskNotFound) as caught:
+    with pytest.raises(EntryNotFound) as caught:
         client.send(StatRequest(TaskQuery("missing")))
     assert caught.value.hint
     with pytest.raises(TimedOut):
@@ -90,7 +90,7 @@ def test_upload_streams_body(daemon: EmbeddedDaemon, client: ControlClient) -> N
     result = client.upload(ImportRequest(cid="x", pin=True), parts)
     assert result.size == 2_000_000
     assert daemon.cache.read("x")[-1] == 19
-    assert daemon.cache.tasks()[0].pinned
+    assert daemon.cache.list(local=True)[0].pinned
 
 
 @pytest.mark.parametrize("waits", [True, False], ids=["expect-continue", "immediate"])
@@ -313,7 +313,7 @@ def test_batch_import_pairs_content_with_requests(
 ) -> None:
     entries = [(ImportRequest(cid=f"x{number}", pin=True), b"\n{}") for number in range(250)]
     replies = client.run_batch(BatchImportRequest(), entries)
-    cids = [result.cid for _, result, _ in replies if isinstance(result, ImportResult)]
+    cids = [result.name for _, result, _ in replies if isinstance(result, ImportResult)]
     assert cids == [f"x{number}" for number in range(250)]
     assert daemon.cache.read("x249") == b"\n{}"
 
@@ -413,7 +413,7 @@ def test_descriptor_passing_does_not_leak(client: ControlClient, tmp_path: Path)
         _, (file,) = client.fetch(FETCH)
         assert os.pread(file, 10, 0) == b"data"
         os.close(file)
-        with (tmp_path / "f").open("rb") as unwanted, pytest.raises(TaskNotFound):
+        with (tmp_path / "f").open("rb") as unwanted, pytest.raises(EntryNotFound):
             client.send(FetchRequest(TaskQuery("y")), fds=[unwanted.fileno()])
         folder = os.open(tmp_path, os.O_RDONLY)
         with pytest.raises(UsageError):

@@ -146,7 +146,7 @@ def test_forked_worker_does_not_keep_socket_of_killed_node_open(tmp_path: Path) 
         program.wait()
         try:
             with pytest.raises(NodeUnreachable):
-                Cache(home, start=False).tasks()
+                Cache(home, start=False).list(local=True)
         finally:
             os.kill(worker, signal.SIGKILL)
 
@@ -154,7 +154,7 @@ def test_forked_worker_does_not_keep_socket_of_killed_node_open(tmp_path: Path) 
 async def test_sync_client_raises_instead_of_deadlocking_on_node_thread(tmp_path: Path) -> None:
     async with open_node(tmp_path / "home"):
         with pytest.raises(UsageError, match="AsyncCache"):
-            Cache(tmp_path / "home").tasks()
+            Cache(tmp_path / "home").list(local=True)
 
 
 async def test_exception_in_block_propagates_unwrapped(tmp_path: Path) -> None:

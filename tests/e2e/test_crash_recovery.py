@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from gossipcache.errors import NodeUnreachable, TaskNotFound
+from gossipcache.errors import EntryNotFound, NodeUnreachable
 from tests.e2e.cluster import (
     LARGE_FILE_BYTES,
     MANY_SMALL_PIECES,
@@ -195,7 +195,7 @@ def test_sigkill_during_import_leaves_no_partial_task(
     cluster.restart(importer)
     assert importer.list() == []
     for node, local in ((importer, True), (importer, False), (other, False)):
-        with pytest.raises(TaskNotFound):
+        with pytest.raises(EntryNotFound):
             node.stat("x", local=local)
     importer.import_file(small_file, "x")
     other.export("x", tmp_path / "out")

@@ -256,7 +256,7 @@ signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
 signal.signal(signal.SIGUSR1, signal.SIG_IGN)
 os.sched_setaffinity(0, {min(os.sched_getaffinity(0))})
 opened = [open(os.devnull) for _ in range(1100)]  # select(2) knows descriptors below 1,024 only
-Cache(sys.argv[1]).tasks()
+Cache(sys.argv[1]).list(local=True)
 try:
     os.waitpid(-1, os.WNOHANG)
 except ChildProcessError:

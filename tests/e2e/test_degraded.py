@@ -14,7 +14,7 @@ from gossipcache.model.warnings import NO_QUORUM_WARNING, OFFLINE_CAUSE, WARNING
 from tests.e2e.cluster import create_cluster, random_file, wait_until
 from tests.gateway.conftest import GatewayClient
 
-READS = ("get", "read", "files", "exists", "stat", "history", "push", "list_all", "delete_prefix")
+READS = ("get", "read", "files", "exists", "stat", "history", "push", "list", "delete_prefix")
 
 
 def check_consistent_reads_fail(home: Path, output: Path) -> None:
@@ -98,7 +98,7 @@ def test_unconditional_commands_work_with_one_warning(tmp_path: Path) -> None:
         ):
             result = survivor.run(*command.split())
             assert (result.returncode, result.stderr) == (0, f"warning: {warning}\n"), command
-        assert [task.cid for task in Cache(survivor.home.path).list_all().tasks] == ["step-3"]
+        assert [task.name for task in Cache(survivor.home.path).list()] == ["step-3"]
 
 
 @pytest.mark.slow

@@ -211,6 +211,6 @@ def test_gc_evicts_only_spare_copy_when_disk_is_below_min_free(tmp_path: Path) -
 
         def keeps_only_last_copy() -> bool:
             two.client.call("POST", "/v1/gc", body={}, timeout_s=LIMIT_S)
-            return [task.cid for task in two.tasks()] == ["last"]
+            return [task.name for task in two.list(local=True)] == ["last"]
 
         wait_until(keeps_only_last_copy, "the spare copy is evicted")

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from gossipcache import Cache
-from gossipcache.model.results import PinnedTask
+from gossipcache.model.results import PinnedEntry
 from tests.e2e.cluster import (
     LARGE_FILE_BYTES,
     MANY_SMALL_PIECES,
@@ -145,12 +145,12 @@ def test_pin_catches_up_after_being_killed(tmp_path: Path) -> None:
         digest = publish("one")
         assert "-t latest" in run("pin", "model")
         run("unpin", "model")
-        complete = (PinnedTask("model", "latest", "complete", digest, size=3, network_bytes=3),)
+        complete = (PinnedEntry("model", "latest", "complete", digest, size=3, network_bytes=3),)
         wait_until(lambda: cache.pins() == complete, "the first content is here")
         there.kill()
         digest = publish("two")
         cluster.restart(there)
-        complete = (PinnedTask("model", "latest", "complete", digest, size=3, network_bytes=3),)
+        complete = (PinnedEntry("model", "latest", "complete", digest, size=3, network_bytes=3),)
         wait_until(lambda: cache.pins() == complete, "the second content is here")
         row = run("pin", "--list").splitlines()[-1].split()
         assert [*row[:3], row[-1]] == ["model", "latest", "complete", digest]

@@ -109,7 +109,7 @@ def test_every_flag_survives_every_kind_of_start(
     check_node()
     Machine(tmp_path, "home").kill()
     with Cache(home.path) as cache:
-        cache.tasks()
+        cache.list(local=True)
     check_node()
     for key in changed:
         assert run(home, "config", "unset", key) == 0

@@ -16,7 +16,7 @@ from functools import partial
 from itertools import count
 from typing import cast
 
-from gossipcache.errors import GossipcacheError, NodeUnreachable, TaskNotFound
+from gossipcache.errors import EntryNotFound, GossipcacheError, NodeUnreachable
 from gossipcache.model.ids import CONFLICT_TAG_PREFIX
 from tests.faults.client import COPIES, DIRECTORY_NAME, RecordingClient
 from tests.faults.content import SIMILAR_PREFIX
@@ -241,8 +241,8 @@ class Workload:
     def read_conflict_copies(self) -> list[ConflictCopy]:
         client = self._clients[0]
         return [
-            ConflictCopy(task.cid, client.identify_tag(task.cid, task.tag))
-            for task in client.host.cache.list_all().tasks
+            ConflictCopy(task.name, client.identify_tag(task.name, task.tag))
+            for task in client.host.cache.list()
             if task.tag.startswith(CONFLICT_TAG_PREFIX)
         ]
 
@@ -254,8 +254,8 @@ class Workload:
     def wait_for_repair(self) -> None:
         """Wait until no name depends on a single copy, so that another disk may fail."""
         names = set(self.list_names())
-        tasks = self._clients[0].host.cache.list_all().tasks
-        pending = [(task.cid, task.tag) for task in tasks if task.cid in names]
+        tasks = self._clients[0].host.cache.list()
+        pending = [(task.name, task.tag) for task in tasks if task.name in names]
 
         def is_repaired() -> bool:
             while pending and self._check_repair(*pending[-1]):
@@ -272,7 +272,7 @@ class Workload:
         client = self._clients[0]
         try:
             holders = client.host.cache.stat(name, tag).holders
-        except TaskNotFound:
+        except EntryNotFound:
             return True
         except NodeUnreachable:
             # A new name is published before it is copied, so a write may have lost its only copy

@@ -83,13 +83,13 @@ def check_mirrored_row(node: LocalNode, name: str, min_size_bytes: int) -> None:
     """Check that `node` can list, pin and then delete what has been mirrored under `name`."""
 
     def is_listed() -> bool:
-        sizes = [task.size for task in node.list_all(name).tasks]
+        sizes = [task.size for task in node.list(name)]
         return len(sizes) == 1 and sizes[0] >= min_size_bytes
 
     wait_until(is_listed, f"{name} is one row")
     node.pin(name)
     [row] = node.usage(name).rows
-    assert (row.cid, row.reason, row.pinned) == (name, "mirrored", True)
+    assert (row.name, row.reason, row.pinned) == (name, "mirrored", True)
     assert row.size >= min_size_bytes
     node.delete(name, local=True)
     assert node.usage(name).rows == ()

@@ -29,8 +29,8 @@ def small_gateways() -> Iterator[Gateways]:
 def gateways(small_gateways: Gateways) -> Gateways:
     """Return two empty nodes with small stores."""
     node = small_gateways[0].node
-    for task in node.list_all().tasks:
-        node.delete(task.cid)
+    for task in node.list():
+        node.delete(task.name)
     return small_gateways
 
 

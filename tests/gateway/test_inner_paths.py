@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from gossipcache.client.fsspec import CacheFileSystem
-from gossipcache.errors import IntegrityError, TaskNotFound, UsageError
+from gossipcache.errors import EntryNotFound, IntegrityError, UsageError
 from tests.gateway.conftest import GatewayClient
 from tests.gateway.s3.test_api import xml_texts
 
@@ -87,7 +87,7 @@ def read_everywhere(
     for interface, read in readers.items():
         try:
             found[interface] = read()
-        except (TaskNotFound, FileNotFoundError):
+        except (EntryNotFound, FileNotFoundError):
             found[interface] = None
     assert node.exists(path, tag) == (found["read"] is not None)
     for frontend in () if tag else ("cache", "s3"):
@@ -155,9 +155,9 @@ def test_constraints_do_not_change_what_path_means(reader: GatewayClient, tmp_pa
     assert node.stat("set/plain").digest == digest
     node.export("set/plain", tmp_path / "plain", digest=digest, local=True)
     assert (tmp_path / "plain").read_bytes() == b"outer plain"
-    with pytest.raises(TaskNotFound):
+    with pytest.raises(EntryNotFound):
         node.export("set/hidden", tmp_path / "hidden", digest=digest)
-    with pytest.raises(TaskNotFound):
+    with pytest.raises(EntryNotFound):
         node.export("set/hidden", tmp_path / "hidden", local=True)
     assert node.read("set", path="hidden") == b"outer hidden"
 
@@ -212,7 +212,7 @@ def test_name_cannot_hide_file_when_directory_is_named_by_digest(
 ) -> None:
     one, two = (gateway.node for gateway in gateways)
     imported = one.import_file(write_files(tmp_path, {"a": b"genuine"}), by_digest=True)
-    path = f"{imported.cid}/a"
+    path = f"{imported.name}/a"
     with pytest.raises(IntegrityError):
         two.import_bytes(b"forged", path)
     two.import_bytes(b"forged", "forged")

@@ -13,7 +13,7 @@ from gossipcache.errors import Busy
 from gossipcache.gateway.objects import ObjectStore
 from gossipcache.gateway.paths import PathResolver
 from gossipcache.model.ids import TaskId
-from gossipcache.model.results import ClusterTask, ClusterTasks, NamedNode
+from gossipcache.model.results import ClusterEntry, ClusterTasks, NamedNode
 from gossipcache.node.node import Node
 from gossipcache.node.wiring import NodeServices
 
@@ -32,7 +32,7 @@ class ListingNode(Node):
         if after is not None:
             left = [name for name in left if name > after]
         holder = NamedNode("00", "holder")
-        tasks = tuple(ClusterTask(*name, "00", 7, 1, (holder,), 0, holder) for name in left[:1])
+        tasks = tuple(ClusterEntry(*name, "00", 7, 1, (holder,), 0, holder) for name in left[:1])
         return ClusterTasks(tasks, self._silent, left[0] if len(left) > 1 else None)
 
     @property

@@ -54,7 +54,7 @@ def test_file_is_readable_through_every_interface(gateways: Gateways, writer: st
     listed = two("GET", f"/s3/everywhere?prefix={writer}")
     assert xml_texts(listed, "ETag") == [plain.headers["etag"]] == [s3.headers["etag"]]
     assert s3.headers["etag"].endswith('-1"') == (writer != "s3")
-    assert [task.size for task in two.node.list_all(cid).tasks] == [len(data)]
+    assert [task.size for task in two.node.list(cid)] == [len(data)]
 
 
 @pytest.mark.slow

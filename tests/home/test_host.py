@@ -129,7 +129,7 @@ def test_member_is_refused_when_other_host_took_its_home(switch_host: SwitchHost
     with resolve_home(None).lock_node():
         switch_host("one")
         with pytest.raises(HomeInUse):
-            Cache().tasks()
+            Cache().list(local=True)
 
 
 def test_unpickled_cache_uses_home_of_its_own_host(

@@ -11,7 +11,7 @@ import pytest
 import trio
 from msgspec import structs
 
-from gossipcache.errors import TaskNotFound
+from gossipcache.errors import EntryNotFound
 from gossipcache.model.config import ALL_ROLES, Role, StoreConfig
 from gossipcache.model.results import BatchItemResult, ImportResult
 from gossipcache.requests import TaskQuery
@@ -115,7 +115,7 @@ def test_ttl_lasts_as_requested_when_importer_clock_is_wrong(
         await trio.sleep(15)
         await world.run_on_node("n0", lambda node: node.stat(query("file")))
         await trio.sleep(12)
-        with pytest.raises(TaskNotFound):
+        with pytest.raises(EntryNotFound):
             await world.run_on_node("n0", lambda node: node.stat(query("file")))
         assert list_references(world, name) == []
 
@@ -196,7 +196,7 @@ def test_local_files_are_published_when_node_joins_with_wrong_clock(
         await trio.sleep(30)
 
         (conflict,) = [task for task in world.node(machine.name).list_tasks() if task.tag]
-        assert conflict.cid == "taken"
+        assert conflict.name == "taken"
         for task in (TaskQuery("free"), TaskQuery("taken", conflict.tag)):
             await world.run_on_node("n0", partial(export, task))
             assert read(world, "n0", task.cid) == b"local" * SIZE

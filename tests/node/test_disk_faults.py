@@ -10,7 +10,7 @@ import pytest
 import trio
 
 from gossipcache.dht.records.wal import HUNG_WRITE_S
-from gossipcache.errors import NoSpace, TaskNotFound
+from gossipcache.errors import EntryNotFound, NoSpace
 from gossipcache.model.ids import derive_task_id
 from gossipcache.protocol.messages.replication import ReconcileRequest
 from gossipcache.protocol.signing import Signed
@@ -174,7 +174,7 @@ def test_delete_frees_space_when_no_byte_is_left(nodes: int, crashes: bool) -> N
         await trio.sleep(30.0)
         for machine in world.machines:
             assert list_faults(world, machine) == {}
-            with pytest.raises(TaskNotFound):
+            with pytest.raises(EntryNotFound):
                 await world.stat(machine, "old")
         assert not (await world.import_content("n0", "new", SIZE)).warnings
 

@@ -99,7 +99,7 @@ def test_standalone_node_starts_and_deletes_on_full_disk() -> None:
         await world.stop("n0")
         fill_disk(world, "n0")
         await world.start("n0")
-        assert [task.cid for task in world.node("n0").list_tasks()] == ["old", "older"]
+        assert [task.name for task in world.node("n0").list_tasks()] == ["old", "older"]
         assert (await world.stat("n0", "old")).holders
         await world.delete("n0", "old")
         await world.delete("n0", "older", local=True, force=True)
@@ -108,7 +108,7 @@ def test_standalone_node_starts_and_deletes_on_full_disk() -> None:
         await world.import_content("n0", "new", SIZE)
         await world.kill("n0")
         await world.start("n0")
-        assert [task.cid for task in world.node("n0").list_tasks()] == ["new"]
+        assert [task.name for task in world.node("n0").list_tasks()] == ["new"]
 
     run_in_cluster(test, nodes=1)
 
@@ -261,7 +261,7 @@ def test_node_serves_and_restarts_on_read_only_disk() -> None:
         await world.kill("n1")
         await world.start("n1")
         await world.wait_converged(3)
-        assert [task.cid for task in world.node("n1").list_tasks()] == ["report"]
+        assert [task.name for task in world.node("n1").list_tasks()] == ["report"]
         await world.export("n2", "report")
         defects.clear()
         await world.import_content("n1", "new", SIZE)
@@ -277,7 +277,7 @@ def test_node_keeps_content_when_index_is_unreadable_at_startup() -> None:
         world.machines["n1"].disk.fail_next("read", count=6)
         await world.start("n1")
         await trio.sleep(30.0)
-        assert [task.cid for task in world.node("n1").list_tasks()] == ["report"]
+        assert [task.name for task in world.node("n1").list_tasks()] == ["report"]
         await world.export("n2", "report")
 
     run_in_cluster(test)

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 import trio
 
-from gossipcache.errors import GossipcacheError, NoSpace, TaskNotFound
+from gossipcache.errors import EntryNotFound, GossipcacheError, NoSpace
 from gossipcache.model.config import StoreConfig
 from gossipcache.model.results import BatchItemResult, ImportResult, NamedNode
 from gossipcache.protocol.messages.transfer import InlineContentRequest, InlineContentResponse
@@ -78,11 +78,11 @@ LOCAL_READ_METHODS: dict[str, ReadMethod] = {
 
 
 async def assert_not_served_locally(world: SimCluster, name: str) -> None:
-    """Check that every local read of `k` on the node raises `TaskNotFound`."""
+    """Check that every local read of `k` on the node raises `EntryNotFound`."""
     for read_method in LOCAL_READ_METHODS.values():
-        with pytest.raises(TaskNotFound):
+        with pytest.raises(EntryNotFound):
             await read_method(world, name)
-    with pytest.raises(TaskNotFound):
+    with pytest.raises(EntryNotFound):
         await world.run_on_node(name, lambda node: node.stat(query("k"), local=True))
 
 
@@ -112,7 +112,7 @@ def test_expired_task_is_not_found_on_any_node(ahead_s: float) -> None:
         for name in ("n0", "n1", "n2"):
             await assert_not_served_locally(world, name)
             for read_method in READ_METHODS.values():
-                with pytest.raises(TaskNotFound):
+                with pytest.raises(EntryNotFound):
                     await read_method(world, name)
 
     run_in_cluster(test)
@@ -177,7 +177,7 @@ def test_inline_response_omits_expired_content() -> None:
     async def test(world: SimCluster) -> None:
         imported = await put(world, "n0", b"small", ttl_s=TTL_S)
         holder = world.node("n0").node_id
-        message = InlineContentRequest(ids=(bytes.fromhex(imported.task_id),), by_task=True)
+        message = InlineContentRequest(ids=(bytes.fromhex(imported.entry_id),), by_task=True)
 
         async def ask(node: SimNode) -> bytes | None:
             answer = await node.services.transport.request(
@@ -203,12 +203,12 @@ def test_list_cluster_shows_publishers_and_holders() -> None:
         await trio.sleep(1.0)  # Let n2 announce its copy.
         n0, n1, n2 = (NamedNode(node_id(world, name), name) for name in ("n0", "n1", "n2"))
         model, report = (await world.node("n3").list_cluster_tasks()).tasks
-        assert (model.cid, model.tag, model.size) == ("model", "v1", SIZE)
+        assert (model.name, model.tag, model.size) == ("model", "v1", SIZE)
         assert (model.publisher, model.holders) == (n1, (n1,))
         assert report.publisher == n0
         assert set(report.holders) == {n0, n2}
         await world.delete("n3", "report")
-        assert [task.cid for task in (await world.node("n0").list_cluster_tasks()).tasks] == [
+        assert [task.name for task in (await world.node("n0").list_cluster_tasks()).tasks] == [
             "model"
         ]
 

@@ -6,7 +6,7 @@ from functools import partial
 
 import pytest
 
-from gossipcache.errors import TaskNotFound
+from gossipcache.errors import EntryNotFound
 from gossipcache.model.config import StoreConfig
 from sim.cluster.client import SimNode
 from tests.node.harness import (
@@ -32,7 +32,7 @@ def test_histograms_record_command_and_first_byte_latency() -> None:
         path = world.machines["n0"].write_user_file("in", CONTENT)
         request = make_import_request(path, "k")
         await world.run_on_node("n0", partial(SimNode.import_file, request=request))
-        with pytest.raises(TaskNotFound):
+        with pytest.raises(EntryNotFound):
             await world.run_on_node("n1", lambda node: node.stat(query("none")))
 
         async def read_twice(node: SimNode) -> None:

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 import trio
 
-from gossipcache.errors import QuorumLost, TaskNotFound
+from gossipcache.errors import EntryNotFound, QuorumLost
 from gossipcache.protocol.messages.records import WriteRecordsRequest
 from sim.faults import Isolation
 from sim.faults.injection.injector import FaultInjector
@@ -149,14 +149,14 @@ def test_name_does_not_move_back_when_provisional_replace_expires(has_conflict: 
             await put(world, "n0", b"concurrent", replace=True)
         await trio.sleep(20)
         await world.node("n1").gc()
-        with pytest.raises(TaskNotFound):
+        with pytest.raises(EntryNotFound):
             await read_content(world, "n1", "model")
         await trio.sleep(100)
         for machine in ("n0", "n1"):
             if has_conflict:
                 assert await read_content(world, machine, "model") == b"concurrent"
             else:
-                with pytest.raises(TaskNotFound):
+                with pytest.raises(EntryNotFound):
                     await read_content(world, machine, "model")
         assert not any(item.expires_at for item in list_references(world, "n1"))
         assert not world.node("n1").list_problems()

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 import trio
 
-from gossipcache.errors import Conflict, NoSpace, QuorumLost, TaskNotFound
+from gossipcache.errors import Conflict, EntryNotFound, NoSpace, QuorumLost
 from gossipcache.model.results import ImportResult
 from gossipcache.model.warnings import NO_QUORUM_WARNING
 from gossipcache.node.commands.pin import RECHECK_INTERVAL_S
@@ -133,7 +133,7 @@ def test_deletion_removes_only_what_it_has_seen_when_other_side_has_replaced_nam
             await put(world, "n2", b"laptop", replace=True)
             await world.run_on_node("n0", lambda node: node.delete(make_delete_request("model")))
         assert await read_all_tags(world, "n0") == {"": b"laptop"}
-        with pytest.raises(TaskNotFound):
+        with pytest.raises(EntryNotFound):
             await world.rollback("n2", "model")
 
     run_in_cluster(test)
@@ -171,7 +171,7 @@ def test_read_warns_or_fails_when_degraded() -> None:
             assert NO_QUORUM_WARNING in (await world.stat("n2", "model")).warnings
             with pytest.raises(QuorumLost):
                 await read_content(world, "n2", "model", consistent=True)
-            with pytest.raises(TaskNotFound):
+            with pytest.raises(EntryNotFound):
                 await read_content(world, "n2", "absent")
         assert not (await world.export("n2", "model")).warnings
 

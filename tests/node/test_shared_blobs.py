@@ -7,7 +7,7 @@ from contextlib import closing
 import pytest
 import trio
 
-from gossipcache.errors import TaskNotFound
+from gossipcache.errors import EntryNotFound
 from gossipcache.model.config import TransferConfig
 from gossipcache.requests import CopyRequest
 from sim.cluster.client import SimNode
@@ -80,7 +80,7 @@ def test_delete_interrupts_only_readers_of_that_name(deleted: str) -> None:
         async def read(cid: str) -> None:
             try:
                 outcomes[cid] = await read_content(world, "n1", cid) == DATA
-            except TaskNotFound:
+            except EntryNotFound:
                 outcomes[cid] = False
 
         await import_twice(world)

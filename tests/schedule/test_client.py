@@ -6,7 +6,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from gossipcache.errors import NodeUnreachable, TaskNotFound, TimedOut
+from gossipcache.errors import EntryNotFound, NodeUnreachable, TimedOut
 from gossipcache.model.ids import NodeId, TaskId
 from gossipcache.net.interface import Peer
 from gossipcache.protocol.messages.schedule import (
@@ -425,7 +425,7 @@ async def test_deletion_ends_session(nursery: trio.Nursery, autojump_clock: Mock
         scenario.cluster.write_record(
             TASK.task_id, FakeRecord(tombstone=make_signed_tombstone(TASK))
         )
-        with trio.fail_after(1.0), pytest.raises(TaskNotFound):
+        with trio.fail_after(1.0), pytest.raises(EntryNotFound):
             await swarm.next_parents()
 
 

@@ -69,7 +69,7 @@ def test_publisher_keeps_directory_when_peer_disputes_it_with_other_padding(
             "d/file", b"x" * (MIN_SEGMENT_LEAVES * PIECE_BYTES + 5)
         )
         request = ImportRequest(path.parent, None)
-        cid = (await world.run_on_node(owner, lambda node: node.import_file(request))).cid
+        cid = (await world.run_on_node(owner, lambda node: node.import_file(request))).name
         genuine = get_current(world, owner, cid).signed
         file = world.node(owner).services.store.reader.open_complete(genuine.blob_id)
         with closing(file):

@@ -291,7 +291,7 @@ async def try_to_delete(cluster: AttackScenario, attacker: SimMachine) -> None:
                 )
             await cluster.request(attacker.name, honest, notice, ReconcileResponse)
     held = cluster.world.node("n0").list_tasks()
-    assert [task.cid for task in held] == [CID]
+    assert [task.name for task in held] == [CID]
 
 
 async def assert_task_intact(cluster: AttackScenario, attacker: SimMachine) -> None:

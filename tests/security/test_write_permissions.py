@@ -6,7 +6,7 @@ import pytest
 import trio
 from msgspec.structs import replace
 
-from gossipcache.errors import Conflict, NotPermitted, TaskNotFound
+from gossipcache.errors import Conflict, EntryNotFound, NotPermitted
 from gossipcache.model.ids import MIRROR_PREFIX, derive_task_id
 from gossipcache.protocol.index import compute_sha256_cid
 from gossipcache.protocol.manifest import SignedManifest, renew_manifest, sign_manifest
@@ -116,7 +116,7 @@ def test_scheduler_refuses_write_when_peer_lacks_permission(
                 assert code in ("not_permitted", "conflict")
         await cluster.world.export(peer.name, "models/a")
         for cid in ("models/b", "notes"):
-            with pytest.raises(TaskNotFound):
+            with pytest.raises(EntryNotFound):
                 await cluster.world.stat("n1", cid)
 
     run_scenario(test)
@@ -215,7 +215,7 @@ def test_import_of_peer_leaves_digest_name_of_another_member_unchanged() -> None
         with pytest.raises(NotPermitted):
             await world.import_content(peer.name, LAYER_CID, SIZE, content=LAYER)
         await trio.sleep(110.0)
-        with pytest.raises(TaskNotFound):
+        with pytest.raises(EntryNotFound):
             await world.stat("n1", LAYER_CID)
 
     run_scenario(test)

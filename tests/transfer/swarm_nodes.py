@@ -9,7 +9,7 @@ from typing import TypeVar
 
 import trio
 
-from gossipcache.errors import TaskNotFound
+from gossipcache.errors import EntryNotFound
 from gossipcache.model.config import TransferConfig
 from gossipcache.model.ids import NodeId
 from gossipcache.protocol.manifest import SignedManifest
@@ -98,7 +98,7 @@ class FakeSwarm:
         try:
             return await self._receive.receive()
         except trio.EndOfChannel:
-            raise TaskNotFound("the task was deleted") from None
+            raise EntryNotFound("the task was deleted") from None
 
     @property
     def cross_zone_plan(self) -> CrossZonePlan:

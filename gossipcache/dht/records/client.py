@@ -648,7 +648,7 @@ class RecordClient:
         If that has not seen the manifest, they conflict. See `RecordChange` for the options.
 
         Raises:
-            TaskNotFound: The task may have been deleted long ago.
+            EntryNotFound: The task may have been deleted long ago.
             ClockSkew: The manifest's version is too far in the future.
             NotPermitted, QuorumLost, TimedOut
         """

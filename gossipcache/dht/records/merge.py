@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 from typing import Protocol
 
 from gossipcache.dht.records.task_record import TaskRecord
-from gossipcache.errors import NotPermitted, TaskNotFound
+from gossipcache.errors import EntryNotFound, NotPermitted
 from gossipcache.model.ids import NodeId
 from gossipcache.protocol.manifest import SignedManifest, SignedTombstone
 from gossipcache.protocol.messages.records import WRITE_ID_BYTES, RecordRevision
@@ -97,7 +97,7 @@ class Replay:
         If the result has not seen the manifest, the holder has to make a conflict copy.
 
         Raises:
-            TaskNotFound: It may have been deleted, and the tombstone purged.
+            EntryNotFound: It may have been deleted, and the tombstone purged.
             NotPermitted: Neither the signer nor the sender may write the name.
         """
         if record.has_seen(signed):
@@ -112,7 +112,7 @@ class Replay:
                 merged = add_replaced(record, context, self.now_s)
                 return self._merge_equal_content(merged, live, signed)
             if self._may_be_purged(signed):
-                raise TaskNotFound("it is so old that it may have been deleted since")
+                raise EntryNotFound("it is so old that it may have been deleted since")
             if live is not None:
                 return add_replaced(record, context, self.now_s)
         if attached is not None and not self._may_restore(record, attached, context):

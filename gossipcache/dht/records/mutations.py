@@ -107,7 +107,7 @@ class RecordMutation:
 
         Raises:
             Conflict: The write's precondition does not hold.
-            TaskNotFound: A replayed manifest is older than a purged deletion.
+            EntryNotFound: A replayed manifest is older than a purged deletion.
             NotPermitted: The sender is not authorized.
             ClockSkew: The manifest's version is too far in the future.
             StaleVersion: The manifest must be signed again for the current record.

@@ -18,12 +18,12 @@ import trio
 from gossipcache.errors import (
     Busy,
     Conflict,
+    EntryNotFound,
     IntegrityError,
     NodeUnreachable,
     NoSpace,
     NotFound,
     NotPermitted,
-    TaskNotFound,
     TimedOut,
 )
 from gossipcache.gateway.context import FrontendContext
@@ -138,7 +138,7 @@ class _RangeCopier:
             is_local = self._context.objects.is_cached(signed)
             try:
                 await self._copy_from_store(signed, "local" if is_local else "peer")
-            except (IntegrityError, NodeUnreachable, NoSpace, TaskNotFound):
+            except (IntegrityError, NodeUnreachable, NoSpace, EntryNotFound):
                 if self._offset > self._start:
                     raise
         if self._offset < self._stop:

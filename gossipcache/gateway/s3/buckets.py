@@ -138,7 +138,7 @@ class BucketHandlers:
             if entry.is_directory
         }
         async for task in self.objects.iter_tasks(BUCKET_MARKER_PREFIX):
-            name = task.cid.removeprefix(BUCKET_MARKER_PREFIX).removesuffix("/")
+            name = task.name.removeprefix(BUCKET_MARKER_PREFIX).removesuffix("/")
             buckets[name] = PathInfo.from_task(task)
         granted = current_token.get().prefix
         for name in self.mirrored:

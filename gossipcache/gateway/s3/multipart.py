@@ -15,7 +15,7 @@ from typing import NamedTuple
 import trio
 from msgspec.structs import replace
 
-from gossipcache.errors import GossipcacheError, TaskNotFound
+from gossipcache.errors import EntryNotFound, GossipcacheError
 from gossipcache.gateway.objects import ObjectStore
 from gossipcache.gateway.paths import MAX_CODE_POINT, PathInfo
 from gossipcache.gateway.s3.checksums import CHECKSUM_ALGORITHMS, get_checksum_header
@@ -159,7 +159,7 @@ class MultipartUpload:
                         raise _make_invalid_part_error(int(part.tag))
                     async for chunk in chunks:
                         yield chunk
-            except TaskNotFound as error:
+            except EntryNotFound as error:
                 raise _make_invalid_part_error(int(part.tag)) from error
         await self.read_options()
 
@@ -176,7 +176,7 @@ async def iter_uploads(
     group = "" if after is None else after[0]
     async with aclosing(objects.iter_tasks(UPLOAD_PREFIX + prefix, cursor)) as tasks:
         async for task in tasks:
-            path = task.cid.removeprefix(UPLOAD_PREFIX)
+            path = task.name.removeprefix(UPLOAD_PREFIX)
             end = path.find(delimiter, len(prefix)) if delimiter else -1
             if end < 0:
                 yield task.tag, PathInfo(path, task.created_at)  # noqa: ASYNC119 (no cancel scope)

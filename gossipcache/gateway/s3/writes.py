@@ -10,7 +10,7 @@ from functools import partial
 from msgspec.structs import replace
 
 from gossipcache.dht.records.clock import ClusterClock
-from gossipcache.errors import GossipcacheError, PreconditionFailed, TaskNotFound, UsageError
+from gossipcache.errors import EntryNotFound, GossipcacheError, PreconditionFailed, UsageError
 from gossipcache.gateway.objects import ObjectStore
 from gossipcache.gateway.paths import PathInfo, PathResolver
 from gossipcache.gateway.s3.bodies import BodyReader
@@ -80,7 +80,7 @@ class WriteHandlers:
                 if_digest=target.if_digest,
                 if_version=target.if_version,
             )
-            with suppress(TaskNotFound):
+            with suppress(EntryNotFound):
                 await self.objects.copy(copy)
                 return self._format_copy_result(source.etag, checksum)
         # The copy needs another checksum, or the source is a file inside a directory, or it was

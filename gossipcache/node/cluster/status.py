@@ -250,7 +250,7 @@ class StatusReporter:
             listen=None if address is None else str(address),
             roles=tuple(sorted(self.membership.me.claimed_roles)),
             members_alive=self._count_alive_members(),
-            tasks=self.catalog.task_count,
+            entries=self.catalog.task_count,
             store_bytes=self.catalog.used_bytes,
             quota_bytes=self.quota.limit_bytes,
             uptime_s=trio.current_time() - self._started_at,

@@ -14,10 +14,10 @@ from gossipcache.dht.membership.service import MembershipService
 from gossipcache.dht.records.client import RecordClient
 from gossipcache.dht.records.reads import Degraded, ReachableRead
 from gossipcache.errors import (
+    EntryNotFound,
     GossipcacheError,
     NodeUnreachable,
     QuorumLost,
-    TaskNotFound,
     TimedOut,
 )
 from gossipcache.model.ids import (
@@ -48,8 +48,8 @@ def matches_query(query: TaskQuery, signed: SignedManifest) -> bool:
     return query.publisher is None or signed.publisher.hex() == query.publisher.lower()
 
 
-def not_found_error(query: TaskQuery, cause: str, hint: str | None = None) -> TaskNotFound:
-    return TaskNotFound(f"cannot find {format_task_name(query.cid, query.tag)}: {cause}", hint)
+def not_found_error(query: TaskQuery, cause: str, hint: str | None = None) -> EntryNotFound:
+    return EntryNotFound(f"cannot find {format_task_name(query.cid, query.tag)}: {cause}", hint)
 
 
 @dataclass
@@ -87,7 +87,7 @@ class NotFoundExplainer:
             return not_found_error(query, "the version being read is gone", "read it again")
         if matches_query(query, live):
             return not_found_error(query, "it was deleted", "import it again")
-        return TaskNotFound(
+        return EntryNotFound(
             f"digest or publisher mismatch for {query.cid!r}: "
             f"found {live.manifest.digest}, published by {live.publisher.hex()}",
             "omit --digest and --publisher to accept the current content",
@@ -141,7 +141,7 @@ class NotFoundExplainer:
         return any(member.is_dead for member in others) or not self.membership.joined.is_set()
 
     async def check_not_evicted(self, signed: SignedManifest) -> None:
-        """Raise `TaskNotFound` if no node holds content whose last copy may be evicted.
+        """Raise `EntryNotFound` if no node holds content whose last copy may be evicted.
 
         The record outlives such content, and a build tool should not wait for a download to stall.
         """

@@ -24,11 +24,11 @@ from gossipcache.dht.records.reads import Confirmed, ReachableRead
 from gossipcache.dht.records.task_record import NO_RECORD, TaskRecord
 from gossipcache.errors import (
     ClockSkew,
+    EntryNotFound,
     GossipcacheError,
     IntegrityError,
     NotPermitted,
     QuorumLost,
-    TaskNotFound,
 )
 from gossipcache.model.ids import BlobId, TaskId, format_task_name
 from gossipcache.protocol.manifest import SignedManifest, SignedTombstone, sign_manifest
@@ -250,7 +250,7 @@ class Replayer:
         if self.failures.get(signed.task_id) != failure:
             _log.warning("cannot publish this node's change of %s: %s", name, error.message)
         self.failures[signed.task_id] = failure
-        if isinstance(error, IntegrityError | NotPermitted | TaskNotFound):
+        if isinstance(error, IntegrityError | NotPermitted | EntryNotFound):
             self._refused.add(signed.task_id)
 
     async def store_deletions(self, tombstones: Iterable[SignedTombstone], epoch: int) -> None:

@@ -91,7 +91,7 @@ class UsageMeter:
             by_reason={reason: totals[reason] for reason in _REASONS if totals[reason]},
             quota_bytes=self._store.quota.limit_bytes,
             free_bytes=self._disk.free_bytes(files.directory),
-            rows=tuple(sorted(self._rows.values(), key=attrgetter("cid", "tag"))),
+            rows=tuple(sorted(self._rows.values(), key=attrgetter("name", "tag"))),
         )
 
     def _iter_stored(self) -> Iterator[tuple[UsageRow, Blob]]:
@@ -130,7 +130,7 @@ class UsageMeter:
 
     def _add(self, row: UsageRow, disk_bytes: int) -> None:
         """Add a row, or merge it with the one that has the same name and reason."""
-        key = (row.cid, row.tag, row.reason)
+        key = (row.name, row.tag, row.reason)
         known = self._rows.get(key, replace(row, size=0))
         self._rows[key] = replace(
             known,

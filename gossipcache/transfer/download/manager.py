@@ -17,7 +17,7 @@ from functools import partial
 
 import trio
 
-from gossipcache.errors import Interrupted, TaskNotFound
+from gossipcache.errors import EntryNotFound, Interrupted
 from gossipcache.model.ids import BlobId, NodeId, TaskId
 from gossipcache.protocol.bitmap import (
     PieceSet,
@@ -359,7 +359,7 @@ class _SharedDownload:
         if not self._is_started or self._first.into is not None:
             return
         if not self._catalog.is_referenced(self.blob_id, self.task_id):
-            self._finish_callers(TaskNotFound("the file was deleted during the download"))
+            self._finish_callers(EntryNotFound("the file was deleted during the download"))
             self.scope.cancel()
 
     def finish_if_imported(self) -> None:

@@ -24,7 +24,7 @@ from typing import Final, Literal, TypeVar
 import msgspec
 from msgspec.structs import replace
 
-from gossipcache.errors import NoSpace, TaskNotFound
+from gossipcache.errors import EntryNotFound, NoSpace
 from gossipcache.model.ids import BlobId, TaskId
 from gossipcache.system.filesystem import Disk
 from gossipcache.system.journal import Journal
@@ -125,10 +125,10 @@ class Catalog:
         return None if value is None else _decode_blob(value)
 
     def get_blob(self, blob_id: BlobId) -> Blob:
-        """Return a blob, or raise `TaskNotFound`."""
+        """Return a blob, or raise `EntryNotFound`."""
         blob = self.find_blob(blob_id)
         if blob is None:
-            raise TaskNotFound("the content is not cached on this node")
+            raise EntryNotFound("the content is not cached on this node")
         return blob
 
     def is_borrowed(self, blob_id: BlobId) -> bool:
@@ -247,11 +247,11 @@ class Catalog:
         deletion = self.find_deletion(reference.task_id)
         return deletion is not None and deletion.covers(reference.signed)
 
-    def check_not_deleted(self, reference: Reference) -> TaskNotFound | None:
+    def check_not_deleted(self, reference: Reference) -> EntryNotFound | None:
         """Return the error for adding `reference`, if it is known to be deleted."""
         if not self.is_deleted(reference):
             return None
-        return TaskNotFound(f"{reference.signed.manifest.cid!r} was deleted")
+        return EntryNotFound(f"{reference.signed.manifest.cid!r} was deleted")
 
     def iter_deletions(self) -> Iterator[tuple[TaskId, Deletion]]:
         for task_id in self.list_deleted_tasks():

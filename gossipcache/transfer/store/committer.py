@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from gossipcache.errors import GossipcacheError, IntegrityError, NoSpace, TaskNotFound
+from gossipcache.errors import EntryNotFound, GossipcacheError, IntegrityError, NoSpace
 from gossipcache.model.ids import BlobId
 from gossipcache.protocol.blob import BlobInfo
 from gossipcache.system.filesystem import Disk, DiskFile
@@ -107,7 +107,7 @@ class Committer:
 
         Returns:
             The error of each reference that was not added, by position: `NoSpace`, or
-            `TaskNotFound` if its manifest was deleted or its blob is neither stored nor given.
+            `EntryNotFound` if its manifest was deleted or its blob is neither stored nor given.
 
         Raises:
             NoSpace, OSError: The disk failed, and nothing was added.
@@ -253,10 +253,10 @@ class Committer:
             if blob.is_borrowed and not self.catalog.may_borrow(replaced or blob, added):
                 self.rewriter.rewrite(blob, self.reader.load_tree(blob_id), may_borrow=False)
                 self.reader.open_complete(blob_id).close()
-        except (NoSpace, TaskNotFound) as error:
+        except (NoSpace, EntryNotFound) as error:
             return error
         except (IntegrityError, OSError) as error:
-            return TaskNotFound(f"cannot copy a file that was imported with --link: {error}")
+            return EntryNotFound(f"cannot copy a file that was imported with --link: {error}")
         return None
 
     def _write_content(

@@ -60,7 +60,7 @@ class DownloadStarter:
 
         This reserves space for the whole blob. With `is_sparse`, it reserves none, and the caller
         uses `set_unreserved_bytes` before it writes.
-        Raises `NoSpace`, or `TaskNotFound` if the reference's manifest was deleted.
+        Raises `NoSpace`, or `EntryNotFound` if the reference's manifest was deleted.
         """
         info, blob_id = reference.signed.manifest.blob, reference.blob_id
         if tree.root != info.root or tree.leaf_count != info.leaf_count:

@@ -9,7 +9,7 @@ from __future__ import annotations
 from contextlib import closing
 from dataclasses import dataclass
 
-from gossipcache.errors import IntegrityError, TaskNotFound
+from gossipcache.errors import EntryNotFound, IntegrityError
 from gossipcache.model.ids import BlobId
 from gossipcache.system.filesystem import DiskFile, FileStat
 from gossipcache.transfer.merkle import DigestTree
@@ -56,9 +56,9 @@ class BlobReader:
             self.catalog.update_blob(blob, "best_effort", state="suspect", checkpoint=b"")
 
     def open_complete(self, blob_id: BlobId) -> DiskFile:
-        """Open a blob like `open`, but raise `TaskNotFound` if it is partial."""
+        """Open a blob like `open`, but raise `EntryNotFound` if it is partial."""
         if self.catalog.get_blob(blob_id).state == "partial":
-            raise TaskNotFound("the content is not fully cached on this node")
+            raise EntryNotFound("the content is not fully cached on this node")
         return self.open(blob_id)
 
     def read_small(self, blob_id: BlobId) -> bytes:

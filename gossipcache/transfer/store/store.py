@@ -33,7 +33,7 @@ class Store:
     """A node's blobs and references. Use `recovery.open_store` to create one.
 
     Look rows up in `catalog`, which never blocks. Unless they say otherwise, the methods of the
-    other parts block, are thread-safe, and raise `TaskNotFound` if the blob is not stored.
+    other parts block, are thread-safe, and raise `EntryNotFound` if the blob is not stored.
     """
 
     def __init__(

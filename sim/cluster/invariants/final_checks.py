@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import closing, suppress
 from functools import partial
 
-from gossipcache.errors import GossipcacheError, TaskNotFound
+from gossipcache.errors import EntryNotFound, GossipcacheError
 from gossipcache.model.ids import CONFLICT_TAG_PREFIX, derive_task_id
 from gossipcache.model.results import ExportResult
 from gossipcache.requests import TaskQuery
@@ -139,7 +139,7 @@ def _check_conflict_copies(cluster: SimCluster) -> None:
     if has_new_epoch or not all(_has_kept_data(cluster, name) for name in cluster.machines):
         return
     tasks = [task for node in nodes for task in node.list_tasks()]
-    for cid in sorted({task.cid for task in tasks if task.tag.startswith(CONFLICT_TAG_PREFIX)}):
+    for cid in sorted({task.name for task in tasks if task.tag.startswith(CONFLICT_TAG_PREFIX)}):
         mutations = cluster.oracle.model.histories[cid, ""].mutations
         if all(item.is_acknowledged and not item.is_provisional for item in mutations):
             cluster.report_violation(f"{cid!r} has a conflict copy, but every write had a quorum")
@@ -185,7 +185,7 @@ async def _check_retrievable(cluster: SimCluster, task: TaskKey) -> None:
 async def _check_not_found(cluster: SimCluster, name: str, task: TaskQuery) -> None:
     try:
         await cluster.stat(name, task.cid)
-    except TaskNotFound:
+    except EntryNotFound:
         return
     cluster.report_violation(f"{name} still finds deleted task {task.cid!r}")
 

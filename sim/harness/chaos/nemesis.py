@@ -141,7 +141,7 @@ def _is_fully_replicated(cluster: SimCluster, cid: str) -> bool:
 
 def _is_stored_anywhere(cluster: SimCluster, cid: str) -> bool:
     return any(
-        (task.cid, task.tag) == (cid, "")
+        (task.name, task.tag) == (cid, "")
         for name in cluster.running_names()
         for task in cluster.node(name).list_tasks()
     )

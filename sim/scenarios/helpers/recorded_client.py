@@ -12,7 +12,7 @@ from typing import Generic, TypeVar
 import trio
 from blake3 import blake3
 
-from gossipcache.errors import Conflict, GossipcacheError, NotPermitted, TaskNotFound, TimedOut
+from gossipcache.errors import Conflict, EntryNotFound, GossipcacheError, NotPermitted, TimedOut
 from gossipcache.model.ids import derive_task_id
 from gossipcache.model.results import DeleteResult, ImportResult
 from sim.cluster.client import SimNode
@@ -27,7 +27,7 @@ PATIENCE_S = 40.0
 """How long a user waits before interrupting a command."""
 TIMEOUT_S = 10.0
 """The `--timeout` of exports, which also wait for holders."""
-_REFUSALS = (Conflict, NotPermitted, TaskNotFound)
+_REFUSALS = (Conflict, NotPermitted, EntryNotFound)
 """The errors after which a write has certainly not taken effect."""
 
 _log = logging.getLogger(__name__)
@@ -110,14 +110,14 @@ class RecordedClient:
         if outcome.result is not None:
             epoch = outcome.epoch if outcome.result.record_copies else 0
             self.histories[cid].check_rollback(machine, outcome.result.digest, epoch)
-        elif isinstance(outcome.error, TaskNotFound) and not self.has_had_full_disk:
+        elif isinstance(outcome.error, EntryNotFound) and not self.has_had_full_disk:
             self.histories[cid].check_rollback(machine, None, 0)
         self._add_write(machine, cid, "rollback", outcome)
 
     async def delete(self, machine: str, cid: str) -> None:
         work = partial(self._cluster.delete, machine, cid)
         outcome = await self._run(machine, f"delete {cid}", work)
-        if isinstance(outcome.error, TaskNotFound):
+        if isinstance(outcome.error, EntryNotFound):
             self.histories[cid].add_read(machine, None, 0, 0, is_stored=False)
         self._add_write(machine, cid, "delete", outcome)
 
@@ -127,7 +127,7 @@ class RecordedClient:
         work = partial(cluster.export, machine, cid, timeout_s=TIMEOUT_S, sync=True)
         outcome = await self._run(machine, f"export {cid}", work)
         result = outcome.result
-        if isinstance(outcome.error, TaskNotFound):
+        if isinstance(outcome.error, EntryNotFound):
             history.add_read(machine, None, 0, 0, is_stored=False)
         if result is None:
             return
@@ -143,9 +143,9 @@ class RecordedClient:
         listing = await cluster.run_on_node(machine, lambda node: node.list_cluster_tasks())
         epoch = cluster.node(machine).services.records.epoch
         for cid, history in self.histories.items():
-            copies = [task.digest for task in listing.tasks if task.cid == cid and task.tag]
+            copies = [task.digest for task in listing.tasks if task.name == cid and task.tag]
             digest, version = None, 0
-            with suppress(TaskNotFound):
+            with suppress(EntryNotFound):
                 found = await cluster.export(machine, cid)
                 digest, version = found.digest, found.version
             _log.info("%s ends up as %s, with the conflict copies %s", cid, digest, copies)

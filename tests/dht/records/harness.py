@@ -15,7 +15,7 @@ from gossipcache.dht.records.client import ManifestWrite, PublishResult, RecordC
 from gossipcache.dht.records.server import RecordDependencies, RecordServer
 from gossipcache.dht.records.task_record import NO_RECORD, TaskRecord
 from gossipcache.dht.ring import Ring
-from gossipcache.errors import GossipcacheError, TaskNotFound
+from gossipcache.errors import EntryNotFound, GossipcacheError
 from gossipcache.model.config import RecordConfig
 from gossipcache.model.ids import NodeId, TaskId, derive_task_id
 from gossipcache.net.pool import LoopbackTransport
@@ -174,7 +174,7 @@ class Node:
 
     async def replay(self, signed: SignedManifest, disproves: SignedManifest | None = None) -> bool:
         """Replay a manifest, and return whether it is current afterwards."""
-        with suppress(TaskNotFound):
+        with suppress(EntryNotFound):
             await self.service.replay(signed, 10.0, disproves=disproves)
         return await self.service.read_manifest(signed.task_id, timeout_s=10.0) == signed
 

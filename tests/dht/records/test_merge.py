@@ -15,7 +15,7 @@ from gossipcache.dht.records.merge import (
     merge_records,
 )
 from gossipcache.dht.records.task_record import NO_RECORD, TaskRecord
-from gossipcache.errors import NotPermitted, TaskNotFound
+from gossipcache.errors import EntryNotFound, NotPermitted
 from gossipcache.model.ids import NodeId
 from gossipcache.protocol.manifest import SignedManifest, SignedTombstone
 from gossipcache.protocol.signing import Identity
@@ -122,7 +122,7 @@ def test_replay_refuses_write_that_may_have_been_purged_unless_it_covers_head() 
     after_purge = replace(REPLAY, max_purged_version=1)
     old, recent = (write(b"rival", generation=PURGE_MARGIN_MS + number) for number in (1, 2))
     for record in (NO_RECORD, replay(FIRST)):
-        with pytest.raises(TaskNotFound):
+        with pytest.raises(EntryNotFound):
             after_purge.merge_manifest(record, old)
     assert after_purge.merge_manifest(NO_RECORD, recent).manifest == recent
     assert after_purge.merge_manifest(replay(FIRST), SECOND).manifest == SECOND

@@ -7,7 +7,7 @@ from functools import partial
 import pytest
 import trio
 
-from gossipcache.errors import TaskNotFound
+from gossipcache.errors import EntryNotFound
 from gossipcache.model.results import UsageRow
 from gossipcache.requests import DeleteRequest, PinRequest, TaskQuery
 from sim.cluster.client import SimNode
@@ -52,7 +52,7 @@ def test_delete_local_frees_mirrored_model(run_mirror: ScenarioRunner, gateway: 
     async def test(scenario: MirrorScenario) -> None:
         await download_model(scenario, gateway)
         [row] = await list_rows(scenario, gateway)
-        assert row.cid == CID
+        assert row.name == CID
         assert row.size >= MODEL_BYTES
         await scenario.cluster.world.run_on_node(gateway, partial(delete_model, local=True))
         await trio.sleep(120)  # Nothing may bring it back.
@@ -65,12 +65,12 @@ def test_delete_local_frees_mirrored_model(run_mirror: ScenarioRunner, gateway: 
 def test_mirrored_model_is_one_row_until_deleted(run_mirror: ScenarioRunner) -> None:
     async def check(node: SimNode) -> None:
         [row] = await node.list_mirrored("lab/")
-        assert (row.cid, row.kind) == (CID, "mirror")
+        assert (row.name, row.kind) == (CID, "mirror")
         assert row.size >= MODEL_BYTES
         assert await node.list_mirrored("other/") == ()
         await delete_model(node, local=False)
         assert await node.list_mirrored("") == ()
-        with pytest.raises(TaskNotFound):
+        with pytest.raises(EntryNotFound):
             await delete_model(node, local=False)
 
     async def test(scenario: MirrorScenario) -> None:

@@ -172,7 +172,7 @@ def test_manifest_is_available_by_tag_and_digest(gateways: Gateways) -> None:
 def test_stat_and_ls_report_size_of_image(gateways: Gateways) -> None:
     one, two = gateways
     push_image(one, "v1", "sized")
-    (listed,) = two.node.list_all("oci/sized").tasks
+    (listed,) = two.node.list("oci/sized")
     assert two.node.stat("oci/sized", "v1").size == listed.size == 200
 
 

@@ -119,7 +119,7 @@ def test_list_uploads_paginates_and_groups_keys(gateways: Gateways) -> None:
     assert xml_texts(first, "Key") + xml_texts(rest, "Key") == ["a", "a", "b/1", "b/2"]
     assert xml_texts(two("GET", f"{url}&delimiter=/"), "Prefix") == ["", "b/"]
     assert xml_texts(two("GET", f"{url}&prefix=b/2"), "Key") == ["b/2"]
-    assert not [task for task in two.node.list_all().tasks if INTERNAL_PREFIX in task.cid]
+    assert not [task for task in two.node.list() if INTERNAL_PREFIX in task.name]
 
 
 @pytest.mark.parametrize("root", ["Result", "Error"])

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 import trio
 
-from gossipcache.errors import Conflict, NodeUnreachable, NotPermitted, TaskNotFound, UsageError
+from gossipcache.errors import Conflict, EntryNotFound, NodeUnreachable, NotPermitted, UsageError
 from gossipcache.model.results import ImportResult
 from gossipcache.protocol.messages.records import WriteRecordsRequest
 from gossipcache.protocol.messages.replication import (
@@ -49,7 +49,7 @@ def list_holders(world: SimCluster, cid: str) -> list[str]:
     return [
         name
         for name in world.running_names()
-        if any(task.cid == cid and task.complete for task in world.node(name).list_tasks())
+        if any(task.name == cid and task.complete for task in world.node(name).list_tasks())
     ]
 
 
@@ -93,7 +93,7 @@ def test_copy_publishes_nothing_when_source_is_offline() -> None:
         await world.kill("n0")
         with pytest.raises(NodeUnreachable):
             await copy(world, "n1", move=True)
-        with pytest.raises(TaskNotFound):
+        with pytest.raises(EntryNotFound):
             await world.stat("n1", "other")
         await world.run_on_node("n1", lambda node: node.resolve(query("latest")))
 
@@ -227,7 +227,7 @@ def test_rollback_swaps_current_and_previous_without_transfer() -> None:
 def test_rollback_fails_when_previous_version_is_missing_or_name_has_moved() -> None:
     async def test(world: SimCluster) -> None:
         first = await import_latest(world, "n0", make_content(0))
-        with pytest.raises(TaskNotFound):
+        with pytest.raises(EntryNotFound):
             await rollback(world, "n1")
         await import_latest(world, "n1", make_content(1))
         with pytest.raises(Conflict):
@@ -251,7 +251,7 @@ def test_version_query_selects_current_or_previous_content(size: int) -> None:
             for number in (1, 2):
                 data = await read_content(world, name, "latest", version=results[number].version)
                 assert data == make_content(number, size)
-            with pytest.raises(TaskNotFound):
+            with pytest.raises(EntryNotFound):
                 await read_content(world, name, "latest", version=results[0].version)
             assert await read_content(world, name, "latest") == make_content(2, size)
             assert count_received_bytes(world) == (0 if name == "n0" else 2 * size)
@@ -279,7 +279,7 @@ def test_content_survives_when_publisher_dies_at_any_step(change: str) -> None:
             finished.set()
 
     async def try_read(world: SimCluster, cid: str) -> bytes | None:
-        with suppress(TaskNotFound):
+        with suppress(EntryNotFound):
             return await read_content(world, "n1", cid)
         return None
 

@@ -7,7 +7,7 @@ from contextlib import closing
 import pytest
 import trio
 
-from gossipcache.errors import Busy, NodeUnreachable, NotPermitted, TaskNotFound, TimedOut
+from gossipcache.errors import Busy, EntryNotFound, NodeUnreachable, NotPermitted, TimedOut
 from gossipcache.node.space.usage import UsageMeter
 from gossipcache.protocol.index import compute_sha256_cid
 from gossipcache.protocol.messages.records import ReadRecordsRequest
@@ -59,7 +59,7 @@ def test_delete_removes_copies_from_all_live_holders() -> None:
         assert dropped == {"n0": True, "n1": True}
         for name in world.running_names():
             assert world.node(name).list_tasks() == ()
-            with pytest.raises(TaskNotFound, match="deleted"):
+            with pytest.raises(EntryNotFound, match="deleted"):
                 await world.stat(name, "report")
 
     run_in_cluster(test)
@@ -82,7 +82,7 @@ def test_delete_reports_paused_holder_as_pending(frozen_for_s: float) -> None:
             False,
         )
         assert [item for item in deleted.copies if not item.dropped] == [copy]
-        with pytest.raises(TaskNotFound, match="deleted"):
+        with pytest.raises(EntryNotFound, match="deleted"):
             await world.stat("n1", "report")
 
     run_in_cluster(test)
@@ -108,7 +108,7 @@ def test_offline_copy_is_reported_only_for_its_own_generation() -> None:
 @pytest.mark.slow
 def test_delete_raises_not_found_for_unknown_task() -> None:
     async def test(world: SimCluster) -> None:
-        with pytest.raises(TaskNotFound):
+        with pytest.raises(EntryNotFound):
             await world.delete("n0", "report")
 
     run_in_cluster(test)
@@ -232,7 +232,7 @@ def test_restarted_holder_checks_record_before_exporting() -> None:
         await world.delete("n1", "report")
         await world.start("n3")
         assert world.node("n3").list_tasks(), "it cannot know yet"
-        with pytest.raises(TaskNotFound, match="deleted"):
+        with pytest.raises(EntryNotFound, match="deleted"):
             await world.export("n3", "report")
         assert not world.node("n3").list_tasks()
 
@@ -322,7 +322,7 @@ def test_deletion_survives_rollback_of_all_record_replicas() -> None:
         await world.wait_converged(4)
         await trio.sleep(8.0)
         for name in world.running_names():
-            with pytest.raises(TaskNotFound, match="deleted"):
+            with pytest.raises(EntryNotFound, match="deleted"):
                 await world.stat(name, "report")
             assert world.node(name).list_tasks() == ()
 
@@ -333,7 +333,7 @@ def test_local_delete_keeps_copy_when_query_does_not_match() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
         for task in (query("absent"), query("report", digest=f"sha256:{'0' * 64}")):
-            with pytest.raises(TaskNotFound):
+            with pytest.raises(EntryNotFound):
                 await world.node("n0").delete(DeleteRequest(task, local=True, force=True))
         assert list_complete(world, "n0") == ["report"]
 
@@ -368,7 +368,7 @@ def list_usage(world: SimCluster, machine: str) -> list[tuple[str, str]]:
     services = world.node(machine).services
     meter = UsageMeter(world.machines[machine].disk, services.store, lambda _reference: False)
     rows = meter.measure(DATA_DIR, []).rows
-    return [(row.cid, row.reason) for row in rows if row.reason != "metadata"]
+    return [(row.name, row.reason) for row in rows if row.reason != "metadata"]
 
 
 def test_local_delete_frees_earlier_version_when_current_one_is_elsewhere() -> None:
@@ -441,7 +441,7 @@ def test_delete_says_how_to_free_row_that_is_not_name(local: bool) -> None:
         )
         [(description, _)] = list_usage(world, "n0")
         request = make_delete_request(description, local=local)
-        with pytest.raises(TaskNotFound) as refusal:
+        with pytest.raises(EntryNotFound) as refusal:
             await world.run_on_node("n0", lambda node: node.delete(request, or_mirrored=True))
         assert "gossipcache gc" in refusal.value.hint
 

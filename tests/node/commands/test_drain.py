@@ -37,7 +37,7 @@ def list_holders(world: SimCluster, cid: str) -> list[str]:
     return [
         name
         for name in world.running_names()
-        if any(task.cid == cid and task.complete for task in world.node(name).list_tasks())
+        if any(task.name == cid and task.complete for task in world.node(name).list_tasks())
     ]
 
 
@@ -331,7 +331,7 @@ def test_find_unreplicated_lists_tasks_without_other_copies() -> None:
         await world.import_content("n0", "mirrored", SIZE, retention="cache")
         await world.export("n1", "shared", sync=True)
         found = await world.run_on_node("n0", lambda node: node.find_unreplicated())
-        assert ([task.cid for task in found.tasks], found.unchecked) == (["a", "b"], 0)
+        assert ([task.name for task in found.tasks], found.unchecked) == (["a", "b"], 0)
         for name in ("n1", "n2"):
             await world.kill(name)
         await world.wait_converged(1)

@@ -16,10 +16,10 @@ from blake3 import blake3
 
 from gossipcache.errors import (
     Conflict,
+    EntryNotFound,
     IntegrityError,
     NodeUnreachable,
     NotPermitted,
-    TaskNotFound,
     TimedOut,
     UsageError,
 )
@@ -75,8 +75,8 @@ def test_cid_defaults_to_sha256_digest() -> None:
         imported = await world.run_on_node(
             "n0", lambda node: node.import_file(make_import_request(path, None))
         )
-        assert imported.cid == f"sha256:{hashlib.sha256(b'content').hexdigest()}"
-        assert imported.digest == imported.cid
+        assert imported.name == f"sha256:{hashlib.sha256(b'content').hexdigest()}"
+        assert imported.digest == imported.name
 
     run_in_cluster(test)
 
@@ -185,7 +185,7 @@ def test_import_is_atomic_when_node_is_killed(killed_after_s: float) -> None:
         if world.node("n0").list_tasks():
             await world.export("n1", "report")
         else:
-            with pytest.raises(TaskNotFound):
+            with pytest.raises(EntryNotFound):
                 await world.stat("n0", "report")
             await world.import_content("n0", "report", PIECE_BYTES)
 
@@ -295,7 +295,7 @@ def test_interrupted_import_is_recovered_from_current_record(
             assert stored.manifest_hash == record.manifest.hash
         for name in world.machines:
             if expected is None:
-                with pytest.raises(TaskNotFound):
+                with pytest.raises(EntryNotFound):
                     await _export_key(world, name)
             else:
                 assert await _export_key(world, name) == expected
@@ -510,7 +510,7 @@ def test_longest_ttl_of_all_imports_applies(
             await _sleep_and_gc(world, lives_s)
             for name in world.machines:
                 assert list_references(world, name) == []
-                with pytest.raises(TaskNotFound):
+                with pytest.raises(EntryNotFound):
                     await _export_key(world, name)
 
     run_in_cluster(test)
@@ -562,7 +562,7 @@ def test_renewed_task_can_be_deleted_and_imported_again() -> None:
         await _import_key(world, "n0", OURS, ttl_s=60)
         await _import_key(world, "n1", OURS, ttl_s=100, copies=2)
         await _delete(world)
-        with pytest.raises(TaskNotFound):
+        with pytest.raises(EntryNotFound):
             await _export_key(world, "n1")
         await _import_key(world, "n1", THEIRS)
         assert await _export_key(world, "n0") == THEIRS

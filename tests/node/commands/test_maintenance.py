@@ -9,7 +9,7 @@ from unittest.mock import patch
 import pytest
 import trio
 
-from gossipcache.errors import TaskNotFound, TimedOut
+from gossipcache.errors import EntryNotFound, TimedOut
 from gossipcache.model.config import StoreConfig
 from gossipcache.model.ids import derive_task_id
 from gossipcache.protocol.messages.replication import ConfirmCopiesRequest
@@ -41,7 +41,7 @@ def test_list_tasks_is_sorted_by_name() -> None:
         await world.import_content("n0", "b", SIZE)
         await world.import_content("n0", "a", SIZE, pin=True)
         listed = world.node("n0").list_tasks()
-        assert [(task.cid, task.complete, task.pinned) for task in listed] == [
+        assert [(task.name, task.complete, task.pinned) for task in listed] == [
             ("a", True, True),
             ("b", True, False),
         ]
@@ -63,7 +63,7 @@ def test_gc_removes_idle_tasks_except_pinned_and_last_copies() -> None:
         done = await world.node("n0").gc(dry_run=False)
         assert would.removed == done.removed
         assert (len(done.removed), done.kept_last_copies) == (1, 1)
-        assert [task.cid for task in world.node("n0").list_tasks()] == ["only", "pinned"]
+        assert [task.name for task in world.node("n0").list_tasks()] == ["only", "pinned"]
         await trio.sleep(1.0)
         assert [holder.name for holder in (await world.stat("n2", "spare")).holders] == ["n1"]
 
@@ -100,7 +100,7 @@ def test_gc_removes_expired_last_copy() -> None:
         await world.import_content("n0", "report", SIZE, ttl_s=30.0)
         assert await world.stat("n1", "report")
         await trio.sleep(31.0)
-        with pytest.raises(TaskNotFound):
+        with pytest.raises(EntryNotFound):
             await world.stat("n1", "report")
         await world.node("n0").gc(dry_run=False)
         assert world.node("n0").list_tasks() == ()
@@ -114,7 +114,7 @@ def test_verify_repairs_corrupt_piece() -> None:
         await world.export("n1", "report")
         flip_bit(world, "n1", "report", PIECE_BYTES + 5)
         found = await world.run_on_node("n1", lambda node: node.verify(query("report")))
-        assert [(one.cid, one.bad, one.repaired) for one in found.rotten] == [
+        assert [(one.name, one.bad, one.repaired) for one in found.rotten] == [
             ("report", (1,), True)
         ]
         assert list_complete(world, "n1") == ["report"]
@@ -129,7 +129,7 @@ def test_verify_reports_each_tag_separately() -> None:
             await world.import_content("n0", "report", SIZE, tag=tag)
             flip_bit(world, "n0", "report", piece * PIECE_BYTES + 5, tag)
         found = await world.run_on_node("n0", lambda node: node.verify(None))
-        assert [(one.cid, one.tag, one.bad, one.repaired) for one in found.rotten] == [
+        assert [(one.name, one.tag, one.bad, one.repaired) for one in found.rotten] == [
             ("report", "v1", (0,), False),
             ("report", "v2", (1,), False),
         ]
@@ -150,7 +150,7 @@ def test_verify_repairs_when_corruption_cannot_be_recorded() -> None:
         disk.fail_next("write", errno.ENOSPC, count=2)  # The journal has a reserve.
         found = await world.run_on_node("n1", lambda node: node.verify(None))
         assert (found.checked, found.unchecked) == (2, ())
-        assert {one.cid: one.bad for one in found.rotten if one.repaired} == {"a": (1,), "b": (1,)}
+        assert {one.name: one.bad for one in found.rotten if one.repaired} == {"a": (1,), "b": (1,)}
 
     run_in_cluster(test)
 
@@ -164,7 +164,7 @@ def test_verify_continues_when_one_task_cannot_be_checked() -> None:
             store.verifier, "verify", side_effect=[OSError(errno.ENOSPC, "full"), ()]
         ):
             found = await world.run_on_node("n0", lambda node: node.verify(None))
-        assert [(one.cid, one.code) for one in found.unchecked] == [("a", "no_space")]
+        assert [(one.name, one.code) for one in found.unchecked] == [("a", "no_space")]
         assert found.checked == 1
 
     run_in_cluster(test)

@@ -86,7 +86,7 @@ def test_create_once_names_claimant_when_it_waits_and_times_out() -> None:
             with pytest.raises(TimedOut, match="n0"):
                 await callers.call("n1", timeout_s=2.0, progress=reports.append)
         assert reports[-1].waits_for.startswith("n0")
-        assert [result.cid for result in callers.results] == [NAME.cid]
+        assert [result.name for result in callers.results] == [NAME.cid]
 
     run_in_cluster(test)
 

@@ -39,7 +39,7 @@ def test_list_transfers_shows_active_download_on_every_node() -> None:
         await trio.sleep(3)
         for name in world.running_names():
             (transfer,) = (await world.node(name).list_transfers()).transfers
-            assert (transfer.cid, transfer.size, transfer.node.name) == ("report", LONG, "n1")
+            assert (transfer.name, transfer.size, transfer.node.name) == ("report", LONG, "n1")
             assert [source.name for source in transfer.sources] == ["n0"]
             assert 0 < transfer.pieces_present < transfer.pieces == LONG // PIECE_BYTES
         await trio.sleep(20)

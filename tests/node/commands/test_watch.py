@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import trio
 
-from gossipcache.model.results import TaskVersion
+from gossipcache.model.results import EntryVersion
 from gossipcache.protocol.messages.records import ReadRecordsRequest
 from sim.cluster.cluster import SimCluster
 from sim.storage.inodes import DiskTiming
@@ -22,7 +22,7 @@ SLOW = DiskTiming(operation_s=0.1)
 
 async def wait_for_version(
     world: SimCluster, name: str, after: int, timeout_s: float = 30.0
-) -> TaskVersion | None:
+) -> EntryVersion | None:
     """Wait for a version newer than `after`. Return None on timeout."""
     found = await world.run_on_node(
         name, lambda node: node.wait_for_version(query("latest"), after, timeout_s=timeout_s)
@@ -31,7 +31,7 @@ async def wait_for_version(
 
 
 async def record_versions(
-    world: SimCluster, name: str, seen: list[tuple[float, TaskVersion]]
+    world: SimCluster, name: str, seen: list[tuple[float, EntryVersion]]
 ) -> None:
     """Append each new version and its arrival time to `seen`."""
     after = 0
@@ -44,7 +44,7 @@ async def record_versions(
 @pytest.mark.slow
 def test_watchers_on_all_nodes_see_new_version_promptly() -> None:
     async def test(world: SimCluster) -> None:
-        seen: dict[str, list[tuple[float, TaskVersion]]] = {
+        seen: dict[str, list[tuple[float, EntryVersion]]] = {
             name: [] for name in world.running_names()
         }
         async with trio.open_nursery() as nursery:
@@ -66,7 +66,7 @@ def test_watchers_on_all_nodes_see_new_version_promptly() -> None:
 
 def test_watchers_on_one_node_share_record_read() -> None:
     async def test(world: SimCluster) -> None:
-        seen: list[tuple[float, TaskVersion]] = []
+        seen: list[tuple[float, EntryVersion]] = []
         await import_latest(world, "n0", make_content(0, 100))
         async with trio.open_nursery() as nursery:
             for _ in range(20):
@@ -153,7 +153,7 @@ def test_watch_survives_scheduler_crash(dies: int) -> None:
         await import_latest(world, "n0", make_content(0, 100))
         owner, replicas, (watcher, writer) = await world.find_record_replicas("n0", "latest")
         replicas = [owner, *replicas]
-        seen: list[tuple[float, TaskVersion]] = []
+        seen: list[tuple[float, EntryVersion]] = []
         async with trio.open_nursery() as nursery:
             nursery.start_soon(record_versions, world, watcher, seen)
             await trio.sleep(1)

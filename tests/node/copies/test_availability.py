@@ -11,7 +11,7 @@ import trio
 from gossipcache.dht.records.reads import (
     Confirmed,
 )
-from gossipcache.errors import GossipcacheError, NodeUnreachable, TaskNotFound, TimedOut
+from gossipcache.errors import EntryNotFound, GossipcacheError, NodeUnreachable, TimedOut
 from gossipcache.model.config import TransferConfig
 from gossipcache.model.ids import NodeId
 from gossipcache.model.results import ClockOffset
@@ -264,7 +264,7 @@ def test_not_found_does_not_mention_tags_for_untagged_task() -> None:
 def test_not_found_hint_shell_quotes_tag() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "model", SIZE, tag="$(reboot)")
-        with pytest.raises(TaskNotFound) as caught:
+        with pytest.raises(EntryNotFound) as caught:
             await world.run_on_node("n1", lambda node: node.stat(query("model")))
         assert "-t '$(reboot)'" in caught.value.hint
 

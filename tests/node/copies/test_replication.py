@@ -533,7 +533,7 @@ def test_eviction_preserves_requested_copy_count() -> None:
         (third,) = [name for name in world.running_names() if name not in ("n0", second)]
         await world.export(third, "report", sync=True)
         await world.import_content(second, "new", SIZE)
-        assert [task.cid for task in world.node(second).list_tasks()] == ["new"]
+        assert [task.name for task in world.node(second).list_tasks()] == ["new"]
         for name in ("n0", third):
             with pytest.raises(NoSpace):
                 await world.import_content(name, f"from {name}", SIZE)

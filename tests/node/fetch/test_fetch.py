@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 import trio
 
-from gossipcache.errors import GossipcacheError, NodeUnreachable, TaskNotFound
+from gossipcache.errors import EntryNotFound, GossipcacheError, NodeUnreachable
 from gossipcache.model.config import TransferConfig
 from gossipcache.model.path_filter import PathFilter
 from gossipcache.model.results import BatchItemResult, ExportResult
@@ -261,11 +261,11 @@ def test_deletion_during_inline_fetch_leaves_no_copy() -> None:
         wrap_inline_handler(world, "n0", delete_before_responding)
         for outcome in await export_all(world, "n1", 4):
             if isinstance(outcome, GossipcacheError):
-                assert isinstance(outcome, TaskNotFound)
+                assert isinstance(outcome, EntryNotFound)
         await trio.sleep(20.0)
         assert not list(world.node("n1").services.store.catalog.iter_blobs())
         for machine in ("n0", "n1", "n2"):
-            with pytest.raises(TaskNotFound):
+            with pytest.raises(EntryNotFound):
                 await world.stat(machine, "task 0")
 
     run_in_cluster(test)
@@ -432,7 +432,7 @@ def test_download_evicts_only_for_segments_that_are_not_stored(free_pieces: int)
         store.set_quota(store.catalog.used_bytes + free_pieces * PIECE_BYTES)
         await import_directory(world, "v2", PARTS | CHANGED)
         assert await count_fetched_bytes(world, "v2", PARTS | CHANGED) <= 21 * PIECE_BYTES
-        kept = {task.cid for task in world.node("n1").list_tasks()}
+        kept = {task.name for task in world.node("n1").list_tasks()}
         assert kept == {"v1", "v2"} | ({"spare"} if free_pieces > 20 else set())
 
     run_in_cluster(test, nodes=2)
@@ -448,7 +448,7 @@ def test_download_evicts_old_version_when_both_do_not_fit() -> None:
         store.set_quota(store.catalog.used_bytes + 10 * PIECE_BYTES)
         await import_directory(world, "v2", PARTS | CHANGED)
         await count_fetched_bytes(world, "v2", PARTS | CHANGED)
-        assert [task.cid for task in world.node("n1").list_tasks()] == ["v2"]
+        assert [task.name for task in world.node("n1").list_tasks()] == ["v2"]
 
     run_in_cluster(test, nodes=2)
 
@@ -479,7 +479,7 @@ def test_selection_bypasses_store_when_directory_does_not_fit(
         for _ in range(2):  # The second export finds the listing in memory.
             await world.run_on_node("n1", export)
             world.machines["n1"].disk.remove(DATA_DIR / "selection")
-        assert [task.cid for task in world.node("n1").list_tasks()] == ["spare"]
+        assert [task.name for task in world.node("n1").list_tasks()] == ["spare"]
 
     run_in_cluster(test, nodes=2)
 

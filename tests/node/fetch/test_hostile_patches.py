@@ -13,7 +13,7 @@ import pytest
 import trio
 from msgspec.structs import replace
 
-from gossipcache.errors import TaskNotFound
+from gossipcache.errors import EntryNotFound
 from gossipcache.model.ids import BlobId, derive_task_id
 from gossipcache.node.fetch.patch_fetch import STALL_TIMEOUT_S
 from gossipcache.node.names.patch_creation import PatchCreator
@@ -116,7 +116,7 @@ async def check_export(world: SimCluster, within_s: float = 1.0) -> None:
     started = trio.current_time()
     await world.export(VICTIM, "model")
     assert trio.current_time() - started < within_s
-    assert [task.cid for task in world.node(VICTIM).list_tasks()].count("model") == 1
+    assert [task.name for task in world.node(VICTIM).list_tasks()].count("model") == 1
 
 
 def count_failures(world: SimCluster) -> int:
@@ -210,7 +210,7 @@ def test_patch_is_not_readable_until_it_is_published_as_version() -> None:
     async def test(world: SimCluster) -> None:
         await publish(world, NEW, [(OLD_ID, VALID)])
         await check_export(world)
-        with pytest.raises(TaskNotFound):
+        with pytest.raises(EntryNotFound):
             await read_content(world, VICTIM, "model", blob_id=make_blob(VALID).info.blob_id.hex())
         await publish(world, VALID, leaf_size=PATCH_LEAF)
         await check_export(world)

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 import trio
 
-from gossipcache.errors import TaskNotFound
+from gossipcache.errors import EntryNotFound
 from gossipcache.model.config import StoreConfig, TransferConfig
 from gossipcache.model.ids import CONFLICT_TAG_PREFIX
 from gossipcache.node.fetch import patch_policy
@@ -506,10 +506,10 @@ def test_patch_counts_towards_quota_but_is_not_listed() -> None:
         for name in ("n0", "n1"):
             (patch,) = list_patches(world, name)
             assert get_used_bytes(world, name) >= 2 * SIZE + patch.size
-            assert [(task.cid, task.size) for task in world.node(name).list_tasks()] == [
+            assert [(task.name, task.size) for task in world.node(name).list_tasks()] == [
                 ("model", SIZE)
             ]
-            with pytest.raises(TaskNotFound):
+            with pytest.raises(EntryNotFound):
                 await read_content(world, name, "model", blob_id=patch.blob_id.hex())
 
     run_in_cluster(test)

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 import trio
 
-from gossipcache.errors import TaskNotFound, TimedOut
+from gossipcache.errors import EntryNotFound, TimedOut
 from gossipcache.model.warnings import NO_QUORUM_WARNING
 from gossipcache.node.warnings import collect_warnings
 from gossipcache.protocol.messages.records import ReadRecordsRequest
@@ -44,7 +44,7 @@ def test_resolve_looks_up_parents_together_and_only_after_miss() -> None:
                 if exists:
                     await world.node("n3").resolve(query(path))
                 else:
-                    with pytest.raises(TaskNotFound):
+                    with pytest.raises(EntryNotFound):
                         await world.node("n3").resolve(query(path))
             return [len(request.task_ids) for request in requests]
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import trio
 
-from gossipcache.errors import QuorumLost, TaskNotFound, TimedOut
+from gossipcache.errors import EntryNotFound, QuorumLost, TimedOut
 from gossipcache.model.config import StoreConfig
 from gossipcache.model.warnings import NO_QUORUM_WARNING
 from gossipcache.protocol.index import compute_sha256_cid
@@ -53,7 +53,7 @@ def test_read_of_cached_digest_name_fails_once_it_has_expired() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", DIGEST, 0, content=CONTENT, ttl_s=5.0)
         await trio.sleep(10.0)
-        with pytest.raises(TaskNotFound):
+        with pytest.raises(EntryNotFound):
             await read_content(world, "n0", DIGEST)
 
     run_in_cluster(test, nodes=1, store=StoreConfig(gc_interval_s=1e6))
@@ -77,7 +77,7 @@ def test_read_continues_with_resolved_blob_until_name_is_deleted() -> None:
             blob_ids.append((await world.node("n1").resolve(query("latest"))).blob_id.hex())
         assert await read_content(world, "n1", "latest", blob_id=blob_ids[0]) == make_content(0)
         await world.node("n0").delete(make_delete_request("latest"))
-        with pytest.raises(TaskNotFound):
+        with pytest.raises(EntryNotFound):
             await world.node("n1").resolve(query("latest", blob_id=blob_ids[1]))
 
     run_in_cluster(test, nodes=2)
@@ -113,7 +113,7 @@ def test_read_of_cached_digest_name_fails_when_it_was_deleted_while_offline() ->
         await world.kill("n1")
         await world.delete("n0", DIGEST, timeout_s=1.0)
         await world.start("n1")
-        with pytest.raises(TaskNotFound):
+        with pytest.raises(EntryNotFound):
             await read_content(world, "n1", DIGEST)
 
     run_in_cluster(test, nodes=1, peers=1)
@@ -138,7 +138,7 @@ def test_read_fails_at_once_when_content_with_cache_retention_was_evicted() -> N
         await world.delete("n0", "evicted", local=True, force=True)
         await trio.sleep(30.0)
         assert await read_content(world, "n1", "kept")
-        with trio.fail_after(1.0), pytest.raises(TaskNotFound):
+        with trio.fail_after(1.0), pytest.raises(EntryNotFound):
             await read_content(world, "n1", "evicted")
 
     run_in_cluster(test, nodes=2)

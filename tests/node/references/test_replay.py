@@ -12,7 +12,7 @@ import pytest
 import trio
 
 from gossipcache.dht.records.offers import REPLAY_PERIOD_S
-from gossipcache.errors import NoSpace, TaskNotFound
+from gossipcache.errors import EntryNotFound, NoSpace
 from gossipcache.node.names.deleter import UNSAVED_DELETION_WARNING
 from gossipcache.node.references.reconciler import PENDING_TTL_S, PROBE_BATCH_SIZE
 from gossipcache.node.references.replay import OFFER_RETRY_INTERVAL_S
@@ -250,7 +250,7 @@ def test_move_is_provisional_and_survives_restart() -> None:
         async with switch_off(world, "n1"):
             assert (await world.copy("n0", "draft", "model", move=True)).warnings
             await restart(world, "n0")
-            with pytest.raises(TaskNotFound):
+            with pytest.raises(EntryNotFound):
                 await read_content(world, "n0", "draft")
         assert await read_all_tags(world, "n1") == {"": LARGE}
         assert [item.cid for item in list_references(world, "n1")] == ["model"]
@@ -281,7 +281,7 @@ def test_provisional_deletion_spares_concurrent_write() -> None:
         await world.start("n0")
         await trio.sleep(SETTLE_S)
         assert await read_all_tags(world, "n0") == {"": b"new"}
-        with pytest.raises(TaskNotFound):
+        with pytest.raises(EntryNotFound):
             await world.rollback("n1", "model")
 
     run_in_cluster(test, nodes=2)
@@ -514,7 +514,7 @@ def test_provisional_deletion_of_digest_reaches_holder_when_scheduler_has_full_d
         await FaultInjector(world).inject(WriteError(node="n1", count=1000, for_s=4 * SETTLE_S))
         assert not (await world.delete("n0", digest)).record_copies
         await trio.sleep(SETTLE_S)
-        with pytest.raises(TaskNotFound):
+        with pytest.raises(EntryNotFound):
             await read_content(world, "n2", digest)
 
     run_in_cluster(test, nodes=2, peers=1)

@@ -10,7 +10,7 @@ from unittest.mock import patch
 import pytest
 import trio
 
-from gossipcache.errors import TaskNotFound
+from gossipcache.errors import EntryNotFound
 from gossipcache.model.config import StoreConfig
 from gossipcache.node.references import reconciler
 from sim.cluster.client import SimNode
@@ -116,7 +116,7 @@ def test_replaced_file_transfers_only_changed_pieces() -> None:
 def test_superseded_content_is_removed_when_idle_and_not_previous() -> None:
     async def test(world: SimCluster) -> None:
         await replace_after_export(world)
-        with pytest.raises(TaskNotFound):
+        with pytest.raises(EntryNotFound):
             await world.run_on_node(
                 "n1", lambda node: node.export(make_export_request("latest", "out", local=True))
             )
@@ -213,7 +213,7 @@ def test_superseded_content_is_evicted_first(is_disk_full: bool) -> None:
             disk.medium.capacity_bytes += 3 * SIZE // 2 - disk.free_bytes(DATA_DIR)
         await world.import_content("n1", "mine", SIZE)
         assert list_states(world, "n1") == []
-        assert {task.cid for task in world.node("n1").list_tasks()} == {"mine", "other"}
+        assert {task.name for task in world.node("n1").list_tasks()} == {"mine", "other"}
         assert await world.run_on_node("n1", lambda node: node.stat(query("latest")))
 
     quota_bytes = None if is_disk_full else 2 * SIZE + PIECE_BYTES
@@ -229,6 +229,6 @@ def test_import_succeeds_when_removing_superseded_content_fails_once() -> None:
         assert list_states(world, "n1") == ["previous"]
         world.machines["n1"].disk.medium.defects.append(Defect(failing_operation="remove", count=1))
         await world.import_content("n1", "new", SIZE)
-        assert "new" in [task.cid for task in world.node("n1").list_tasks()]
+        assert "new" in [task.name for task in world.node("n1").list_tasks()]
 
     run_in_cluster(test, store=StoreConfig(quota_bytes=2 * SIZE + PIECE_BYTES))

@@ -9,7 +9,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from gossipcache.errors import Interrupted, NodeUnreachable, TaskNotFound
+from gossipcache.errors import EntryNotFound, Interrupted, NodeUnreachable
 from gossipcache.model.ids import BlobId, NodeId
 from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.protocol.swarm import ParentSource
@@ -165,7 +165,7 @@ async def test_deletion_fails_all_consumers(
         await trio.sleep(2.5)
         bench.swarm.delete()
         for handle in (one, other):
-            with pytest.raises(TaskNotFound):
+            with pytest.raises(EntryNotFound):
                 await handle.wait_for_piece(20)
     assert "failed to sync" not in caplog.text
 
@@ -249,7 +249,7 @@ async def test_deletion_during_sync_is_not_undone(
         await handle.wait_written()
         bench.child.harness.delete()
         blocked_sync.release()
-        with pytest.raises(TaskNotFound):
+        with pytest.raises(EntryNotFound):
             await handle.wait_durable()
     bench.child.store.garbage.collect()
     assert list(bench.child.store.catalog.iter_blobs()) == []
@@ -262,7 +262,7 @@ async def test_join_after_deletion_during_fetch_starts_new_download(
     async with trio.open_nursery() as nursery:
 
         async def disturbed() -> None:
-            with pytest.raises(TaskNotFound):
+            with pytest.raises(EntryNotFound):
                 await before.export()
             bench.swarm.assign(bench.parent_id)
 
@@ -481,7 +481,7 @@ async def test_waiter_takes_over_when_running_download_is_deleted(
         elif deleted_by == "removal":
             bench.child.harness.delete()
             bench.downloads.on_references_changed([TASK, ALIAS.task_id])
-        with pytest.raises(TaskNotFound):
+        with pytest.raises(EntryNotFound):
             await deleted.wait_written()
     assert bench.child.harness.content(second.task_id) == CONTENT
     assert bench.child.metrics.value("pieces_received") == 21
@@ -507,9 +507,9 @@ async def test_stall_is_reported_to_one_caller_and_aborted_for_all(
         bench.downloads.join(REFERENCE, on_stall=others.append) as other,
     ):
         await trio.sleep(10)
-        stalls[-1].abort(TaskNotFound("no holder is left"))
+        stalls[-1].abort(EntryNotFound("no holder is left"))
         for handle in (one, other):
-            with pytest.raises(TaskNotFound):
+            with pytest.raises(EntryNotFound):
                 await handle.wait_started()
     assert others == []
 

@@ -10,7 +10,7 @@ import pytest
 import trio
 from trio.testing import MockClock, wait_all_tasks_blocked
 
-from gossipcache.errors import IntegrityError, NodeUnreachable, TaskNotFound
+from gossipcache.errors import EntryNotFound, IntegrityError, NodeUnreachable
 from gossipcache.net.interface import PieceChannel
 from gossipcache.protocol.bitmap import decode_have
 from gossipcache.protocol.messages.transfer import (
@@ -476,7 +476,7 @@ async def test_download_fails_when_scheduler_reports_deletion(
     swarm = FakeSwarm(parent.node_id)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(call_after, 3.5, swarm.delete)
-        with pytest.raises(TaskNotFound):
+        with pytest.raises(EntryNotFound):
             await child.download(SIGNED, swarm)
 
 

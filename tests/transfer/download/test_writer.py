@@ -10,7 +10,7 @@ import pytest
 import trio
 import trio.testing
 
-from gossipcache.errors import TaskNotFound
+from gossipcache.errors import EntryNotFound
 from gossipcache.protocol.blob import BlobInfo
 from gossipcache.system.env import WorkerPool
 from gossipcache.system.real_env import ThreadWorkerPool
@@ -199,7 +199,7 @@ async def test_piece_written_during_checkpoint_is_covered_by_next_one(
 async def test_open_raises_not_found_when_task_was_deleted() -> None:
     harness = StoreHarness(SimDisk(), PurePath("/home"))
     harness.store.references.add_deletions([make_deletion(manifest_for(CONTENT))])
-    with pytest.raises(TaskNotFound):
+    with pytest.raises(EntryNotFound):
         await write_pieces(harness)
     assert list(harness.store.catalog.iter_blobs()) == []
 

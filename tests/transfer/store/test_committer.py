@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 
-from gossipcache.errors import IntegrityError, NoSpace, TaskNotFound
+from gossipcache.errors import EntryNotFound, IntegrityError, NoSpace
 from gossipcache.transfer.merkle import DigestTree
 from gossipcache.transfer.store.files import Staging
 from tests.fakes.manifests import PIECE, TASK, make_deletion, manifest_for, random_content
@@ -81,10 +81,10 @@ def test_commit_rejects_only_references_that_are_deleted_or_lack_content(sim: Si
     sim.store.references.add_deletions([make_deletion(SIGNED)])
     references = [refer_to(NEW), refer_to(OLD, cid="other"), refer_to(b"x", cid="absent")]
     errors = sim.store.committer.commit(references, [make_blob(NEW), make_blob(OLD)])
-    assert {at: type(error) for at, error in errors.items()} == {0: TaskNotFound, 2: TaskNotFound}
+    assert {at: type(error) for at, error in errors.items()} == {0: EntryNotFound, 2: EntryNotFound}
     assert sim.store.catalog.list_task_ids() == [OTHER]
     check_invariants(sim)
-    with pytest.raises(TaskNotFound):
+    with pytest.raises(EntryNotFound):
         sim.begin_download(NEW, SIGNED)
     sim.import_bytes(NEW, generation=2)
     assert sim.content() == NEW
@@ -93,7 +93,7 @@ def test_commit_rejects_only_references_that_are_deleted_or_lack_content(sim: Si
 @pytest.mark.parametrize("is_download", [False, True])
 def test_deletion_wins_when_it_races_with_new_content(sim: SimHarness, is_download: bool) -> None:
     sim.run_during("create", lambda: sim.store.references.add_deletions([make_deletion(SIGNED)]))
-    with pytest.raises(TaskNotFound):
+    with pytest.raises(EntryNotFound):
         sim.begin_download(NEW, SIGNED) if is_download else import_pack(sim, {"a cid": NEW})
     assert (list_files(sim), sim.store.catalog.list_task_ids()) == ([], [])
 
@@ -165,7 +165,7 @@ def test_borrowed_file_is_copied_before_it_gets_second_name(sim: SimHarness, way
     check_invariants(sim)
 
 
-@pytest.mark.parametrize(("is_full", "error"), [(False, TaskNotFound), (True, NoSpace)])
+@pytest.mark.parametrize(("is_full", "error"), [(False, EntryNotFound), (True, NoSpace)])
 def test_second_name_is_refused_when_borrowed_file_cannot_be_copied(
     sim: SimHarness, is_full: bool, error: type[Exception]
 ) -> None:

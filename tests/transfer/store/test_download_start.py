@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import pytest
 
-from gossipcache.errors import IntegrityError, TaskNotFound
+from gossipcache.errors import EntryNotFound, IntegrityError
 from tests.fakes.manifests import PIECE, manifest_for, random_content
 from tests.transfer.samples import StoreHarness
 from tests.transfer.store.support import (
@@ -30,7 +30,7 @@ def test_download_resumes_after_restart(harness: StoreHarness, size: int) -> Non
     harness.reopen()
     blob = harness.begin_download(content, signed)
     assert (blob.state, list(blob.have)) == ("partial", half)
-    with pytest.raises(TaskNotFound):
+    with pytest.raises(EntryNotFound):
         harness.store.reader.open_complete(signed.blob_id)
     complete_download(harness, content, signed)
     harness.reopen()

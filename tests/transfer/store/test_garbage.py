@@ -4,7 +4,7 @@ from contextlib import suppress
 
 import pytest
 
-from gossipcache.errors import TaskNotFound
+from gossipcache.errors import EntryNotFound
 from tests.fakes.manifests import TASK
 from tests.transfer.samples import StoreHarness
 from tests.transfer.store.support import BLOB, NEW, OLD, OTHER, SimHarness, list_files
@@ -24,7 +24,7 @@ def test_protection_keeps_content_when_last_name_is_deleted(harness: StoreHarnes
     assert harness.store.garbage.has_garbage
     harness.store.garbage.collect()
     assert (list_files(harness), harness.store.catalog.used_bytes) == ([], 0)
-    with pytest.raises(TaskNotFound):
+    with pytest.raises(EntryNotFound):
         harness.store.reader.open(BLOB)
 
 

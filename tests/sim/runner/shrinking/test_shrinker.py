@@ -150,8 +150,8 @@ def test_repeated_simplification_terminates(fault: AnyFault) -> None:
         ("9.0 s: timed out after 60 s: views agree", "12.0 s: timed out after 30.5 s: views agree"),
         ("bytes came from ['n1', 'n2'], not from ['n0']", "bytes came from [], not from ['n3']"),
         (
-            "3.000 s: scenario aborted: TaskNotFound: no task 'a' (asked n1 (dead), n2)",
-            "4.000 s: scenario aborted: TaskNotFound: no task 'b' (asked nobody)",
+            "3.000 s: scenario aborted: EntryNotFound: no task 'a' (asked n1 (dead), n2)",
+            "4.000 s: scenario aborted: EntryNotFound: no task 'b' (asked nobody)",
         ),
         (
             "deadlock at 3.100 virtual seconds; waiting: - main:3; n0 run:4",
