@@ -82,7 +82,7 @@ def add_command(
             "no host was added, but this machine's node keeps running;"
             " to undo that, run 'gossipcache node disable' and 'gossipcache cluster leave'"
         )
-    raise_failures("add", [(status.host, status.error) for status in statuses])
+    raise_failures("add", statuses)
 
 
 def _prepare_local_node(options: GlobalOptions) -> bool:

@@ -20,7 +20,7 @@ from functools import partial
 import click
 
 from gossipcache.cli.options import GlobalOptions, format_examples, global_options, request_options
-from gossipcache.cli.output import format_record_health, insert_home_flag
+from gossipcache.cli.output import adapt_to_shell, format_record_health
 from gossipcache.client.api import ControlClient
 from gossipcache.client.autostart import read_settings
 from gossipcache.errors import (
@@ -82,7 +82,7 @@ def doctor_command(options: GlobalOptions, cid: str | None, tag: str) -> int:
     if cid is not None:
         findings += _diagnose_task(ControlClient(options.home), TaskQuery(cid, tag))
     findings = [
-        replace(finding, hint=insert_home_flag(finding.hint, options.home_path))
+        replace(finding, hint=adapt_to_shell(finding.hint, options.home_path))
         for finding in findings
     ]
     ok = all(finding.ok for finding in findings)

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Protocol
 import click
 import msgspec
 
-from gossipcache.errors import GossipcacheError
+from gossipcache.errors import GossipcacheError, UsageError
 from gossipcache.model.results import ClusterOverview, DiskUsage, MemberInfo, NodeStatus, Progress
 from gossipcache.model.units import escape_control_chars, format_count, format_size
 from gossipcache.requests import TaskQuery
@@ -22,6 +22,20 @@ if TYPE_CHECKING:
 
 # Matches a quoted command, unless it is meant for another machine or the text refers to its output.
 _LOCAL_COMMAND_PATTERN = r"(['`])gossipcache (?!--home)(?![^'`]*\1 (?:there\b|print|on (?!this\b)))"
+_ARGUMENTS = (
+    "by_digest", "checksum", "digest", "dry_run", "exclude", "exclude_from", "follow_links",
+    "force", "gateway.cert", "gateway.key", "gateway.tokens", "home", "hosts", "include",
+    "insecure_plaintext", "join", "link", "listen", "local", "overwrite", "publisher",
+    "remote_command", "replace", "rsh", "shared_socket", "to",
+)  # fmt: skip
+"""The arguments and settings that hints name, each of which has a flag of the same name."""
+_IRREGULAR_SPELLINGS = {
+    "`name`": "-i",
+    "`roles`": "--role",
+    "`tag`": "-t",
+    "`timeout_s`": "--timeout",
+    UsageError.default_hint: "see the command's --help",
+}
 _STATE_NAMES = {
     "alive": "online",
     "suspect": "not responding",
@@ -43,12 +57,22 @@ def print_stderr(line: str) -> None:
 
 def print_error(error: GossipcacheError, *, home: str | None, as_json: bool) -> None:
     """Print the `error:` and `hint:` lines, followed by a JSON object if `as_json` is set."""
-    hint = insert_home_flag(error.hint, home)
+    hint = adapt_to_shell(error.hint, home)
     print_stderr(f"error: {_to_single_line(error.message)}")
     print_stderr(f"hint: {_to_single_line(hint)}")
     if as_json:
         fields = {"code": error.code, "message": error.message, "hint": hint}
         print_stderr(json.dumps({"error": fields}))
+
+
+def adapt_to_shell(text: str, home: str | None) -> str:
+    """Spell the library's arguments in `text` as flags, and complete its quoted commands."""
+    for argument in _ARGUMENTS:
+        flag = "--" + argument.replace("_", "-").replace(".", "-")
+        text = text.replace(f"`{argument}`", flag)
+    for library_text, shell_text in _IRREGULAR_SPELLINGS.items():
+        text = text.replace(library_text, shell_text)
+    return insert_home_flag(text, home)
 
 
 def insert_home_flag(text: str, home: str | None) -> str:

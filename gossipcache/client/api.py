@@ -292,7 +292,7 @@ class ControlClient:
             yield
         except NoSpace as error:
             if not (request.link or self.uses_system_node):
-                error.hint = f"add --link to import large files without copying them; {error.hint}"
+                error.hint = f"add `link` to import large files without copying them; {error.hint}"
             raise
 
     def import_small(
@@ -489,7 +489,7 @@ class ControlClient:
         except PermissionError as error:
             raise NotPermitted(
                 f"the home directory {self.home.path} belongs to another user",
-                "use --home to choose a directory that you own",
+                "use `home` to choose a directory that you own",
             ) from error
         except OSError as error:
             raise NodeUnreachable(

@@ -87,9 +87,9 @@ class Cache:
         cache.import_file("model.pt", "model", "v1")    # on one machine
         weights = torch.load(cache.get("model", "v1"))  # on any other
 
-    A file or directory in the cache is an *entry*. A `Cache` is
-    thread-safe, fork-safe and picklable. Use `AsyncCache` in async programs. All exceptions are
-    defined in `gossipcache.errors`.
+    A file or directory in the cache is an *entry*. A `Cache` is thread-safe, fork-safe and
+    picklable. Use `AsyncCache` in async programs. All exceptions are defined in
+    `gossipcache.errors`.
 
     These arguments have the same meaning in every method:
         name: The entry's name, such as "model" or "team/data.parquet".
@@ -639,9 +639,9 @@ class Cache:
                 the right content are not rewritten, and other files are named in a warning.
             local: Use only this node's cache.
             overwrite: Overwrite existing files.
-            delete: Overwrite, and delete the other files of an existing directory, like `rsync
-                --delete`. Mount points, node home directories and paths that `include` or `exclude`
-                leave out are kept.
+            delete: Overwrite, and delete the other files of an existing directory, as rsync can.
+                Mount points, node home directories and paths that `include` or `exclude` leave out
+                are kept.
             force: Let `delete` empty a directory that has nothing in common with the entry.
             link: Link to the cached file if possible, which makes the output read-only. A linked
                 file keeps the modification time of the cached one.
@@ -914,7 +914,7 @@ class Cache:
 
         Raises:
             TimedOut: If the listing may be incomplete. Nothing is deleted then.
-            PartialFailure: If only some of the entries could be deleted.
+            PartialFailure: If only some of the entries could be deleted; see its `failures`.
         """
         client = self._ensure_node()
         plan = plan_deletion(client, prefix, keep_last)

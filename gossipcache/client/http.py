@@ -138,7 +138,7 @@ class HttpConnection:
             raise NotPermitted(
                 f"cannot use the node in {self._home.path}: it runs as user {user},"
                 f" but you are user {self._uid}",
-                "set HOME to your own home directory, as 'sudo -H' does, or pass --home",
+                "set HOME to your own home directory, as 'sudo -H' does, or pass `home`",
             )
 
     def is_usable(self) -> bool:

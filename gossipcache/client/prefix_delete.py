@@ -49,7 +49,8 @@ def run_deletion(
 ) -> tuple[PrefixDeleteResult, GossipcacheError | None]:
     """Carry out `plan`, continuing after failures, and return the result and their summary."""
     deleted, kept = list[ClusterEntry](), list(plan.kept)
-    errors, pending = list[GossipcacheError](), set[str]()
+    errors: dict[tuple[str, str], GossipcacheError] = {}
+    pending: set[str] = set()
     for task in plan.deleted:
         query = TaskQuery(task.name, task.tag)
         # A condition needs a quorum. Without one, we can only look again just before we delete.
@@ -66,7 +67,7 @@ def run_deletion(
         except Conflict:  # It was written to after we listed it.
             kept.append(task)
         except GossipcacheError as error:
-            errors.append(error)
+            errors[task.name, task.tag] = error
         else:
             deleted.append(task)
             checkouts.remove_task(query)
@@ -75,7 +76,8 @@ def run_deletion(
     )
     if not errors:
         return result, None
-    first = errors[0]
+    first = next(iter(errors.values()))
     message = f"cannot delete {len(errors)} of {len(plan.deleted)} entries: {first.message}"
-    code = PartialFailure.code if result.deleted else first.code
-    return result, from_code(code, message, first.hint)
+    if result.deleted:
+        return result, PartialFailure(message, first.hint, failures=errors, result=result)
+    return result, from_code(first.code, message, first.hint)

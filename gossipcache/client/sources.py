@@ -83,12 +83,12 @@ def choose_name(path: PurePath | None, cid: str | None, *, by_digest: bool) -> s
     `path` is absolute, or None for a stream. Raises `UsageError` unless exactly one name applies.
     """
     if cid is not None and by_digest:
-        raise UsageError(f"cannot import {cid!r} by its digest", "omit the name or --by-digest")
+        raise UsageError(f"cannot import {cid!r} by its digest", "omit the name or `by_digest`")
     if cid is not None or by_digest:
         return cid
     if path is None or not path.name or str(path).startswith(_DESCRIPTOR_PATHS):
         raise UsageError(
-            f"cannot import {path or 'a stream'}: it has no name", "pass -i NAME or --by-digest"
+            f"cannot import {path or 'a stream'}: it has no name", "pass `name` or `by_digest`"
         )
     return path.name
 

@@ -83,7 +83,7 @@ class ControlApi:
             action = request_type.action or f"call {request_type.route}"
             raise NotPermitted(
                 f"cannot {action}: the shared socket grants no administration",
-                f"run the command as root with '--home {shlex.quote(str(self._home.path))}',"
+                f"run the command as root with `home` {shlex.quote(str(self._home.path))},"
                 " on the machine or in the container where the node runs",
             )
         has_json_body = http_request.method in ("POST", "PUT") and not request_type.has_raw_body

@@ -82,7 +82,7 @@ async def running_node(
         requested, granted = ",".join(config.roles), ",".join(credentials.roles)
         raise NotPermitted(
             f"cannot start as {requested}: the cluster admitted this node only as {granted}",
-            f"pass --role {granted}, or join again with a token from 'gossipcache cluster invite'",
+            f"pass `roles` {granted}, or join again with a token from 'gossipcache cluster invite'",
         )
     if networked and credentials is None:
         _log.warning(OPEN_PORT_WARNING)
@@ -183,12 +183,12 @@ def _translate_start_error(listen: Address | None, error: OSError) -> Gossipcach
     if error.errno == errno.EADDRNOTAVAIL:
         return UsageError(
             f"cannot listen on {listen}: not an address of this machine",
-            "pass --listen with one of this machine's addresses",
+            "pass `listen` with one of this machine's addresses",
         )
     if error.errno in _ADDRESS_ERRORS or isinstance(error, trio.socket.gaierror):
         return UsageError(
             f"cannot listen on {listen}: {error.strerror or error}",
-            "pass a different --listen address, or use port 0 to pick a free port",
+            "pass a different `listen` address, or use port 0 to pick a free port",
         )
     return from_os_error(error)
 

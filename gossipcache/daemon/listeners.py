@@ -167,7 +167,7 @@ def _listen_on_shared_socket(path: Path) -> trio.SocketListener:
                     probe.connect(name)
                 raise UsageError(
                     f"cannot listen on {path}: another node is using it",
-                    "stop that node, or pass a different --shared-socket",
+                    "stop that node, or pass a different `shared_socket`",
                 )
             path.unlink()
         listener = _listen_unix(path, SHARED_SOCKET_MODE)
@@ -224,7 +224,9 @@ def load_tls_context(cert: str | None, key: str | None) -> ssl.SSLContext | None
     """Build a server TLS context, or return None if no certificate is set. Raises `UsageError`."""
     if cert is None:
         if key is not None:
-            raise UsageError("--gateway-key requires a certificate", "pass --gateway-cert FILE")
+            raise UsageError(
+                "cannot use the gateway's key: it has no certificate", "pass `gateway.cert` FILE"
+            )
         return None
     for path in (cert, key or cert):
         try:

@@ -21,7 +21,7 @@ def read_config_text(home: Home) -> str:
         return ""
     except NotADirectoryError as error:
         raise UsageError(
-            f"{home.path} is not a directory", "use --home to choose a different path"
+            f"{home.path} is not a directory", "use `home` to choose a different path"
         ) from error
     except (OSError, UnicodeDecodeError) as error:
         raise UsageError(

@@ -54,9 +54,9 @@ SYSTEM_SOCKET = Path("/run/gossipcache/control.sock")
 """The control socket of the system-wide node, which serves all users of this machine."""
 MAX_SOCKET_PATH_BYTES = 100
 _PER_HOST_PREFIX = "host-"
-_OTHER_HOME_HINT = "use --home to choose a different directory"
+_OTHER_HOME_HINT = "use `home` to choose a different directory"
 _MOUNT_HINT = f"check that its disk is mounted, or {_OTHER_HOME_HINT}"
-_OWN_HOME_HINT = "use --home to choose a directory that you own, or run the command as its owner"
+_OWN_HOME_HINT = "use `home` to choose a directory that you own, or run the command as its owner"
 NODE_LOCK_TIMEOUT_S = 0.2
 """How long a starting node waits for the lock, because `Home.is_locked` also holds it briefly."""
 COMMAND_LOCK_TIMEOUT_S = 60.0
@@ -205,7 +205,7 @@ class Home:
                 raise
             raise NotPermitted(
                 f"cannot initialize {self.path}: the file system is read-only",
-                "use --home to choose a writable directory; only config.toml may be read-only",
+                "use `home` to choose a writable directory; only config.toml may be read-only",
             ) from error
 
     def check_version(self) -> None:
@@ -272,7 +272,7 @@ class Home:
             raise NotPermitted(
                 f"cannot use {self.path} as the home directory: it is shared and contains"
                 " unrelated files",
-                "use --home to choose a new or empty directory",
+                "use `home` to choose a new or empty directory",
             )
 
     def ensure_node_key_seed(self) -> bytes:
@@ -400,7 +400,7 @@ class Home:
             self._start_lock_path,
             f"timed out after {COMMAND_LOCK_TIMEOUT_S:.0f} s waiting for another process"
             f" to start a node in {self.path}",
-            f"see {self.log_path}, or pass a different --home",
+            f"see {self.log_path}, or pass a different `home`",
         )
 
     def is_locked(self) -> bool:
@@ -462,7 +462,7 @@ class Home:
         if host is not None:
             raise HomeInUse(
                 f"the home directory {self.path} is in use by a node on host {host}",
-                f"run the command on {host}, or use --home to choose a different directory",
+                f"run the command on {host}, or use `home` to choose a different directory",
             )
 
     def has_run_on_this_host(self) -> bool:
@@ -502,7 +502,7 @@ class Home:
         if running is not None and running.mode == "embedded":
             raise HomeInUse(
                 f"the node in {self.path} is embedded in another program (pid {running.pid})",
-                "stop that program, or pass a different --home",
+                "stop that program, or pass a different `home`",
             )
 
 

@@ -194,7 +194,7 @@ def check_network_settings(settings: Settings, *, in_cluster: bool) -> None:
     if remote and own.is_loopback:
         raise UsageError(
             f"cannot join {remote[0]}: this node's address {own.host} is a loopback address",
-            f"add --listen with this machine's address, such as --listen 0.0.0.0:{remote[0].port}",
+            f"add `listen` with this machine's address, such as `listen` 0.0.0.0:{remote[0].port}",
         )
     _check_gateway_settings(settings)
     check_extras(settings)
@@ -207,13 +207,13 @@ def _check_gateway_settings(settings: Settings) -> None:
         return
     if settings["gateway.tokens"] is None:
         raise NotPermitted(
-            f"cannot serve --gateway on {gateway} without tokens: anyone could read the cache",
-            "pass a file of access tokens with --gateway-tokens",
+            f"cannot serve the gateway on {gateway} without tokens: anyone could read the cache",
+            "pass a file of access tokens with `gateway.tokens`",
         )
     if settings["gateway.cert"] is None and not settings["insecure_plaintext"]:
         raise NotPermitted(
-            f"cannot serve --gateway on {gateway}: tokens and content would be sent unencrypted",
-            "enable TLS with --gateway-cert and --gateway-key, or pass --insecure-plaintext",
+            f"cannot serve the gateway on {gateway}: tokens and content would be sent unencrypted",
+            "enable TLS with `gateway.cert` and `gateway.key`, or pass `insecure_plaintext`",
         )
 
 

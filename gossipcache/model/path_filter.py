@@ -63,7 +63,7 @@ class PathFilter(Struct, frozen=True, omit_defaults=True):
         if self.has_patterns and not is_directory:
             raise UsageError(
                 f"cannot select files in {name}: it is not a directory",
-                "omit --include, --exclude and --exclude-from",
+                "omit `include`, `exclude` and `exclude_from`",
             )
 
 
@@ -80,7 +80,7 @@ def _convert_to_lines(patterns: Patterns) -> tuple[str, ...]:
         if pattern.startswith("!"):
             raise UsageError(
                 f"invalid pattern: {pattern!r}",
-                r"write \! for a literal !, or put exceptions in a file for --exclude-from",
+                r"write \! for a literal !, or put exceptions in a file for `exclude_from`",
             )
         if pattern.startswith("#"):
             pattern = "\\" + pattern

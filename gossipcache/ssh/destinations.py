@@ -45,11 +45,11 @@ def parse_destinations(targets: Sequence[str], hosts: Sequence[str]) -> list[Des
             continue
         destinations += (remote._replace(host=host) for host in expand_hosts([remote.host]))
     if hosts and not directories:
-        raise UsageError("cannot send: the hosts need a directory", "add --to DIR")
+        raise UsageError("cannot send: the hosts need a directory", "add `to` DIR")
     if not targets:
-        raise UsageError("cannot send: no host is named", "add --to HOST:DIR")
+        raise UsageError("cannot send: no host is named", "add `to` HOST:DIR")
     if directories and not hosts:
-        raise UsageError("cannot send: no host is named", "add --hosts A,B, or use --to HOST:DIR")
+        raise UsageError("cannot send: no host is named", "add `hosts` A,B, or use `to` HOST:DIR")
     for directory in directories:
         destinations += (Destination(host, directory) for host in expand_hosts(hosts))
     return list(dict.fromkeys(destinations))

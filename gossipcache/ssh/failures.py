@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from typing import Protocol
 
 from gossipcache.errors import GossipcacheError, PartialFailure, from_code, normalize_error
 from gossipcache.model.results import ErrorReport
@@ -29,21 +30,38 @@ def raise_first_failure() -> Iterator[None]:
         raise
 
 
-def raise_failures(action: str, outcomes: Sequence[tuple[str, ErrorReport | None]]) -> None:
+class HostOutcome(Protocol):
+    """The final status of a host, in `send` or `cluster add`."""
+
+    @property
+    def host(self) -> str: ...
+
+    @property
+    def error(self) -> ErrorReport | None: ...
+
+
+def raise_failures(
+    action: str,
+    statuses: Sequence[HostOutcome],
+    file_errors: Mapping[str, GossipcacheError] | None = None,
+) -> None:
     """Raise an error for the first host that has failed, if any has.
 
     Args:
         action: Completes the message "cannot ACTION 1 of 4 hosts".
-        outcomes: The name of each host, and its error.
+        statuses: The outcome on each host.
+        file_errors: The `failures` of a `PartialFailure`.
 
     Raises:
         PartialFailure: Some hosts have failed.
         GossipcacheError: All have failed. The class is that of the first one's error.
     """
-    failures = [(host, error) for host, error in outcomes if error is not None]
-    if not failures:
+    failed = [(status.host, status.error) for status in statuses if status.error is not None]
+    if not failed:
         return
-    host, error = failures[0]
-    code = error.code if len(failures) == len(outcomes) else PartialFailure.code
-    count = f"{len(failures)} of {format_count(len(outcomes), 'host')}"
-    raise from_code(code, f"cannot {action} {count}: {host}: {error.message}", error.hint)
+    host, error = failed[0]
+    count = f"{len(failed)} of {format_count(len(statuses), 'host')}"
+    message = f"cannot {action} {count}: {host}: {error.message}"
+    if len(failed) < len(statuses) or error.code == PartialFailure.code:
+        raise PartialFailure(message, error.hint, statuses=statuses, failures=file_errors)
+    raise from_code(error.code, message, error.hint)

@@ -120,7 +120,7 @@ class Installer:
                 raise UnsupportedVersion(
                     f"cannot install gossipcache: a copy of this machine's does not run there"
                     f" ({copy_error}), and installing from its package index failed ({error})",
-                    f"install this build on {host} yourself, and pass its path as --remote-command",
+                    f"install this build on {host} yourself, and pass its path as `remote_command`",
                 ) from None
 
     async def _upload(self, host: str, kind: ArchiveKind, on_upload: UploadCallback) -> None:

@@ -11,8 +11,9 @@ import click
 import pytest
 
 import gossipcache
+from gossipcache import errors
 from gossipcache.cli.app import COMMANDS, cli
-from gossipcache.cli.output import insert_home_flag
+from gossipcache.cli.output import adapt_to_shell, insert_home_flag
 from gossipcache.home.directory import Home
 from tests.cli.conftest import RunCli
 from tests.embedded import EmbeddedDaemon
@@ -85,6 +86,37 @@ def test_commands_in_string_literals_exist() -> None:
     assert {
         (path, arguments) for path, arguments in commands if find_unknown_word(arguments)
     } == set()
+
+
+def iter_messages() -> Iterator[tuple[str, str]]:
+    """Yield the path and text of the literals outside `cli/` that are passed to an error class."""
+    for path in PACKAGE_DIR.rglob("*.py"):
+        name = str(path.relative_to(PACKAGE_DIR))
+        for node in ast.walk(ast.parse(path.read_text())):
+            is_error = isinstance(node, ast.Call) and ast.unparse(node.func) in vars(errors)
+            if is_error and not name.startswith("cli/"):
+                yield from ((name, text) for text in iter_strings(node))
+
+
+def test_library_errors_name_no_flag_outside_a_command() -> None:
+    only_reached_by_cli = (
+        "client/enroll.py", "node/cluster/", "node/commands/drain.py", "protocol/policy.py",
+        "ssh/enrollment.py",
+    )  # fmt: skip
+    assert not [
+        (name, text)
+        for name, text in iter_messages()
+        if re.search(r"(?<![\w-])(--[a-z]|-[Oit]\b)", re.sub("'[^']*'", "", text))
+        and not name.startswith(only_reached_by_cli)
+    ]
+
+
+def test_arguments_in_hints_are_printed_as_existing_flags() -> None:
+    params = [param for command in iter_commands(cli) for param in command.params]
+    flags = {flag for param in params for flag in param.opts}
+    arguments = {word for _, text in iter_messages() for word in re.findall("`[a-z_.]+`", text)}
+    assert "`overwrite`" in arguments
+    assert {adapt_to_shell(argument, None) for argument in arguments} <= flags
 
 
 def test_commands_in_help_examples_exist() -> None:

@@ -14,11 +14,11 @@ from msgspec import structs
 
 from gossipcache.cli.app import main
 from gossipcache.client.api import ControlClient
-from gossipcache.errors import EntryNotFound, NotPermitted, TimedOut, UsageError
+from gossipcache.errors import EntryNotFound, NotPermitted, PartialFailure, TimedOut, UsageError
 from gossipcache.home.directory import Home
 from gossipcache.model.ids import INTERNAL_PREFIX
 from gossipcache.model.results import ClusterTasks, NamedNode
-from gossipcache.requests import ImportRequest
+from gossipcache.requests import DeleteRequest, ImportRequest
 from gossipcache.testing import LocalNode, cluster
 from tests.cli.conftest import FakeTerminal, RunCli
 from tests.embedded import EmbeddedDaemon
@@ -168,6 +168,25 @@ def test_delete_prefix_keeps_entry_when_replaced_after_listing(
     monkeypatch.setattr(ControlClient, "list_cluster_tasks", list_and_replace)
     assert [task.name for task in publisher.delete_prefix("late/").kept] == ["late/a"]
     assert publisher.read("late/a") == b"new"
+
+
+def test_delete_prefix_reports_each_entry_when_some_fail(
+    publisher: LocalNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    send, refusal = ControlClient.send, NotPermitted("refused")
+
+    def refuse_one(client: ControlClient, request: Any, *args: Any) -> Any:
+        if isinstance(request, DeleteRequest) and request.task.cid == "some/a":
+            raise refusal
+        return send(client, request, *args)
+
+    for name in ("some/a", "some/b"):
+        publisher.import_bytes(b"data", name)
+    monkeypatch.setattr(ControlClient, "send", refuse_one)
+    with pytest.raises(PartialFailure) as caught:
+        publisher.delete_prefix("some/")
+    assert caught.value.failures == {("some/a", ""): refusal}
+    assert [entry.name for entry in caught.value.result.deleted] == ["some/b"]
 
 
 def test_delete_prefix_deletes_nothing_when_listing_is_incomplete(

@@ -169,23 +169,15 @@ def test_get_rejects_non_string_cid(cache: Cache) -> None:
 def test_hints_use_keyword_arguments_instead_of_flags(cache: Cache, tmp_path: Path) -> None:
     cache.import_bytes(b"data", name="x")
     (tmp_path / "out").write_bytes(b"mine")
-    with pytest.raises(Conflict, match="overwrite=True"):
+    with pytest.raises(Conflict, match="`overwrite`"):
         cache.export("x", tmp_path / "out")
     with pytest.raises(Conflict, match=f"{tmp_path}/NAME"):
         cache.export("x", tmp_path)
-    assert "tag=v1" in str(EntryNotFound("not found", "specify -t v1"))
 
 
-@pytest.mark.parametrize(
-    "hint",
-    [
-        "add --listen with this machine's address, such as --listen 0.0.0.0:7101",
-        "use --home to choose a different directory",
-        "run 'gossipcache import --replace -t v1 FILE'",
-    ],
-)
-def test_hint_keeps_flags_when_keyword_would_not_fit(hint: str) -> None:
-    assert str(UsageError("failed", hint)) == f"failed\nhint: {hint}"
+def test_invalid_argument_is_named_without_json_path(cache: Cache) -> None:
+    with pytest.raises(UsageError, match=r"^invalid copies: [^$]*$"):
+        cache.import_bytes(b"data", "x", copies=0)
 
 
 def test_import_bytes_stores_nothing_when_source_raises(
@@ -496,7 +488,7 @@ def test_import_takes_name_from_path_unless_by_digest(cache: Cache, tmp_path: Pa
     assert digest.startswith("sha256:")
     assert [result.get().name for result in cache.import_files([path], by_digest=True)] == [digest]
     assert cache.import_bytes(b"weights", by_digest=True).name == digest
-    with pytest.raises(UsageError, match="cid=NAME or by_digest=True"):
+    with pytest.raises(UsageError, match="`name` or `by_digest`"):
         cache.import_bytes(b"weights")
 
 

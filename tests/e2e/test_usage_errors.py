@@ -18,7 +18,7 @@ MISTAKES = [
     ("import -i x weights.bin more.bin", 2, "2 paths under one name"),
     ("export model out", 3, "model has tag latest\nhint: specify -t latest"),
     ("export model latest out", 2, "unexpected argument 'out'"),
-    ("export model:latest out", 3, "if latest is the tag, use model -t latest"),
+    ("export model:latest out", 3, "if latest is the tag, use model with -t latest"),
     ("export docker -t v1 out", 3, "docker:v1 exists without a tag"),
     ("export nothing out", 3, "gossipcache cluster init"),
     ("stat plain -t v1", 3, "plain has no tag\nhint: omit the tag"),

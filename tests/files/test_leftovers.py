@@ -228,8 +228,9 @@ def test_delete_does_not_follow_symlink_swapped_for_leftover_directory(
             (target / "old").rename(target.with_name("moved"))
             (target / "old").symlink_to("../private")
 
-    with pytest.raises(PartialFailure):
+    with pytest.raises(PartialFailure) as caught:
         export_with_delete(os_harness, target, progress=swap)
+    assert any(path.startswith("old") for path in caught.value.failures)
     assert list_paths(target.with_name("private")) == {"x"}
 
 

@@ -78,7 +78,7 @@ def test_import_and_send_warn_only_about_relative_link_that_leaves(
     imported = daemon.cache.import_file(venv)
     source = Source([str(venv)], ALL_PATHS, follow_links=False, times=False, checksum=True)
 
-    assert ["--follow-links" in warning for warning in imported.warnings] == [True] * count
+    assert ["`follow_links`" in warning for warning in imported.warnings] == [True] * count
     assert source.warnings == list(imported.warnings)
 
 

@@ -343,7 +343,7 @@ class PushPull:
         elif self._trust.cluster.requires_admission:
             hint = "start the other machines, or check the network"
         else:
-            hint = "start the other nodes, or restart this one with --forget-members"
+            hint = "start the other nodes, or run 'gossipcache node restart --forget-members'"
         return NodeUnreachable(message, hint)
 
     # Duplicate keys

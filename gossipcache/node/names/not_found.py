@@ -90,7 +90,7 @@ class NotFoundExplainer:
         return EntryNotFound(
             f"digest or publisher mismatch for {query.cid!r}: "
             f"found {live.manifest.digest}, published by {live.publisher.hex()}",
-            "omit --digest and --publisher to accept the current content",
+            "omit `digest` and `publisher` to accept the current content",
         )
 
     async def _explain_missing_record(self, query: TaskQuery) -> GossipcacheError:
@@ -99,7 +99,7 @@ class NotFoundExplainer:
                 f"cannot look up {format_task_name(query.cid, query.tag)}: no other member is"
                 " online",
                 "run 'gossipcache members', then start the other nodes or restart this one with"
-                " --join and the address of a member",
+                " `join` and the address of a member",
             )
         known = await self.locator.query_replicas(query.cid, query.tag)
         if known.expired_at:
@@ -111,7 +111,9 @@ class NotFoundExplainer:
         tags = [tag for tag in tags if tag]
         if tags:
             listed = f"{'tag' if len(tags) == 1 else 'tags'} {', '.join(tags)}"
-            hint = f"specify -t {shlex.quote(tags[0])}"  # Another node chose the tag, so quote it.
+            hint = (
+                f"specify `tag` {shlex.quote(tags[0])}"  # Another node chose the tag, so quote it.
+            )
             return not_found_error(query, f"{query.cid} has {listed}", hint)
         # This is Docker's notation for a tag, but here the colon is part of the cid.
         name = f"{query.cid}:{query.tag}"
@@ -184,7 +186,7 @@ def _suggest_correction(cid: str) -> str | None:
     if cid.startswith(("/", "./", "../")):
         return "specify a name, not a path; run 'gossipcache ls' to list the names"
     if match := _NAME_AND_TAG.fullmatch(cid):
-        return f"if {match[2]} is the tag, use {match[1]} -t {match[2]}"
+        return f"if {match[2]} is the tag, use {match[1]} with `tag` {match[2]}"
     if "/" in cid:
         return "run 'gossipcache ls' to list the names; read a mirrored one through the gateway"
     return None

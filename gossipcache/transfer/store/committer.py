@@ -256,7 +256,7 @@ class Committer:
         except (NoSpace, EntryNotFound) as error:
             return error
         except (IntegrityError, OSError) as error:
-            return EntryNotFound(f"cannot copy a file that was imported with --link: {error}")
+            return EntryNotFound(f"cannot copy a file that was imported as a link: {error}")
         return None
 
     def _write_content(

@@ -13,7 +13,7 @@ from gossipcache.transfer.store.catalog import Catalog
 
 _DELETE_HINT = (
     "imported files stay until you delete them: pick one from 'gossipcache ls --local' and run"
-    " 'gossipcache delete NAME' (with --local, other machines keep it)"
+    " 'gossipcache delete NAME' ('gossipcache delete --local NAME' spares other machines)"
 )
 
 

@@ -266,7 +266,7 @@ def test_not_found_hint_shell_quotes_tag() -> None:
         await world.import_content("n0", "model", SIZE, tag="$(reboot)")
         with pytest.raises(EntryNotFound) as caught:
             await world.run_on_node("n1", lambda node: node.stat(query("model")))
-        assert "-t '$(reboot)'" in caught.value.hint
+        assert "`tag` '$(reboot)'" in caught.value.hint
 
     run_in_cluster(test)
 
