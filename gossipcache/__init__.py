@@ -3,6 +3,8 @@
 Start with `Cache`, or `AsyncCache` in async programs; `open_node` runs a node inside your process.
 `send` copies files over SSH without a cluster. These names are imported lazily, so that the
 CLI starts quickly.
+
+Only this module, `gossipcache.errors` and `gossipcache.testing` are public.
 """
 
 from __future__ import annotations
@@ -12,19 +14,96 @@ from typing import TYPE_CHECKING
 from gossipcache.model.version import __version__
 
 if TYPE_CHECKING:
-    from gossipcache.client.async_cache import AsyncCache
+    from gossipcache.client.arguments import BatchResult
+    from gossipcache.client.async_cache import AsyncCache, AsyncEntryFile
     from gossipcache.client.cache import Cache
+    from gossipcache.client.file import EntryWriter
     from gossipcache.daemon.embedded import open_node
+    from gossipcache.model.results import (
+        ClusterEntry,
+        DeletedCopy,
+        DeleteResult,
+        DirectoryFile,
+        DiskUsage,
+        DownloadSource,
+        EntryVersion,
+        ErrorReport,
+        ExportResult,
+        FileChange,
+        GcResult,
+        HistoryResult,
+        HolderStatus,
+        HostStatus,
+        ImportResult,
+        LocalCopy,
+        LocalEntry,
+        MemberInfo,
+        NamedNode,
+        NodeStatus,
+        PinnedEntry,
+        PrefixDeleteResult,
+        Progress,
+        PushedCopy,
+        PushResult,
+        SendSummary,
+        StatResult,
+        StatusResult,
+        TransferInfo,
+        UsageRow,
+    )
     from gossipcache.ssh.sender import send
 
-__all__ = ["AsyncCache", "Cache", "__version__", "open_node", "send"]
+__all__ = [
+    "AsyncCache",
+    "AsyncEntryFile",
+    "BatchResult",
+    "Cache",
+    "ClusterEntry",
+    "DeleteResult",
+    "DeletedCopy",
+    "DirectoryFile",
+    "DiskUsage",
+    "DownloadSource",
+    "EntryVersion",
+    "EntryWriter",
+    "ErrorReport",
+    "ExportResult",
+    "FileChange",
+    "GcResult",
+    "HistoryResult",
+    "HolderStatus",
+    "HostStatus",
+    "ImportResult",
+    "LocalCopy",
+    "LocalEntry",
+    "MemberInfo",
+    "NamedNode",
+    "NodeStatus",
+    "PinnedEntry",
+    "PrefixDeleteResult",
+    "Progress",
+    "PushResult",
+    "PushedCopy",
+    "SendSummary",
+    "StatResult",
+    "StatusResult",
+    "TransferInfo",
+    "UsageRow",
+    "__version__",
+    "open_node",
+    "send",
+]
 
 _LAZY_IMPORTS = {
     "Cache": "gossipcache.client.cache",
     "AsyncCache": "gossipcache.client.async_cache",
+    "AsyncEntryFile": "gossipcache.client.async_cache",
+    "BatchResult": "gossipcache.client.arguments",
+    "EntryWriter": "gossipcache.client.file",
     "open_node": "gossipcache.daemon.embedded",
     "send": "gossipcache.ssh.sender",
 }
+"""The other public names are result types."""
 
 
 def __dir__() -> list[str]:
@@ -32,8 +111,9 @@ def __dir__() -> list[str]:
 
 
 def __getattr__(name: str) -> object:
-    if name not in _LAZY_IMPORTS:
+    if name not in __all__:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     from importlib import import_module
 
-    return getattr(import_module(_LAZY_IMPORTS[name]), name)
+    module = import_module(_LAZY_IMPORTS.get(name, "gossipcache.model.results"))
+    return getattr(module, name)

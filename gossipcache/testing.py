@@ -23,6 +23,8 @@ from gossipcache.model.results import NodeStatus
 from gossipcache.requests import MembersRequest, RingRequest, StatusRequest
 from gossipcache.system.fork_safety import close_in_forked_children, fork_lock
 
+__all__ = ["LocalNode", "cluster"]
+
 START_TIMEOUT_S = 60.0
 """How long a node may take to start. This is generous because test machines are often slow."""
 LOG_TAIL_BYTES = 2000
@@ -35,13 +37,12 @@ class LocalNode(Cache):
 
     Attributes:
         home: The node's home directory, for example to pass to `AsyncCache`.
-        client: A client for the parts of the control API that `Cache` does not cover.
     """
 
     def __init__(self, home: Path, flags: Mapping[str, object]) -> None:
         super().__init__(home, start=False)
         self.home = home
-        self.client = self._client
+        self.client = self._client  # Not public: our own tests use the whole control API.
         self._flags = dict(flags)
         self._process: subprocess.Popen[bytes] | None = None
         self._parent_socket: socket.socket | None = None

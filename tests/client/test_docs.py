@@ -13,6 +13,7 @@ import pytest
 
 import gossipcache
 from gossipcache import AsyncCache, Cache
+from gossipcache.model import results
 
 ROOT = Path(__file__).parents[2]
 PROGRAMS = re.findall(
@@ -85,3 +86,17 @@ def test_async_cache_has_same_methods_as_cache() -> None:
     assert missing == {"close"}
     assert inspect.signature(AsyncCache.get) == inspect.signature(Cache.get)
     assert all(getattr(gossipcache, name) for name in gossipcache.__all__)
+
+
+def test_types_in_public_signatures_and_results_are_exported() -> None:
+    reference = (ROOT / "docs/reference/api.md").read_text()
+    named = set(re.findall(r"\w+", reference))
+    structs = {name for name, item in vars(results).items() if inspect.isclass(item)}
+    assert named & structs - {"GossipcacheError", "Callable", "Sequence"} <= set(
+        gossipcache.__all__
+    )
+
+
+def test_importing_package_loads_nothing_else(tmp_path: Path) -> None:
+    loaded = run(tmp_path, "-c", "import sys, gossipcache; print(*sys.modules)").split()
+    assert not {"msgspec", "trio", "gossipcache.client"} & set(loaded)
