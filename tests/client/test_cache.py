@@ -263,14 +263,14 @@ def test_export_files_counts_changes(cache: Cache, tmp_path: Path) -> None:
     assert [item.get().updated for item in cache.export_files(pairs, overwrite=True)] == [0, 0, 1]
 
 
-def test_export_rejects_trailing_slash_on_missing_directory(cache: Cache, tmp_path: Path) -> None:
+def test_export_creates_missing_directory_when_path_ends_with_slash(
+    cache: Cache, tmp_path: Path
+) -> None:
     cache.import_bytes(b"data", "x")
-    (many,) = cache.export_files([("x", f"{tmp_path}/new/")])
-    assert isinstance(many.error, UsageError)
-    with pytest.raises(UsageError):
-        cache.export("x", f"{tmp_path}/new/")
-    assert not (tmp_path / "new").exists()
-    cache.export("x", f"{tmp_path}/new")
+    (item,) = cache.export_files([("x", f"{tmp_path}/many/")])
+    assert Path(item.get().path).read_bytes() == b"data"
+    cache.export("x", f"{tmp_path}/one/")
+    assert (tmp_path / "one/x").read_bytes() == b"data"
 
 
 def test_unclosed_cache_emits_no_warnings(daemon: EmbeddedDaemon) -> None:
