@@ -121,7 +121,7 @@ def test_load_tls_context_error_identifies_bad_file(tmp_path: Path) -> None:
         ((cert, other_key), "key values mismatch"),
         ((text, key), f"{text} with private key {key}"),
         ((cert, None), f"{cert} with private key {cert}"),
-        ((None, key), "requires a certificate"),
+        ((None, key), "it has no certificate"),
     ):
         with pytest.raises(UsageError, match=re.escape(says)) as caught:
             load_tls_context(*given)
