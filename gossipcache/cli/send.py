@@ -202,17 +202,28 @@ def _check_local_source(path: str, *, may_be_destination: bool) -> None:
         raise UsageError(
             f"cannot send {path}: it does not exist", f"if it is the destination, use --to {path}"
         )
-    # A relative path starts at the home directory, where a quoted tilde would not lead.
-    remote_path = remote.directory.removeprefix("~/") or "."
-    typed = click.get_current_context().meta[_TYPED_ARGUMENTS_KEY]
-    arguments = [remote_path if word == path else word for word in typed]
-    if "--to" not in typed and len(typed) > 1 and parse_remote_path(arguments[-1]):
-        arguments.insert(-1, "--to")  # rsync takes the destination as its last argument.
-    command = shlex.join(["gossipcache", "send", *arguments])
+    command = _format_remote_command(path, remote.directory)
     raise UsageError(
         f"cannot send {path}: the source must be on this machine",
         f"run the command there: {shlex.join(['ssh', '-A', remote.host, command])}",
     )
+
+
+def _format_remote_command(typed_source: str, remote_path: str) -> str:
+    """Return the user's command as it has to be run on the host that has the source."""
+    from gossipcache.ssh.destinations import parse_remote_path
+
+    # A relative path starts at the home directory, where a quoted tilde would not lead.
+    local_source = remote_path.removeprefix("~/") or "."
+    typed = click.get_current_context().meta[_TYPED_ARGUMENTS_KEY]
+    arguments = []
+    for word in typed:
+        is_source = word == typed_source
+        arguments.append(local_source if is_source else word)
+    may_end_with_destination = "--to" not in typed and len(typed) > 1  # As a command of rsync does.
+    if may_end_with_destination and parse_remote_path(arguments[-1]):
+        arguments.insert(-1, "--to")
+    return shlex.join(["gossipcache", "send", *arguments])
 
 
 class _HostTable:

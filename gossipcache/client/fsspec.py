@@ -407,7 +407,8 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
         if recursive and maxdepth is None:
             return tasks
         depth = name.count("/") + (maxdepth if recursive and maxdepth else 0)
-        files = [task for task in tasks if task.kind != "tree" and task.name.count("/") <= depth]
+        within_depth = [task for task in tasks if task.name.count("/") <= depth]
+        files = [task for task in within_depth if task.kind != "tree"]
         if not files and not recursive:
             raise IsADirectoryError(errno.EISDIR, os.strerror(errno.EISDIR), path)
         return files

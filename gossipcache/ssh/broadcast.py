@@ -101,6 +101,7 @@ class Broadcast:
         self._request = request
         self._progress = progress
         self._upload_rate = upload_rate
+        self._max_line_bytes = messages.compute_line_limit(request, source.listing)
         # ssh needs the port now, so we hold it until the node starts.
         self._reserved_port = socket.socket()
         self._reserved_port.bind(("", 0))
@@ -167,11 +168,10 @@ class Broadcast:
         return attempt.demand.has_lost_part() or self._source.has_changed_files(attempt.plan.needed)
 
     async def _visit_host(self, host: _Host) -> None:
-        max_line_bytes = messages.compute_line_limit(self._request, self._source.listing)
         async with AsyncExitStack() as stack:
             async with self._logins:
                 connecting = self._installer.connect(
-                    host.destination.host, host.report_upload, max_line_bytes
+                    host.destination.host, host.report_upload, self._max_line_bytes
                 )
                 connection = await stack.enter_async_context(connecting)
             await self._compare(host, connection)

@@ -168,7 +168,13 @@ def _list_requirements() -> list[str]:
 
 
 def _drop_extras(requirements: Iterable[str] | None) -> list[str]:
-    return [item for item in requirements or () if "extra ==" not in item]
+    """Return the requirements that apply without an extra, such as `s3` or `test`."""
+    unconditional = []
+    for requirement in requirements or ():  # The metadata has None if there are none.
+        belongs_to_extra = "extra ==" in requirement
+        if not belongs_to_extra:
+            unconditional.append(requirement)
+    return unconditional
 
 
 def _list_dependencies() -> list[importlib.metadata.Distribution]:

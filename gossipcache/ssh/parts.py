@@ -64,7 +64,6 @@ class Demand:
 
     Attributes:
         present: The digests of that content.
-        downloads: The parts that the host has been offered.
     """
 
     def __init__(self, source: Source, lacking: Iterable[int], kept: Mapping[bytes, int]) -> None:
@@ -76,15 +75,15 @@ class Demand:
         self._served: set[str] = set()
         self._has_lost_part = False
         self.present = set(kept)
-        self.downloads: list[Part] = []
+        self._downloads: list[Part] = []
 
     @property
     def is_met(self) -> bool:
         return not self._lacking
 
     def has_lost_part(self) -> bool:
-        """Return whether a file has ever been found to have changed in one of the `downloads`."""
-        self._has_lost_part |= any(part.blob.content.has_changed for part in self.downloads)
+        """Return whether a file has ever been found to have changed in a part that was offered."""
+        self._has_lost_part |= any(part.blob.content.has_changed for part in self._downloads)
         return self._has_lost_part
 
     def _rank_file(self, position: int) -> tuple[int, int]:
@@ -126,25 +125,31 @@ class Demand:
         if part.blob.content.has_changed:
             return None
         wanted = {at: digest for at, digest in part.digests.items() if at in self._lacking}
+        files = self._select_files(part, wanted)
+        if files:
+            self._downloads.append(part)
+        for file in files:
+            self.present.add(file.digest)
+            self._lacking.remove(file.position)
+        copies = {}
+        for position, digest in wanted.items():
+            if position in self._lacking and digest in self.present:
+                copies[position] = digest
+                self._lacking.remove(position)
+        if not files and not copies:
+            return None
+        return Offer(part.blob.name, files, copies)
+
+    def _select_files(self, part: Part, wanted: Mapping[int, bytes]) -> tuple[PartFile, ...]:
+        """Return one wanted file for each new content of `part`, if they are worth its download."""
         new: dict[bytes, PartFile] = {}
         for position, digest in wanted.items():
             if digest in part.offsets and digest not in self.present:
                 new.setdefault(digest, PartFile(position, part.offsets[digest], digest))
         new_bytes = self._source.measure(file.position for file in new.values())
         if new_bytes < MIN_LACKING_FRACTION * part.blob.content.size():
-            new = {}
-        if new:
-            self.downloads.append(part)
-            self.present.update(new)
-            self._lacking.difference_update(file.position for file in new.values())
-        copies = {}
-        for position, digest in wanted.items():
-            if position in self._lacking and digest in self.present:
-                copies[position] = digest
-                self._lacking.remove(position)
-        if not new and not copies:
-            return None
-        return Offer(part.blob.name, tuple(new.values()), copies)
+            return ()
+        return tuple(new.values())
 
     def _plan_serving(self, part: Part) -> Serve | None:
         """Return the request to serve `part`, if the host keeps all of its files."""
