@@ -55,9 +55,12 @@ class ExternalFile(ReadOnlyFile):
             index = bisect_right(self.offsets, at) - 1
             stop = min(end, self.offsets[index + 1])
             view = buffer[at - offset : stop - offset]
+            start = at - self.offsets[index]
+            count = max(0, min(len(view), self._sizes[index] - start))
             with self._open(index) as file:
-                count = file.read_into(at - self.offsets[index], view)
-            view[count:] = bytes(len(view) - count)
+                if file.read_into(start, view[:count]) != count:  # As with the files of sysfs.
+                    raise OSError(errno.EIO, "it is shorter than its size", self._files[index][0])
+            view[count:] = bytes(len(view) - count)  # The padding.
             at = stop
         return at - offset
 
