@@ -176,6 +176,8 @@ class ConnectionManager:
         self._ranking = AddressRanking(env.network, interface)
         self._channel_hosts: dict[NodeId, str] = {}
         """The remote IP address of the latest piece channel to each parent."""
+        self.unreached_parents: set[NodeId] = set()
+        """The parents that did not accept our latest dial, and have not dialled us either."""
         self._dial_limiter = PerSourceRateLimiter(TRIGGERED_DIALS_BURST, TRIGGERED_DIALS_PER_S)
         self.register_handler(ReverseDialRequest, self._forward_dial_request)
         self.register_handler(ReverseDialNotification, self._on_reverse_dial_notification)
@@ -262,7 +264,12 @@ class ConnectionManager:
         else:
             dial = partial(self._require_nursery().start, self._run_outbound, "pieces", node)
             reverse_dial = partial(self._open_reverse_channel, node)
-            channel = await self._race_dials(node, addresses, dial, reverse_dial, by_speed=True)
+            try:
+                channel = await self._race_dials(node, addresses, dial, reverse_dial, by_speed=True)
+            except NodeUnreachable:
+                self.unreached_parents.add(node)
+                raise
+        self.unreached_parents.discard(node)
         self._channel_hosts[node] = channel.peer.remote.host
         return channel
 
@@ -580,6 +587,7 @@ class ConnectionManager:
 
     async def _open_reverse_channel(self, node: NodeId) -> WebSocketPieceChannel:
         """Ask `node` to open a piece channel to us, and wait for it."""
+        self.unreached_parents.add(node)  # The download may end before the dial times out.
         rpc = await self._connect_to_node(node)
         sender, receiver = trio.open_memory_channel[WebSocketPieceChannel](1)
         queue = self._reverse_channel_waiters.setdefault(node, [])

@@ -285,6 +285,24 @@ async def test_reverse_dial_starts_early_when_alternate_address_is_our_own(
         assert await client.echo(target, timeout_s=1.0) == "HI"
 
 
+async def test_parent_is_unreached_only_until_a_channel_opens(
+    autojump_clock: object,
+) -> None:
+    topology = FirewallTopology(None, MemoryNetwork())
+    client, parent = topology.client.pool, topology.firewalled
+    async with topology.run():
+        topology.network.blackholed, topology.network.rejected = topology.network.rejected, set()
+        with trio.move_on_after(pool.REVERSE_DIAL_DELAY_S / 2):
+            await client.open_channel(parent.node_id)
+        assert not client.unreached_parents, "a dial that is cancelled early proves nothing"
+        with trio.move_on_after(2 * pool.REVERSE_DIAL_DELAY_S):
+            await client.open_channel(parent.node_id)
+        assert client.unreached_parents == {parent.node_id}
+        await parent.echo(topology.scheduler)
+        await client.open_channel(parent.node_id)
+        assert not client.unreached_parents
+
+
 async def test_direct_dial_error_is_raised_when_reverse_dial_fails(
     topology: FirewallTopology,
 ) -> None:
