@@ -16,7 +16,6 @@ from threading import local
 from bench.measure import time_concurrent_commands, write_random_file
 from bench.report import BenchmarkParams, Figure, Report
 from gossipcache.home.directory import Home, parse_ready_line
-from gossipcache.requests import ImportRequest
 from gossipcache.testing import LocalNode, cluster
 
 FILE_BYTES = 100 * 10**6
@@ -67,9 +66,7 @@ def _iter_timed_steps(
     by_s3, natively = files
     url = f"s3/bench/{by_s3.name}"
     names = [f"{run}-{number}" for number in range(OBJECTS_PER_RUN)]
-    requests = [
-        ImportRequest(_write_small_file(directory / name), name, copies=2) for name in names
-    ]
+    objects = [(_write_small_file(directory / name), name) for name in names]
     contents = {name: os.urandom(OBJECT_BYTES) for name in names}
     yield "put a file via S3", partial(_run_curl, writer, url, "-T", by_s3)
     yield (
@@ -82,7 +79,8 @@ def _iter_timed_steps(
         partial(_run_cli, reader, "export", natively.name, directory / f"out-{run}"),
     )
     yield "put objects via S3", partial(_send_s3_requests, writer, "PUT", contents)
-    yield "put objects natively", lambda: [result.get() for result in writer.import_files(requests)]
+    imports = writer.import_files(objects, copies=2)
+    yield "put objects natively", lambda: [result.get() for result in imports]
     yield "get objects via S3", partial(_send_s3_requests, reader, "GET", dict.fromkeys(names, b""))
     outputs = [(name, directory / f"{name}.out") for name in names]
     yield "get objects natively", lambda: [result.get() for result in reader.export_files(outputs)]

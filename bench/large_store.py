@@ -17,7 +17,6 @@ from gossipcache import Cache
 from gossipcache.client.api import ControlClient
 from gossipcache.errors import NoSpace
 from gossipcache.home.directory import Home
-from gossipcache.requests import ImportRequest
 
 TASK_BYTES = 64
 BLOCK_BYTES = 4096
@@ -145,14 +144,14 @@ def _import_tasks(node: NodeProcess, source: Path, count: int) -> None:
     source.mkdir()
     with _connect(node) as cache:
         for start in range(0, count, IMPORT_BATCH_SIZE):
-            requests = []
+            files = []
             for number in range(start, min(count, start + IMPORT_BATCH_SIZE)):
                 path = source / str(number - start)
                 path.touch()
                 with path.open("r+b") as file:  # Truncating would make ext4 flush the file.
                     file.write(os.urandom(TASK_BYTES))
-                requests.append(ImportRequest(path, f"dataset/part-{number:07}", copies=2))
-            for result in cache.import_files(requests):
+                files.append((path, f"dataset/part-{number:07}"))
+            for result in cache.import_files(files, copies=2):
                 if warnings := result.get().warnings:
                     raise RuntimeError(f"cannot fill the cluster: {warnings[0]}")
 

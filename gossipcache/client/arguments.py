@@ -33,10 +33,10 @@ _BINARY_MODE_HINT = 'open the file with mode "rb"'
 
 T = TypeVar("T")
 R = TypeVar("R", ImportResult, ExportResult)
-Importable = AnyPath | tuple[AnyPath, str] | ImportRequest
-"""A path, a (path, name) pair, or a complete request."""
-Exportable = tuple[str, AnyPath] | ExportRequest
-"""A (name, output path) pair, or a complete request."""
+Importable = AnyPath | tuple[AnyPath, str]
+"""A path, or a (path, name) pair."""
+Exportable = tuple[str, AnyPath]
+"""A (name, output path) pair."""
 
 
 def to_absolute_path(path: AnyPath) -> PurePath:
@@ -203,28 +203,24 @@ class BatchResult(Generic[R]):
         return self.result
 
 
-def to_import_requests(files: Iterable[Importable], *, by_digest: bool) -> Iterator[ImportRequest]:
-    """Lazily convert the items passed to `Cache.import_files` to import requests."""
+def to_import_requests(
+    files: Iterable[Importable], *, by_digest: bool, **options: Any
+) -> Iterator[ImportRequest]:
+    """Lazily convert the items passed to `Cache.import_files` to requests with `options`."""
     for file in files:
-        if isinstance(file, ImportRequest):
-            yield file
-        elif isinstance(file, tuple):
-            yield ImportRequest(to_absolute_path(file[0]), file[1])
+        if isinstance(file, tuple):
+            yield ImportRequest(to_absolute_path(file[0]), file[1], **options)
         else:
             path = to_absolute_path(file)
-            yield ImportRequest(path, choose_name(path, None, by_digest=by_digest))
+            yield ImportRequest(path, choose_name(path, None, by_digest=by_digest), **options)
 
 
-def to_export_requests(tasks: Iterable[Exportable], **options: Any) -> Iterator[ExportRequest]:
-    """Convert the items passed to `Cache.export_files` to export requests.
-
-    `options` applies only to items that are given as (name, path) pairs.
-    """
-    for task in tasks:
-        if isinstance(task, ExportRequest):
-            yield task
-        else:
-            yield build_export_request(TaskQuery(task[0]), to_output_path(task[1]), **options)
+def to_export_requests(
+    entries: Iterable[Exportable], tag: str, **options: Any
+) -> Iterator[ExportRequest]:
+    """Lazily convert the items passed to `Cache.export_files` to requests with `options`."""
+    for name, path in entries:
+        yield build_export_request(TaskQuery(name, tag), to_output_path(path), **options)
 
 
 def split_into_batches(items: Iterable[T]) -> Iterator[list[T]]:

@@ -185,10 +185,19 @@ class AsyncCache:
         return _VersionIterator(self, TaskQuery(name, tag))
 
     async def import_files(
-        self, files: Iterable[Importable], *, by_digest: bool = False
+        self,
+        files: Iterable[Importable],
+        *,
+        tag: str = "",
+        by_digest: bool = False,
+        copies: int | None = None,
+        replace: bool = False,
     ) -> AsyncIterator[BatchResult[ImportResult]]:
         """Import many files, yielding the outcome of each; see `Cache.import_files`."""
-        for batch in split_into_batches(to_import_requests(files, by_digest=by_digest)):
+        imports = to_import_requests(
+            files, tag=tag, by_digest=by_digest, copies=copies, replace=replace
+        )
+        for batch in split_into_batches(imports):
             for result in await self._run_in_thread(partial(_run_batch, import_files, batch)):
                 yield result
 
@@ -196,6 +205,7 @@ class AsyncCache:
         self,
         entries: Iterable[Exportable],
         *,
+        tag: str = "",
         overwrite: bool = False,
         delete: bool = False,
         force: bool = False,
@@ -203,7 +213,7 @@ class AsyncCache:
     ) -> AsyncIterator[BatchResult[ExportResult]]:
         """Export many entries, yielding the outcome of each; see `Cache.export_files`."""
         requests = to_export_requests(
-            entries, overwrite=overwrite, delete=delete, force=force, sync=sync
+            entries, tag, overwrite=overwrite, delete=delete, force=force, sync=sync
         )
         for batch in split_into_batches(requests):
             for result in await self._run_in_thread(partial(_run_batch, export_files, batch)):

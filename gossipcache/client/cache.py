@@ -277,11 +277,18 @@ class Cache:
         return client.upload(request, parts, progress)
 
     def import_files(
-        self, files: Iterable[Importable], *, by_digest: bool = False
+        self,
+        files: Iterable[Importable],
+        *,
+        tag: str = "",
+        by_digest: bool = False,
+        copies: int | None = None,
+        replace: bool = False,
     ) -> Iterator[BatchResult[ImportResult]]:
         """Import many files in batches, which is much faster than `import_file` for small files.
 
-        This is a generator: files are imported only as you iterate over it.
+        This is a generator: files are imported only as you iterate over it. The other arguments
+        are the same as for `import_file`, and apply to every file.
 
         Args:
             files: Paths or (path, name) pairs.
@@ -291,7 +298,10 @@ class Cache:
             A `BatchResult` for each file, in order. Its `get()` returns the result or raises the
             error. One failure does not affect the other files.
         """
-        for batch in split_into_batches(to_import_requests(files, by_digest=by_digest)):
+        imports = to_import_requests(
+            files, tag=tag, by_digest=by_digest, copies=copies, replace=replace
+        )
+        for batch in split_into_batches(imports):
             yield from import_files(self._clone()._ensure_node(), batch)
 
     def get(
@@ -689,6 +699,7 @@ class Cache:
         self,
         entries: Iterable[Exportable],
         *,
+        tag: str = "",
         overwrite: bool = False,
         delete: bool = False,
         force: bool = False,
@@ -706,7 +717,7 @@ class Cache:
             A `BatchResult` for each entry, in order; see `import_files`.
         """
         exports = to_export_requests(
-            entries, overwrite=overwrite, delete=delete, force=force, sync=sync
+            entries, tag, overwrite=overwrite, delete=delete, force=force, sync=sync
         )
         for batch in split_into_batches(exports):
             yield from export_files(self._clone()._ensure_node(), batch)

@@ -52,7 +52,7 @@ from gossipcache.model.results import (
     Progress,
     StatResult,
 )
-from gossipcache.requests import MAX_BATCH_ENTRIES, ExportRequest, ImportRequest, TaskQuery
+from gossipcache.requests import MAX_BATCH_ENTRIES, ImportRequest
 from tests.embedded import DOWNLOADED_BYTES, EmbeddedDaemon
 
 
@@ -513,14 +513,23 @@ def test_batch_import_and_export_report_each_file(cache: Cache, tmp_path: Path) 
     assert (tmp_path / "out" / paths[-1].name).read_text() == paths[-1].name
 
 
-def test_invalid_request_does_not_fail_rest_of_batch(cache: Cache, tmp_path: Path) -> None:
+def test_invalid_name_does_not_fail_rest_of_batch(cache: Cache, tmp_path: Path) -> None:
     (tmp_path / "file").write_text("content")
-    too_many = ImportRequest(tmp_path / "file", "b", copies=5000)
-    imported = list(cache.import_files([(tmp_path / "file", "a"), too_many]))
+    imported = cache.import_files([(tmp_path / "file", "a"), (tmp_path / "file", "b" * 5000)])
     assert [type(result.error) for result in imported] == [NoneType, UsageError]
-    too_long = ExportRequest(TaskQuery("a"), tmp_path / "2", timeout_s=1e12)
-    exported = list(cache.export_files([("a", tmp_path / "1"), too_long]))
+    exported = cache.export_files([("a", tmp_path / "1"), ("b" * 5000, tmp_path / "2")])
     assert [type(result.error) for result in exported] == [NoneType, UsageError]
+
+
+def test_batches_apply_their_options_to_every_file(cache: Cache, tmp_path: Path) -> None:
+    (tmp_path / "a").write_text("new")
+    cache.import_bytes(b"untagged", "a")
+    cache.import_bytes(b"old", "a", "v1")
+    [imported] = cache.import_files([tmp_path / "a"], tag="v1", replace=True)
+    [exported] = cache.export_files([("a", tmp_path / "out")], tag="v1")
+    assert (imported.get().tag, exported.path) == ("v1", tmp_path / "out")
+    assert (tmp_path / "out").read_text() == "new"
+    assert cache.read("a") == b"untagged"
 
 
 @pytest.mark.parametrize("create", [io.BytesIO, TemporaryFile, SpooledTemporaryFile])
@@ -558,7 +567,8 @@ def test_batch_import_checks_if_digest(cache: Cache, tmp_path: Path) -> None:
     requests = [
         ImportRequest(tmp_path / "file", cid, replace=True, if_digest="none") for cid in "ab"
     ]
-    assert [type(result.error) for result in cache.import_files(requests)] == [Conflict, NoneType]
+    results = import_files(cache._ensure_node(), requests)
+    assert [type(result.error) for result in results] == [Conflict, NoneType]
 
 
 def test_list_names_schedulers_when_silent_for_one_page_only(
