@@ -30,6 +30,10 @@ _ARGUMENTS = (
 )  # fmt: skip
 """The arguments and settings that hints name, each of which has a flag of the same name."""
 _IRREGULAR_SPELLINGS = {
+    "`Cache.files(name)`": "'gossipcache ls NAME --files'",
+    "`Cache.gc(all=True)`": "'gossipcache gc --all'",
+    "`Cache.list(local=True)`": "'gossipcache ls --local'",
+    "`Cache.pins()`": "'gossipcache pin --list'",
     "`name`": "-i",
     "`roles`": "--role",
     "`tag`": "-t",
@@ -66,7 +70,7 @@ def print_error(error: GossipcacheError, *, home: str | None, as_json: bool) -> 
 
 
 def adapt_to_shell(text: str, home: str | None) -> str:
-    """Spell the library's arguments in `text` as flags, and complete its quoted commands."""
+    """Spell the library's arguments and methods in `text` as flags and complete commands."""
     for argument in _ARGUMENTS:
         flag = "--" + argument.replace("_", "-").replace(".", "-")
         text = text.replace(f"`{argument}`", flag)

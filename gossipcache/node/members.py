@@ -68,8 +68,8 @@ class Members:
         trust.authorize(claims)  # A revoked node gets that as the reason.
         prefixes = " or ".join(map(repr, trust.list_prefixes(me)))
         hint = (
-            "run the command on a trusted member, or join again with a token from"
-            f" 'gossipcache cluster invite --write {shlex.quote(task.cid)}'"
+            "run the command on a trusted member, or join again with an invite that may write"
+            f" {task.cid!r}"
         )
         if publisher is not None and trust.may_write(me, task.cid, None):
             cause = f"{self.get_name(publisher)} published it, and this node is not trusted"

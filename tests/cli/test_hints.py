@@ -89,24 +89,27 @@ def test_commands_in_string_literals_exist() -> None:
 
 
 def iter_messages() -> Iterator[tuple[str, str]]:
-    """Yield the path and text of the literals outside `cli/` that are passed to an error class."""
+    """Yield the path and text of the literals outside `cli/` that end up in an error."""
     for path in PACKAGE_DIR.rglob("*.py"):
         name = str(path.relative_to(PACKAGE_DIR))
         for node in ast.walk(ast.parse(path.read_text())):
             is_error = isinstance(node, ast.Call) and ast.unparse(node.func) in vars(errors)
-            if is_error and not name.startswith("cli/"):
+            is_hint = (
+                isinstance(node, ast.Assign) and "hint" in ast.unparse(node.targets[0]).lower()
+            )
+            if (is_error or is_hint) and not name.startswith("cli/"):
                 yield from ((name, text) for text in iter_strings(node))
 
 
-def test_library_errors_name_no_flag_outside_a_command() -> None:
+def test_library_errors_name_no_flag() -> None:
     only_reached_by_cli = (
         "client/enroll.py", "node/cluster/", "node/commands/drain.py", "protocol/policy.py",
-        "ssh/enrollment.py",
+        "ssh/enrollment.py", "dht/membership/push_pull.py", "gateway/huggingface/",
     )  # fmt: skip
     assert not [
         (name, text)
         for name, text in iter_messages()
-        if re.search(r"(?<![\w-])(--[a-z]|-[Oit]\b)", re.sub("'[^']*'", "", text))
+        if re.search(r"(?<![\w-])(--[a-z]|-[Oit]\b)", text)
         and not name.startswith(only_reached_by_cli)
     ]
 

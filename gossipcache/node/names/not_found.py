@@ -165,13 +165,9 @@ class NotFoundExplainer:
                 await trio.sleep(RPC_RETRY_INTERVAL_S)
 
 
-def format_name_arguments(query: TaskQuery) -> str:
-    """Return the command-line arguments that select a task, quoted for a shell."""
-    return shlex.join([query.cid, *(["-t", query.tag] if query.tag else [])])
-
-
 def format_history_hint(query: TaskQuery) -> str:
-    return f"run 'gossipcache history {format_name_arguments(query)}' to list its versions"
+    with_tag = ", with the same `tag`," if query.tag else ""
+    return f"run 'gossipcache history {shlex.quote(query.cid)}'{with_tag} to list its versions"
 
 
 def _suggest_correction(cid: str) -> str | None:
