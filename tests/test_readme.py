@@ -31,6 +31,7 @@ from tests.transcripts import (
 
 ROOT = Path(__file__).resolve().parent.parent
 README = (ROOT / "README.md").read_text()
+PYTHON_GUIDE = (ROOT / "docs/how-to/python.md").read_text()
 RECORDING = (ROOT / "docs/images/send.svg").read_text()
 
 
@@ -48,10 +49,10 @@ def env(tmp_path: Path) -> dict[str, str]:
 def test_install_puts_command_on_path(tmp_path: Path) -> None:
     source = tmp_path / "source"
     shutil.copytree(ROOT, source, ignore=shutil.ignore_patterns(".*"))
-    commands = " && ".join(step.command for step in INSTALL)
-    script = f"{commands} && command -v gossipcache"
-    output = run_shell(script, source, dict(os.environ), timeout_s=600)
-    assert output[-1] == f"{source}/.venv/bin/gossipcache"
+    commands = "\n".join(step.command for step in INSTALL)
+    script = f"set -e\n{commands}\ncommand -v gossipcache"
+    output = run_shell(script, source, os.environ | {"HOME": str(tmp_path)}, timeout_s=600)
+    assert output[-1] == f"{tmp_path}/.venvs/gossipcache/bin/gossipcache"
 
 
 def read_recording(svg: str) -> list[str]:
@@ -100,6 +101,15 @@ def test_examples_work_in_order_on_machines_that_have_only_sshd(tmp_path: Path) 
 
         verify_copy(sender.directory / "model", hosts[0].directory / "model")
         verify_copy(sender.directory / "model", hosts[1].directory / "data/model")
+
+        (sender.directory / "model/config.json").write_text("retrained")
+        replace, overwrite = re.findall(r"`(\w+ model --\w+)`", README)
+        run_in_login_shell(sender, f"gossipcache {replace}")
+        run_in_login_shell(hosts[0], f"gossipcache {overwrite}")
+        verify_copy(sender.directory / "model", hosts[0].directory / "model")
+        python = re.findall(r"^(\S.*/bin/python) script.py$", PYTHON_GUIDE, re.MULTILINE)[0]
+        script = "import gossipcache; print(gossipcache.Cache().read('model/config.json'))"
+        assert run_in_login_shell(hosts[1], f'{python} -c "{script}"') == "b'retrained'\n"
 
 
 @pytest.mark.slow
