@@ -55,6 +55,8 @@ HELP_SECTIONS = {
     "Machines": ("status", "cluster", "node", "config", "doctor"),
 }
 ALIASES = {"rm": "delete"}
+_SYNONYMS = {"du": "ls --local", "get": "export", "list": "ls", "put": "import"}
+"""What to suggest for the commands of other tools."""
 
 
 def load_command(name: str) -> click.Command:
@@ -91,6 +93,8 @@ class LazyGroup(click.Group):
     ) -> tuple[str | None, click.Command | None, list[str]]:
         """Look up the command in `args`, suggesting similar names if it does not exist."""
         name = ALIASES.get(args[0], args[0])
+        if name in _SYNONYMS and not ctx.resilient_parsing:
+            raise UsageError(f"unknown command {name!r}", f"did you mean {_SYNONYMS[name]!r}?")
         # Click takes its suggestions from `self.commands`, which is empty in a lazy group.
         if name not in COMMANDS and not name.startswith("-") and not ctx.resilient_parsing:
             raise click.NoSuchCommand(name, possibilities=COMMANDS, ctx=ctx)
