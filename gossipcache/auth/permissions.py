@@ -5,7 +5,7 @@ Permissions follow prefixes rather than nodes, so that they survive the replacem
 
 from __future__ import annotations
 
-from gossipcache.model.ids import AUXILIARY_PREFIX, CLAIM_PREFIX, INTERNAL_PREFIX
+from gossipcache.model.ids import AUXILIARY_PREFIX, CLAIM_PREFIX, is_internal
 from gossipcache.protocol.manifest import is_digest_cid
 
 
@@ -25,6 +25,6 @@ def may_peer_write(cid: str, prefixes: tuple[str, ...], *, is_foreign: bool) -> 
     if cid.startswith(AUXILIARY_PREFIX):
         _kind, _, name = cid.removeprefix(AUXILIARY_PREFIX).partition("/")
         return name.startswith(prefixes)
-    if cid.startswith(INTERNAL_PREFIX):
+    if is_internal(cid):
         return False
     return cid.startswith(prefixes)

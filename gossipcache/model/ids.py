@@ -57,12 +57,17 @@ def parse_node_id(text: str) -> NodeId | None:
     return NodeId(bytes.fromhex(text)) if is_id else None
 
 
+def is_internal(cid: str) -> bool:
+    """Return whether a task is the cluster's own, such as the record of an invite's use."""
+    return cid.startswith(INTERNAL_PREFIX)
+
+
 def is_listed(cid: str, retention: str) -> bool:
     """Return whether users see a task under its own name.
 
     They see neither internal tasks nor the members of an index, which count towards its size.
     """
-    return retention != "indexed" and not cid.startswith(INTERNAL_PREFIX)
+    return retention != "indexed" and not is_internal(cid)
 
 
 def is_hex_digest(text: str) -> bool:

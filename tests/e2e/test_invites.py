@@ -10,6 +10,7 @@ from typing import Any, cast
 import pytest
 
 from gossipcache.errors import NotFound, NotPermitted
+from gossipcache.model.ids import INTERNAL_PREFIX
 from tests.e2e.cluster import Node, create_cluster, random_file, wait_until
 from tests.e2e.test_clusters import run_on_loopback as run
 from tests.gateway.conftest import GatewayClient
@@ -118,6 +119,19 @@ def test_revoke_names_open_invite_of_node(create_node: Callable[[], Node], found
     created = run(founder, "cluster", "invite", "--read-only")
     node_id = run(create_node(), "join", created["code"])["node"]
     assert f"cluster revoke {created['invite']}" in founder.run("cluster", "revoke", node_id).stderr
+
+
+@pytest.mark.slow
+def test_gc_and_leave_do_not_mention_the_records_of_invites(
+    create_node: Callable[[], Node], founder: Node
+) -> None:
+    node = create_node()
+    run(node, "config", "set", "name", node.name)
+    run(node, "join", invite(founder, "--role", "auto", "--uses", "1"), "--listen", "0.0.0.0:0")
+    wait_until(lambda: run(node, "status")["node"]["store_bytes"] > 0, "the record is copied")
+    assert run(node, "gc", "--all")["kept_last_copies"] == 0
+    run(node, "cluster", "leave")
+    assert INTERNAL_PREFIX not in founder.run("cluster", "leave").stderr
 
 
 @pytest.mark.slow

@@ -17,12 +17,12 @@ from typing import get_args
 from msgspec.structs import replace
 
 from gossipcache.model.ids import (
-    INTERNAL_PREFIX,
     PART_PREFIX,
     UPLOAD_PREFIX,
     BlobId,
     TaskId,
     is_hex_digest,
+    is_internal,
 )
 from gossipcache.model.results import DiskUsage, UsageReason, UsageRow
 from gossipcache.system.filesystem import Disk, FileId
@@ -35,7 +35,7 @@ _REASONS = get_args(UsageReason)
 # The rows that describe a group of files, in place of a name.
 _LAYERS = "(image layers)"
 _UPLOADS = "(gateway uploads)"
-_IMPORTS = "(unfinished imports)"
+_TRANSFERS = "(unfinished transfers)"
 _CHECKOUTS = "(other checkouts)"
 _METADATA = "(logs, keys and indexes)"
 FREEING_HINTS = {
@@ -44,7 +44,7 @@ FREEING_HINTS = {
         " a layer stays for an hour after its last push"
     ),
     _UPLOADS: "abort them with 'aws s3api abort-multipart-upload', or let them expire after a day",
-    _IMPORTS: "interrupt the commands or uploads that are importing them",
+    _TRANSFERS: "let the imports, uploads or downloads finish, or interrupt them",
     _CHECKOUTS: "run `Cache.gc(all=True)`",
     _METADATA: "the node needs them; they go when you stop it and remove its home",
 }
@@ -72,11 +72,11 @@ class UsageMeter:
         stored = sorted(self._iter_stored(), key=lambda item: _REASONS.index(item[0].reason))
         for row, blob in stored:
             self._add(row, self._count_blob(blob))
-        # An import has no row in the catalog until it is complete.
+        # An import or a rebuilt version has no row in the catalog until it is complete.
         files = self._store.files
         staged_bytes = sum(self._count(files.get_path(number)) for number in files.list_numbers())
         if staged_bytes:
-            self._add(UsageRow(_IMPORTS, "", "partial"), staged_bytes)
+            self._add(UsageRow(_TRANSFERS, "", "partial"), staged_bytes)
         for root in checkout_roots:
             self._add_checkouts(root)
         # The store may be behind a symlink, which we do not follow.
@@ -110,7 +110,7 @@ class UsageMeter:
             row = UsageRow(_LAYERS, "", reason)
         elif manifest.cid.startswith((UPLOAD_PREFIX, PART_PREFIX)):
             row = UsageRow(_UPLOADS, "", reason)
-        elif manifest.cid.startswith(INTERNAL_PREFIX):
+        elif is_internal(manifest.cid):
             return _METADATA_ROW
         else:
             row = UsageRow(manifest.cid, manifest.tag, reason, expires_at=reference.expires_at)
