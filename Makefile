@@ -139,7 +139,7 @@ soak: $(VENV)/.installed-dev
 	$(MAKE) soak-faults
 
 # Run the scenarios that stand for a fleet, with 1,000 nodes. Each of the two workers needs 4 GiB.
-SCALE := broadcast broadcast-crashes large-idle large-churn memberlist-243-cost-at-scale
+SCALE := large-churn broadcast broadcast-crashes large-idle memberlist-243-cost-at-scale
 scale: $(VENV)/.installed-dev
 	$(BIN)/python -m sim swarm --seeds 1 --nodes 1000 $(SCALE:%=--scenario %)
 
