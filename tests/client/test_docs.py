@@ -71,7 +71,7 @@ def test_examples_pass_strict_mypy(tmp_path: Path) -> None:
 @pytest.mark.parametrize("method", [name for name in vars(Cache) if not name.startswith("_")])
 def test_docstring_describes_every_argument(method: str) -> None:
     docstrings = f"{inspect.getdoc(Cache)}\n{inspect.getdoc(getattr(Cache, method))}"
-    if method == "import_bytes":  # Its docstring refers to `import_file`.
+    if method in ("import_bytes", "import_files"):  # Their docstrings refer to `import_file`.
         docstrings += str(inspect.getdoc(Cache.import_file))
     if method == "export_files":
         docstrings += str(inspect.getdoc(Cache.export))
