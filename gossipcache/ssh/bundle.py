@@ -35,9 +35,11 @@ _GZIP_MEMBER_BYTES = 4 * 2**20
 _UNUSED_PATH = re.compile(
     r"(^|/)(tests?|_tests|__pycache__|site-packages|dist-packages|config-3[^/]*|ensurepip|idlelib"
     r"|lib2to3|pydoc_data|tkinter|turtledemo|distutils|pygments|markdown_it)(/|$)"
-    r"|\.(pyi|a|h)$|^\.\./|^sitecustomize|numpy/(f2py|fft|random)/"
+    r"|\.(pyi|a|h)$|^\.\./|^sitecustomize"
     r"|^lib-dynload/(_test|_tkinter|_sqlite|_curses|_g?dbm|readline|nis|_codecs_)"
 )
+_LAZY_NUMPY_PATH = re.compile(r"numpy/(f2py|fft|random)/")
+"""We use none of these packages, but NumPy 1 imports them at its start."""
 _GLIBC_NAME = re.compile(r"ld-|lib(c|m|dl|rt|util|pthread|resolv)\.so")
 _SYSTEM_PATH = re.compile(r"/($|(usr|lib|lib64)(/|$))")
 """Only root can write there, on any host."""
@@ -109,10 +111,7 @@ def pack_runtime() -> bytes:
         return _pack(_read_files(_list_files(Path(sys.prefix), "")))
     paths = {"libexec/python": Path(sys.executable).resolve()}
     paths |= _list_files(Path(sysconfig.get_path("stdlib")), "stdlib/")
-    for distribution in _list_dependencies():
-        for path in distribution.files or ():
-            if not _UNUSED_PATH.search(str(path)):
-                paths[f"packages/{path}"] = Path(str(path.locate()))
+    paths |= _list_dependency_files()
     libraries, search_path = _find_libraries(paths)
     loaders = [path.name for path in libraries.values() if path.name.startswith("ld-linux")]
     if not loaders:
@@ -140,6 +139,19 @@ def pack_source() -> bytes:
         "setup": _SETUP_SCRIPT,
     }
     return _pack(_collect_own_files(scripts))
+
+
+def _list_dependency_files() -> dict[str, Path]:
+    """Return the files of our dependencies that we use, by their names in the archive."""
+    is_numpy_lazy = not importlib.metadata.version("numpy").startswith("1.")
+    paths = {}
+    for distribution in _list_dependencies():
+        for path in distribution.files or ():
+            if is_numpy_lazy and _LAZY_NUMPY_PATH.match(str(path)):
+                continue
+            if not _UNUSED_PATH.search(str(path)):
+                paths[f"packages/{path}"] = Path(str(path.locate()))
+    return paths
 
 
 def _collect_own_files(scripts: Mapping[str, str]) -> dict[str, bytes]:
