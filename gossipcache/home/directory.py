@@ -45,7 +45,7 @@ from gossipcache.home.host import (
     is_on_network_file_system,
 )
 from gossipcache.model.ids import DNS_PREFIX, Address, is_ip_address
-from gossipcache.system.fork_safety import close_in_forked_children, fork_lock
+from gossipcache.system.fork_safety import close_in_forked_children, fork_lock, get_fork_count
 
 HOME_VERSION = 1
 KEY_SEED_BYTES = 32
@@ -790,20 +790,14 @@ class FileLock:
 
     def __init__(self, path: Path) -> None:
         make_private_directories(path.parent)
-        with fork_lock:
-            try:
-                self._descriptor = open_private_file(path, os.O_RDWR)
-            except OSError as error:
-                if error.errno == errno.EACCES:
-                    raise NotPermitted(
-                        f"the home directory {path.parent} belongs to another user", _OWN_HOME_HINT
-                    ) from error
-                if error.errno != errno.EROFS:
-                    raise
-                # A lock file cannot be created on a read-only disk, so lock the directory instead.
-                target = path if path.exists() else path.parent
-                self._descriptor = os.open(target, os.O_RDONLY | os.O_CLOEXEC)
-            close_in_forked_children(self)
+        while True:
+            fork_count = get_fork_count()
+            self._descriptor = _open_lock_file(path)
+            with fork_lock:
+                if get_fork_count() == fork_count:
+                    close_in_forked_children(self)
+                    return
+            os.close(self._descriptor)  # A child may have inherited it, and would share our lock.
 
     @property
     def is_open(self) -> bool:
@@ -842,6 +836,21 @@ class FileLock:
         descriptor = self.detach()
         if descriptor >= 0:
             os.close(descriptor)
+
+
+def _open_lock_file(path: Path) -> int:
+    try:
+        return open_private_file(path, os.O_RDWR)
+    except OSError as error:
+        if error.errno == errno.EACCES:
+            raise NotPermitted(
+                f"the home directory {path.parent} belongs to another user", _OWN_HOME_HINT
+            ) from error
+        if error.errno != errno.EROFS:
+            raise
+    # A lock file cannot be created on a read-only disk, so lock the directory instead.
+    target = path if path.exists() else path.parent
+    return os.open(target, os.O_RDONLY | os.O_CLOEXEC)
 
 
 def find_checkout_root(home: Home) -> Path:

@@ -16,8 +16,10 @@ fork_lock = RLock()
 """A lock that blocks fork() in other threads.
 
 To guarantee that no child inherits a descriptor, hold this lock while opening the descriptor and
-passing it to `close_in_forked_children`.
+passing it to `close_in_forked_children`. Every connection to a node needs it too, so never hold it
+while waiting for a disk; compare `get_fork_count` instead.
 """
+_fork_count = 0
 
 
 class Detachable(Protocol):
@@ -35,6 +37,17 @@ def close_in_forked_children(owner: Detachable) -> None:
     _close_after_fork.add(owner)
 
 
+def get_fork_count() -> int:
+    """Return how many times this process has forked. It stays the same under `fork_lock`."""
+    return _fork_count
+
+
+def _finish_fork() -> None:
+    global _fork_count
+    _fork_count += 1
+    fork_lock.release()
+
+
 def _close_inherited_descriptors() -> None:
     for owner in list(_close_after_fork):
         descriptor = owner.detach()
@@ -46,6 +59,6 @@ def _close_inherited_descriptors() -> None:
 
 os.register_at_fork(
     before=fork_lock.acquire,
-    after_in_parent=fork_lock.release,
+    after_in_parent=_finish_fork,
     after_in_child=_close_inherited_descriptors,
 )

@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import os
 import stat
+import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from pathlib import Path
@@ -24,7 +25,14 @@ from gossipcache.errors import (
     UnsupportedVersion,
     UsageError,
 )
-from gossipcache.home.directory import Home, RunningNode, resolve_home, write_private_file
+from gossipcache.home.directory import (
+    FileLock,
+    Home,
+    RunningNode,
+    open_private_file,
+    resolve_home,
+    write_private_file,
+)
 from gossipcache.protocol.codec import decode, encode
 from gossipcache.protocol.policy import MAX_REVOCATIONS, SigningKeys
 from gossipcache.protocol.signing import Identity, Signed
@@ -352,6 +360,31 @@ def test_forked_child_does_not_keep_lock_held(home: Home) -> None:
         assert home.wait_until_unlocked(10)
         with home.lock_node(), home.lock_startup():
             pass
+
+
+def test_other_thread_can_fork_while_a_lock_file_is_being_opened(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    is_open, may_return = threading.Event(), threading.Event()
+    was_released: list[bool] = []
+
+    def open_on_hung_disk(path: Path, flags: int) -> int:
+        descriptor = open_private_file(path, flags)
+        is_open.set()
+        was_released.append(may_return.wait(10))
+        return descriptor
+
+    monkeypatch.setattr("gossipcache.home.directory.open_private_file", open_on_hung_disk)
+    with ThreadPoolExecutor() as pool:
+        opening = pool.submit(FileLock, tmp_path / "lock")
+        is_open.wait()
+        with forked_child():
+            may_return.set()
+            with opening.result() as lock:
+                assert lock.acquire(0)
+            with FileLock(tmp_path / "lock") as lock:
+                assert lock.acquire(0), "the child must not share the first lock"
+    assert all(was_released)
 
 
 def test_forked_child_does_not_release_parent_lock(home: Home) -> None:
