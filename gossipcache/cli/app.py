@@ -93,8 +93,6 @@ class LazyGroup(click.Group):
     ) -> tuple[str | None, click.Command | None, list[str]]:
         """Look up the command in `args`, suggesting similar names if it does not exist."""
         name = ALIASES.get(args[0], args[0])
-        if name in _SYNONYMS and not ctx.resilient_parsing:
-            raise UsageError(f"unknown command {name!r}", f"did you mean {_SYNONYMS[name]!r}?")
         # Click takes its suggestions from `self.commands`, which is empty in a lazy group.
         if name not in COMMANDS and not name.startswith("-") and not ctx.resilient_parsing:
             raise click.NoSuchCommand(name, possibilities=COMMANDS, ctx=ctx)
@@ -175,6 +173,8 @@ def _convert_click_error(error: click.ClickException) -> UsageError:
     if isinstance(error, click.NoSuchCommand):
         message = f"unknown command {error.command_name!r}"
         suggestions = error.possibilities or []
+        if error.command_name in _SYNONYMS:
+            suggestions = [_SYNONYMS[error.command_name]]
     elif isinstance(error, click.NoSuchOption):
         message = f"unknown option {error.option_name!r}"
         suggestions = _filter_similar_options(error.option_name, error.possibilities or [])
