@@ -147,7 +147,8 @@ def main(argv: Sequence[str] | None = None) -> int:
         return 1
     except (Exception, KeyboardInterrupt) as exception:
         failure = _convert_exception(exception)
-        print_error(failure, home=options.home_path, as_json=_is_json_requested(args))
+        as_json = _is_json_requested(args)
+        print_error(failure, home=options.home_path, as_json=as_json, task=options.task)
         exit_code = failure.exit_code
     finally:
         warning_handler.reset(token)

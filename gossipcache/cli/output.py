@@ -30,7 +30,6 @@ _ARGUMENTS = (
 )  # fmt: skip
 """The arguments and settings that hints name, each of which has a flag of the same name."""
 _IRREGULAR_SPELLINGS = {
-    "`Cache.files(name)`": "'gossipcache ls NAME --files'",
     "`Cache.gc(all=True)`": "'gossipcache gc --all'",
     "`Cache.list(local=True)`": "'gossipcache ls --local'",
     "`Cache.pins()`": "'gossipcache pin --list'",
@@ -59,9 +58,11 @@ def print_stderr(line: str) -> None:
         click.echo(line, err=True)
 
 
-def print_error(error: GossipcacheError, *, home: str | None, as_json: bool) -> None:
+def print_error(
+    error: GossipcacheError, *, home: str | None, as_json: bool, task: TaskQuery | None = None
+) -> None:
     """Print the `error:` and `hint:` lines, followed by a JSON object if `as_json` is set."""
-    hint = adapt_to_shell(error.hint, home)
+    hint = adapt_to_shell(error.hint, home, task)
     print_stderr(f"error: {_to_single_line(error.message)}")
     print_stderr(f"hint: {_to_single_line(hint)}")
     if as_json:
@@ -69,14 +70,27 @@ def print_error(error: GossipcacheError, *, home: str | None, as_json: bool) -> 
         print_stderr(json.dumps({"error": fields}))
 
 
-def adapt_to_shell(text: str, home: str | None) -> str:
-    """Spell the library's arguments and methods in `text` as flags and complete commands."""
+def adapt_to_shell(text: str, home: str | None, task: TaskQuery | None = None) -> str:
+    """Spell the library's arguments and methods in `text` as flags and complete commands.
+
+    `task` is the entry that the user has named, if any.
+    """
     for argument in _ARGUMENTS:
         flag = "--" + argument.replace("_", "-").replace(".", "-")
         text = text.replace(f"`{argument}`", flag)
     for library_text, shell_text in _IRREGULAR_SPELLINGS.items():
         text = text.replace(library_text, shell_text)
+    list_files = f"'gossipcache ls {_format_name_arguments(task)} --files'"
+    text = text.replace("`Cache.files(name)`", list_files)
     return insert_home_flag(text, home)
+
+
+def _format_name_arguments(task: TaskQuery | None) -> str:
+    if task is None:
+        return "NAME"
+    if task.tag:
+        return shlex.join([task.cid, "-t", task.tag])
+    return shlex.quote(task.cid)
 
 
 def insert_home_flag(text: str, home: str | None) -> str:

@@ -30,7 +30,7 @@ def collect_status(client: ControlClient) -> StatusResult:
     missing = [pin for pin in send(requests.PinsRequest()) if pin.state == "missing"]
     if missing:
         message = f"cannot download the pinned file {missing[0].name!r}: {missing[0].cause}"
-        hint = "run `Cache.pins()` to check on all pins"
+        hint = "the node keeps trying; unpin the file if you no longer need it"
         problems += (ErrorReport(NodeUnreachable.code, message, hint),)
     disk = None
     with suppress(TimedOut):

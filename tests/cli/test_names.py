@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import os
+import shlex
 import tarfile
 from collections.abc import Iterator
 from pathlib import Path
@@ -248,6 +249,17 @@ def test_import_stores_only_selected_files(run: RunCli, source: Path) -> None:
     assert [(file["path"], file["size"]) for file in files] == [("a.json", 6), ("sub/c.json", 10)]
     assert run("import", str(source), "--include", "*.none").code == 2
     assert run("import", str(source / "a.json"), *filters).code == 2
+
+
+@pytest.mark.parametrize("tag", ["", "v2"])
+def test_export_hint_lists_the_files_when_nothing_is_selected(
+    run: RunCli, publisher: LocalNode, source: Path, tmp_path: Path, tag: str
+) -> None:
+    publisher.import_file(source, "hinted", tag=tag)
+    out = str(tmp_path / "out")
+    result = run("--json", "export", "hinted", out, "-t", tag, "--include", "*.none")
+    suggested = shlex.split(result.error["hint"].split("'")[1])
+    assert "sub/d.txt" in run(*suggested[1:]).out
 
 
 def test_export_downloads_only_selected_files(

@@ -166,7 +166,7 @@ class NotFoundExplainer:
 
 
 def format_history_hint(query: TaskQuery) -> str:
-    with_tag = ", with the same `tag`," if query.tag else ""
+    with_tag = f" with `tag` {shlex.quote(query.tag)}" if query.tag else ""
     return f"run 'gossipcache history {shlex.quote(query.cid)}'{with_tag} to list its versions"
 
 
