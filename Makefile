@@ -132,7 +132,7 @@ SOAK_DETERMINISM := owner-death delete-storm partition-heal mass-restart weather
 	two-replicas-killed fault-crash-loop cortex-2130-same-name-new-address minutes-of-use \
 	patch-lost-holders
 soak: $(VENV)/.installed-dev
-	$(BIN)/python -m pytest -m soak -n $(JOBS) --dist worksteal
+	$(BIN)/python -m pytest -m soak -n $(JOBS) --dist worksteal --durations 10
 	$(MAKE) determinism DETERMINISM="$(SOAK_DETERMINISM)"
 	$(BIN)/python -m sim swarm --seeds $(SEEDS)
 	$(MAKE) soak-faults NODES=2 FAULTS=all

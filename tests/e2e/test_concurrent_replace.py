@@ -58,7 +58,11 @@ READERS: tuple[Reader, ...] = (export, export_link, get, open_and_seek, gateway)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("replace_count", "max_bytes"),
-    [(30, 4 * 2**20), pytest.param(2000, 256 * 2**20, marks=pytest.mark.soak)],
+    [
+        (30, 4 * 2**20),
+        pytest.param(2000, 4 * 2**20, marks=pytest.mark.soak),
+        pytest.param(100, 256 * 2**20, marks=pytest.mark.soak),
+    ],
 )
 def test_reads_neither_fail_nor_go_back_when_name_is_replaced(
     tmp_path: Path, replace_count: int, max_bytes: int

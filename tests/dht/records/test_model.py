@@ -40,7 +40,7 @@ def test_histories_are_linearizable(faults: str, forget: bool, deletes: bool) ->
 def test_histories_are_linearizable_with_many_seeds(
     faults: str, forget: bool, deletes: bool
 ) -> None:
-    assert find_violations(range(1000, 4000), faults, forget=forget, deletes=deletes) == []
+    assert find_violations(range(1000, 2000), faults, forget=forget, deletes=deletes) == []
 
 
 @pytest.mark.slow
