@@ -30,7 +30,9 @@ _ARGUMENTS = (
 )  # fmt: skip
 """The arguments and settings that hints name, each of which has a flag of the same name."""
 _IRREGULAR_SPELLINGS = {
+    "`Cache.files(name, tag)`": "'gossipcache ls {entry} --files'",
     "`Cache.gc(all=True)`": "'gossipcache gc --all'",
+    "`Cache.history(name, tag)`": "'gossipcache history {entry}'",
     "`Cache.list(local=True)`": "'gossipcache ls --local'",
     "`Cache.pins()`": "'gossipcache pin --list'",
     "`name`": "-i",
@@ -78,10 +80,9 @@ def adapt_to_shell(text: str, home: str | None, task: TaskQuery | None = None) -
     for argument in _ARGUMENTS:
         flag = "--" + argument.replace("_", "-").replace(".", "-")
         text = text.replace(f"`{argument}`", flag)
-    for library_text, shell_text in _IRREGULAR_SPELLINGS.items():
-        text = text.replace(library_text, shell_text)
-    list_files = f"'gossipcache ls {_format_name_arguments(task)} --files'"
-    text = text.replace("`Cache.files(name)`", list_files)
+    entry = _format_name_arguments(task)
+    for library_text, template in _IRREGULAR_SPELLINGS.items():
+        text = text.replace(library_text, template.format(entry=entry))
     return insert_home_flag(text, home)
 
 

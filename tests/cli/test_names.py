@@ -95,6 +95,17 @@ def test_previous_version_can_be_exported_and_restored(
     assert nodes[0].read("versions") == b"new"
 
 
+@pytest.mark.parametrize("tag", ["", "v2"])
+def test_rollback_hint_lists_the_versions_when_there_is_only_one(
+    run: RunCli, publisher: LocalNode, tag: str
+) -> None:
+    name = f"single{tag}"
+    publisher.import_bytes(b"only", name, tag)
+    result = run("--json", "rollback", name, "-t", tag)
+    suggested = shlex.split(result.error["hint"].split("'")[1])
+    assert run(*suggested[1:]).out.endswith(" current\n")
+
+
 def test_history_marks_versions_after_renewal_and_deletion(daemon: EmbeddedDaemon) -> None:
     cache = daemon.cache
     cache.import_bytes(b"old", "x", ttl_s=1000)

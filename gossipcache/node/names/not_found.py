@@ -38,6 +38,8 @@ from gossipcache.transfer.store.catalog import Catalog
 CACHE_ANNOUNCE_DELAY_S = 1.0
 """How long we wait for the holder of a new cache entry, where a miss is better than a delay."""
 
+HISTORY_HINT = "run `Cache.history(name, tag)` to list its versions"
+
 _NAME_AND_TAG = re.compile(r"([\w.-]+)[@:]([\w.-]+)")
 
 
@@ -79,10 +81,10 @@ class NotFoundExplainer:
         if live is None:
             return await self._explain_missing_record(query)
         if query.version == "previous":
-            return not_found_error(query, "it has no previous version", format_history_hint(query))
+            return not_found_error(query, "it has no previous version", HISTORY_HINT)
         if query.version is not None:
             cause = f"version {query.version} is neither its current nor its previous version"
-            return not_found_error(query, cause, format_history_hint(query))
+            return not_found_error(query, cause, HISTORY_HINT)
         if query.blob_id is not None:
             return not_found_error(query, "the version being read is gone", "read it again")
         if matches_query(query, live):
@@ -163,11 +165,6 @@ class NotFoundExplainer:
                     query = TaskQuery(manifest.cid, manifest.tag)
                     raise not_found_error(query, "it has been evicted", "store it again")
                 await trio.sleep(RPC_RETRY_INTERVAL_S)
-
-
-def format_history_hint(query: TaskQuery) -> str:
-    with_tag = f" with `tag` {shlex.quote(query.tag)}" if query.tag else ""
-    return f"run 'gossipcache history {shlex.quote(query.cid)}'{with_tag} to list its versions"
 
 
 def _suggest_correction(cid: str) -> str | None:
