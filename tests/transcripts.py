@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from urllib.request import urlopen
 
-from tests.cli.test_boot import CRONTAB_SCRIPT
+from tests.admin.test_boot import CRONTAB_SCRIPT
 
 COMMAND_TIMEOUT_S = 60
 _SSH_SCRIPT = """

@@ -12,7 +12,7 @@ from bench.netns import Machine
 from bench.ssh_hosts import USER_ID, SshNetwork, create_ssh_network, hide_installation
 from gossipcache.errors import NodeUnreachable
 from gossipcache.system.build import BUILDS_DIRECTORY
-from tests.cli.test_boot import CRONTAB_SCRIPT
+from tests.admin.test_boot import CRONTAB_SCRIPT
 from tests.e2e.cluster import random_file
 
 pytestmark = pytest.mark.slow

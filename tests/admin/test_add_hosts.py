@@ -1,0 +1,156 @@
+"""`cluster add`, with real nodes on loopback and a stand-in for cron."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import gossipcache
+from gossipcache.cli.node import stop_node
+from gossipcache.errors import NotPermitted, PartialFailure, UnsupportedVersion, UsageError
+from gossipcache.home.directory import Home
+from gossipcache.system.build import BUILDS_DIRECTORY
+from tests.admin.test_boot import CRONTAB_SCRIPT
+from tests.fakes.hosts import FakeHosts
+
+pytestmark = pytest.mark.slow
+
+
+class Lab:
+    """The hosts `a` and `b`, and the machine `here`, which adds them."""
+
+    def __init__(self, hosts: FakeHosts) -> None:
+        self.root = hosts.a.parent
+        self.homes = {name: Home(self.root / name / "node") for name in ("here", "a", "b")}
+        self.source = Path(gossipcache.__file__).parent.parent
+        self._rsh = hosts.rsh
+        hosts.provide_command("loginctl", "exit 1")
+        hosts.provide_command("crontab", CRONTAB_SCRIPT)
+        for name, home in self.homes.items():
+            home.prepare()
+            home.config_path.write_text(f'name = "{name}"\nlisten = "127.0.0.1:0"\n')
+            (self.root / name / "profile").write_text(f"export GOSSIPCACHE_HOME={home.path}")
+
+    def run(self, machine: str, *arguments: str) -> subprocess.CompletedProcess[str]:
+        environment = os.environ | {
+            "HOME": str(self.root / machine),
+            "GOSSIPCACHE_HOME": str(self.homes[machine].path),
+            "PATH": f"{self.root}/bin:{os.environ['PATH']}",
+        }
+        command = [sys.executable, "-m", "gossipcache", *arguments]
+        return subprocess.run(
+            command, env=environment, cwd=self.source, capture_output=True, text=True, check=False
+        )
+
+    def add_and_report(self, *arguments: str, exit_code: int | None = 0) -> list[dict[str, Any]]:
+        """Return the status of each host."""
+        result = self.run("here", "cluster", "add", "--json", "--rsh", self._rsh, *arguments)
+        assert exit_code in (result.returncode, None), result.stderr
+        return list(json.loads(result.stdout)["hosts"])
+
+    def add(self, *arguments: str, exit_code: int | None = 0) -> list[str]:
+        """Return the state of each host, or its error code."""
+        rows = self.add_and_report(*arguments, exit_code=exit_code)
+        return [row["error"]["code"] if row["error"] else row["state"] for row in rows]
+
+    def change_build(self, module: str, code: str) -> None:
+        """Run a copy of the package from now on, with `code` appended to `module`."""
+        copy = self.root / "copy"
+        shutil.copytree(self.source / "gossipcache", copy / "gossipcache")
+        with open(copy / "gossipcache" / module, "a") as file:
+            file.write(code)
+        self.source = copy
+
+
+@pytest.fixture
+def lab(hosts: FakeHosts) -> Iterator[Lab]:
+    lab = Lab(hosts)
+    yield lab
+    for home in lab.homes.values():
+        if home.is_locked():
+            stop_node(home)
+
+
+def test_add_creates_cluster_of_two_and_is_idempotent(lab: Lab) -> None:
+    assert lab.add("a") == ["joined"]
+    running = lab.homes["a"].find_running_node()
+    assert lab.add("a", "here") == ["up to date", "up to date"]
+    assert lab.homes["a"].find_running_node() == running
+    for name in ("here", "a"):
+        assert (lab.root / name / "crontab").read_text().count("@reboot") == 1
+    stop_node(lab.homes["a"])
+    assert lab.add("a") == ["started"]
+    assert lab.run("a", "cluster", "invite").returncode == 0  # Only a trusted member may.
+
+
+def test_add_fails_alone_when_host_is_unreachable_or_in_another_cluster(lab: Lab) -> None:
+    lab.run("a", "cluster", "init")
+    credentials = lab.homes["a"].read_credentials()
+    states = lab.add("a", "b", "missing", exit_code=PartialFailure.exit_code)
+    assert states == ["conflict", "joined", "unreachable"]
+    assert lab.homes["a"].read_credentials() == credentials
+    assert not (lab.root / "a/crontab").exists()
+
+
+def test_add_refuses_untrusted_member_when_it_reports_no_cluster(lab: Lab) -> None:
+    lab.run("here", "cluster", "init")
+    invite = json.loads(lab.run("here", "--json", "cluster", "invite", "--read-only").stdout)
+    assert lab.run("a", "join", invite["code"]).returncode == 0
+    assert lab.add("a") == ["up to date"]
+    stop_node(lab.homes["a"])
+    lab.homes["a"].credentials_path.unlink()
+    lab.homes["a"].key_path.unlink()
+    assert lab.add("a", exit_code=NotPermitted.exit_code) == [NotPermitted.code]
+    assert lab.homes["a"].read_credentials() is None
+
+    # This is what the hint says.
+    invite = json.loads(lab.run("here", "--json", "cluster", "invite").stdout)
+    assert lab.run("a", "join", invite["code"]).returncode == 0
+    assert lab.add("a") == ["up to date"]
+
+
+def test_add_only_warns_when_host_cannot_start_at_boot(lab: Lab) -> None:
+    (lab.root / "bin/crontab").write_text("#!/bin/sh\nexit 1")
+    rows = lab.add_and_report("a", "b")
+    assert [(row["state"], row["boot_method"]) for row in rows] == [("joined", None)] * 2
+    assert all(row["warning"] for row in rows)
+
+
+def test_add_upgrades_members_and_keeps_their_files(lab: Lab) -> None:
+    ours, foreign = (lab.root / name / ".local/bin/gossipcache" for name in "ab")
+    foreign.parent.mkdir(parents=True)
+    foreign.write_text("foreign")
+    assert lab.add("a", "b") == ["joined", "joined"]
+    assert lab.run("a", "import", "-i", "file", __file__).returncode == 0
+    lab.change_build("errors.py", "# Changed.\n")
+    assert lab.add("a", exit_code=None) == [UnsupportedVersion.code]
+    assert lab.add("a", "b", "--upgrade") == ["upgraded", "upgraded"]
+    running = lab.homes["a"].find_running_node()
+    assert running is not None
+    assert running.build_id in (lab.root / "a/crontab").read_text()
+    assert running.build_id in ours.read_text()
+    assert foreign.read_text() == "foreign"
+    links = filter(Path.is_symlink, (lab.root / "a" / BUILDS_DIRECTORY).iterdir())
+    assert sorted(link.name.partition("-")[0] for link in links) == ["boot", "member", "node"]
+    assert lab.run("b", "export", "file", "-O", "-").stdout == Path(__file__).read_text()
+    subprocess.run([ours, "--version"], env=os.environ | {"HOME": str(lab.root / "a")}, check=True)
+
+
+def test_add_stops_upgrading_when_new_build_does_not_start(lab: Lab) -> None:
+    lab.add("a", "b")
+    lab.change_build("daemon/process.py", "del compute_build_id\n")
+    assert "conflict" in lab.add("a", "b", "--upgrade", exit_code=None)
+    assert sum(lab.homes[name].is_locked() for name in "ab") == 1
+
+
+def test_add_creates_nothing_when_host_name_is_invalid(lab: Lab) -> None:
+    assert lab.run("here", "cluster", "add", "a;b").returncode == UsageError.exit_code
+    assert not lab.homes["here"].is_member()

@@ -1,0 +1,50 @@
+"""Tests for keeping stat caches on disk."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+import pytest
+
+from gossipcache.files.stat_cache import CachedFile, FileStamp, StatCache
+from gossipcache.files.stat_cache_files import StatCacheFile
+from gossipcache.home.directory import Home
+
+CACHE = StatCache({b"a/b": CachedFile(FileStamp(1, 2, 3, 4), b"id")}, b"base")
+
+
+@pytest.fixture
+def home(tmp_path: Path) -> Home:
+    home = Home(tmp_path / "home")
+    home.prepare()
+    return home
+
+
+def list_cache_files(home: Home) -> list[Path]:
+    return list(home.path.rglob("import-*"))
+
+
+def test_cache_belongs_to_the_real_path_and_the_purpose(home: Home, tmp_path: Path) -> None:
+    (tmp_path / "alias").symlink_to("model")
+    StatCacheFile(home, "import", tmp_path / "model").save(CACHE)
+    assert StatCacheFile(home, "import", tmp_path / "alias").load() == CACHE
+    assert StatCacheFile(home, "export", tmp_path / "model").load() == StatCache()
+    assert StatCacheFile(home, "import", tmp_path / "other").load() == StatCache()
+
+
+def test_cache_is_empty_when_damaged(home: Home) -> None:
+    file = StatCacheFile(home, "import", "/model")
+    file.save(CACHE)
+    (path,) = list_cache_files(home)
+    path.write_bytes(path.read_bytes().replace(b"base", b"vase"))
+    assert file.load() == StatCache()
+
+
+def test_save_removes_unused_caches(home: Home) -> None:
+    StatCacheFile(home, "import", "/old").save(CACHE)
+    (old,) = list_cache_files(home)
+    os.utime(old, (0, 0))
+    StatCacheFile(home, "import", "/new").save(CACHE)
+    assert not old.exists()
+    assert len(list_cache_files(home)) == 1

@@ -1,0 +1,178 @@
+"""Tests for how a host updates a directory that is not empty."""
+
+from __future__ import annotations
+
+import errno
+import os
+import time
+import zlib
+from collections.abc import Iterable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from pathlib import Path, PurePath
+from typing import Any
+
+import pytest
+from blake3 import blake3
+
+from gossipcache import send
+from gossipcache.errors import Conflict, GossipcacheError, NoSpace
+from gossipcache.files.atomic_write import StagedOutput
+from gossipcache.files.stat_cache import CLOCK_TICK_NS
+from gossipcache.model.path_filter import ALL_PATHS
+from gossipcache.protocol.listing import FileEntry, build_listing, encode_listing
+from gossipcache.sending.digest_cache import locate_digest_cache
+from gossipcache.sending.host import output as output_module
+from gossipcache.sending.host.output import Output
+from gossipcache.sending.sender.broadcast import MAX_INLINE_BYTES
+from gossipcache.ssh.messages import Compare, PartFile, Prepare
+from gossipcache.system.disk import OsDisk
+from gossipcache.system.filesystem import BytesFile
+from tests.fakes.hosts import FakeHosts, count_changes, describe, once_in_state
+
+DATA = b"new"
+LISTING = encode_listing(
+    build_listing([FileEntry(b"model/file", len(DATA), False, blake3(DATA).digest())])
+)
+NEEDS_FILE = Prepare(
+    kept=(), needed=(0,), skipped=(), disk_bytes=0, inline_files=(), inline_data=b""
+)
+
+
+@pytest.fixture
+def old_model(hosts: FakeHosts) -> Path:
+    """Return an earlier version of what `LISTING` describes."""
+    model = hosts.a / "model"
+    model.mkdir()
+    (model / "file").write_text("old")
+    (model / "extra").write_text("old")
+    time.sleep(CLOCK_TICK_NS / 10**9)
+    return model
+
+
+def open_output(model: Path) -> closing[Output]:
+    listing, directory = zlib.compress(LISTING), bytes(model.parent)
+    return closing(
+        Output(Compare("run", 0, "a", directory, listing, True, False, False, False, ALL_PATHS))
+    )
+
+
+def test_output_keeps_old_version_when_new_one_does_not_fit(
+    old_model: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def fill_disk(*_args: object) -> None:
+        raise NoSpace("the disk is full")
+
+    before = describe(old_model)
+    monkeypatch.setattr(StagedOutput, "create_file", fill_disk)
+    with open_output(old_model) as output:
+        output.take_inventory()
+        output.apply_plan(NEEDS_FILE)
+        with pytest.raises(NoSpace):
+            output.stage_part(BytesFile(DATA), [PartFile(0, 0, blake3(DATA).digest())])
+    assert describe(old_model) == before
+
+
+def test_output_has_no_digest_for_unreadable_file(
+    old_model: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def fail(*_args: object, **_options: object) -> None:
+        raise OSError(errno.EIO, "Input/output error")
+
+    monkeypatch.setattr(output_module, "hash_range", fail)
+    with open_output(old_model) as output:
+        assert output.take_inventory().digests == {}
+
+
+def test_output_remembers_only_files_that_it_has_synced(
+    old_model: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cache_file = locate_digest_cache("output", old_model)
+    synced: list[tuple[PurePath, object]] = []
+
+    def record(_disk: OsDisk, paths: Iterable[PurePath]) -> None:
+        synced.extend((PurePath(path), cache_file.load().files) for path in paths)
+
+    monkeypatch.setattr(OsDisk, "sync_all", record)
+    with open_output(old_model) as output:
+        output.take_inventory()
+    assert synced == [(old_model / "file", {})]
+    assert list(cache_file.load().files) == [b"model/file"]
+
+
+@pytest.mark.slow
+def test_send_repairs_file_that_was_edited_before_the_host_exited(
+    hosts: FakeHosts, model: Path
+) -> None:
+    def edit() -> None:
+        with (hosts.a / "data/model/weights").open("r+b") as file:
+            file.write(b"edited")
+
+    send(model, "a:data", rsh=hosts.rsh, progress=once_in_state("done", edit))
+    [status] = send(model, "a:data", rsh=hosts.rsh)
+    assert count_changes(status) == (0, 1, 0)
+    assert describe(hosts.a / "data/model") == describe(model)
+
+
+@pytest.mark.slow
+def test_send_repairs_metadata_without_download(hosts: FakeHosts, model: Path) -> None:
+    send(model, "a:data", rsh=hosts.rsh, times=True)
+    output = hosts.a / "data/model"
+    os.utime(output / "weights", (1, 1))
+    (output / "run").chmod(0o644)
+    [status] = send(model, "a:data", rsh=hosts.rsh, times=True)
+    assert (count_changes(status), status.network_bytes) == ((0, 2, 0), 0)
+    assert (output / "weights").stat().st_mtime_ns == (model / "weights").stat().st_mtime_ns
+    assert describe(output) == describe(model)
+
+
+@pytest.mark.slow
+def test_send_is_refused_once_another_has_compared_the_directory(
+    hosts: FakeHosts, model: Path
+) -> None:
+    (hosts.a / "data/model").mkdir(parents=True)
+    errors: list[Any] = []
+
+    def send_again() -> None:
+        with pytest.raises(Conflict) as refusal:
+            send(model, f"b:{hosts.a / 'data'}", rsh=hosts.rsh)
+        errors.append(refusal.value)
+
+    with ThreadPoolExecutor(1) as executor:
+        progress = once_in_state("hashing", lambda: executor.submit(send_again).result())
+        send(model, "a:data", rsh=hosts.rsh, progress=progress)
+    assert errors
+    assert describe(hosts.a / "data/model") == describe(model)
+    assert sorted(os.listdir(hosts.a / "data")) == ["model"]
+
+
+@pytest.mark.slow
+def test_send_fails_when_one_with_another_lock_replaces_a_kept_file(
+    hosts: FakeHosts, model: Path
+) -> None:
+    send(model, "a:data", rsh=hosts.rsh)
+    (model / "sub/config").write_bytes(bytes(MAX_INLINE_BYTES + 1))  # It takes a download.
+    rival = hosts.b / "run"
+    rival.write_text("another version")
+
+    def send_rival() -> None:
+        send(rival, f"b:{hosts.a / 'data/model'}", rsh=hosts.rsh)
+
+    with ThreadPoolExecutor(1) as executor:
+        progress = once_in_state("hashing", lambda: executor.submit(send_rival).result())
+        with pytest.raises(Conflict):
+            send(model, "a:data", rsh=hosts.rsh, progress=progress)
+    assert (hosts.a / "data/model/sub/config").read_text() == "one"
+
+
+@pytest.mark.slow
+def test_host_that_cannot_lock_fails_only_when_it_has_something_to_change(
+    hosts: FakeHosts, model: Path
+) -> None:
+    send(model, "a:data", rsh=hosts.rsh)
+    (hosts.a / "data/.model.gossipcache-partial").symlink_to("nowhere")
+    [status] = send(model, "a:data", rsh=hosts.rsh)
+    assert count_changes(status) == (0, 0, 0)
+    (model / "sub/config").write_text("two")
+    with pytest.raises(GossipcacheError):
+        send(model, "a:data", rsh=hosts.rsh)
