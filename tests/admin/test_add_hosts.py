@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 import gossipcache
-from gossipcache.cli.node import stop_node
+from gossipcache.admin.lifecycle import stop_node
 from gossipcache.errors import NotPermitted, PartialFailure, UnsupportedVersion, UsageError
 from gossipcache.home.directory import Home
 from gossipcache.system.build import BUILDS_DIRECTORY

@@ -12,7 +12,7 @@ from types import SimpleNamespace
 import pytest
 
 from gossipcache.admin.boot import BootEntry
-from gossipcache.cli.node import stop_node
+from gossipcache.admin.lifecycle import stop_node
 from gossipcache.errors import GossipcacheError, NotFound
 from gossipcache.home.directory import Home
 from tests.cli.conftest import RunCli
