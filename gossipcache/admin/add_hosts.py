@@ -3,11 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
 from typing import Literal
 
 import trio
 from msgspec import Struct
 
+from gossipcache.admin.lifecycle import is_outdated, try_enable_node
+from gossipcache.admin.local_home import LocalHome
+from gossipcache.admin.membership import create_cluster
 from gossipcache.client.api import ControlClient
 from gossipcache.errors import (
     Conflict,
@@ -18,8 +23,9 @@ from gossipcache.errors import (
     TimedOut,
     UnsupportedVersion,
 )
+from gossipcache.home.system_node import has_system_node
 from gossipcache.model.ids import parse_address
-from gossipcache.model.results import ErrorReport, MemberInfo
+from gossipcache.model.results import BootMethod, ErrorReport, MemberInfo
 from gossipcache.requests import InviteRequest, MembersRequest, PolicyRequest, StatusRequest
 from gossipcache.ssh import messages
 from gossipcache.ssh.failures import describe_failure
@@ -40,8 +46,8 @@ class MemberStatus(Struct):
 
     host: str
     state: MemberState = "connecting"
-    boot_method: str | None = None
-    warning: str = ""
+    boot_method: BootMethod | None = None
+    warnings: tuple[str, ...] = ()
     error: ErrorReport | None = None
     sent_bytes: int = 0
     total_bytes: int = 0
@@ -53,6 +59,25 @@ class MemberStatus(Struct):
 
     def report_upload(self, sent_bytes: int, size_bytes: int) -> None:
         self.state, self.sent_bytes, self.total_bytes = "installing", sent_bytes, size_bytes
+
+
+@dataclass(frozen=True)
+class Founder:
+    """This machine, after `cluster add` has created a cluster on it."""
+
+    recovery_path: Path
+    boot_method: BootMethod | None
+
+
+def ensure_cluster(local: LocalHome) -> Founder | None:
+    """Create a cluster that starts at boot. Return None if this machine has one already."""
+    home = local.home
+    if home.is_member() and is_outdated(home):
+        local.warn("this machine's node runs another build", "run 'gossipcache node restart'")
+    if home.is_member() or has_system_node(home):
+        return None
+    created = create_cluster(local)
+    return Founder(created.recovery_path, try_enable_node(local))
 
 
 class Enrollment:
@@ -83,7 +108,10 @@ class Enrollment:
             connecting = self._installer.connect(status.host, status.report_upload)
             async with self._logins, connecting as connection:
                 status.install_bytes = status.sent_bytes
-                await self._update_host(status, connection)
+                try:
+                    await self._update_host(status, connection)
+                finally:
+                    status.warnings = tuple(connection.warnings)
         except (GossipcacheError, OSError) as error:
             status.state = "failed"
             status.error = describe_failure(error)
@@ -135,8 +163,8 @@ class Enrollment:
         with trio.move_on_after(ENROLL_TIMEOUT_S):
             await connection.send(request)
             match await connection.receive_any():
-                case messages.Enrolled(method, warning, profile):
-                    status.boot_method, status.warning, status.profile = method, warning, profile
+                case messages.Enrolled(method, profile):
+                    status.boot_method, status.profile = method, profile
                     return
                 case messages.Isolated():
                     raise self._make_isolation_error(status.host)

@@ -9,6 +9,7 @@ import sys
 from contextlib import suppress
 from pathlib import Path
 
+from gossipcache.admin.local_home import WarningCallback
 from gossipcache.ssh.launcher import format_build_path
 from gossipcache.system.build import is_copy, protect_copy
 
@@ -24,31 +25,45 @@ _PROFILES = {
 """Each shell reads the first of its files that exists."""
 
 
-def provide_command() -> tuple[str, str]:
+def provide_command(warn: WarningCallback) -> str:
     """Write `~/.local/bin/gossipcache`, and put that directory on the `PATH`, as far as necessary.
 
     Returns:
-        A warning, and the name of the profile that was extended. Either may be empty.
+        The name of the profile that was extended, or the empty string.
     """
     path = Path.home() / ".local/bin/gossipcache"
     shell = os.environ.get("SHELL", "/bin/sh")
     is_ours = path.is_file() and path.read_bytes().startswith(_COMMAND_HEADER)
     if os.path.lexists(path) and not is_ours:
         if is_copy():
-            return f"{path} is not ours to replace; this build is {sys.prefix}/bin/gossipcache", ""
+            warn(f"{path} is not ours to replace; this build is {sys.prefix}/bin/gossipcache")
+            return ""
     elif is_copy() or is_ours or not _is_on_login_path(shell):
         _write_command(path)
     if _is_on_login_path(shell):
-        return "", ""
+        return ""
+    profile = _find_profile(shell)
+    if profile is not None:
+        with suppress(OSError):
+            _extend_profile(profile)
+            return f"~/{profile.name}"
+    warn(f"{path.parent} is not on the PATH", "add it in the profile of your shell")
+    return ""
+
+
+def _find_profile(shell: str) -> Path | None:
+    """Return the file that `shell` reads at login, or None if we do not know the shell."""
     profiles = [Path.home() / name for name in _PROFILES.get(Path(shell).name, ())]
-    with suppress(IndexError, OSError):
-        profile = next(filter(Path.exists, profiles), profiles[-1])
-        with profile.open("a+b") as file:
-            file.seek(0)
-            if _PROFILE_LINE not in file.read():
-                file.write(_PROFILE_LINE)
-        return "", f"~/{profile.name}"
-    return f"add {path.parent} to your PATH there", ""
+    if not profiles:
+        return None
+    return next(filter(Path.exists, profiles), profiles[-1])
+
+
+def _extend_profile(profile: Path) -> None:
+    with profile.open("a+b") as file:
+        file.seek(0)
+        if _PROFILE_LINE not in file.read():
+            file.write(_PROFILE_LINE)
 
 
 def _write_command(path: Path) -> None:

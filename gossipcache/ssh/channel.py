@@ -8,9 +8,11 @@ from __future__ import annotations
 import os
 import queue
 import select
+import signal
 import threading
 import time
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from typing import TypeVar
 
 from gossipcache.errors import Interrupted, ProtocolError
@@ -31,6 +33,7 @@ class SenderChannel:
     def __init__(self) -> None:
         self._inbox: queue.SimpleQueue[Message] = queue.SimpleQueue()
         self._send_lock = threading.Lock()
+        self._exit_lock = threading.Lock()
         self.send(messages.Hello())
         threading.Thread(target=self._read_messages, daemon=True).start()
         threading.Thread(target=self._send_heartbeats, daemon=True).start()
@@ -40,6 +43,21 @@ class SenderChannel:
         with self._send_lock, suppress(OSError):  # The reader notices that the sender is gone.
             while data:
                 data = data[os.write(_STDOUT, data) :]
+
+    def warn(self, message: str, hint: str | None = None) -> None:
+        """Show a warning to the sender's user."""
+        text = f"{message}; {hint}" if hint else message
+        self.send(messages.Warn(messages.fit_text(text)))
+
+    @contextmanager
+    def defer_exit(self) -> Iterator[None]:
+        """Let the block finish even if the sender is lost. Its waits must all be bounded."""
+        handler = signal.signal(signal.SIGHUP, lambda _number, _frame: None)
+        try:
+            with self._exit_lock:
+                yield
+        finally:
+            signal.signal(signal.SIGHUP, handler)
 
     def receive(self, *kinds: type[M]) -> M:
         """Return the next message. A sender that is gone counts as having sent `Finish`.
@@ -62,7 +80,8 @@ class SenderChannel:
         self._deliver(messages.Finish())
         # The main thread may be hashing a large file, or waiting for a disk.
         time.sleep(EXIT_TIMEOUT_S)
-        os._exit(Interrupted.exit_code)
+        with self._exit_lock:
+            os._exit(Interrupted.exit_code)
 
     def _read_before_timeout(self) -> bytes:
         is_readable, _, _ = select.select([_STDIN], [], [], messages.SILENCE_TIMEOUT_S)

@@ -5,8 +5,10 @@ from __future__ import annotations
 import json
 import os
 import shutil
+import signal
 import subprocess
 import sys
+import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -17,6 +19,7 @@ import gossipcache
 from gossipcache.admin.lifecycle import stop_node
 from gossipcache.errors import NotPermitted, PartialFailure, UnsupportedVersion, UsageError
 from gossipcache.home.directory import Home
+from gossipcache.ssh.channel import EXIT_TIMEOUT_S
 from gossipcache.system.build import BUILDS_DIRECTORY
 from tests.admin.test_boot import CRONTAB_SCRIPT
 from tests.fakes.hosts import FakeHosts
@@ -31,7 +34,7 @@ class Lab:
         self.root = hosts.a.parent
         self.homes = {name: Home(self.root / name / "node") for name in ("here", "a", "b")}
         self.source = Path(gossipcache.__file__).parent.parent
-        self._rsh = hosts.rsh
+        self.rsh = hosts.rsh
         hosts.provide_command("loginctl", "exit 1")
         hosts.provide_command("crontab", CRONTAB_SCRIPT)
         for name, home in self.homes.items():
@@ -39,20 +42,26 @@ class Lab:
             home.config_path.write_text(f'name = "{name}"\nlisten = "127.0.0.1:0"\n')
             (self.root / name / "profile").write_text(f"export GOSSIPCACHE_HOME={home.path}")
 
-    def run(self, machine: str, *arguments: str) -> subprocess.CompletedProcess[str]:
+    def start(self, machine: str, *arguments: str) -> subprocess.Popen[str]:
         environment = os.environ | {
             "HOME": str(self.root / machine),
             "GOSSIPCACHE_HOME": str(self.homes[machine].path),
             "PATH": f"{self.root}/bin:{os.environ['PATH']}",
         }
         command = [sys.executable, "-m", "gossipcache", *arguments]
-        return subprocess.run(
-            command, env=environment, cwd=self.source, capture_output=True, text=True, check=False
+        pipe = subprocess.PIPE
+        return subprocess.Popen(
+            command, env=environment, cwd=self.source, stdout=pipe, stderr=pipe, text=True
         )
+
+    def run(self, machine: str, *arguments: str) -> subprocess.CompletedProcess[str]:
+        with self.start(machine, *arguments) as process:
+            stdout, stderr = process.communicate()
+        return subprocess.CompletedProcess(arguments, process.returncode, stdout, stderr)
 
     def add_and_report(self, *arguments: str, exit_code: int | None = 0) -> list[dict[str, Any]]:
         """Return the status of each host."""
-        result = self.run("here", "cluster", "add", "--json", "--rsh", self._rsh, *arguments)
+        result = self.run("here", "cluster", "add", "--json", "--rsh", self.rsh, *arguments)
         assert exit_code in (result.returncode, None), result.stderr
         return list(json.loads(result.stdout)["hosts"])
 
@@ -121,7 +130,38 @@ def test_add_only_warns_when_host_cannot_start_at_boot(lab: Lab) -> None:
     (lab.root / "bin/crontab").write_text("#!/bin/sh\nexit 1")
     rows = lab.add_and_report("a", "b")
     assert [(row["state"], row["boot_method"]) for row in rows] == [("joined", None)] * 2
-    assert all(row["warning"] for row in rows)
+    assert all(row["warnings"] for row in rows)
+
+
+def test_add_shows_every_warning_of_every_host_even_if_it_fails(lab: Lab) -> None:
+    lab.homes["a"].ensure_node_key_seed()
+    lab.homes["a"].key_path.chmod(0o644)  # The home warns about this through the log.
+    (lab.root / "bin/crontab").write_text("#!/bin/sh\nexit 1")
+    (lab.root / "b/.local").write_text("")  # No command can be written there.
+    with open(lab.root / "b/profile", "a") as profile:
+        profile.write("\nexport SHELL=/bin/false")
+
+    result = lab.run("here", "cluster", "add", "--rsh", lab.rsh, "a", "b")
+
+    assert result.returncode == PartialFailure.exit_code
+    assert f"warning: a: {lab.homes['a'].key_path}" in result.stderr
+    for host in "ab":
+        assert f"warning: {host}: cannot start the node at boot" in result.stderr
+
+
+def test_join_finishes_when_sender_is_lost(lab: Lab) -> None:
+    lab.run("here", "cluster", "init")
+    os.mkfifo(lab.root / "a/asked")
+    slow_loginctl = f"#!/bin/sh\necho >~/asked; rm ~/asked; sleep {EXIT_TIMEOUT_S + 1}; exit 1"
+    (lab.root / "bin/loginctl").write_text(slow_loginctl)
+    with lab.start("here", "cluster", "add", "--rsh", lab.rsh, "a") as sender:
+        (lab.root / "a/asked").read_text()
+        sender.send_signal(signal.SIGKILL)
+
+    deadline = time.monotonic() + 60
+    while not (lab.root / "a/crontab").exists():
+        assert time.monotonic() < deadline
+        time.sleep(0.1)
 
 
 def test_add_upgrades_members_and_keeps_their_files(lab: Lab) -> None:

@@ -107,7 +107,7 @@ def test_enabled_node_starts_at_boot_unless_drained(run: RunCli, home: Home, cro
 def test_boot_creates_no_home_when_it_is_missing(
     run: RunCli, home: Home, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("gossipcache.cli.node.BOOT_TIMEOUT_S", 0.0)
+    monkeypatch.setattr("gossipcache.admin.lifecycle.BOOT_TIMEOUT_S", 0.0)
     assert run("node", "boot").code == NotFound.exit_code
     assert not home.path.exists()
 
@@ -123,6 +123,6 @@ def test_boot_waits_until_address_exists(
         home.config_path.write_text('listen = "127.0.0.1:0"')
 
     clock = SimpleNamespace(monotonic=time.monotonic, sleep=assign_address)
-    monkeypatch.setattr("gossipcache.cli.node.time", clock)
+    monkeypatch.setattr("gossipcache.admin.lifecycle.time", clock)
     assert run("node", "boot").code == 0
     assert home.is_locked()
