@@ -110,9 +110,11 @@ docs: $(VENV)/.installed-dev
 	$(BIN)/python $(INSTALL) $(LOCKED) -e '.[docs]'
 	$(BIN)/python -m sphinx -q -W --keep-going docs build/docs
 
+# Requires ShellCheck. On Debian: apt install shellcheck
 lint: $(VENV)/.installed-dev
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
+	shellcheck --external-sources --source-path=SCRIPTDIR .ci/run gossipcache/ssh/scripts/*.sh
 
 types: $(VENV)/.installed-dev
 	$(BIN)/mypy

@@ -10,8 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from gossipcache.admin.local_home import WarningCallback
-from gossipcache.ssh.launcher import format_build_path
-from gossipcache.system.build import is_copy, protect_copy
+from gossipcache.system.build import BUILDS_DIRECTORY, compute_build_id, is_copy, protect_copy
 
 LOGIN_TIMEOUT_S = 15.0
 _COMMAND_HEADER = b"#!/bin/sh\n# Written by 'gossipcache cluster add'.\n"
@@ -70,7 +69,8 @@ def _write_command(path: Path) -> None:
     command = shlex.join([sys.executable, "-P", "-m", "gossipcache"])
     if is_copy():
         protect_copy("member")
-        command = f"{format_build_path()}/bin/gossipcache"
+        # Hosts of different architectures may share the script.
+        command = f'"$HOME/{BUILDS_DIRECTORY}/{compute_build_id()}-$(uname -m)"/bin/gossipcache'
     path.parent.mkdir(0o755, parents=True, exist_ok=True)
     # Hosts that share the directory may write at the same time.
     draft = path.with_name(f".gossipcache-{os.urandom(8).hex()}")

@@ -29,6 +29,7 @@ from pathlib import Path
 
 from gossipcache.errors import UnsupportedVersion
 from gossipcache.model.version import __version__
+from gossipcache.ssh.shell import read_script
 
 _PACKAGE = Path(__file__).parent.parent
 _GZIP_MEMBER_BYTES = 4 * 2**20
@@ -43,50 +44,12 @@ _LAZY_NUMPY_PATH = re.compile(r"numpy/(f2py|fft|random)/")
 _GLIBC_NAME = re.compile(r"ld-|lib(c|m|dl|rt|util|pthread|resolv)\.so")
 _SYSTEM_PATH = re.compile(r"/($|(usr|lib|lib64)(/|$))")
 """Only root can write there, on any host."""
-_PYTHON_SCRIPT = """\
-#!/bin/sh
-root=${{0%/*}}/..
-# The newer glibc runs the code of both machines, including the host's name service modules.
-version=$(getconf GNU_LIBC_VERSION 2>/dev/null)
-if [ "${{version#*.}}" -ge {glibc_minor} ] 2>/dev/null; then
-    for loader in /lib64/{loader} /lib/{loader}; do
-        [ -x $loader ] && exec $loader --library-path "$root/lib" "$root/libexec/python" "$@"
-    done
-fi
-exec "$root/libc/{loader}" --library-path "$root/libc:$root/lib" "$root/libexec/python" "$@"
-"""
 _SEARCH_PATH = "../stdlib\n../stdlib/lib-dynload\n../packages\nimport site\n"
 """A `._pth` file, which spares us variables that child processes would inherit."""
 _SITECUSTOMIZE = """\
 import os, sys
 sys.prefix = sys.exec_prefix = os.path.abspath(__file__ + "/../..")
 sys.executable = sys.prefix + "/bin/python"
-"""
-_COMMAND_SCRIPT = '#!/bin/sh\nexec "${0%/*}/python" -I -m gossipcache "$@"\n'
-_SETUP_SCRIPT = """\
-#!/bin/sh
-set -e
-export PATH="$PATH:$HOME/.local/bin" UV_NO_WRAP=1
-wanted='--quiet --only-binary :all: --requirement requirements.txt --constraint constraints.txt'
-is_usable='import sys, ensurepip; sys.exit(sys.version_info < (3, 11))'
-if command -v uv; then
-    uv venv --no-project --allow-existing --python '>=3.11' .
-    uv pip install --python bin/python $wanted
-else
-    # RHEL and Ubuntu keep `python3` old, and install later versions beside it. The newest is the
-    # most likely to have wheels for our versions.
-    for python in python3.14 python3.13 python3.12 python3 python3.11 ''; do
-        [ "$python" ] || { echo 'it has neither uv nor Python 3.11 or newer with venv'; exit 1; }
-        "$python" -I -c "$is_usable" 2>/dev/null && break
-    done
-    "$python" -I -m venv .
-    log=$(bin/python -I -m pip install --disable-pip-version-check --no-compile $wanted 2>&1) || {
-        # The last line of pip is only a link to its manual.
-        echo "$(bin/python --version): $(echo "$log" | grep -m 1 ^ERROR)"
-        exit 1
-    }
-fi
-echo ../../../packages >"$(echo lib/python*/site-packages)/gossipcache.pth"
 """
 _PROJECT_TEMPLATE = """\
 [build-system]
@@ -122,7 +85,8 @@ def pack_runtime() -> bytes:
     _disable_prefixes(files, prefixes)
     glibc_minor = str(os.confstr("CS_GNU_LIBC_VERSION")).split(".")[1]
     scripts = {
-        "bin/python": _PYTHON_SCRIPT.format(loader=loaders[0], glibc_minor=glibc_minor),
+        "bin/python": read_script("python.sh"),
+        "libc/version": f"{loaders[0]} {glibc_minor}\n",
         "libexec/python._pth": _SEARCH_PATH,
         "stdlib/sitecustomize.py": _SITECUSTOMIZE,
     }
@@ -136,7 +100,7 @@ def pack_source() -> bytes:
     scripts = {
         "requirements.txt": "\n".join(_list_requirements()),
         "constraints.txt": "\n".join(pins),
-        "setup": _SETUP_SCRIPT,
+        "setup": read_script("setup.sh"),
     }
     return _pack(_collect_own_files(scripts))
 
@@ -158,7 +122,8 @@ def _collect_own_files(scripts: Mapping[str, str]) -> dict[str, bytes]:
     """Return our package and its command, along with `scripts`."""
     dependencies = json.dumps(_list_requirements())
     project = _PROJECT_TEMPLATE.format(version=__version__, dependencies=dependencies)
-    texts = {"bin/gossipcache": _COMMAND_SCRIPT, "packages/pyproject.toml": project, **scripts}
+    command = read_script("gossipcache.sh")
+    texts = {"bin/gossipcache": command, "packages/pyproject.toml": project, **scripts}
     # An editable installation does not record its files, so we have to look for them.
     package = _read_files(_list_files(_PACKAGE, "packages/gossipcache/"))
     return package | {name: text.encode() for name, text in texts.items()}

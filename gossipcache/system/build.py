@@ -2,6 +2,7 @@
 
 import os
 import sys
+from collections.abc import Iterator
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
@@ -10,16 +11,27 @@ from blake3 import blake3
 
 BUILDS_DIRECTORY = ".local/share/gossipcache-builds"
 """Where `send` and `cluster add` put their copies, below a host's home directory."""
+_SOURCE_SUFFIXES = (".py", ".sh")
 
 
 @cache
 def compute_build_id() -> str:
     """Return a hash of the package's source, because different builds may share a version."""
-    package, hasher = Path(__file__).parent.parent, blake3()
-    for path in sorted(package.rglob("*.py")):
-        hasher.update(blake3(bytes(path.relative_to(package))).digest())
-        hasher.update(blake3(path.read_bytes()).digest())
+    package, hasher = str(Path(__file__).parent.parent), blake3()
+    for path in sorted(_list_source_files(package)):
+        hasher.update(blake3(os.fsencode(path.removeprefix(package))).digest())
+        with open(path, "rb", buffering=0) as file:
+            hasher.update(blake3(file.read()).digest())
     return hasher.hexdigest(8)
+
+
+def _list_source_files(directory: str) -> Iterator[str]:
+    with os.scandir(directory) as entries:
+        for entry in entries:
+            if entry.name.endswith(_SOURCE_SUFFIXES):
+                yield entry.path
+            elif entry.is_dir() and entry.name != "__pycache__":
+                yield from _list_source_files(entry.path)
 
 
 def is_copy() -> bool:

@@ -1,0 +1,84 @@
+# shellcheck shell=sh
+# Install the archive on stdin, and remove old copies. The end of stdin cancels the installation.
+#
+# Arguments: the copy (see environment.sh), the size of the archive in bytes, and the architecture
+# that it needs or nothing.
+set -e
+. ./environment.sh
+size=$1
+architecture=$2
+builds=${build%/*}
+
+# This exit status tells install.py that another kind of archive may work.
+unusable=102
+
+# Argument: a copy. The imports also compile what the first command needs, so we use two cores.
+can_start() {
+    "$1/bin/python" -I -c "import numpy, gossipcache.sending.host.receiver" &
+    other=$!
+    "$1/bin/python" -I -c "import gossipcache.daemon.process"
+    result=$?
+    wait $other && [ $result = 0 ]
+}
+
+is_intact() {
+    "$build/bin/gossipcache" --version | grep -q . && can_start "$build"
+}
+
+# Argument: a copy. Lists the symlinks that protect it; see `system.build.protect_copy`.
+list_users() {
+    # shellcheck disable=SC2010
+    ls -l "$builds" | grep -F -- "-> ${1##*/}"
+}
+
+if [ "$architecture" ] && [ "$architecture" != "$(uname -m)" ]; then
+    echo "it is $(uname -m)" >&2
+    exit $unusable
+fi
+umask go-w
+mkdir -p "$builds"
+# A host that shares the directory may have been faster.
+if is_intact 2>/dev/null; then
+    exit
+fi
+
+draft=$(mktemp -d "$builds/draft-XXXXXX")
+# A copy is private, because Python later adds bytecode to it under the user's umask.
+mkdir -m 700 "$draft/new"
+trap 'cd /; rm -rf "$draft"' EXIT
+trap 'exit 1' HUP PIPE TERM
+cd "$draft/new"
+# A link that dies during the upload does not close stdin.
+if ! errors=$(timeout 3600 head -c "$size" | tar xzmof - 2>&1); then
+    # The last complaint of tar is only a summary.
+    echo "$errors" | grep . | head -n 1 >&2
+    exit 1
+fi
+
+# The end of stdin now means that the sender is gone.
+exec 3<&0 </dev/null
+{ cat; kill 0; } <&3 >/dev/null 2>&1 &
+if [ -f setup ]; then
+    sh setup >&2 || exit $unusable
+fi
+can_start "$draft/new" || exit $unusable
+
+# Copies appear and disappear by a rename, so each is complete or absent.
+cd "$builds"
+if [ -e "$build" ] && ! is_intact; then
+    if list_users "$build" | grep -qvF -- "-$(uname -n) ->"; then
+        echo "$build does not start here, but another host uses it" >&2
+        exit $unusable
+    fi
+    mv "$build" "$draft/broken"
+fi
+mv -T "$draft/new" "$build" || [ -d "$build" ]
+
+# launch.sh touches the copy that it starts.
+find . -mindepth 1 -maxdepth 1 -type d -mtime +7 | while read -r old; do
+    case $old in
+        ./draft-*) ;;
+        *) [ -e "$old/packages/pyproject.toml" ] || continue ;;
+    esac
+    list_users "$old" || mv "$old" "$draft" || true
+done
