@@ -5,7 +5,6 @@ from __future__ import annotations
 import fcntl
 import os
 import select
-import shlex
 import socket
 import stat
 import sys
@@ -53,6 +52,7 @@ from gossipcache.errors import (
     from_code,
 )
 from gossipcache.home.directory import absolute_path
+from gossipcache.model.hints import format_command
 from gossipcache.model.ids import encode_task_name
 from gossipcache.model.path_filter import PathFilter
 from gossipcache.model.results import (
@@ -369,8 +369,8 @@ def _check_import_paths(paths: tuple[str, ...], cid: str | None, path_filter: Pa
             # As in `cp SOURCE NAME`, one of two arguments may have been meant as the name.
             existing = list(filter(os.path.lexists, paths))
             if len(paths) == 2 and len(existing) == 1:
-                arguments = shlex.join(("-i", path, *existing))
-                error.hint = f"to use it as the name, run 'gossipcache import {arguments}'"
+                command = format_command("import", *existing, options=("-i", path))
+                error.hint = f"to use it as the name, run {command}"
             raise
         path_filter.check_applicable(path, is_directory=source.is_directory)
 

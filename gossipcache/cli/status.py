@@ -11,6 +11,7 @@ import msgspec
 
 from gossipcache.cli.options import GlobalOptions, format_examples, global_options
 from gossipcache.cli.output import (
+    adapt_to_shell,
     format_address,
     format_fields,
     format_record_health,
@@ -47,7 +48,7 @@ def status_command(options: GlobalOptions, verbose: bool) -> None:
     """
     client = options.connect()
     status = collect_status(client)
-    lines = _format_status(status)
+    lines = _format_status(status, options.home_path)
     node = msgspec.to_builtins(status.node)
     if verbose or options.is_json:
         local = _describe_local_state(options, client)
@@ -85,10 +86,11 @@ def _describe_local_state(options: GlobalOptions, client: ControlClient) -> _Loc
     )
 
 
-def _format_status(status: StatusResult) -> list[str]:
-    lines = [*_format_machines(status), ""]
+def _format_status(status: StatusResult, home: str | None) -> list[str]:
+    lines = [*_format_machines(status, home), ""]
     if status.disk is None:
-        lines.append("disk: cannot be measured in time; run 'gossipcache ls --local'")
+        hint = adapt_to_shell("run 'gossipcache ls --local'", home)
+        lines.append(f"disk: cannot be measured in time; {hint}")
     else:
         lines += format_usage(status.disk)
     lines.append("")
@@ -100,7 +102,7 @@ def _format_status(status: StatusResult) -> list[str]:
     return lines
 
 
-def _format_machines(status: StatusResult) -> list[str]:
+def _format_machines(status: StatusResult, home: str | None) -> list[str]:
     def describe(member: MemberInfo) -> str:
         is_local = member.id == status.node.id
         if is_local and not member.disk_fault:
@@ -113,7 +115,8 @@ def _format_machines(status: StatusResult) -> list[str]:
     rows = [(member.name, format_address(member.address), describe(member)) for member in shown]
     lines = format_table(("MACHINE", "ADDRESS", "STATE"), sorted(rows))
     if len(members) > len(shown):
-        lines.append(f"and {len(members) - len(shown)} more; run 'gossipcache members'")
+        hint = adapt_to_shell("run 'gossipcache members'", home)
+        lines.append(f"and {len(members) - len(shown)} more; {hint}")
     return lines
 
 

@@ -73,7 +73,10 @@ class AccessPolicy:
             )
         if self.tokens is not None:
             return
-        hint = "give the node a file of tokens in gateway.tokens, and use one with write access"
+        hint = (
+            "run 'gossipcache node restart --gateway-tokens FILE' on the gateway's machine, and use"
+            " a token with write access"
+        )
         # The socket table shows the user who runs a proxy, and not the proxy's client.
         if any(name.startswith(_PROXY_HEADER_PREFIXES) for name in exchange.request.headers):
             raise NotPermitted("cannot write through a proxy: the gateway has no tokens", hint)

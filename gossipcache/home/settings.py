@@ -18,6 +18,7 @@ from typing import Any, Literal
 
 from gossipcache.errors import NotPermitted, UnsupportedVersion, UsageError
 from gossipcache.model.config import INTERNAL, NodeConfig, TopLevelConfig
+from gossipcache.model.hints import format_command
 from gossipcache.model.ids import Address, is_ip_address
 from gossipcache.model.setting_types import MAX_NAME_BYTES, AbsolutePath, get_parser, is_number
 from gossipcache.model.units import format_truncated_list
@@ -350,7 +351,7 @@ def _find_spec(key: str, file_name: str = "") -> _SettingSpec:
     matches = difflib.get_close_matches(key, filter(is_public_setting, _SPECS), n=1)
     suggestion = f"did you mean '{matches[0]}'?" if matches else None
     if file_name:
-        hint = suggestion or f"run 'gossipcache config unset {key}'"
+        hint = suggestion or f"run {format_command('config unset', key)}"
         raise UsageError(f"unknown setting in {file_name}: {key}", hint)
     raise UsageError(f"unknown setting: {key}", suggestion or "run 'gossipcache config show'")
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
@@ -14,6 +13,7 @@ from gossipcache.auth.invites import MAX_TOKEN_ADDRESSES
 from gossipcache.auth.trust import TrustStore
 from gossipcache.dht.membership.service import MembershipService
 from gossipcache.errors import GossipcacheError, NodeUnreachable, NotFound, NotPermitted
+from gossipcache.model.hints import format_command
 from gossipcache.model.ids import Address, NodeId, TaskId, format_task_name, parse_node_id
 from gossipcache.model.results import DownloadSource
 from gossipcache.model.timeouts import BULK_RPC_TIMEOUT_S, RPC_TIMEOUT_S
@@ -67,10 +67,8 @@ class Members:
         assert claims is not None
         trust.authorize(claims)  # A revoked node gets that as the reason.
         prefixes = " or ".join(map(repr, trust.list_prefixes(me)))
-        hint = (
-            "run the command on a trusted member, or join again with an invite that may write"
-            f" {task.cid!r}"
-        )
+        invite = format_command("cluster invite", options=("--write", task.cid))
+        hint = f"run the command on a trusted member, or run {invite} there and join again"
         if publisher is not None and trust.may_write(me, task.cid, None):
             cause = f"{self.get_name(publisher)} published it, and this node is not trusted"
             hint = "run the command on that machine, or on a trusted member"
@@ -146,7 +144,7 @@ class Members:
     def describe_offline(self, nodes: Sequence[NodeId]) -> tuple[str, str]:
         """Return the names of schedulers that count as offline, and how to get them back."""
         names = list(map(self.get_name, nodes))
-        hint = f"start them, or run 'gossipcache cluster forget {shlex.join(names)}'"
+        hint = f"start them, or run {format_command('cluster forget', *names)}"
         is_rejoining = trio.current_time() < self._started_at + REJOIN_PERIOD_S
         if is_rejoining and set(nodes) & set(self._membership.list_unseen()):
             hint = "this node has just started; wait for the other machines, or start them"

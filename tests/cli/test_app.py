@@ -112,18 +112,23 @@ def test_output_is_text_unless_json_is_requested(run: RunCli, daemon: EmbeddedDa
     ("line", "suggestion"),
     [
         ("exprot x", "export"),
-        ("node strat", "start"),
+        ("node strat", "node start"),
+        ("node status", "status"),
+        ("node list", "members"),
+        ("cluster join", "join"),
+        ("invite", "cluster invite"),
         ("ls --locl", "--local"),
         ("export x -o y", "-O"),
         ("delete x --froce", "--force"),
     ],
 )
 def test_misspelled_command_or_option_gets_suggestion(
-    run: RunCli, line: str, suggestion: str
+    run: RunCli, home: Home, line: str, suggestion: str
 ) -> None:
     result = run(*line.split())
     assert result.code == 2
-    assert repr(suggestion) in result.err.partition("hint:")[2]
+    without_prefix = result.err.replace(f"gossipcache --home {home.path} ", "")
+    assert repr(suggestion) in without_prefix.partition("hint:")[2]
 
 
 def test_unknown_option_gets_no_suggestion_when_none_is_similar(run: RunCli) -> None:

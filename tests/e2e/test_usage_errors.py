@@ -46,8 +46,8 @@ MISTAKES = [
     ("export plain -o out", 2, "did you mean '-O'?"),
     ("ls nothing", 0, "no files starting with 'nothing'"),
     # Commands
-    ("get plain", 2, "did you mean 'export'?"),
-    ("exprot plain", 2, "did you mean 'export'?"),
+    ("get plain", 2, " export'?"),
+    ("exprot plain", 2, " export'?"),
     ("send weights.bin", 2, "--to HOST:DIR"),
     ("send weights.bin --to /data", 2, "--hosts A,B"),
     # Nodes

@@ -129,6 +129,17 @@ function versions(all) {
     h("span", { class: "number" }, age(one.at, " ago")), one.digest ? h("code", {}, one.digest) : null)))];
 }
 
+function quoteForShell(word) {
+  return /^[\w@%+=:,./-]+$/.test(word) ? word : `'${word.replaceAll("'", `'"'"'`)}'`;
+}
+
+function formatListCommand(task) {
+  const words = ["gossipcache", "ls", "--files"];
+  if (task.tag) words.push("-t", task.tag);
+  if (task.cid.startsWith("-")) words.push("--");
+  return `'${[...words, task.cid].map(quoteForShell).join(" ")}'`;
+}
+
 function files(task) {
   if (task?.kind !== "tree") return [];
   if (listing.digest !== task.digest) return [h("h3", {}, "Files"), h("button", { "data-do": "list", "data-key": "list" }, "List files")];
@@ -137,5 +148,5 @@ function files(task) {
   return [h("h3", {}, `Files (${listing.files.length.toLocaleString("en")})`),
     h("ul", { class: "files" }, ...listing.files.slice(0, MAX_FILES).map(({ path, size }) => h("li", { "data-key": path },
       h("button", { "data-do": "save", "data-path": path }, name(path)), h("span", { class: "number" }, bytes(size))))),
-    hidden > 0 ? h("p", { class: "faint" }, `To list the other ${hidden.toLocaleString("en")}, run 'gossipcache ls NAME --files'.`) : null];
+    hidden > 0 ? h("p", { class: "faint" }, `To list the other ${hidden.toLocaleString("en")}, run ${formatListCommand(task)}.`) : null];
 }

@@ -21,6 +21,7 @@ from gossipcache.auth.invites import (
 from gossipcache.auth.trust import hash_root_certificate
 from gossipcache.dht.membership.service import MembershipService
 from gossipcache.errors import NotFound, NotPermitted, UsageError
+from gossipcache.model.hints import format_command
 from gossipcache.model.ids import Address, NodeId, is_invite_id
 from gossipcache.model.results import ClusterInfo, GrantInfo, InviteInfo, NamedNode
 from gossipcache.node.audit import AuditLog
@@ -172,7 +173,8 @@ class ClusterAdmin:
     def _check_node_revocable(self, node: NodeId, name: str) -> None:
         """Raise an error unless `node` is known not to be trusted."""
         trust = self.policy.trust
-        recover = f"run 'gossipcache cluster recover FILE --without {name}' with the recovery file"
+        command = format_command("cluster recover FILE", options=("--without", name))
+        recover = f"run {command} with the recovery file"
         if trust.is_trusted(node):
             raise NotPermitted(
                 f"cannot revoke {name}: it is trusted, so it holds the signing key"

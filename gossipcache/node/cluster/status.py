@@ -127,7 +127,7 @@ class StatusReporter:
                 list(self.replay_failures.values()), MAX_NAMES_IN_MESSAGE
             )
             message = f"cannot publish changes that only this machine has: {listed}"
-            hint = "import them again, or delete them with `local` and `force`"
+            hint = "import them again, or drop each with 'gossipcache delete --local --force NAME'"
             problems.append(ErrorReport(Conflict.code, message, hint))
         return tuple(problems)
 

@@ -443,6 +443,6 @@ def test_delete_says_how_to_free_row_that_is_not_name(local: bool) -> None:
         request = make_delete_request(description, local=local)
         with pytest.raises(EntryNotFound) as refusal:
             await world.run_on_node("n0", lambda node: node.delete(request, or_mirrored=True))
-        assert "Cache.gc" in refusal.value.hint
+        assert "gossipcache gc --all" in refusal.value.hint
 
     run_in_cluster(test, nodes=1)
