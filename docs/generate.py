@@ -53,6 +53,11 @@ def render_cli() -> str:
         *_render_options(cli, exclude=("--version", "--help")),
         "- `-h, --help`: Show help for the command.",
         "",
+        "## Durations",
+        "",
+        "A `DURATION` is one or more numbers, each with the unit `ms`, `s`, `m`, `h` or `d`:",
+        "`500ms`, `1.5h` or `1m30s`. Settings use the same notation.",
+        "",
         *_render_exit_codes(),
     ]
     root = click.Context(cli, info_name="gossipcache")

@@ -85,14 +85,20 @@ def validate_rate(rate: float) -> int:
 
 
 def parse_duration(text: str) -> float:
-    """Parse a duration such as `500ms`, `30s`, `10m`, `2h` or `7d` into seconds.
+    """Parse a duration such as `500ms`, `30s`, `1.5h`, `7d` or `1m30s` into seconds.
 
     A bare number means seconds. Raises `UsageError` for invalid input or more than 100 years.
     """
-    value = _parse_quantity(text, _SECONDS_PER_UNIT)
-    if value is None or value > _MAX_DURATION_S:
-        raise UsageError(f"invalid duration: {text!r}", "use a number and a unit, such as 30s")
-    return value
+    # The number after a unit starts a new term only if it has a unit too: `1h30` is ambiguous.
+    terms = re.split(r"(?<=[A-Za-z])(?=[0-9.]+[A-Za-z])", text)
+    total_s = 0.0
+    for term in terms:
+        seconds = _parse_quantity(term, _SECONDS_PER_UNIT)
+        if seconds is None or total_s + seconds > _MAX_DURATION_S:
+            hint = "use a number and a unit, such as 30s or 1h30m"
+            raise UsageError(f"invalid duration: {text!r}", hint)
+        total_s += seconds
+    return total_s
 
 
 def parse_duration_with_unit(text: str) -> float:

@@ -5,7 +5,13 @@ from __future__ import annotations
 import pytest
 
 from gossipcache.errors import UsageError
-from gossipcache.model.units import format_time, format_utc, parse_rate, parse_size_or_percentage
+from gossipcache.model.units import (
+    format_time,
+    format_utc,
+    parse_duration,
+    parse_rate,
+    parse_size_or_percentage,
+)
 
 NOW = 1_800_000_000.0
 
@@ -45,3 +51,17 @@ def test_parse_size_or_percentage_returns_bytes_or_fraction(
 def test_parse_size_or_percentage_rejects_invalid_text(text: str) -> None:
     with pytest.raises(UsageError):
         parse_size_or_percentage(text)
+
+
+@pytest.mark.parametrize(
+    ("text", "seconds"),
+    [("30", 30), ("500ms", 0.5), ("1.5h", 5400), ("1h30m", 5400), ("1m30s500ms", 90.5)],
+)
+def test_parse_duration_adds_its_terms(text: str, seconds: float) -> None:
+    assert parse_duration(text) == seconds
+
+
+@pytest.mark.parametrize("text", ["", "1h30", "1h-30m", "1e3s", "h30m", "36500d1s"])
+def test_parse_duration_rejects_invalid_text(text: str) -> None:
+    with pytest.raises(UsageError):
+        parse_duration(text)
