@@ -143,7 +143,7 @@ class _Cluster:
     def read_patch_size(self) -> int:
         """Return the smallest payload that a follower downloaded for the current version."""
         listings = [node.run_command("pin", "--list") for node in self.nodes[1:]]
-        return min(int(cast(Any, listing["tasks"])[0]["network_bytes"]) for listing in listings)
+        return min(int(cast(Any, listing["entries"])[0]["network_bytes"]) for listing in listings)
 
     def time_import(self, source: Path) -> Sample:
         """Time an import that nobody follows, so that no download competes for the CPUs.

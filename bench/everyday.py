@@ -119,7 +119,7 @@ class Testbed:
         """Remove the outputs and the cached copies, so that the next run transfers everything."""
         for output in self.outputs:
             subprocess.run(["rm", "-rf", output], check=True)
-        if self.nodes[0].run_command("ls", "--local")["tasks"]:
+        if self.nodes[0].run_command("ls", "--local")["entries"]:
             forget_entry(self.nodes, _NAME)
 
     def reset_after(self, run: Callable[[Path], Sample], source: Path) -> Contender:

@@ -137,7 +137,7 @@ def _get_status(node: NodeProcess, key: str) -> int:
 
 
 def _count_tasks(*nodes: NodeProcess) -> int:
-    return sum(_get_status(node, "tasks") for node in nodes)
+    return sum(_get_status(node, "entries") for node in nodes)
 
 
 def _import_tasks(node: NodeProcess, source: Path, count: int) -> None:
@@ -195,7 +195,7 @@ def _measure_idle_percent(nodes: Sequence[NodeProcess]) -> float:
 def _time_first_page(node: NodeProcess) -> float:
     started = time.perf_counter()
     with closing(ControlClient(Home(node.home))) as client:
-        if not next(client.iter_cluster_task_pages()).tasks:
+        if not next(client.iter_cluster_task_pages()).entries:
             raise RuntimeError("the first page of the listing is empty")
     return time.perf_counter() - started
 

@@ -85,11 +85,11 @@ def measure_local_import_export(job: BenchmarkParams) -> Report:
 
 def _time_import(node: NodeProcess, command: list[str]) -> Sample:
     sample = time_commands([node], [command])
-    tasks = node.run_command("ls", "--local")["tasks"]
+    tasks = node.run_command("ls", "--local")["entries"]
     assert isinstance(tasks, list)
     for task in tasks:
-        if task["cid"] != "bench":
-            node.run_command("delete", "-i", task["cid"])
+        if task["name"] != "bench":
+            node.run_command("delete", "-i", task["name"])
     return sample
 
 

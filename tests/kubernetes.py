@@ -298,7 +298,7 @@ def test_rolling_update_keeps_identities_and_moves_no_replicated_file(
 
     def describe_nodes() -> list[tuple[str, int]]:
         statuses = (gossipcache(pod, "status")["node"] for pod in pods)
-        return [(status["id"], status["tasks"]) for status in statuses]
+        return [(status["id"], status["entries"]) for status in statuses]
 
     def are_files_announced() -> bool:
         holders = (gossipcache(pods[0], "stat", source.name)["holders"] for source in sources)

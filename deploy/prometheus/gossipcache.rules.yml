@@ -50,7 +50,7 @@ groups:
           runbook: docs/how-to/respond-to-alerts.md#gossipcachetoofewschedulers
 
       - alert: GossipcacheCopiesMissing
-        expr: sum by (job) (gossipcache_tasks_under_replicated) > 0
+        expr: sum by (job) (gossipcache_entries_under_replicated) > 0
         for: 30m
         labels: {severity: warning}
         annotations:

@@ -186,7 +186,7 @@ def iter_tasks_briefly(client: ControlClient) -> Iterator[ClusterEntry]:
     deadline = time.monotonic() + SOLE_COPY_SEARCH_TIMEOUT_S
     with suppress(GossipcacheError):
         for page in client.iter_cluster_task_pages():
-            yield from page.tasks
+            yield from page.entries
             if time.monotonic() > deadline:
                 return
 

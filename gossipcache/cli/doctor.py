@@ -37,6 +37,7 @@ from gossipcache.model.results import NodeStatus, ProbedNode
 from gossipcache.model.units import format_size, format_time
 from gossipcache.model.version import __version__
 from gossipcache.requests import (
+    NAME_FLAGS,
     ClocksRequest,
     ContentRequest,
     DeleteRequest,
@@ -68,7 +69,10 @@ TEST_FILE_TTL_S = 60.0
 
 @click.command("doctor", epilog=format_examples("doctor"))
 @click.option(
-    "-i", "--cid", metavar="NAME", help="Also check this file's copies and its last failed export."
+    *NAME_FLAGS.split(),
+    "cid",
+    metavar="NAME",
+    help="Also check this file's copies and its last failed export.",
 )
 @request_options(TaskQuery, "tag")
 @global_options
@@ -344,7 +348,7 @@ def _diagnose_task(client: ControlClient, task: TaskQuery) -> Iterator[DoctorFin
         complete.update(holder.node for holder in found.holders if holder.complete)
         return f"{format_size(found.size)}, {found.digest}"
 
-    yield _run_check(f"task {task.cid}", stat)
+    yield _run_check(f"entry {task.cid}", stat)
     try:
         response = client.send(DiagnosisRequest(task), timeout_s=ROUND_TRIP_TIMEOUT_S)
     except GossipcacheError as error:

@@ -51,7 +51,7 @@ INITIAL_BACKOFF_S, MAX_BACKOFF_S = 1.0, 30.0
     "--exec",
     "command",
     metavar="CMD",
-    help="Shell command to run for each version, with $CID, $TAG, $VERSION and $DIGEST set.",
+    help="Shell command to run for each version, with $NAME, $TAG, $VERSION and $DIGEST set.",
 )
 @no_start_option
 @global_options
@@ -79,7 +79,7 @@ def follow_command(
             version = client.wait_for_version(task, handled)
             if version != printed:
                 render = partial(map, _format_version, [version])
-                options.print_result(version, render, cid=task.cid, tag=task.tag)
+                options.print_result(version, render, name=task.cid, tag=task.tag)
                 printed = version
             # The name may move again meanwhile, so CMD gets the version that is really in PATH.
             content = version if request is None else _try_export(options, client, request, version)
@@ -149,7 +149,7 @@ def _try_export(
 def _run_command(
     options: GlobalOptions, command: str, task: TaskQuery, content: EntryVersion | ExportResult
 ) -> None:
-    variables = {"CID": task.cid, "TAG": task.tag}
+    variables = {"NAME": task.cid, "TAG": task.tag}
     variables |= {"VERSION": str(content.version), "DIGEST": content.digest}
     process = subprocess.run(["/bin/sh", "-c", command], env=os.environ | variables, check=False)
     if process.returncode:

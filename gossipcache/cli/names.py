@@ -22,7 +22,7 @@ from gossipcache.requests import CopyRequest, RollbackRequest, TaskQuery
 
 _copy_options = combine_decorators(
     click.argument("source", metavar="SRC"),
-    click.argument("to_cid", metavar="DST"),
+    click.argument("to_name", metavar="DST"),
     click.option("-t", "--tag", default="", metavar="TAG", help="Tag of SRC."),
     request_options(CopyRequest),
     no_start_option,

@@ -239,7 +239,9 @@ def print_beside_content(
     metavar="N",
     help="With --prefix, keep the N most recently written entries.",
 )
-@click.option("--dry-run", is_flag=True, help="With --prefix, only show what would be deleted.")
+@click.option(
+    "-n", "--dry-run", is_flag=True, help="With --prefix, only show what would be deleted."
+)
 @request_options(DeleteRequest)
 @yes_option
 @no_start_option

@@ -29,7 +29,7 @@ from gossipcache.client.exports import (
 from gossipcache.client.once import get_or_create, save_private_result
 from gossipcache.errors import GossipcacheError, UsageError
 from gossipcache.model.results import ExportResult
-from gossipcache.requests import ExportRequest, ImportRequest, TaskQuery
+from gossipcache.requests import NAME_FLAGS, ExportRequest, ImportRequest, TaskQuery
 
 OUTPUT_VARIABLE = "GOSSIPCACHE_OUTPUT"
 PLACEHOLDER_PATTERN = r"([\w-]+=)?\{\}"
@@ -41,7 +41,7 @@ PLACEHOLDER_PATTERN = r"([\w-]+=)?\{\}"
     context_settings={"allow_interspersed_args": False},
     epilog=format_examples('once -i data/train -O train.tar -- curl -fo {} "$URL"'),
 )
-@click.option("-i", "--cid", metavar="NAME", required=True, help="Name of the file.")
+@click.option(*NAME_FLAGS.split(), "cid", metavar="NAME", required=True, help="Name of the file.")
 @click.option("-O", "--output", "target", metavar="PATH", required=True, help="Where to save it.")
 @request_options(ImportRequest, "tag", "ttl_s", "copies", "times")
 @request_options(ExportRequest, "overwrite", "timeout_s")

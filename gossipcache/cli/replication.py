@@ -76,7 +76,7 @@ def pin_command(
         pins = options.connect().send(PinsRequest())
         header = ("NAME", "TAG", "STATE", "SIZE", "DIGEST")
         options.print_result(
-            {"tasks": pins}, lambda: format_table(header, map(_format_pin_row, pins))
+            {"entries": pins}, lambda: format_table(header, map(_format_pin_row, pins))
         )
         return
     if task is None:

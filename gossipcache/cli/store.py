@@ -80,8 +80,8 @@ def _print_usage(options: GlobalOptions, client: ControlClient, prefix: str) -> 
     header = ("NAME", "TAG", "ON DISK", "REASON", "LAST USED", "EXPIRES")
     total = ("total", "", format_size(sum(row.disk_bytes for row in usage.rows)), "", "", "")
     rows = [*map(_format_usage_row, usage.rows), total]
-    tasks = client.send(LocalListRequest(prefix)) if options.is_json else ()
-    options.print_result(usage, lambda: format_table(header, rows), tasks=tasks)
+    entries = client.send(LocalListRequest(prefix)) if options.is_json else ()
+    options.print_result(usage, lambda: format_table(header, rows), entries=entries)
 
 
 def _print_files(options: GlobalOptions, client: ControlClient, task: TaskQuery) -> None:
@@ -95,11 +95,11 @@ def _print_files(options: GlobalOptions, client: ControlClient, task: TaskQuery)
 def _print_cluster_listing(options: GlobalOptions, listing: ClusterTasks, prefix: str) -> None:
     header = ("NAME", "TAG", "SIZE", "COPIES", "NODES", "AGE", "PUBLISHER")
     now = time.time()
-    if not listing.tasks:
+    if not listing.entries:
         options.notify(f"no files starting with {prefix!r}" if prefix else "no files")
     options.print_result(
-        {"tasks": listing.tasks, "silent": listing.silent},
-        lambda: format_table(header, (_format_cluster_row(task, now) for task in listing.tasks)),
+        {"entries": listing.entries, "silent": listing.silent},
+        lambda: format_table(header, (_format_cluster_row(task, now) for task in listing.entries)),
     )
     unreachable = [node.name for node in listing.silent]
     if unreachable:

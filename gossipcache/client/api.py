@@ -178,7 +178,7 @@ class ControlClient:
         pages = list(self.iter_cluster_task_pages(prefix))
         silent = {scheduler.node: scheduler for page in pages for scheduler in page.silent}
         return ClusterTasks(
-            tuple(task for page in pages for task in page.tasks),
+            tuple(task for page in pages for task in page.entries),
             tuple(silent.values()),
             degraded=any(page.degraded for page in pages),
         )
@@ -186,9 +186,9 @@ class ControlClient:
     def list_with_mirrored(self, prefix: str) -> ClusterTasks:
         """Like `list_cluster_tasks`, with one more row for each mirrored model, image or bucket."""
         listing = self.list_cluster_tasks(prefix)
-        tasks = [*listing.tasks, *self.send(MirroredRequest(prefix))]
+        tasks = [*listing.entries, *self.send(MirroredRequest(prefix))]
         tasks.sort(key=lambda task: (task.name, task.tag))
-        return msgspec.structs.replace(listing, tasks=tuple(tasks))
+        return msgspec.structs.replace(listing, entries=tuple(tasks))
 
     def iter_cluster_task_pages(self, prefix: str = "") -> Iterator[ClusterTasks]:
         """Yield the pages of `list_cluster_tasks`, requesting each one on demand."""
@@ -404,8 +404,8 @@ class ControlClient:
         """Send `request` to its route. `options` are those of `_send_http`."""
         method, path = request.route.split()
         parameters = self._to_parameters(request)
-        if "{cid}" in path:
-            path = path.format(cid=quote(parameters.pop("cid"), safe=""))
+        if "{name}" in path:
+            path = path.format(name=quote(parameters.pop("name"), safe=""))
         if method in ("POST", "PUT") and "Content-Type" not in headers:
             return self._send_http(method, path, None, parameters, **options)
         return self._send_http(method, path, parameters, content, headers, **options)

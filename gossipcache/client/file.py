@@ -212,7 +212,7 @@ class EntryFile(io.RawIOBase):
         request = replace(self._request, only_if_cached=only_if_cached)
         content = read_range(self._find_node(), request, write, start, stop)
         # The first request resolves the name. Later ones stay with its blob if the name moves.
-        task = replace(request.task, cid=content.cid, blob_id=content.blob_id)
+        task = replace(request.task, cid=content.name, blob_id=content.blob_id)
         self._request = replace(self._request, task=task, path=content.path or None)
         self._size = content.total
         self._last_request_end = self._size if stop is None else stop

@@ -27,7 +27,7 @@ def require_complete(listing: ClusterTasks, prefix: str) -> tuple[ClusterEntry, 
             f"cannot list {prefix!r}: no response from schedulers {names}",
             "run 'gossipcache members' to check their state, then try again",
         )
-    return listing.tasks
+    return listing.entries
 
 
 def plan_deletion(client: ControlClient, prefix: str, keep_last: int) -> PrefixDeleteResult:

@@ -102,8 +102,8 @@ class ControlApi:
 def _find_route(request: HttpRequest) -> tuple[type[Request[Any]], dict[str, str]]:
     """Return the type of `request`, and the parameters in its path."""
     segments, parameters = list(request.path), {}
-    if segments[:2] == ["v1", "tasks"] and len(segments) > 2:
-        parameters["cid"], segments[2] = segments[2], "{cid}"
+    if segments[:2] == ["v1", "entries"] and len(segments) > 2:
+        parameters["name"], segments[2] = segments[2], "{name}"
     # The segments are already decoded, and an escaped slash must not become a separator.
     path = "".join(f"/{segment.replace('/', '%2F')}" for segment in segments)
     request_type = _REQUEST_TYPES.get(f"{request.method} {path}")

@@ -24,11 +24,21 @@ from gossipcache.gateway.objects import check_public_name
 from gossipcache.httpd.exchange import JSON_HEADER, Exchange, HttpRequest
 
 ALLOWED_API_PATHS = frozenset(
-    ("changes", "members", "mirrored", "overview", "ring", "status", "tasks", "transfers", "usage")
+    (
+        "changes",
+        "entries",
+        "members",
+        "mirrored",
+        "overview",
+        "ring",
+        "status",
+        "transfers",
+        "usage",
+    )
 )
 """The control API paths under `/v1/` that the console exposes."""
-ALLOWED_TASK_PATHS = frozenset(((), ("files",), ("history",), ("pin",), ("push",), ("rollback",)))
-"""The paths under `/v1/tasks/{cid}/` that the console exposes."""
+ALLOWED_ENTRY_PATHS = frozenset(((), ("files",), ("history",), ("pin",), ("push",), ("rollback",)))
+"""The paths under `/v1/entries/{name}/` that the console exposes."""
 
 _CONTENT_TYPES = {
     "html": "text/html; charset=utf-8",
@@ -80,7 +90,7 @@ class Console(Frontend):
                 body = json.dumps({"permission": "write" if may_write else "read"})
                 await exchange.respond(200, body.encode(), [JSON_HEADER])
             case ("api", first, *more) if (
-                first in ALLOWED_API_PATHS and tuple(more[1:]) in ALLOWED_TASK_PATHS
+                first in ALLOWED_API_PATHS and tuple(more[1:]) in ALLOWED_ENTRY_PATHS
             ):
                 await self._forward_to_api(exchange, path=("v1", *request.path[2:]))
             case ("save",) if request.method == "POST":
@@ -111,7 +121,7 @@ class Console(Frontend):
         if self.access.tokens is not None:
             token = self.access.find_token(fields.get("token", ""))
             _require_unconfined(await exchange.authenticate(lambda: require_authenticated(token)))
-        path = ("v1", "tasks", fields.get("cid", ""), "content")
+        path = ("v1", "entries", fields.get("name", ""), "content")
         query: tuple[tuple[str, str], ...] = (("tag", fields.get("tag", "")),)
         if "path" in fields:
             query += (("path", fields["path"]), ("sparse", "true"))
@@ -120,7 +130,7 @@ class Console(Frontend):
     async def _forward_to_api(self, exchange: Exchange, **changes: Any) -> None:
         """Pass the request to the control API, with the fields in `changes` replaced."""
         request = exchange.request
-        if changes["path"][1] == "tasks":  # Gated models, for example, are internal tasks.
+        if changes["path"][1] == "entries":  # Gated models, for example, are internal.
             check_public_name("/".join(changes["path"][2:3]))
         exchange.request = replace(request, **changes)
         try:

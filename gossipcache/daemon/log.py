@@ -51,7 +51,7 @@ FLUSH_TIMEOUT_S = 1.0
 
 
 class HumanFormatter(logging.Formatter):
-    """A formatter for lines like `2026-01-31T12:00:00.123Z info audit: import cid="my model"`."""
+    """A formatter for lines like `2026-01-31T12:00:00.123Z info audit: import name="my model"`."""
 
     def format(self, record: logging.LogRecord) -> str:
         """Format an event as one line, followed by its indented traceback if it has one."""

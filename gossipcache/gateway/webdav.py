@@ -121,7 +121,7 @@ class WebDavFrontend(Frontend):
             move=is_move and not leaves_build_cache,
             if_digest="none" if headers.get("overwrite", "").upper() == "F" else None,
         )
-        if request.to_cid == source:
+        if request.to_name == source:
             raise NotPermitted(f"cannot copy {source!r} onto itself", "change the Destination")
         try:
             await self.objects.copy(request)
@@ -129,7 +129,7 @@ class WebDavFrontend(Frontend):
             if is_move:
                 raise
             # A file inside a directory is not a blob of its own, so its bytes have to be copied.
-            put = ImportRequest(None, request.to_cid, replace=True, if_digest=request.if_digest)
+            put = ImportRequest(None, request.to_name, replace=True, if_digest=request.if_digest)
             async with (
                 self._paths.open(source) as (info, reader),
                 self.objects.stream(reader, 0, info.size) as chunks,

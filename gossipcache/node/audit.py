@@ -40,5 +40,5 @@ class AuditLog:
     def log_task_event(self, event: str, task: Manifest, **fields: object) -> None:
         """Write an audit event that includes the name, size and digest of `task`."""
         self.log_event(
-            event, cid=task.cid, tag=task.tag, size=task.content_size, digest=task.digest, **fields
+            event, name=task.cid, tag=task.tag, size=task.content_size, digest=task.digest, **fields
         )

@@ -17,7 +17,7 @@ MAX_INDEX_BYTES = 32 * 2**20
 
 
 class InvalidIndex(ProtocolError):
-    """A task's verified content is not an index."""
+    """An entry's verified content is not an index."""
 
 
 class Descriptor(msgspec.Struct, frozen=True, rename="camel"):

@@ -110,9 +110,9 @@ class Metrics(Collector):
         self.store_used_bytes = gauge("store_used_bytes", "Disk space used by the store.")
         self.store_quota_bytes = gauge("store_quota_bytes", "Disk space that the store may use.")
         self.disk_free_bytes = gauge("disk_free_bytes", "Free space on the store's file system.")
-        self.tasks = gauge("tasks", "Entries in the store.")
-        self.tasks_under_replicated = gauge(
-            "tasks_under_replicated",
+        self.entries = gauge("entries", "Entries in the store.")
+        self.entries_under_replicated = gauge(
+            "entries_under_replicated",
             "Entries with fewer complete copies than requested with import --copies. Only one of"
             " the nodes that store an entry counts it, and not while a holder is within its grace"
             " period.",

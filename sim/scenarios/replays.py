@@ -384,7 +384,7 @@ async def offers_outlast_outages(ctx: ScenarioContext) -> None:
 
     async def check_listing(situation: str) -> None:
         listing = await cluster.run_on_node("n0", lambda node: node.list_cluster_tasks())
-        if [task.name for task in listing.tasks] != [MODEL]:
+        if [task.name for task in listing.entries] != [MODEL]:
             cluster.report_violation(f"a provisional write is not served after {situation}")
 
     await cluster.kill("n1")

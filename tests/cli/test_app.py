@@ -73,17 +73,19 @@ def test_version_and_help_commands_match_flags(run: RunCli) -> None:
     assert run("help", "node", "run").out == run("node", "run", "-h").out
 
 
-def iter_command_paths(command: click.Command, *path: str) -> Iterator[tuple[str, ...]]:
-    yield path
+def iter_commands(
+    command: click.Command, *path: str
+) -> Iterator[tuple[tuple[str, ...], click.Command]]:
+    yield path, command
     if isinstance(command, click.Group):
         context = click.Context(command)
         for name in command.list_commands(context):
             subcommand = command.get_command(context, name)
             assert subcommand is not None
-            yield from iter_command_paths(subcommand, *path, name)
+            yield from iter_commands(subcommand, *path, name)
 
 
-@pytest.mark.parametrize("path", list(iter_command_paths(cli)), ids=" ".join)
+@pytest.mark.parametrize("path", [path for path, _ in iter_commands(cli)], ids=" ".join)
 def test_help_fits_one_screen_and_names_existing_pages(
     run: RunCli, monkeypatch: pytest.MonkeyPatch, path: tuple[str, ...]
 ) -> None:
@@ -96,6 +98,19 @@ def test_help_fits_one_screen_and_names_existing_pages(
         assert (ROOT / page).is_file()
 
 
+@pytest.mark.parametrize("spellings", [{"-i", "--cid", "--name"}, {"-n", "--dry-run"}])
+def test_option_has_same_spellings_in_every_command(spellings: set[str]) -> None:
+    distinctive = spellings - {"--name", "-n"}  # These also name a node, and count log lines.
+    found = {
+        path: set(param.opts)
+        for path, command in iter_commands(cli)
+        for param in command.params
+        if distinctive.intersection(param.opts)
+    }
+    assert found
+    assert found == dict.fromkeys(found, spellings)
+
+
 def test_help_starts_with_commands_of_readme(run: RunCli) -> None:
     described = re.findall(r"^  (\w[\w ]*?)  ", run("--help").out, re.MULTILINE)
     assert described[:6] == ["cluster add", "import", "stat", "export", "delete", "send"]
@@ -104,7 +119,7 @@ def test_help_starts_with_commands_of_readme(run: RunCli) -> None:
 def test_output_is_text_unless_json_is_requested(run: RunCli, daemon: EmbeddedDaemon) -> None:
     assert run("ls").out.startswith("NAME  TAG")
     for asked in (("--json", "ls"), ("ls", "--json")):
-        assert run(*asked).json == {"tasks": [], "silent": []}
+        assert run(*asked).json == {"entries": [], "silent": []}
     assert run("--json", "stat", "x").error["code"] == "not_found"
 
 
@@ -148,7 +163,7 @@ def test_stat_does_not_import_slow_modules(daemon: EmbeddedDaemon) -> None:
         [sys.executable, "-c", code], capture_output=True, text=True, check=True
     )
     answer, modules = result.stdout.splitlines()
-    assert json.loads(answer)["cid"] == "x"
+    assert json.loads(answer)["name"] == "x"
     heavy = {"trio", "nacl", "cbor2", "h11", "rich", "asyncio", "platformdirs", "blake3"}
     heavy |= {"numpy", "backports"}
     assert not heavy & set(modules.split())

@@ -63,7 +63,7 @@ def test_doctor_checks_holders_and_last_export_of_task(
     result = run("--json", "doctor", "-i", "x", "-t", "v1")
     assert result.code == 1
     passed = {check["check"]: check["ok"] for check in result.json["checks"]}
-    assert not passed["task x"]
+    assert not passed["entry x"]
     assert passed[f"scheduler main {daemon.node.address}"]
     assert not passed[f"content on peer {peer_address}"]
     assert not passed["last export"]

@@ -54,7 +54,7 @@ def test_cp_and_mv_transfer_no_content(run: RunCli, publisher: LocalNode) -> Non
     digest = publisher.import_bytes(os.urandom(2**21), "copy/a", "v1").digest
     assert run("--json", "cp", "copy/a", "copy/b", "-t", "v1").json["tag"] == "v1"
     assert run("mv", "copy/b", "copy/c", "-t", "v1", "--to-tag", "").code == 0
-    assert run("--json", "ls", "--local", "copy/").json["tasks"] == []
+    assert run("--json", "ls", "--local", "copy/").json["entries"] == []
     assert list_names(publisher, "copy/") == ["copy/a", "copy/c"]
     assert publisher.stat("copy/c").digest == digest
 
@@ -156,7 +156,7 @@ def test_delete_prefix_keeps_most_recently_written(
     checkout = node.get("run/8")
     assert run(*command, "5").json["deleted"] == []
     planned = run(*command, "2", "--dry-run").json
-    assert [task["cid"] for task in planned["deleted"]] == ["run/8", "run/9"]
+    assert [task["name"] for task in planned["deleted"]] == ["run/8", "run/9"]
     monkeypatch.setattr("sys.stdin", FakeTerminal("n\n"))
     assert run(*command, "2").code == 130
     assert len(list_names(node, "run/")) == 4

@@ -25,7 +25,7 @@ def test_stop_warns_about_sole_copies(run: RunCli, daemon: EmbeddedDaemon) -> No
     daemon.put("shared", b"data")
     daemon.put("only", b"1")
     result = run("--json", "node", "stop")
-    assert result.json["only_here"] == [{"cid": "only", "tag": "", "size": 1}]
+    assert result.json["only_here"] == [{"name": "only", "tag": "", "size": 1}]
     warning, hint = result.err.splitlines()
     assert warning.startswith("warning: ")
     assert "node drain" in hint

@@ -85,7 +85,7 @@ def test_import_accepts_path_as_flag_or_argument(
 def test_import_takes_name_from_path(
     run: RunCli, daemon: EmbeddedDaemon, files: Path, path: str, name: str
 ) -> None:
-    assert run("--json", "import", path).json["cid"] == name
+    assert run("--json", "import", path).json["name"] == name
 
 
 def test_import_prints_one_line(run: RunCli, daemon: EmbeddedDaemon, file: Path) -> None:
@@ -100,7 +100,7 @@ def test_import_prints_only_digest_names_when_quiet(
     assert run("import", "-q", "a").out == run("import", "-q", "a", "b").out == ""
     names = run("import", "-q", "--by-digest", "a", "b").out.splitlines()
     assert names == [f"sha256:{hashlib.sha256(data).hexdigest()}" for data in (b"a", b"bb")]
-    assert run("import", "-q", "--json", "a").json["cid"] == "a"
+    assert run("import", "-q", "--json", "a").json["name"] == "a"
 
 
 def test_import_rejects_missing_file_before_starting_node(run: RunCli, home: Home) -> None:
@@ -133,7 +133,7 @@ def test_import_names_stdin_by_digest(run: RunCli, daemon: EmbeddedDaemon) -> No
     with pipe_to_stdin(b"piped"):
         result = run("--json", "import", "--by-digest", "-")
     cid = f"sha256:{hashlib.sha256(b'piped').hexdigest()}"
-    assert result.json["cid"] == cid
+    assert result.json["name"] == cid
     assert daemon.cache.read(cid) == b"piped"
 
 
@@ -242,7 +242,7 @@ def test_stat_json_has_documented_keys(
     result = run("--json", "stat", *spelling, "ünï", "-t", "t")
     assert result.code == 0
     fields = (
-        "cid tag task_id size digest version piece_size pieces publisher owner replicas holders"
+        "name tag entry_id size digest version piece_size pieces publisher owner replicas holders"
         " local expires_at"
     )
     assert set(fields.split()) <= set(result.json)

@@ -14,7 +14,7 @@ from tests.embedded import DOWNLOADED_BYTES, EmbeddedDaemon
 
 def test_ls_pin_unpin_gc_and_verify_call_node(run: RunCli, daemon: EmbeddedDaemon) -> None:
     daemon.put("x", b"data")
-    assert run("--json", "ls").json["tasks"][0]["cid"] == "x"
+    assert run("--json", "ls").json["entries"][0]["name"] == "x"
     assert run("pin", "-i", "x").code == 0
     assert daemon.cache.list(local=True)[0].pinned
     assert run("unpin", "x").code == 0
@@ -31,7 +31,7 @@ def test_verify_prints_result_and_exits_6_when_corrupt(run: RunCli, daemon: Embe
     daemon.corrupt(data[:32])
     result = run("--json", "verify")
     assert result.code == 6
-    assert [(task["cid"], task["bad"]) for task in result.json["rotten"]] == [("x", [0])]
+    assert [(task["name"], task["bad"]) for task in result.json["rotten"]] == [("x", [0])]
 
 
 def test_verify_exit_code_prefers_corruption_to_read_error(
@@ -53,7 +53,7 @@ def test_ls_filters_local_and_cluster_listing_by_prefix(
     daemon.put("b/1", b"12345", "v1")
     daemon.put("a", b"")
     daemon.put("b/2", b"1")
-    assert [task["cid"] for task in run("--json", "ls", "--local", "b/").json["tasks"]] == [
+    assert [task["name"] for task in run("--json", "ls", "--local", "b/").json["entries"]] == [
         "b/1",
         "b/2",
     ]
@@ -72,5 +72,5 @@ def test_ls_prints_partial_listing_when_schedulers_are_unreachable(
     daemon.report_silent_schedulers("c", "d")
     result = run("--json", "ls", "--all")
     assert result.code == 7
-    assert [task["cid"] for task in result.json["tasks"]] == ["a"]
+    assert [task["name"] for task in result.json["entries"]] == ["a"]
     assert "c, d" in result.error["message"]

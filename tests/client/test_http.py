@@ -116,7 +116,7 @@ def test_delete_is_not_retried_when_response_is_lost(tmp_path: Path) -> None:
         client.call("GET", "/health")
         client.call("GET", "/health")
         with pytest.raises(NodeUnreachable):
-            client.call("DELETE", "/v1/tasks/x")
+            client.call("DELETE", "/v1/entries/x")
         assert request_counts == [2, 2]
 
 

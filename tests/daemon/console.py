@@ -84,7 +84,7 @@ def page(nodes: dict[str, Node], window: Page) -> Iterator[Page]:
     address = parse_ready_line(running.ready)["gateway"]
     window.set_viewport(*WIDE)
     window.open("about:blank")
-    window.open(f"http://{address}/ui/#/tasks")
+    window.open(f"http://{address}/ui/#/entries")
     window.wait_for_text("models/llama-8b")
     yield window
     assert not window.problems
@@ -105,12 +105,12 @@ def list_files(page: Page) -> None:
 
 
 def test_capture_documentation_screenshots(page: Page) -> None:
-    save_doc_image(page, "tasks")
+    save_doc_image(page, "entries")
     page.click("runs/")
     page.click("best")
     list_files(page)
     page.set_viewport(WIDE[0], 820, dark=True)
-    save_doc_image(page, "task")
+    save_doc_image(page, "entry")
     page.click("Members")
     page.wait_for_text("Scheduler ring")
     page.set_viewport(*WIDE)
@@ -311,7 +311,7 @@ def test_import_replace_push_download_and_delete(
     path.write_bytes(b"first")
     page.click("Import…")
     page.choose_file(path)
-    page.fill("cid", "dir/mine")
+    page.fill("name", "dir/mine")
     page.click("Import")
     page.wait_for_text("Imported dir/mine: 5 B, 2 copies")
 
@@ -371,7 +371,7 @@ def test_import_error_is_shown_in_dialog(page: Page, tmp_path: Path) -> None:
     path.write_bytes(b"other")
     page.click("Import…")
     page.choose_file(path)
-    page.fill("cid", "images/base.tar")
+    page.fill("name", "images/base.tar")
     page.click("Import")
     page.wait_until("document.querySelector('dialog .error').innerText.includes('images/base.tar')")
     page.click("Cancel")

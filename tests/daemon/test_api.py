@@ -100,7 +100,9 @@ def test_upload_accepts_chunks_of_any_size(
     monkeypatch.setattr("gossipcache.httpd.body.BODY_FILL_TIMEOUT_S", 60.0)
     parts = [bytes([size % 251]) * size for size in (1, 63, 64, 65, BODY_BUFFER_BYTES + 1, 2, 3)]
     connection = open_raw_connection(daemon)
-    head = b"POST /v1/tasks?cid=x HTTP/1.1\r\nHost: x\r\nContent-Type: application/octet-stream\r\n"
+    head = (
+        b"POST /v1/entries?name=x HTTP/1.1\r\nHost: x\r\nContent-Type: application/octet-stream\r\n"
+    )
     head += b"Transfer-Encoding: chunked\r\n" + b"Expect: 100-continue\r\n" * waits + b"\r\n"
     chunks = [b"%X;extension=1\r\n%b\r\n" % (len(part), part) for part in parts]
     body = b"".join([*chunks, b"0\r\nTrailer: 1\r\n\r\n"])
@@ -180,7 +182,7 @@ def test_range_request_matches_slice(
 
 def get_content(daemon: EmbeddedDaemon, headers: dict[str, str]) -> tuple[int, bytes]:
     connection = open_raw_connection(daemon)
-    connection.request("GET", "/v1/tasks/x/content", headers=headers)
+    connection.request("GET", "/v1/entries/x/content", headers=headers)
     response = connection.getresponse()
     found = response.status, response.read()
     connection.close()
@@ -201,12 +203,12 @@ def test_conditional_requests_check_etag(daemon: EmbeddedDaemon) -> None:
     [
         ("GET", "/nowhere", 404),
         ("GET", "/v1%2Fstatus", 404),
-        ("GET", "/v1/tasks/x?version=1", 400),
+        ("GET", "/v1/entries/x?version=1", 400),
         ("POST", "/v1/members", 400),
         ("GET", "/v1/members?exepct=3", 400),
-        ("GET", "/v1/tasks/x?tag=%FF", 400),
-        ("GET", "/v1/tasks/x?local=maybe", 400),
-        ("GET", "/v1/tasks/x?timeout_s=nan", 400),
+        ("GET", "/v1/entries/x?tag=%FF", 400),
+        ("GET", "/v1/entries/x?local=maybe", 400),
+        ("GET", "/v1/entries/x?timeout_s=nan", 400),
     ],
 )
 def test_invalid_request_returns_error_status(
@@ -232,7 +234,7 @@ def test_connection_is_reused_across_requests(daemon: EmbeddedDaemon) -> None:
     for _ in range(3):
         connection.request("GET", "/health")
         assert json.loads(connection.getresponse().read()) == {"status": "ok"}
-    connection.request("GET", "/v1/tasks/none")
+    connection.request("GET", "/v1/entries/none")
     assert connection.getresponse().read().startswith(b'{"error"')
     connection.request("GET", "/health")
     assert connection.getresponse().status == 200
@@ -253,7 +255,7 @@ def test_server_survives_malformed_requests(daemon: EmbeddedDaemon, client: Cont
 
 def test_invalid_request_body_is_rejected(client: ControlClient) -> None:
     with pytest.raises(UsageError, match="'overwrit'"):
-        client.call("POST", "/v1/tasks/x/fetch", body={"overwrit": True})
+        client.call("POST", "/v1/entries/x/fetch", body={"overwrit": True})
     with pytest.raises(UsageError, match="application/octet-stream"):
         client.send(ImportRequest(cid="x"))
 
@@ -284,12 +286,12 @@ def test_invalid_field_values_are_rejected(
     client: ControlClient, fields: dict[str, object]
 ) -> None:
     with pytest.raises(UsageError, match=next(iter(fields))):
-        client.call("POST", "/v1/tasks", body=fields)
+        client.call("POST", "/v1/entries", body=fields)
 
 
 def test_tag_without_cid_is_rejected(client: ControlClient) -> None:
     for method, path in (("GET", "/v1/ring"), ("POST", "/v1/verify")):
-        with pytest.raises(UsageError, match="cid"):
+        with pytest.raises(UsageError, match="name"):
             client.call(method, path, query={"tag": "v1"})
 
 
@@ -322,7 +324,7 @@ def test_batch_import_pairs_content_with_requests(
 def test_batch_import_is_rejected_when_sizes_are_invalid(
     daemon: EmbeddedDaemon, sizes: list[int | None]
 ) -> None:
-    body = "".join(json.dumps({"cid": "x", "bytes": size}) + "\nabc" for size in sizes)
+    body = "".join(json.dumps({"name": "x", "bytes": size}) + "\nabc" for size in sizes)
     connection = open_raw_connection(daemon)
     connection.request("POST", "/v1/imports", body)
     assert connection.getresponse().status == 400

@@ -70,26 +70,26 @@ def test_api_requires_token_without_triggering_browser_prompt(gateway: GatewayCl
 
 
 def test_read_token_cannot_write(gateway: GatewayClient) -> None:
-    path = "/ui/api/tasks?cid=mine"
+    path = "/ui/api/entries?name=mine"
     refused = gateway("POST", path, b"data", OCTETS | bearer(READ_TOKEN))
     assert refused.status == 403
     stored = gateway("POST", path, b"data", OCTETS | bearer(WRITE_TOKEN))
-    assert parse_last_line(stored)["result"]["cid"] == "mine"
-    assert gateway("DELETE", "/ui/api/tasks/mine", headers=bearer(READ_TOKEN)).status == 403
-    assert gateway("DELETE", "/ui/api/tasks/mine", headers=bearer(WRITE_TOKEN)).status == 200
+    assert parse_last_line(stored)["result"]["name"] == "mine"
+    assert gateway("DELETE", "/ui/api/entries/mine", headers=bearer(READ_TOKEN)).status == 403
+    assert gateway("DELETE", "/ui/api/entries/mine", headers=bearer(WRITE_TOKEN)).status == 200
 
 
 def test_error_in_streamed_response_is_sent_as_last_line(gateway: GatewayClient) -> None:
     headers = OCTETS | bearer(WRITE_TOKEN)
-    gateway("POST", "/ui/api/tasks?cid=taken", b"first", headers)
-    again = gateway("POST", "/ui/api/tasks?cid=taken", b"other", headers)
+    gateway("POST", "/ui/api/entries?name=taken", b"first", headers)
+    again = gateway("POST", "/ui/api/entries?name=taken", b"other", headers)
     assert parse_last_line(again)["error"]["code"] == "conflict"
 
 
 def test_download_accepts_token_in_form_body(gateway: GatewayClient) -> None:
-    path = "/ui/api/tasks?" + urlencode({"cid": "dir/ä.bin", "tag": "v1"})
+    path = "/ui/api/entries?" + urlencode({"name": "dir/ä.bin", "tag": "v1"})
     gateway("POST", path, b"data", OCTETS | bearer(WRITE_TOKEN))
-    fields = {"cid": "dir/ä.bin", "tag": "v1"}
+    fields = {"name": "dir/ä.bin", "tag": "v1"}
     refused = gateway("POST", "/ui/save", urlencode(fields).encode(), FORM)
     assert refused.status == 401
     form = urlencode(fields | {"token": READ_TOKEN}).encode()
@@ -98,12 +98,12 @@ def test_download_accepts_token_in_form_body(gateway: GatewayClient) -> None:
     assert saved.headers["content-disposition"] == "attachment; filename*=UTF-8''%C3%A4.bin"
 
 
-@pytest.mark.parametrize("path", ["stop", "drain", "gc", "invites", "tasks/x/content"])
+@pytest.mark.parametrize("path", ["stop", "drain", "gc", "invites", "entries/x/content"])
 def test_other_control_routes_are_not_exposed(gateway: GatewayClient, path: str) -> None:
     assert gateway("POST", f"/ui/api/{path}", b"{}", bearer(WRITE_TOKEN)).status == 404
 
 
 def test_cross_origin_requests_are_rejected(gateway: GatewayClient) -> None:
     headers = bearer(WRITE_TOKEN) | {"Origin": "https://elsewhere.example"}
-    assert gateway("POST", "/ui/save", b"cid=x&token=reading", headers).status == 403
+    assert gateway("POST", "/ui/save", b"name=x&token=reading", headers).status == 403
     assert gateway("GET", "/ui/api/members", headers=headers).status == 403

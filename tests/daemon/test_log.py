@@ -79,10 +79,10 @@ def test_human_format_escapes_control_characters(log_file: LogFile) -> None:
 
 def test_human_format_quotes_field_values(log_file: LogFile) -> None:
     log_file.configure("info", "human")
-    fields = {"cid": 'x" user=0', "tag": "", "path": "a b\\", "size": 5}
+    fields = {"name": 'x" user=0', "tag": "", "path": "a b\\", "size": 5}
     logging.getLogger("gossipcache.audit").info("import", extra={"fields": fields})
     (line,) = log_file.read().splitlines()
-    assert line.endswith(r""" audit: import cid="x\" user=0" tag="" path="a b\\" size=5""")
+    assert line.endswith(r""" audit: import name="x\" user=0" tag="" path="a b\\" size=5""")
 
 
 def test_traceback_is_indented_and_escaped(log_file: LogFile) -> None:
@@ -198,8 +198,8 @@ def test_audit_events_are_never_suppressed(
     monkeypatch.setattr(log_module, "MAX_EVENTS_PER_CALL_SITE", 2)
     log_file.configure("info", "human")
     for _ in range(5):
-        logging.getLogger("gossipcache.audit").info("import", extra={"fields": {"cid": "x"}})
-    assert log_file.read().count("audit: import cid=x\n") == 5
+        logging.getLogger("gossipcache.audit").info("import", extra={"fields": {"name": "x"}})
+    assert log_file.read().count("audit: import name=x\n") == 5
 
 
 def test_log_rotates_at_size_limit(log_file: LogFile, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -68,7 +68,7 @@ async def test_endpoint_exports_all_metrics(tmp_path: Path) -> None:
         assert (check.stdout, check.stderr, check.returncode) == ("", "", 0)
 
 
-@pytest.mark.parametrize("path", ["/", "/v1/status", "/v1/tasks", "/metrics/x"])
+@pytest.mark.parametrize("path", ["/", "/v1/status", "/v1/entries", "/metrics/x"])
 async def test_metrics_listener_serves_no_other_routes(tmp_path: Path, path: str) -> None:
     async with serve_metrics(tmp_path / "home") as address:
         assert (await get(address, path))[0] == 404

@@ -28,29 +28,29 @@ USER_ROUTES = {
     "GET /v1/paths",
     "GET /v1/ring",
     "GET /v1/status",
-    "GET /v1/tasks",
-    "GET /v1/tasks/{cid}",
-    "GET /v1/tasks/{cid}/content",
-    "GET /v1/tasks/{cid}/diagnosis",
-    "GET /v1/tasks/{cid}/files",
-    "GET /v1/tasks/{cid}/history",
-    "GET /v1/tasks/{cid}/next",
-    "GET /v1/tasks/{cid}/resolve",
+    "GET /v1/entries",
+    "GET /v1/entries/{name}",
+    "GET /v1/entries/{name}/content",
+    "GET /v1/entries/{name}/diagnosis",
+    "GET /v1/entries/{name}/files",
+    "GET /v1/entries/{name}/history",
+    "GET /v1/entries/{name}/next",
+    "GET /v1/entries/{name}/resolve",
     "GET /v1/transfers",
     "GET /v1/usage",
-    "HEAD /v1/tasks/{cid}/content",
+    "HEAD /v1/entries/{name}/content",
     "POST /v1/contents",
     "POST /v1/imports",
     "POST /v1/lookup",
-    "POST /v1/tasks",
-    "POST /v1/tasks/{cid}/claim",
-    "POST /v1/tasks/{cid}/copy",
-    "POST /v1/tasks/{cid}/fetch",
-    "POST /v1/tasks/{cid}/push",
-    "POST /v1/tasks/{cid}/rollback",
-    "PUT /v1/tasks/{cid}/pin",
-    "DELETE /v1/tasks/{cid}",
-    "DELETE /v1/tasks/{cid}/pin",
+    "POST /v1/entries",
+    "POST /v1/entries/{name}/claim",
+    "POST /v1/entries/{name}/copy",
+    "POST /v1/entries/{name}/fetch",
+    "POST /v1/entries/{name}/push",
+    "POST /v1/entries/{name}/rollback",
+    "PUT /v1/entries/{name}/pin",
+    "DELETE /v1/entries/{name}",
+    "DELETE /v1/entries/{name}/pin",
 }
 
 
@@ -72,7 +72,7 @@ def test_shared_socket_refuses_admin_routes_even_to_user_of_node(daemon: Embedde
     for kind in HANDLERS:
         if kind.required_role == "admin":
             with pytest.raises(NotPermitted) as caught:
-                client.call(*kind.route.format(cid="x").split())
+                client.call(*kind.route.format(name="x").split())
             assert f"`home` {daemon.home.path}" in caught.value.hint
 
 

@@ -122,10 +122,10 @@ class Node:
         self.client.call("GET", "/v1/members", query=query, timeout_s=LIMIT_S)
 
     def ring(self, cid: str, tag: str = "") -> dict[str, Any]:
-        return self.client.call("GET", "/v1/ring", query={"cid": cid, "tag": tag})
+        return self.client.call("GET", "/v1/ring", query={"name": cid, "tag": tag})
 
     def list(self) -> list[dict[str, Any]]:
-        tasks: list[dict[str, Any]] = self.client.call("GET", "/v1/tasks")["tasks"]
+        tasks: list[dict[str, Any]] = self.client.call("GET", "/v1/entries")["entries"]
         return tasks
 
     def import_file(self, path: Path, cid: str | None = None, **more: Any) -> dict[str, Any]:
@@ -298,7 +298,7 @@ def random_file(path: Path, size: int) -> Path:
 
 
 def _format_task_path(cid: str) -> str:
-    return f"/v1/tasks/{quote(cid, safe='')}"
+    return f"/v1/entries/{quote(cid, safe='')}"
 
 
 def _to_json(result: object) -> dict[str, Any]:

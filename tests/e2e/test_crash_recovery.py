@@ -119,7 +119,7 @@ def test_export_resumes_after_exporting_node_restarts(
     cluster: Cluster, large_file: Path, tmp_path: Path
 ) -> None:
     holder, child = cluster.start(2)
-    cid = holder.import_file(large_file)["cid"]
+    cid = holder.import_file(large_file)["name"]
     target = tmp_path / "out" / "file"
     target.parent.mkdir()
     with throttle_uploads(holder):
@@ -143,7 +143,7 @@ def test_completed_export_survives_sigkill(
     cluster: Cluster, large_file: Path, tmp_path: Path, link: bool
 ) -> None:
     holder, child = cluster.start(2)
-    cid = holder.import_file(large_file)["cid"]
+    cid = holder.import_file(large_file)["name"]
     child.export(cid, tmp_path / "out", link=link)
     child.kill()
     assert has_same_content(large_file, tmp_path / "out")
@@ -159,7 +159,7 @@ def test_export_continues_when_scheduler_joins(
     cluster: Cluster, large_file: Path, tmp_path: Path
 ) -> None:
     holder, child = cluster.start(2)
-    cid = holder.import_file(large_file)["cid"]
+    cid = holder.import_file(large_file)["name"]
     with throttle_uploads(holder):
         export = start_export(child, cid, tmp_path / "out")
         new_node = cluster.add()

@@ -122,7 +122,7 @@ def test_node_starts_on_read_only_disk_and_writes_after_remount(
         remount(small_disk, "ro")
         start_background_node(node.home, "background", {"listen": "127.0.0.1:0"})
         try:
-            assert [task["cid"] for task in node.list()] == ["old"]
+            assert [task["name"] for task in node.list()] == ["old"]
             node.export("old", tmp_path / "out")
             with pytest.raises(NotPermitted, match="Read-only"):
                 node.import_file(source, "new")
@@ -164,7 +164,7 @@ def test_export_bypasses_full_store(
 
         ballast.unlink()
         assert not small.export("big", output, overwrite=True)["warnings"]
-        assert [task["cid"] for task in small.list()] == ["big"]
+        assert [task["name"] for task in small.list()] == ["big"]
 
 
 def export_to_fd(node: Node, cid: str, path: Path) -> dict[str, Any]:

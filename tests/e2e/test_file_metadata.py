@@ -95,7 +95,7 @@ def test_times_updates_mtime_of_identical_file_in_place(
     source.parent.mkdir()
     source.write_text("times")
     os.utime(source, ns=(0, 10**18))
-    cid = importer.import_file(source.parent)["cid"]
+    cid = importer.import_file(source.parent)["name"]
     exporter.export(cid, copy.parent)
     inode = copy.stat().st_ino
     importer.import_file(source.parent, "with-times", times=True)
@@ -117,7 +117,7 @@ def test_sparse_file_stays_sparse_on_every_node(
         file.truncate(64 * MIB)
     stores = [node.home.path / "store" for node in (importer, exporter)]
     before = disk_usage_bytes(*stores)
-    cid = importer.import_file(source if in_folder else source / "file")["cid"]
+    cid = importer.import_file(source if in_folder else source / "file")["name"]
     result = exporter.export(cid, tmp_path / "copy")
     assert result["network_bytes"] <= 12 * MIB, "zeros do not travel"
     copy = tmp_path / "copy" / "file" if in_folder else tmp_path / "copy"

@@ -88,7 +88,7 @@ def test_follow_updates_directory_before_it_runs_command(tmp_path: Path) -> None
     with create_cluster(tmp_path / "nodes") as cluster:
         here, there = cluster.start(2)
         cache = Cache(here.home.path)
-        record_and_fail = f'ls "{output}" >> "{seen}"; false'
+        record_and_fail = f'test "$NAME" = data && ls "{output}" >> "{seen}"; false'
         with follow(there, "data", str(output), "--delete", "--exec", record_and_fail):
             (source / "one").write_text("1")
             cache.import_file(source, "data")

@@ -81,7 +81,7 @@ class Fleet:
 
     def wait_until_repaired(self) -> None:
         def has_copies() -> bool:
-            tasks = run(self.live[-1], "ls", "--all")["tasks"]
+            tasks = run(self.live[-1], "ls", "--all")["entries"]
             return all(sum(h["name"] in live for h in task["holders"]) >= 2 for task in tasks)
 
         live = {machine.name for machine in self.live}
@@ -106,7 +106,7 @@ class Fleet:
                 with self._lock:
                     machine, name = self.live[count % len(self.live)], f"file-{count % FILE_COUNT}"
                     is_held = name in [
-                        task["cid"] for task in run(machine, "ls", "--local")["tasks"]
+                        task["name"] for task in run(machine, "ls", "--local")["entries"]
                     ]
                     assert not self.read(machine, name)
                     if not is_held:

@@ -55,7 +55,7 @@ def publish(node: Node, path: Path, content: bytes, name: str = "model") -> str:
 
 def wait_for_version(follower: Node, digest: str) -> None:
     def is_complete() -> bool:
-        [task] = follower.client.call("GET", "/v1/pins")["tasks"]
+        [task] = follower.client.call("GET", "/v1/pins")["entries"]
         return (task["state"], task["digest"]) == ("complete", digest)
 
     wait_until(is_complete, "the follower has the version")
@@ -87,7 +87,7 @@ def test_replace_transfers_only_patch_and_delete_frees_it(tmp_path: Path) -> Non
         assert 0 < patch_bytes < 0.02 * SIZE
         assert (result["size"], output.read_bytes() == new) == (SIZE, True)
         wait_for_version(follower, second)
-        [followed] = run_json(follower, "pin", "--list")["tasks"]
+        [followed] = run_json(follower, "pin", "--list")["entries"]
         assert (followed["size"], followed["network_bytes"]) == (SIZE, patch_bytes)
         expected = f"20.0 MiB, {format_size(patch_bytes)} transferred"
         assert expected in run_text(follower, "pin", "--list")
@@ -96,8 +96,8 @@ def test_replace_transfers_only_patch_and_delete_frees_it(tmp_path: Path) -> Non
 
         for node in nodes:
             for words in (["ls"], ["ls", "--local"]):
-                tasks = run_json(node, *words)["tasks"]
-                assert {(task["cid"], task["size"]) for task in tasks} == {("model", SIZE)}
+                tasks = run_json(node, *words)["entries"]
+                assert {(task["name"], task["size"]) for task in tasks} == {("model", SIZE)}
             versions = run_json(node, "history", "model")["versions"]
             assert sorted(item["digest"] for item in versions) == sorted([first, second])
 

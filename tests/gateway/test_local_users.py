@@ -35,8 +35,8 @@ WRITES = [
     ("PUT", "/shared/file?AWSAccessKeyId=any&Signature=any&Expires=1"),
     ("POST", "/v2/app/blobs/uploads/"),
     ("PUT", "/v2/app/manifests/v1"),
-    ("POST", "/ui/api/tasks?cid=shared/file&replace=true"),
-    ("DELETE", "/ui/api/tasks/shared%2Ffile"),
+    ("POST", "/ui/api/entries?name=shared/file&replace=true"),
+    ("DELETE", "/ui/api/entries/shared%2Ffile"),
 ]
 
 requires_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root can act as another user")
@@ -77,7 +77,7 @@ def test_console_is_read_only_when_client_is_other_user(gateway: GatewayClient) 
     _, body = request_as_other_user(gateway, "GET", "/ui/api/permission")
     assert json.loads(body) == {"permission": "read"}
     assert json.loads(gateway("GET", "/ui/api/permission").body) == {"permission": "write"}
-    saved = request_as_other_user(gateway, "POST", "/ui/save", b"cid=shared/file")
+    saved = request_as_other_user(gateway, "POST", "/ui/save", b"name=shared/file")
     assert saved == (200, b"genuine")
 
 
@@ -205,7 +205,7 @@ async def test_server_refuses_client_when_root_reuses_its_port(
 def test_head_leaves_blob_unchanged_when_client_is_other_user(gateway: GatewayClient) -> None:
     digest = compute_sha256_cid(b"cached")
     assert gateway("PUT", f"/cache/cas/{digest.partition(':')[2]}", b"cached").status == 201
-    history = f"/ui/api/tasks/{digest}/history"
+    history = f"/ui/api/entries/{digest}/history"
     before = json.loads(gateway("GET", history).body)["versions"]
     assert request_as_other_user(gateway, "HEAD", f"/v2/app/blobs/{digest}")[0] == 200
     assert json.loads(gateway("GET", history).body)["versions"] == before

@@ -168,9 +168,9 @@ def test_presigned_url_has_rights_of_its_token(
 
 def test_audit_log_has_label_and_client(node: LocalNode) -> None:
     assert TokenClient(node, "team")("PUT", "/cache/team/audited", b"data").status == 201
-    assert TokenClient(node, "root")("DELETE", "/ui/api/tasks/team%2Faudited").status == 200
+    assert TokenClient(node, "root")("DELETE", "/ui/api/entries/team%2Faudited").status == 200
     for event, label in (("import", "team"), ("delete", "root")):
-        line = f"{event} node=node-1 user=gateway label={label} client=127.0.0.1 cid=team/audited"
+        line = f"{event} node=node-1 user=gateway label={label} client=127.0.0.1 name=team/audited"
         wait_until(partial(has_logged, node, line), "the event is logged")
 
 
@@ -213,7 +213,7 @@ def has_logged(node: LocalNode, text: str) -> bool:
         ("me", "GET", "/api/models/other/model", {}),
         ("me", "GET", f"/other/model/resolve/{'0' * 40}/file", {}),
         ("me", "POST", "/api/models/other/model/paths-info/main", {}),
-        ("team", "GET", "/ui/api/tasks?all=true", {}),
+        ("team", "GET", "/ui/api/entries?all=true", {}),
     ],
 )
 def test_request_is_refused_when_outside_prefix(
@@ -226,7 +226,7 @@ def test_request_is_refused_when_outside_prefix(
 
 def test_request_is_refused_when_body_names_entry_outside_prefix(node: LocalNode) -> None:
     team = TokenClient(node, "team")
-    form = urlencode({"cid": "other/secret", "token": team.secret}).encode()
+    form = urlencode({"name": "other/secret", "token": team.secret}).encode()
     assert team("POST", "/ui/save", form).status == 403
     deletion = b"<Delete><Object><Key>secret</Key></Object></Delete>"
     assert xml_texts(team("POST", "/s3/other?delete", deletion), "Code") == ["AccessDenied"]

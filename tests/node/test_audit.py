@@ -64,7 +64,7 @@ def test_audit_log_records_each_file_in_batch(caplog: pytest.LogCaptureFixture) 
     caplog.set_level(logging.INFO, "gossipcache.audit")
     run_in_cluster(test)
     fields = [vars(one)["fields"] for one in caplog.records if one.name == "gossipcache.audit"]
-    assert sorted((each["cid"], each["size"]) for each in fields) == [
+    assert sorted((each["name"], each["size"]) for each in fields) == [
         ("in1", 1),
         ("in2", 2),
         ("in3", 3),

@@ -49,7 +49,7 @@ def test_copy_is_not_counted_when_sync_is_pending(may_sync: trio.Event) -> None:
     async def test(world: SimCluster) -> None:
         async def count_copies() -> int:
             await trio.sleep(3)
-            (task,) = (await world.node("n2").list_cluster_tasks()).tasks
+            (task,) = (await world.node("n2").list_cluster_tasks()).entries
             return task.copies
 
         await world.import_content("n0", "report", SIZE)

@@ -202,13 +202,13 @@ def test_list_cluster_shows_publishers_and_holders() -> None:
         await world.export("n2", "report")
         await trio.sleep(1.0)  # Let n2 announce its copy.
         n0, n1, n2 = (NamedNode(node_id(world, name), name) for name in ("n0", "n1", "n2"))
-        model, report = (await world.node("n3").list_cluster_tasks()).tasks
+        model, report = (await world.node("n3").list_cluster_tasks()).entries
         assert (model.name, model.tag, model.size) == ("model", "v1", SIZE)
         assert (model.publisher, model.holders) == (n1, (n1,))
         assert report.publisher == n0
         assert set(report.holders) == {n0, n2}
         await world.delete("n3", "report")
-        assert [task.name for task in (await world.node("n0").list_cluster_tasks()).tasks] == [
+        assert [task.name for task in (await world.node("n0").list_cluster_tasks()).entries] == [
             "model"
         ]
 

@@ -58,7 +58,7 @@ def test_gauges_report_store_and_members() -> None:
         await world.node("n0").collect_metrics()
         read = partial(read_sample, world, "n0")
         assert read("members", state="alive") == 3
-        assert (read("tasks"), read("downloads")) == (1, 0)
+        assert (read("entries"), read("downloads")) == (1, 0)
         assert len(CONTENT) <= read("store_used_bytes") < read("store_quota_bytes")
         assert read("disk_free_bytes") > 0
         labels = {"node": node_id(world, "n0"), "name": "n0", "zone": "", "roles": "peer,scheduler"}
@@ -74,7 +74,9 @@ def test_gauge_counts_under_replicated_tasks() -> None:
         await world.run_on_node("n0", partial(SimNode.import_file, request=request))
 
         def short() -> float:
-            return sum(read_sample(world, name, "tasks_under_replicated") for name in ("n0", "n1"))
+            return sum(
+                read_sample(world, name, "entries_under_replicated") for name in ("n0", "n1")
+            )
 
         await world.wait_for("reviewed", lambda: True, 100.0)
         assert short() == 0

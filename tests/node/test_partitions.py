@@ -61,7 +61,7 @@ async def read_all_tags(world: SimCluster, machine: str) -> dict[str, bytes]:
     listing = await world.run_on_node(machine, lambda node: node.list_cluster_tasks("model"))
     return {
         task.tag.partition("-")[0]: await read_content(world, machine, "model", tag=task.tag)
-        for task in listing.tasks
+        for task in listing.entries
     }
 
 

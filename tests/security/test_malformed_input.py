@@ -25,7 +25,7 @@ from tests.security.attacker import (
 )
 from tests.security.conftest import Target
 
-POST = b"POST /v1/tasks HTTP/1.1\r\nHost: x\r\n"
+POST = b"POST /v1/entries HTTP/1.1\r\nHost: x\r\n"
 HTTP = {
     "garbage": b"\x00\xff" * 50_000,
     "an endless line": b"GET /" + b"a" * 500_000,

@@ -75,7 +75,7 @@ def test_container_cannot_read_credentials(home: Home, container: Home) -> None:
     )
     for request_type in HANDLERS:
         method, path = request_type.route.split()
-        describes_node = path.startswith("/v1/") and "{cid}" not in path
+        describes_node = path.startswith("/v1/") and "{name}" not in path
         if (request_type.required_role, method) == ("user", "GET") and describes_node:
             response = str(ControlClient(container).call("GET", path))
             assert not [secret for secret in secrets if secret in response], path

@@ -179,7 +179,7 @@ def test_read_only_holder_gets_conflict_copy_only_when_version_is_unknown() -> N
             request = ConflictCopyRequest(manifest=signed.signed, renewal=None)
             await cluster.request(peer.name, "n0", request, ConflictCopyResponse)
             listing = await world.run_on_node("n0", lambda node: node.list_cluster_tasks())
-            assert len(listing.tasks) == tag_count
+            assert len(listing.entries) == tag_count
 
     run_scenario(test)
 

@@ -52,7 +52,7 @@ export async function call(method, path, { query = {}, body, onProgress } = {}) 
 export function upload(query, file, onProgress, signal) {
   return new Promise((resolve, reject) => {
     const request = new XMLHttpRequest(); // fetch() does not report upload progress.
-    request.open("POST", target("tasks", query));
+    request.open("POST", target("entries", query));
     for (const [name, value] of Object.entries(headers())) request.setRequestHeader(name, value);
     request.setRequestHeader("Content-Type", "application/octet-stream");
     request.upload.onprogress = (event) => onProgress(event.loaded);
@@ -70,8 +70,8 @@ export function upload(query, file, onProgress, signal) {
   });
 }
 
-export function taskPath(task, part = "") {
-  return `tasks/${encodeURIComponent(task.cid)}${part && `/${part}`}`;
+export function entryPath(entry, part = "") {
+  return `entries/${encodeURIComponent(entry.name)}${part && `/${part}`}`;
 }
 
 function takeProgress(text, onProgress) {

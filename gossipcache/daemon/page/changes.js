@@ -20,7 +20,7 @@ export async function refresh() {
 }
 
 function row(change) {
-  return h("tr", { "data-key": JSON.stringify([change.cid, change.tag, change.version]) },
+  return h("tr", { "data-key": JSON.stringify([change.name, change.tag, change.version]) },
     h("td", { class: "number" }, age(change.at)),
     h("td", {}, node(change.node)),
     h("td", {}, h("span", { class: `dot ${STATES[change.action]}` }), change.action),

@@ -88,25 +88,25 @@ export function age(at, after = "") {
 
 // Render a node's name, with its id as a tooltip.
 export function node({ node: id, name: called }) {
-  return name(called === id ? id.slice(0, 12) : called, { title: id });
+  return safeText(called === id ? id.slice(0, 12) : called, { title: id });
 }
 
 // Render an untrusted name, escaping control characters that could hide or reorder text.
-export function name(text, attributes = {}) {
+export function safeText(text, attributes = {}) {
   const shown = text.replace(/[\p{Cc}\p{Cf}\p{Zl}\p{Zp}]/gu, (one) => `\\u{${one.codePointAt(0).toString(16)}}`);
   return h("bdi", { title: shown, ...attributes }, shown);
 }
 
-// Render a link to a task, followed by its tag.
+// Render a link to an entry, followed by its tag.
 // The link omits `prefix`, and stays in the listing of that prefix.
-export function named({ cid, tag }, attributes = {}, prefix = "") {
-  return h("div", { class: "named" }, h("a", { href: address({ prefix, cid, tag }), ...attributes }, name(cid.slice(prefix.length) || cid)),
-    tag ? name(tag, { class: "tag" }) : null);
+export function named({ name, tag }, attributes = {}, prefix = "") {
+  return h("div", { class: "named" }, h("a", { href: address({ prefix, name, tag }), ...attributes }, safeText(name.slice(prefix.length) || name)),
+    tag ? safeText(tag, { class: "tag" }) : null);
 }
 
-// Return the URL fragment of the listing of `prefix`, with the task selected if there is a `cid`.
-export function address({ prefix, cid, tag }) {
-  return `#/tasks?${new URLSearchParams({ ...(prefix && { prefix }), ...(cid && { cid, tag }) })}`;
+// Return the URL fragment of the listing of `prefix`, with the entry selected if there is a `name`.
+export function address({ prefix, name, tag }) {
+  return `#/entries?${new URLSearchParams({ ...(prefix && { prefix }), ...(name && { name, tag }) })}`;
 }
 
 export function currentPrefix() {

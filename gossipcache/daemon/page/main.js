@@ -2,14 +2,14 @@
 
 import { call, token } from "./api.js";
 import * as changes from "./changes.js";
-import { formatCount, h, name, node, show } from "./elements.js";
+import { formatCount, h, node, safeText, show } from "./elements.js";
 import * as members from "./members.js";
 import * as overview from "./overview.js";
 import { fail, form } from "./dialogs.js";
-import * as tasks from "./tasks.js";
+import * as entries from "./entries.js";
 import * as transfers from "./transfers.js";
 
-const VIEWS = { overview, tasks, transfers, changes, members };
+const VIEWS = { overview, entries, transfers, changes, members };
 const REFRESH_INTERVAL_MS = 2000;
 const REFRESH_BACKOFF_FACTOR = 20; // Refresh slow views less often, so that loading takes at most 1/20 of the time.
 
@@ -61,7 +61,7 @@ async function showHealth() {
     h("span", {}, away.length ? `${alive} of ${formatCount(alive + away.length, "machine")} online` : `${formatCount(alive, "machine")} online`),
     h("span", { class: "here" }, "on ", node({ node: status.id, name: status.name })));
   show(document.querySelector("#notes"),
-    ...problems.map((one) => h("p", { class: "note" }, h("strong", {}, name(one.message)), name(one.hint))));
+    ...problems.map((one) => h("p", { class: "note" }, h("strong", {}, safeText(one.message)), safeText(one.hint))));
 }
 
 function showUnreachable(error) {

@@ -1,10 +1,16 @@
 // The Members view: zones, the scheduler ring and a table of nodes.
 
 import { call } from "./api.js";
-import { formatCount, h, name, scrollableTable, show } from "./elements.js";
+import { formatCount, h, safeText, scrollableTable, show } from "./elements.js";
 
 const COLOURS = 8; // See `.part-0` and so on in console.css.
-const STATES = { alive: "good", suspect: "warn", dead: "bad", left: "off" };
+// The texts are those of `gossipcache status`.
+const STATES = {
+  alive: { level: "good", text: "online" },
+  suspect: { level: "warn", text: "not responding" },
+  dead: { level: "bad", text: "offline" },
+  left: { level: "off", text: "stopped" },
+};
 
 let overview, rows;
 
@@ -25,10 +31,11 @@ export async function refresh() {
 }
 
 function row(member, share) {
+  const { level, text } = STATES[member.state];
   return h("tr", { "data-key": member.id },
-    h("th", { scope: "row" }, name(member.name), " ", h("code", { title: member.id }, member.id.slice(0, 12))),
-    h("td", {}, h("span", { class: `dot ${STATES[member.state]}` }), member.state),
-    h("td", {}, member.zone ? name(member.zone) : h("span", { class: "faint" }, "none")),
+    h("th", { scope: "row" }, safeText(member.name), " ", h("code", { title: member.id }, member.id.slice(0, 12))),
+    h("td", {}, h("span", { class: `dot ${level}` }), text),
+    h("td", {}, member.zone ? safeText(member.zone) : h("span", { class: "faint" }, "none")),
     h("td", {}, member.roles.includes("scheduler") ? "scheduler" : "peer"),
     h("td", { class: "number" }, share ? percent(share.share) : ""),
     h("td", {}, h("code", {}, member.address)));
@@ -40,7 +47,7 @@ function zones(members) {
   const lines = [...found].map(([zone, all]) => {
     const alive = all.filter((one) => one.state === "alive").length;
     return h("li", { "data-key": `zone ${zone}` }, h("span", { class: `dot ${alive === all.length ? "good" : "warn"}` }),
-      zone ? name(zone) : "no zone", h("span", { class: "number" }, alive === all.length ? formatCount(alive, "node") : `${alive} of ${all.length} alive`));
+      zone ? safeText(zone) : "no zone", h("span", { class: "number" }, alive === all.length ? formatCount(alive, "node") : `${alive} of ${all.length} online`));
   });
   return h("section", { "data-key": "zones" }, h("h2", {}, "Zones"), h("ul", {}, ...lines));
 }
@@ -56,7 +63,7 @@ function drawn(shares) {
     return arc;
   });
   const lines = shares.slice(0, COLOURS).map((one) => h("li", { "data-key": one.id },
-    h("span", { class: `dot part-${one.colour}` }), name(one.name), h("span", { class: "number" }, percent(one.share))));
+    h("span", { class: `dot part-${one.colour}` }), safeText(one.name), h("span", { class: "number" }, percent(one.share))));
   const more = shares.length > COLOURS ? h("li", { class: "faint" }, `and ${shares.length - COLOURS} more`) : null;
   return h("section", { class: "ring", "data-key": "ring" }, h("h2", {}, "Scheduler ring"),
     h("div", {}, h("svg", { viewBox: "0 0 42 42", "aria-hidden": "true" }, ...arcs), h("ul", {}, ...lines, more)));

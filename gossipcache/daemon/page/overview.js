@@ -2,7 +2,7 @@
 // The cards come last, so that they never push the machines off a laptop's screen.
 
 import { call } from "./api.js";
-import { bytes, duration, formatCount, h, name, named, scrollableTable, show } from "./elements.js";
+import { bytes, duration, formatCount, h, named, safeText, scrollableTable, show } from "./elements.js";
 
 export const backoffFactor = 2; // A slow response means a slow member, not a busy node.
 
@@ -98,7 +98,7 @@ function classify({ state, failure, usage }) {
 // Several holders report the same conflict copy, and each lists only its latest ones.
 function listConflicts() {
   const usages = members.filter((one) => one.usage?.age_s < CONFLICT_NOTICE_DURATION_S).map((one) => one.usage);
-  const names = new Map(usages.flatMap((one) => one.conflicts).map(([cid, tag]) => [JSON.stringify([cid, tag]), { cid, tag }]));
+  const names = new Map(usages.flatMap((one) => one.conflicts).map(([name, tag]) => [JSON.stringify([name, tag]), { name, tag }]));
   return { names, count: usages.reduce((most, one) => Math.max(most, one.conflict_count), names.size) };
 }
 
@@ -163,7 +163,7 @@ function schedulersCard({ epoch, degraded }, { up, total, areTooFew }) {
 
 function conflictsCard({ names, count }) {
   if (!count) return null;
-  const items = [...names].slice(0, MAX_CONFLICTS).map(([key, task]) => h("li", { "data-key": key }, named(task)));
+  const items = [...names].slice(0, MAX_CONFLICTS).map(([key, entry]) => h("li", { "data-key": key }, named(entry)));
   return card("Conflicts", "These writes lost their name during a partition. Download or delete them.", h("ul", { class: "conflicts" }, ...items));
 }
 
@@ -223,9 +223,9 @@ function row(member, top) {
   const { usage, status, isResponding, silence } = member;
   const number = (text) => h("td", { class: "number" }, text ?? h("span", { class: "faint" }, "–"));
   return h("tr", { "data-key": member.id, class: isResponding ? null : "stale" },
-    h("th", { scope: "row" }, name(member.name, { title: member.id }), member.zone ? name(member.zone, { class: "count" }) : null),
+    h("th", { scope: "row" }, safeText(member.name, { title: member.id }), member.zone ? safeText(member.zone, { class: "count" }) : null),
     h("td", { title: member.failure || null }, h("span", { class: `dot ${status.level}` }), status.text),
-    h("td", {}, usage ? name(usage.version) : "–"),
+    h("td", {}, usage ? safeText(usage.version) : "–"),
     h("td", {}, ...(usage ? [h("progress", { max: usage.quota_bytes || 1, value: usage.store_bytes }),
       `${bytes(usage.store_bytes)} `, h("span", { class: "faint" }, `of ${bytes(usage.quota_bytes)}`)] : ["–"])),
     number(usage && usage.disk_free_bytes !== null ? bytes(usage.disk_free_bytes) : null),

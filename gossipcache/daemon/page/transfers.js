@@ -28,7 +28,7 @@ export async function refresh() {
 }
 
 function row(transfer) {
-  const key = JSON.stringify([transfer.cid, transfer.tag, transfer.node.node]);
+  const key = JSON.stringify([transfer.name, transfer.tag, transfer.node.node]);
   const share = transfer.pieces_present / transfer.pieces;
   const done = Math.round(transfer.size * share);
   const rate = rateOf(key, done);

@@ -196,7 +196,7 @@ class RecordMutation:
         if change.previous is not None:
             attached = verify_manifest(change.previous, self.cluster_id)
             if attached.task_id != signed.task_id:
-                raise NotPermitted("the previous manifest belongs to a different task")
+                raise NotPermitted("the previous manifest belongs to a different entry")
         merged = replay.merge_manifest(record, signed, attached)
         if merged.has_seen(signed) or not change.has_conflict_copy:
             return merged

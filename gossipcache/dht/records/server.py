@@ -852,7 +852,7 @@ class RecordServer:
                     errors[key] = error
                 else:
                     if manifests[key].task_id != key:
-                        errors[key] = NotPermitted("manifest belongs to a different task")
+                        errors[key] = NotPermitted("manifest belongs to a different entry")
         return manifests, errors
 
     @asynccontextmanager

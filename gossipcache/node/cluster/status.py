@@ -225,7 +225,7 @@ class StatusReporter:
                 "roles": roles,
             }
         )
-        metrics.tasks.set(self.catalog.task_count)
+        metrics.entries.set(self.catalog.task_count)
         metrics.store_used_bytes.set(self.catalog.used_bytes)
         metrics.store_quota_bytes.set(self.quota.limit_bytes)
         members = Counter(member.state for member in self.membership.members())

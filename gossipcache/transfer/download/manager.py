@@ -383,7 +383,7 @@ class _SharedDownload:
         except Exception as error:
             outcome = unwrap_single_error(error)
             if self._written is not None:
-                fields = {"task": self.task_id, "cause": str(outcome)}
+                fields = {"entry_id": self.task_id, "cause": str(outcome)}
                 _log.warning("failed to sync completed download", extra={"fields": fields})
         finally:
             self._finish_callers(outcome)

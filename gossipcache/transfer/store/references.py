@@ -126,7 +126,7 @@ def _log_removal(reference: Reference, reason: RemovalReason) -> None:
     manifest = reference.signed.manifest
     fields = {
         "reason": reason,
-        "cid": manifest.cid,
+        "name": manifest.cid,
         "tag": manifest.tag,
         "size": manifest.size,
         "digest": manifest.digest,

@@ -43,7 +43,7 @@ async def check_writes_survive(
     deadline = trio.current_time() + ANNOUNCE_TIMEOUT_S
     while True:
         listing = await cluster.run_on_node(machine, lambda node: node.list_cluster_tasks())
-        missing = expected - {(task.name, task.digest) for task in listing.tasks if task.copies}
+        missing = expected - {(task.name, task.digest) for task in listing.entries if task.copies}
         if not missing or trio.current_time() >= deadline:
             break
         await trio.sleep(1.0)

@@ -143,14 +143,14 @@ class RecordedClient:
         listing = await cluster.run_on_node(machine, lambda node: node.list_cluster_tasks())
         epoch = cluster.node(machine).services.records.epoch
         for cid, history in self.histories.items():
-            copies = [task.digest for task in listing.tasks if task.name == cid and task.tag]
+            copies = [task.digest for task in listing.entries if task.name == cid and task.tag]
             digest, version = None, 0
             with suppress(EntryNotFound):
                 found = await cluster.export(machine, cid)
                 digest, version = found.digest, found.version
             _log.info("%s ends up as %s, with the conflict copies %s", cid, digest, copies)
             history.check_outcome(digest, version, epoch, copies)
-        cluster.metrics["conflict copies"] = sum(bool(task.tag) for task in listing.tasks)
+        cluster.metrics["conflict copies"] = sum(bool(task.tag) for task in listing.entries)
 
     # Recording
 

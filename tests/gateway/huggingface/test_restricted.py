@@ -133,10 +133,10 @@ def test_restricted_file_is_unreachable_through_other_front_ends(
         f"/v2/app/blobs/sha256:{digest}",
         f"/cache/{cid}",
         f"/s3/{cid}",
-        f"/ui/api/tasks/{quote(cid, safe='')}",
+        f"/ui/api/entries/{quote(cid, safe='')}",
     ):
         assert get(gateway, path).status in (400, 403, 404), path
-    form = urlencode({"cid": cid, "token": READ_TOKEN}).encode()
+    form = urlencode({"name": cid, "token": READ_TOKEN}).encode()
     assert gateway("POST", "/ui/save", form).status == 403
 
 

@@ -162,7 +162,7 @@ def test_cancelled_drain_restores_normal_operation() -> None:
         assert await list_reported_holders(world, "long") == ["n0"]
         result = await world.import_content("n1", "new", SIZE, copies=3)
         assert result.copies == 3, "it takes copies again"
-        assert (await world.run_on_node("n0", drain)).tasks == 3
+        assert (await world.run_on_node("n0", drain)).entries == 3
 
     run_in_cluster(test, transfer=SLOW)
 
@@ -331,12 +331,12 @@ def test_find_unreplicated_lists_tasks_without_other_copies() -> None:
         await world.import_content("n0", "mirrored", SIZE, retention="cache")
         await world.export("n1", "shared", sync=True)
         found = await world.run_on_node("n0", lambda node: node.find_unreplicated())
-        assert ([task.name for task in found.tasks], found.unchecked) == (["a", "b"], 0)
+        assert ([task.name for task in found.entries], found.unchecked) == (["a", "b"], 0)
         for name in ("n1", "n2"):
             await world.kill(name)
         await world.wait_converged(1)
         found = await world.run_on_node("n0", lambda node: node.find_unreplicated())
-        assert found.tasks == (), "nobody is left who could want them"
+        assert found.entries == (), "nobody is left who could want them"
 
     run_in_cluster(test)
 

@@ -27,7 +27,7 @@ from tests.node.helpers import import_latest, make_content
 
 
 def summarize_changes(changes: tuple[ChangeEvent, ...]) -> list[tuple[str, str, str]]:
-    return [(change.cid, change.action, change.node.name) for change in changes]
+    return [(change.name, change.action, change.node.name) for change in changes]
 
 
 @pytest.mark.slow

@@ -600,7 +600,7 @@ def test_gauge_counts_tasks_beyond_sample_when_no_node_can_take_copies(
             await world.import_content("n0", f"part-{number}", 100, copies=2)
         await trio.sleep(70.0)
         registry = world.node("n0").metrics.registry
-        assert registry.get_sample_value("gossipcache_tasks_under_replicated") == 10
+        assert registry.get_sample_value("gossipcache_entries_under_replicated") == 10
 
     monkeypatch.setattr(holder_table, "UNDER_REPLICATED_SAMPLE_SIZE", 4)
     run_in_cluster(test, nodes=1)

@@ -500,7 +500,7 @@ def test_offer_does_not_undo_later_deletion_in_next_outage() -> None:
         await world.delete("n0", "model")
         async with switch_off(world, "n1"):
             listing = await world.run_on_node("n0", lambda node: node.list_cluster_tasks())
-            assert not listing.tasks
+            assert not listing.entries
 
     run_in_cluster(test, nodes=2, peers=1, prefixes=["model"])
 

@@ -77,7 +77,7 @@ def test_removal_of_last_copy_is_logged_with_reason(caplog: pytest.LogCaptureFix
     with patch.object(reconciler, "SUPERSEDED_IDLE_TTL_S", 10):
         run_in_cluster(test, nodes=1)
     removals = [vars(record)["fields"] for record in caplog.records if record.msg == "remove"]
-    assert [(fields["cid"], fields["reason"]) for fields in removals] == [
+    assert [(fields["name"], fields["reason"]) for fields in removals] == [
         ("deleted", "deleted"),
         ("forced", "deleted"),
         ("expired", "expired"),

@@ -1,15 +1,15 @@
-// The Files view: a table of the tasks under a prefix, with a details panel for the selected one.
+// The Files view: a table of the entries under a prefix, with a details panel for the selected one.
 
 import { call } from "./api.js";
-import { address, age, bytes, formatCount, h, name, named, node, show, incompleteWarning } from "./elements.js";
+import { address, age, bytes, formatCount, h, incompleteWarning, named, node, safeText, show } from "./elements.js";
 import { importFile } from "./actions.js";
-import { draw as drawTask } from "./task.js";
+import { draw as drawEntry } from "./entry.js";
 
-const MAX_TASKS = 20000; // Beyond this many tasks, search falls back to a prefix query on the node.
+const MAX_ENTRIES = 20000; // Beyond this many entries, search falls back to a prefix query on the node.
 const PAGE_ROWS = 200; // Rows rendered initially, and added by each "Show more".
 
 const COLUMNS = {
-  name: { title: "Name", compare: (a, b) => compareText(a.cid, b.cid) || compareText(a.tag, b.tag) },
+  name: { title: "Name", compare: (a, b) => compareText(a.name, b.name) || compareText(a.tag, b.tag) },
   size: { title: "Size", compare: (a, b) => b.size - a.size },
   copies: { title: "Copies", compare: (a, b) => a.copies - b.copies },
   publisher: { title: "Publisher", compare: (a, b) => compareText(a.publisher.name, b.publisher.name) },
@@ -18,7 +18,7 @@ const COLUMNS = {
 
 let search, breadcrumbs, summary, head, rows, rest, panel;
 let prefix = ""; // Empty, or ends with a slash.
-let tasks = [];
+let entries = [];
 let isComplete = true;
 let silent = [];
 let order = "name";
@@ -35,7 +35,7 @@ export function frame() {
   rows = h("tbody");
   rest = h("div", { class: "rest" });
   panel = h("aside", { "aria-label": "File details", hidden: true });
-  const table = h("table", { class: "tasks", onkeydown: onKey }, h("thead", { onclick: onSort }, head), rows);
+  const table = h("table", { class: "entries", onkeydown: onKey }, h("thead", { onclick: onSort }, head), rows);
   return [h("div", { class: "columns" },
     h("section", { class: "list" },
       h("div", { class: "toolbar" }, search, summary, h("button", { class: "primary write", onclick: () => importFile(prefix) }, "Import…")),
@@ -45,31 +45,31 @@ export function frame() {
 }
 
 export async function refresh(query) {
-  chosen = query.has("cid") ? { cid: query.get("cid"), tag: query.get("tag") ?? "" } : null;
+  chosen = query.has("name") ? { name: query.get("name"), tag: query.get("tag") ?? "" } : null;
   if (prefix !== (query.get("prefix") ?? "")) {
     prefix = query.get("prefix") ?? "";
-    tasks = tasks.filter((task) => task.cid.startsWith(prefix));
+    entries = entries.filter((entry) => entry.name.startsWith(prefix));
     search.value = "";
     drawn = PAGE_ROWS;
   }
   draw();
-  await Promise.all([drawTask(panel, chosen), load()]);
+  await Promise.all([drawEntry(panel, chosen), load()]);
 }
 
 async function load() {
   const typed = isComplete ? "" : search.value.trim();
-  const { tasks: found } = await call("GET", "mirrored", { query: { prefix: prefix + typed } });
+  const { entries: found } = await call("GET", "mirrored", { query: { prefix: prefix + typed } });
   let page = { next: ["", ""] };
-  for (let after = {}; page.next && found.length < MAX_TASKS; after = { after_cid: page.next[0], after_tag: page.next[1] }) {
-    page = await call("GET", "tasks", { query: { all: true, prefix: prefix + typed, ...after } });
-    found.push(...page.tasks);
-    if (found.length > tasks.length) {
-      tasks = found;
+  for (let after = {}; page.next && found.length < MAX_ENTRIES; after = { after_name: page.next[0], after_tag: page.next[1] }) {
+    page = await call("GET", "entries", { query: { all: true, prefix: prefix + typed, ...after } });
+    found.push(...page.entries);
+    if (found.length > entries.length) {
+      entries = found;
       draw();
     }
     if (!page.next) break;
   }
-  tasks = found;
+  entries = found;
   isComplete = !typed && !page.next;
   silent = page.silent;
   draw();
@@ -105,19 +105,19 @@ addEventListener("keydown", (event) => {
 });
 
 function close() {
-  const { cid, tag } = chosen;
+  const { name, tag } = chosen;
   location.hash = address({ prefix });
-  [...rows.querySelectorAll("a")].find((link) => link.hash === address({ prefix, cid, tag }))?.focus();
+  [...rows.querySelectorAll("a")].find((link) => link.hash === address({ prefix, name, tag }))?.focus();
 }
 
 function draw() {
   const words = search.value.toLowerCase().split(/\s+/).filter(Boolean);
-  const found = words.length ? tasks.filter((task) => matchesSearch(task, words)) : [...tasks];
+  const found = words.length ? entries.filter((entry) => matchesSearch(entry, words)) : [...entries];
   const { compare } = COLUMNS[order];
   const items = words.length ? found : groupByDirectory(found);
   items.sort((a, b) => Boolean(b.members) - Boolean(a.members) || (isReversed ? compare(b, a) : compare(a, b)));
-  const size = found.reduce((sum, task) => sum + task.size, 0);
-  const count = words.length && isComplete ? `${found.length.toLocaleString("en")} of ${formatCount(tasks.length, "file")}` : formatCount(found.length, "file");
+  const size = found.reduce((sum, entry) => sum + entry.size, 0);
+  const count = words.length && isComplete ? `${found.length.toLocaleString("en")} of ${formatCount(entries.length, "file")}` : formatCount(found.length, "file");
   show(summary, `${count}${isComplete ? "" : " and more"} · ${bytes(size)}`);
   show(head, ...Object.entries(COLUMNS).map(([column, { title }]) => h("th", {
     scope: "col", class: column, "aria-sort": column === order ? (isReversed ? "descending" : "ascending") : null,
@@ -128,23 +128,23 @@ function draw() {
   show(rest, ...notes(items));
 }
 
-// Replace the tasks whose names continue with the same directory by one summary. A directory that
+// Replace the entries whose names continue with the same directory by one summary. A directory that
 // contains a single name is not worth a click, so that name is listed with its full path.
 function groupByDirectory(found) {
-  const groups = Map.groupBy(found, ({ cid }) => cid.slice(0, cid.indexOf("/", prefix.length) + 1));
+  const groups = Map.groupBy(found, ({ name }) => name.slice(0, name.indexOf("/", prefix.length) + 1));
   return [...groups].flatMap(([directory, members]) => {
-    if (!directory || members.every((task) => task.cid === members[0].cid)) return members;
+    if (!directory || members.every((entry) => entry.name === members[0].name)) return members;
     const newest = members.reduce((a, b) => (b.created_at > a.created_at ? b : a));
-    const size = members.reduce((sum, task) => sum + task.size, 0);
-    const copies = members.reduce((fewest, task) => Math.min(fewest, task.copies), Infinity);
-    return { ...newest, cid: directory, tag: "", size, copies, members };
+    const size = members.reduce((sum, entry) => sum + entry.size, 0);
+    const copies = members.reduce((fewest, entry) => Math.min(fewest, entry.copies), Infinity);
+    return { ...newest, name: directory, tag: "", size, copies, members };
   });
 }
 
 function renderBreadcrumbs() {
   const parts = prefix.split("/").slice(0, -1);
   return [h("a", { href: address({}) }, "All files"), ...parts.flatMap((part, index) => [" / ",
-    h("a", { href: address({ prefix: `${parts.slice(0, index + 1).join("/")}/` }) }, name(part))])];
+    h("a", { href: address({ prefix: `${parts.slice(0, index + 1).join("/")}/` }) }, safeText(part))])];
 }
 
 function notes(found) {
@@ -154,7 +154,7 @@ function notes(found) {
     elements.push(h("button", { class: "more", "data-key": "more", onclick: () => { drawn += PAGE_ROWS; draw(); } },
       `Show more (${(found.length - drawn).toLocaleString("en")} left)`));
   }
-  if (!isComplete) elements.push(h("p", { class: "note" }, `Only the first ${tasks.length.toLocaleString("en")} files are listed. To find others, type the start of a name.`));
+  if (!isComplete) elements.push(h("p", { class: "note" }, `Only the first ${entries.length.toLocaleString("en")} files are listed. To find others, type the start of a name.`));
   return elements;
 }
 
@@ -163,33 +163,33 @@ function empty() {
     h("p", {}, "Files imported on any node appear here. To add one, run:"), h("pre", {}, "gossipcache import FILE"));
 }
 
-function directoryRow({ cid, size, copies, members, publisher, created_at: createdAt }) {
-  return h("tr", { "data-key": cid, class: "directory" },
-    h("th", { scope: "row" }, h("div", { class: "named" }, h("a", { href: address({ prefix: cid }) }, name(cid.slice(prefix.length))),
+function directoryRow({ name, size, copies, members, publisher, created_at: createdAt }) {
+  return h("tr", { "data-key": name, class: "directory" },
+    h("th", { scope: "row" }, h("div", { class: "named" }, h("a", { href: address({ prefix: name }) }, safeText(name.slice(prefix.length))),
       h("span", { class: "count" }, formatCount(members.length, "file")))),
     h("td", { class: "size number" }, bytes(size)),
     h("td", { class: "copies" }, h("span", { class: `number${copies < 2 ? " few" : ""}` }, copies),
-      members.some((task) => task.copies > copies) ? h("span", { class: "holders" }, " or more") : null),
+      members.some((entry) => entry.copies > copies) ? h("span", { class: "holders" }, " or more") : null),
     h("td", { class: "publisher" }, node(publisher)),
     h("td", { class: "age number" }, age(createdAt)));
 }
 
-function row(task) {
-  const isChosen = chosen !== null && address(task) === address(chosen);
+function row(entry) {
+  const isChosen = chosen !== null && address(entry) === address(chosen);
   // A mirrored model, image or bucket stands for many files, so it has no details to link to.
-  const title = task.kind === "mirror" ? h("div", { class: "named" }, name(task.cid.slice(prefix.length)), name("mirrored", { class: "tag" }))
-    : named(task, { "aria-current": isChosen && "true" }, prefix);
-  return h("tr", { "data-key": `${task.kind} ${task.task_id}`, class: isChosen && "chosen" },
+  const title = entry.kind === "mirror" ? h("div", { class: "named" }, safeText(entry.name.slice(prefix.length)), safeText("mirrored", { class: "tag" }))
+    : named(entry, { "aria-current": isChosen && "true" }, prefix);
+  return h("tr", { "data-key": `${entry.kind} ${entry.entry_id}`, class: isChosen && "chosen" },
     h("th", { scope: "row" }, title),
-    h("td", { class: "size number" }, bytes(task.size)),
-    h("td", { class: "copies" }, h("span", { class: `number${task.copies < 2 ? " few" : ""}` }, task.copies), " ",
-      h("span", { class: "holders" }, ...task.holders.flatMap((one, at) => [at ? ", " : "", node(one)]))),
-    h("td", { class: "publisher" }, node(task.publisher)),
-    h("td", { class: "age number" }, age(task.created_at)));
+    h("td", { class: "size number" }, bytes(entry.size)),
+    h("td", { class: "copies" }, h("span", { class: `number${entry.copies < 2 ? " few" : ""}` }, entry.copies), " ",
+      h("span", { class: "holders" }, ...entry.holders.flatMap((one, at) => [at ? ", " : "", node(one)]))),
+    h("td", { class: "publisher" }, node(entry.publisher)),
+    h("td", { class: "age number" }, age(entry.created_at)));
 }
 
-function matchesSearch(task, words) {
-  const text = `${task.cid} ${task.tag} ${task.publisher.name}`.toLowerCase();
+function matchesSearch(entry, words) {
+  const text = `${entry.name} ${entry.tag} ${entry.publisher.name}`.toLowerCase();
   return words.every((word) => text.includes(word));
 }
 

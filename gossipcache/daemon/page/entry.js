@@ -1,7 +1,7 @@
-// The details panel for one task: its metadata, copies, versions and files.
+// The details panel for one entry: its metadata, copies, versions and files.
 
-import { call, taskPath } from "./api.js";
-import { address, age, bytes, currentPrefix, formatCount, h, name, node, show } from "./elements.js";
+import { call, entryPath } from "./api.js";
+import { address, age, bytes, currentPrefix, formatCount, h, node, safeText, show } from "./elements.js";
 import * as actions from "./actions.js";
 import { fail, renderError, sentence } from "./dialogs.js";
 
@@ -19,30 +19,30 @@ let shown = null; // The latest response, which the action buttons operate on.
 let listing = {}; // The files of the directory with this digest, which never change.
 let requestedDigest = null;
 
-// Render `task` in `panel`, or hide the panel if `task` is null.
-export async function draw(panel, task) {
-  panel.hidden = task === null;
-  if (task === null) return;
-  const key = JSON.stringify(task);
-  if (panel.dataset.task !== key) {
-    panel.dataset.task = key;
+// Render `entry` in `panel`, or hide the panel if `entry` is null.
+export async function draw(panel, entry) {
+  panel.hidden = entry === null;
+  if (entry === null) return;
+  const key = JSON.stringify(entry);
+  if (panel.dataset.entry !== key) {
+    panel.dataset.entry = key;
     panel.onclick = act;
     shown = null;
-    panel.replaceChildren(...title(task), h("p", { class: "faint" }, "Loading…"));
+    panel.replaceChildren(...title(entry), h("p", { class: "faint" }, "Loading…"));
     panel.scrollTop = 0;
   }
-  const query = { tag: task.tag };
+  const query = { tag: entry.tag };
   const [found, past] = await Promise.allSettled([
-    call("GET", taskPath(task), { query }), call("GET", taskPath(task, "history"), { query }),
+    call("GET", entryPath(entry), { query }), call("GET", entryPath(entry, "history"), { query }),
   ]);
-  if (panel.dataset.task !== key) return; // The selection changed while we were waiting.
-  shown = found.value ?? (past.value ? { ...task, holders: [] } : null);
-  const details = () => [...title(task), ...(found.value ? about(found.value) : missing(found.reason)),
+  if (panel.dataset.entry !== key) return; // The selection changed while we were waiting.
+  shown = found.value ?? (past.value ? { ...entry, holders: [] } : null);
+  const details = () => [...title(entry), ...(found.value ? about(found.value) : missing(found.reason)),
     ...(past.value ? versions(past.value.versions) : []), ...files(found.value)];
   show(panel, ...details());
   if (found.value && needsListing(found.value)) {
     await loadListing(found.value);
-    if (panel.dataset.task === key) show(panel, ...details());
+    if (panel.dataset.entry === key) show(panel, ...details());
   }
 }
 
@@ -52,10 +52,10 @@ function needsListing({ kind, digest, local }) {
   return kind !== "file" && listing.digest !== digest && (local.complete || requestedDigest === digest);
 }
 
-async function loadListing({ cid, tag, digest }) {
+async function loadListing({ name, tag, digest }) {
   requestedDigest = null;
   try {
-    const response = await call("GET", taskPath({ cid }, "files"), { query: { tag, digest, timeout_s: 10 } });
+    const response = await call("GET", entryPath({ name }, "files"), { query: { tag, digest, timeout_s: 10 } });
     listing = { digest, files: response.files };
   } catch (error) {
     fail(error);
@@ -72,8 +72,8 @@ function act(event) {
   } else ACTIONS[chosen].run(shown, path);
 }
 
-function title(task) {
-  return [h("header", {}, h("h2", {}, name(task.cid), task.tag ? name(task.tag, { class: "tag" }) : null),
+function title(entry) {
+  return [h("header", {}, h("h2", {}, safeText(entry.name), entry.tag ? safeText(entry.tag, { class: "tag" }) : null),
     h("a", { class: "close", href: address({ prefix: currentPrefix() }), "aria-label": "Close" }, "×"))];
 }
 
@@ -83,38 +83,38 @@ function missing(error) {
     isLost ? h("div", { class: "actions" }, button("remove")) : null];
 }
 
-function button(key, task) {
+function button(key, entry) {
   const { title, needsWrite } = ACTIONS[key];
   return h("button", {
     "data-do": key, "data-key": key, class: `${needsWrite ? "write" : ""} ${key === "remove" ? "danger" : ""}`,
-  }, key === "pin" && task.local.pinned ? "Unpin" : title);
+  }, key === "pin" && entry.local.pinned ? "Unpin" : title);
 }
 
-function about(task) {
-  const called = (id) => node({ node: id, name: task.names[id] ?? id });
+function about(entry) {
+  const called = (id) => node({ node: id, name: entry.names[id] ?? id });
   const facts = {
-    Size: `${bytes(task.size)} in ${formatCount(task.pieces, "piece")}`,
-    Kind: task.kind === "tree" ? "directory" : task.kind,
-    Digest: h("code", {}, task.digest),
-    "Published by": called(task.publisher),
-    Record: h("span", {}, ...[task.owner, ...task.replicas].filter(Boolean).flatMap((id, at) => [at ? ", " : "", called(id)])),
-    Expires: task.expires_at ? new Date(task.expires_at * 1000).toLocaleString() : "never",
+    Size: `${bytes(entry.size)} in ${formatCount(entry.pieces, "piece")}`,
+    Kind: entry.kind === "tree" ? "directory" : entry.kind,
+    Digest: h("code", {}, entry.digest),
+    "Published by": called(entry.publisher),
+    Record: h("span", {}, ...[entry.owner, ...entry.replicas].filter(Boolean).flatMap((id, at) => [at ? ", " : "", called(id)])),
+    Expires: entry.expires_at ? new Date(entry.expires_at * 1000).toLocaleString() : "never",
   };
   return [
-    h("div", { class: "actions" }, ...Object.keys(ACTIONS).map((key) => button(key, task))),
-    ...task.warnings.map((text) => h("p", { class: "note" }, sentence(text))),
+    h("div", { class: "actions" }, ...Object.keys(ACTIONS).map((key) => button(key, entry))),
+    ...entry.warnings.map((text) => h("p", { class: "note" }, sentence(text))),
     h("dl", {}, ...Object.entries(facts).flatMap(([term, fact]) => [h("dt", {}, term), h("dd", {}, fact)])),
-    h("h3", {}, `Copies (${task.holders.filter((one) => one.complete).length})`),
-    task.holders.length ? h("ul", { class: "holding" }, ...task.holders.map((one) => holder(one, task)))
+    h("h3", {}, `Copies (${entry.holders.filter((one) => one.complete).length})`),
+    entry.holders.length ? h("ul", { class: "holding" }, ...entry.holders.map((one) => holder(one, entry)))
       : h("p", { class: "error" }, "No reachable node has a copy."),
   ];
 }
 
-function holder(one, task) {
+function holder(one, entry) {
   const state = one.reachable ? (one.complete ? "good" : "warn") : "bad";
-  const said = !one.reachable ? "unreachable" : one.complete ? "complete" : `${Math.floor((100 * one.pieces) / task.pieces)} %`;
-  return h("li", { "data-key": one.node }, h("span", { class: `dot ${state}` }), name(one.name, { title: `${one.node} at ${one.address}` }),
-    one.complete ? null : h("progress", { max: task.pieces, value: one.pieces }), h("span", { class: "number" }, said));
+  const said = !one.reachable ? "unreachable" : one.complete ? "complete" : `${Math.floor((100 * one.pieces) / entry.pieces)} %`;
+  return h("li", { "data-key": one.node }, h("span", { class: `dot ${state}` }), safeText(one.name, { title: `${one.node} at ${one.address}` }),
+    one.complete ? null : h("progress", { max: entry.pieces, value: one.pieces }), h("span", { class: "number" }, said));
 }
 
 function versions(all) {
@@ -123,7 +123,7 @@ function versions(all) {
   // Only the previous content is retained, and a deletion removes that too.
   const previous = current?.digest ? newestFirst.find((one) => one.digest !== current.digest) : null;
   return [h("h3", {}, "Versions"), h("ol", { class: "versions" }, ...newestFirst.map((one) => h("li", { "data-key": one.version },
-    h("span", { title: `version ${one.version}` }, one.digest ? "published by " : "deleted by ", name(one.name, { title: one.publisher })),
+    h("span", { title: `version ${one.version}` }, one.digest ? "published by " : "deleted by ", safeText(one.publisher_name, { title: one.publisher })),
     one.digest && one === current ? h("span", { class: "tag" }, "current") : null,
     one.digest && one === previous ? h("button", { class: "write", "data-do": "rollback" }, "Roll back…") : null,
     h("span", { class: "number" }, age(one.at, " ago")), one.digest ? h("code", {}, one.digest) : null)))];
@@ -133,20 +133,20 @@ function quoteForShell(word) {
   return /^[\w@%+=:,./-]+$/.test(word) ? word : `'${word.replaceAll("'", `'"'"'`)}'`;
 }
 
-function formatListCommand(task) {
+function formatListCommand(entry) {
   const words = ["gossipcache", "ls", "--files"];
-  if (task.tag) words.push("-t", task.tag);
-  if (task.cid.startsWith("-")) words.push("--");
-  return `'${[...words, task.cid].map(quoteForShell).join(" ")}'`;
+  if (entry.tag) words.push("-t", entry.tag);
+  if (entry.name.startsWith("-")) words.push("--");
+  return `'${[...words, entry.name].map(quoteForShell).join(" ")}'`;
 }
 
-function files(task) {
-  if (task?.kind !== "tree") return [];
-  if (listing.digest !== task.digest) return [h("h3", {}, "Files"), h("button", { "data-do": "list", "data-key": "list" }, "List files")];
+function files(entry) {
+  if (entry?.kind !== "tree") return [];
+  if (listing.digest !== entry.digest) return [h("h3", {}, "Files"), h("button", { "data-do": "list", "data-key": "list" }, "List files")];
   if (!listing.files.length) return [];
   const hidden = listing.files.length - MAX_FILES;
   return [h("h3", {}, `Files (${listing.files.length.toLocaleString("en")})`),
     h("ul", { class: "files" }, ...listing.files.slice(0, MAX_FILES).map(({ path, size }) => h("li", { "data-key": path },
-      h("button", { "data-do": "save", "data-path": path }, name(path)), h("span", { class: "number" }, bytes(size))))),
-    hidden > 0 ? h("p", { class: "faint" }, `To list the other ${hidden.toLocaleString("en")}, run ${formatListCommand(task)}.`) : null];
+      h("button", { "data-do": "save", "data-path": path }, safeText(path)), h("span", { class: "number" }, bytes(size))))),
+    hidden > 0 ? h("p", { class: "faint" }, `To list the other ${hidden.toLocaleString("en")}, run ${formatListCommand(entry)}.`) : null];
 }
