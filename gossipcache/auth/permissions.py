@@ -5,8 +5,7 @@ Permissions follow prefixes rather than nodes, so that they survive the replacem
 
 from __future__ import annotations
 
-from gossipcache.model.ids import AUXILIARY_PREFIX, CLAIM_PREFIX, is_internal
-from gossipcache.protocol.manifest import is_digest_cid
+from gossipcache.model.ids import AUXILIARY_PREFIX, CLAIM_PREFIX, is_digest_cid, is_internal
 
 
 def may_peer_write(cid: str, prefixes: tuple[str, ...], *, is_foreign: bool) -> bool:

@@ -20,6 +20,7 @@ from gossipcache.client.api import (
 from gossipcache.client.arguments import require_byte_view
 from gossipcache.client.sources import add_file_attributes
 from gossipcache.errors import GossipcacheError, Interrupted
+from gossipcache.model.ids import is_sha256_cid
 from gossipcache.model.results import ContentResult, ImportResult
 from gossipcache.requests import ContentRequest, ImportRequest
 
@@ -81,7 +82,7 @@ class EntryFile(io.RawIOBase):
             self._fill_readahead_window(only_if_cached=True)
         else:
             self._request_range(lambda _part: None, OFFSET_PAST_END, OFFSET_PAST_END + 1)
-        is_digest_name = request.task.cid.startswith("sha256:")
+        is_digest_name = is_sha256_cid(request.task.cid)
         self._needs_digest = is_digest_name and not (request.sparse or self._is_cached)
         self._prefix_bytes = 0
         """How much has been read from the start of the file, without a gap."""

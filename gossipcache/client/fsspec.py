@@ -27,6 +27,7 @@ from gossipcache.client.file import EntryWriter
 from gossipcache.client.http import warning_handler
 from gossipcache.client.prefix_delete import require_complete
 from gossipcache.errors import Conflict, EntryNotFound, NoSpace, NotPermitted
+from gossipcache.model.ids import normalize_cid
 from gossipcache.model.results import ClusterEntry, ImportResult, StatResult
 
 if TYPE_CHECKING:
@@ -565,5 +566,6 @@ def _join_tag(name: str, tag: str) -> str:
 def _split_tag(path: str) -> tuple[str, str]:
     """Split `NAME?tag=TAG/MEMBER` into `NAME/MEMBER` and the tag."""
     name, separator, rest = path.partition("?tag=")
+    name = normalize_cid(name)  # Callers compare it with the names that the node lists.
     tag, _, member = rest.partition("/")
     return (f"{name}/{member}" if member else name), unquote(tag) if separator else ""

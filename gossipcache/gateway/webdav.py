@@ -21,7 +21,7 @@ from gossipcache.gateway.objects import CACHE_TTL_S, check_public_name, format_e
 from gossipcache.gateway.paths import PathInfo, PathResolver, build_metadata, matches_etag
 from gossipcache.httpd.connection import Headers
 from gossipcache.httpd.exchange import Exchange
-from gossipcache.protocol.manifest import is_digest_cid
+from gossipcache.model.ids import is_digest_cid, normalize_cid
 from gossipcache.requests import CopyRequest, DeleteRequest, ImportRequest, TaskQuery
 
 URL_PREFIX = "/cache/"
@@ -30,7 +30,7 @@ XML_HEADER = ("content-type", "application/xml; charset=utf-8")
 ALLOW_HEADER = ("allow", "GET, HEAD, PUT, DELETE, OPTIONS, PROPFIND, MKCOL, COPY, MOVE")
 BUILD_CACHE_PREFIX = "build-cache/"
 """Uploads under this prefix are disposable: they expire, and are evicted to make room."""
-_CAS_PATH_PATTERN = re.compile(r"cas/([0-9a-f]{64})")
+_CAS_PATH_PATTERN = re.compile(r"cas/([0-9a-fA-F]{64})")
 
 
 class WebDavFrontend(Frontend):
@@ -195,7 +195,7 @@ def _parse_path(text: str) -> str:
     """Return the name that the part of a URL after `/cache/` refers to."""
     check_public_name(text)
     match = _CAS_PATH_PATTERN.fullmatch(text)
-    return f"sha256:{match[1]}" if match else text
+    return normalize_cid(f"sha256:{match[1]}" if match else text)
 
 
 def _parse_destination(url: str) -> str:

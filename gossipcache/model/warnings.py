@@ -7,6 +7,10 @@ NO_QUORUM_WARNING = (
     f"{OFFLINE_CAUSE} (no quorum): results may be out of date, and changes are synchronized later"
 )
 """Degraded reads and provisional writes share this text, so that a command prints it once."""
+INCOMPLETE_DIGEST_WARNING = (
+    "nothing checks the content against its name: a sha256: name is a digest only if it has exactly"
+    " 64 hex digits"
+)
 OPEN_PORT_WARNING = (
     "local users can join this node and replace its files, because it has no cluster"
 )

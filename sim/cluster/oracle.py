@@ -17,7 +17,7 @@ from pathlib import PurePath
 
 from blake3 import blake3
 
-from gossipcache.model.ids import BlobId
+from gossipcache.model.ids import BlobId, is_sha256_cid
 from gossipcache.model.results import ImportResult
 from gossipcache.protocol.blob import BlobInfo
 from gossipcache.system.filesystem import DiskFile
@@ -110,7 +110,7 @@ class Oracle:
         """Record the start of a file import."""
         self.model.contents[task] = content
         self._imported[len(content)][content] = None
-        hasher = hashlib.sha256(content) if task[0].startswith("sha256:") else blake3(content)
+        hasher = hashlib.sha256(content) if is_sha256_cid(task[0]) else blake3(content)
         self.model.histories[task].contents[f"{hasher.name}:{hasher.hexdigest()}"] = content
         write = self.begin_write(task)
         write.content = content

@@ -16,6 +16,7 @@ PREFIXES = ("models/", "sha256:", ".")
         ("notes", False, False),
         ("models/a", True, True),
         (f"sha256:{'0' * 64}", True, False),
+        (f"sha256:{'A' * 64}", True, False),
         (f"{CLAIM_PREFIX}1", True, False),
         (f"{AUXILIARY_PREFIX}s3-parts/models/a/1", True, True),
         (f"{AUXILIARY_PREFIX}s3-parts/notes/1", False, False),

@@ -23,7 +23,7 @@ MISTAKES = [
     ("export nothing out", 3, "gossipcache cluster init"),
     ("stat plain -t v1", 3, "plain has no tag\nhint: omit the tag"),
     (f"stat {DIGEST}", 3, f"include the algorithm: sha256:{DIGEST}"),
-    (f"stat sha256:{DIGEST.upper()}", 3, "64 lowercase hex digits"),
+    (f"stat sha256:{DIGEST[:12]}", 3, "64 hex digits"),
     (f"export plain out --digest {DIGEST}", 2, "invalid digest"),
     ("delete 'mod*'", 3, "wildcards"),
     ("delete plain model", 2, "unexpected argument 'model'"),

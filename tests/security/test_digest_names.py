@@ -8,6 +8,7 @@ import pytest
 import trio
 from msgspec.structs import replace
 
+from gossipcache.errors import NotPermitted
 from gossipcache.model.ids import derive_task_id
 from gossipcache.protocol.blob import MIN_SEGMENT_LEAVES
 from gossipcache.protocol.manifest import Manifest, SignedManifest, sign_manifest
@@ -25,6 +26,7 @@ from tests.security.test_write_permissions import (
     LAYER,
     LAYER_CID,
     WRITER,
+    forge,
     start_cluster,
     start_peer,
     write,
@@ -106,5 +108,18 @@ def test_trusted_import_succeeds_when_peer_has_published_digest_with_other_leaf_
         await trio.sleep(5.0)
         await world.import_content("n0", LAYER_CID, SIZE, content=LAYER)
         assert await find_publisher(world, LAYER_CID) == "n0"
+
+    run_scenario(test)
+
+
+def test_confined_peer_cannot_write_other_content_under_name_that_resembles_digest() -> None:
+    async def test(cluster: AttackScenario) -> None:
+        genuine, peer = await start_cluster(cluster), await start_peer(cluster, WRITER)
+        truncated, upper_case = LAYER_CID[:-1], f"sha256:{'A' * 64}"
+        with pytest.raises(NotPermitted):
+            await cluster.world.import_content(peer.name, truncated, SIZE, content=LAYER)
+        for cid, code in ((truncated, "not_permitted"), (upper_case, "integrity")):
+            forged = forge(genuine, cid, peer.identity)
+            assert await write(cluster, peer, forged, is_replay=False) == code
 
     run_scenario(test)
