@@ -32,6 +32,7 @@ from gossipcache.home.directory import Home, RunMode, RunningNode
 from gossipcache.home.settings import Settings
 from gossipcache.node.node import Node
 from gossipcache.requests import StopRequest
+from gossipcache.system.bug_report import convert_exception
 from gossipcache.system.build import compute_build_id, protect_copy
 from gossipcache.system.concurrency import run_and_log_errors, supervise, unwrap_single_error
 from gossipcache.system.daemonize import detach, find_low_hard_limits, raise_open_file_limit
@@ -304,8 +305,6 @@ def main() -> int:
         return error.exit_code
     except BaseException as error:
         _log.critical("node crashed", exc_info=error)
-        startup_pipe.report_error(
-            GossipcacheError(f"the node crashed: {type(error).__name__}: {error}")
-        )
+        startup_pipe.report_error(convert_exception(error))
         return 1
     return 0

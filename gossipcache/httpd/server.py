@@ -29,6 +29,7 @@ from gossipcache.httpd.connection import (
 from gossipcache.httpd.exchange import Exchange, parse_request
 from gossipcache.httpd.ndjson import encode_error_line
 from gossipcache.httpd.socket_table import ROOT_UID
+from gossipcache.system.bug_report import convert_exception
 from gossipcache.system.concurrency import leaf_exceptions
 from gossipcache.system.fd_passing import MAX_FDS, get_peer_uid
 from gossipcache.system.fork_safety import close_in_forked_children
@@ -193,8 +194,8 @@ class HttpServer:
             await self._on_error(exchange, from_os_error(error))
         except Exception as error:
             _log.exception("request handler failed")
-            internal_error = GossipcacheError(f"internal error on the node: {type(error).__name__}")
-            await self._on_error(exchange, internal_error)
+            is_local_user = exchange.request.user is not None
+            await self._on_error(exchange, convert_exception(error, is_for_owner=is_local_user))
         except BaseException:  # Cancelled, possibly wrapped in a group by a nursery.
             stopping = Interrupted(
                 "the node is shutting down", "run 'gossipcache node start', then try again"

@@ -40,6 +40,7 @@ from gossipcache.protocol.messages.rpc import (
     RpcRequest,
     RpcResponse,
 )
+from gossipcache.system.bug_report import convert_exception
 from gossipcache.system.concurrency import Future
 from gossipcache.system.metrics import Metrics
 from gossipcache.system.rate_limit import PerSourceRateLimiter
@@ -366,7 +367,7 @@ class RpcConnection:
         except Exception as error:
             _log.exception("handler for %s failed", type(message).__name__)
             self._metrics.background_internal_errors.inc()
-            raise GossipcacheError("internal error on the remote node") from error
+            raise convert_exception(error, is_for_owner=False) from error
 
     @property
     def _is_active(self) -> bool:

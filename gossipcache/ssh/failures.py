@@ -6,7 +6,13 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Protocol
 
-from gossipcache.errors import GossipcacheError, PartialFailure, from_code, normalize_error
+from gossipcache.errors import (
+    GossipcacheError,
+    InternalError,
+    PartialFailure,
+    from_code,
+    normalize_error,
+)
 from gossipcache.model.results import ErrorReport
 from gossipcache.model.units import format_count
 from gossipcache.system.concurrency import leaf_exceptions
@@ -45,7 +51,7 @@ def raise_failures(
     statuses: Sequence[HostOutcome],
     file_errors: Mapping[str, GossipcacheError] | None = None,
 ) -> None:
-    """Raise an error for the first host that has failed, if any has.
+    """Raise an error for the first host that has failed, if any has. A bug takes precedence.
 
     Args:
         action: Completes the message "cannot ACTION 1 of 4 hosts".
@@ -59,7 +65,8 @@ def raise_failures(
     failed = [(status.host, status.error) for status in statuses if status.error is not None]
     if not failed:
         return
-    host, error = failed[0]
+    bugs = [(host, error) for host, error in failed if error.code == InternalError.code]
+    host, error = (bugs or failed)[0]
     count = f"{len(failed)} of {format_count(len(statuses), 'host')}"
     message = f"cannot {action} {count}: {host}: {error.message}"
     if len(failed) < len(statuses) or error.code == PartialFailure.code:

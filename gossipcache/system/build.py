@@ -9,6 +9,8 @@ from pathlib import Path
 
 from blake3 import blake3
 
+from gossipcache.model.version import __version__
+
 BUILDS_DIRECTORY = ".local/share/gossipcache-builds"
 """Where `send` and `cluster add` put their copies, below a host's home directory."""
 _SOURCE_SUFFIXES = (".py", ".sh")
@@ -32,6 +34,11 @@ def _list_source_files(directory: str) -> Iterator[str]:
                 yield entry.path
             elif entry.is_dir() and entry.name != "__pycache__":
                 yield from _list_source_files(entry.path)
+
+
+def format_build() -> str:
+    """Return the release and the build, as in `gossipcache 0.1.0 (build 0123456789abcdef)`."""
+    return f"gossipcache {__version__} (build {compute_build_id()})"
 
 
 def is_copy() -> bool:

@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar
 import trio
 
 from gossipcache.errors import GossipcacheError, Interrupted, NoSpace, NotPermitted, normalize_error
+from gossipcache.system.bug_report import convert_exception
 
 if TYPE_CHECKING:  # Clients use this module too, and must not load `prometheus_client`.
     from gossipcache.system.metrics import Metrics
@@ -221,7 +222,7 @@ class BackgroundTasks:
 class Future(Generic[T]):
     """The outcome of work that one task runs and others wait for.
 
-    The waiters get the error `interrupted` if the work is cancelled or crashes.
+    The waiters get the error `interrupted` if the work is cancelled.
     """
 
     def __init__(self, interrupted: GossipcacheError) -> None:
@@ -240,6 +241,9 @@ class Future(Generic[T]):
     async def run(self, work: Callable[[], Awaitable[T]]) -> None:
         try:
             self._outcome = await result_or_error(work)
+        except Exception as error:
+            self._outcome = convert_exception(error)
+            raise
         finally:
             self.done.set()
 

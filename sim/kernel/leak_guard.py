@@ -26,6 +26,7 @@ from unittest import mock
 
 import trio
 
+from gossipcache.system.build import compute_build_id
 from sim.kernel.process import CURRENT_PROCESS
 
 PROJECT_PACKAGE = "gossipcache"
@@ -71,6 +72,7 @@ class LeakGuard:
     @contextmanager
     def patch_forbidden_calls(self) -> Iterator[None]:
         """Wrap each forbidden call with `check` for the duration of the context."""
+        compute_build_id()  # The report of a bug needs it, and only the first call reads files.
         with ExitStack() as stack:
             for owner, name, resource in _FORBIDDEN_CALLS:
                 checked = self._wrap_with_check(getattr(owner, name), resource)

@@ -57,7 +57,7 @@ def test_only_known_callers_remove_tasks() -> None:
         "node.names.publisher:store_private",  # It replaces a mirror's cached copy.
         "node.references.reconciler:apply",
         "node.references.reconciler:update",
-        "sending.host.download:_remove_blobs",  # Its store has only the partial downloads of `send`.
+        "sending.host.download:_remove_blobs",  # Its store has only partial downloads.
     }
 
 
