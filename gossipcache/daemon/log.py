@@ -29,6 +29,7 @@ from typing import Literal
 
 from gossipcache.home.directory import open_private_file
 from gossipcache.model.units import escape_control_chars
+from gossipcache.system.build import format_build
 
 LogFormat = Literal["human", "json"]
 
@@ -262,6 +263,16 @@ def configure_logging(
     logger.propagate = False
     sys.unraisablehook = _log_unraisable
     threading.excepthook = _log_thread_exception
+
+
+def start_debug_log() -> None:
+    """Write every event to stderr at once, for a command that runs without a permanent node."""
+    handler = logging.StreamHandler()
+    handler.setFormatter(HumanFormatter())
+    logger = logging.getLogger("gossipcache")
+    logger.addHandler(handler)
+    logger.setLevel(logging.DEBUG)
+    logger.debug("%s has started", format_build(), extra={"fields": {"pid": os.getpid()}})
 
 
 def flush_log() -> None:

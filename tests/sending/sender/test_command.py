@@ -244,6 +244,19 @@ def test_send_refuses_missing_or_different_build(
 
 
 @pytest.mark.slow
+def test_debug_log_has_the_log_of_each_host(hosts: FakeHosts, model: Path) -> None:
+    command = [sys.executable, "-m", "gossipcache", "send", str(model), "--rsh", hosts.rsh]
+    command += ["--hosts", "a,b", "--to", "data"]
+    environment = os.environ | {"GOSSIPCACHE_LOG_LEVEL": "debug"}
+    log = subprocess.check_output(command, env=environment, stderr=subprocess.STDOUT, text=True)
+
+    for host in "ab":
+        lines = [line for line in log.splitlines() if f" {host}: " in line]
+        assert any("sending.sender.broadcast" in line for line in lines)
+        assert any("sending.host.download" in line for line in lines)
+
+
+@pytest.mark.slow
 def test_remote_command_may_start_at_the_home_of_the_host(hosts: FakeHosts, model: Path) -> None:
     (hosts.a / "my copy").symlink_to(Path(sys.executable).with_name("gossipcache"))
     [status] = send(model, "a:data", rsh=hosts.rsh, remote_command="~/my copy", dry_run=True)
