@@ -42,7 +42,6 @@ from gossipcache.protocol.codec import (
 )
 from gossipcache.protocol.messages.rpc import (
     MAX_HELLO_BYTES,
-    REFUSAL_MESSAGE_PREFIX,
     ConnectionPurpose,
     HandshakeRefusal,
     Hello,
@@ -436,17 +435,23 @@ class _Handshake:
         assert secured.admitted is not None
         greeting = await _receive_greeting(secured.stream)
         if isinstance(greeting, HandshakeRefusal):
-            hint = REJOIN_HINT if greeting.code == NotPermitted.code else None
-            raise from_code(greeting.code, REFUSAL_MESSAGE_PREFIX + greeting.message, hint)
+            raise _make_refusal_error(greeting.code, greeting.message)
         if secured.public_key == self._params.own_key:
             if greeting.run == self._params.run_id:
                 raise SelfConnection("address belongs to this node")
-            raise DuplicateNodeKey(
-                REFUSAL_MESSAGE_PREFIX + "another node is running with the same key"
+            raise _make_refusal_error(
+                DuplicateNodeKey.code, "another node is running with the same key"
             )
         if self._expected_node not in (None, secured.admitted.node_id):
-            raise NodeUnreachable("a different node is listening at this address")
+            raise NodeUnreachable(f"a different node is listening at {self._raw.remote}")
         return self._params.trust.authorize(secured.admitted)
+
+
+def _make_refusal_error(code: str, reason: str) -> GossipcacheError:
+    hint = REJOIN_HINT if code == NotPermitted.code else None
+    error = from_code(code, f"the node refused: {reason}", hint)
+    error.refusal = reason
+    return error
 
 
 async def _send_greeting(stream: ByteStream, greeting: Hello | HandshakeRefusal) -> None:

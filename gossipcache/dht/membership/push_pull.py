@@ -34,7 +34,6 @@ from gossipcache.protocol.messages.membership import (
     SyncRangeRequest,
     SyncRangeResponse,
 )
-from gossipcache.protocol.messages.rpc import REFUSAL_MESSAGE_PREFIX
 from gossipcache.protocol.signing import Signed
 from gossipcache.system.env import Network
 from gossipcache.system.metrics import Metrics
@@ -305,7 +304,7 @@ class PushPull:
             self.rejection = error
         if isinstance(error, DuplicateNodeKey):
             address = target if isinstance(target, Address) else self._join_targets.get(target)
-            if address is not None and error.message.startswith(REFUSAL_MESSAGE_PREFIX):
+            if address is not None and error.refusal is not None:
                 error = _make_duplicate_key_error(self._core.me.address, address)
             self._record_key_conflict(error)
         if target not in self._join_targets or not self._is_join_pending:
@@ -448,14 +447,16 @@ class PushPull:
 def _describe_join_failure(address: Address, error: GossipcacheError | None) -> str:
     if error is None:
         return f"no response from {address} yet"
-    message = error.message.removeprefix(REFUSAL_MESSAGE_PREFIX)
-    if isinstance(error, ProtocolError):
-        message = f"it is not a gossipcache node ({message})"
-    if str(address) in message:
-        return message
+    if isinstance(error, NodeUnreachable):
+        return error.message  # The transport has named the address.
+    if isinstance(error, TimedOut):
+        return f"no response from {address} ({error.message})"
+    reason = error.refusal or error.message
     if isinstance(error, _PERMANENT_JOIN_ERRORS):
-        return f"{address} rejected this node ({message})"
-    return f"{address} is reachable, but {message}"
+        return f"{address} rejected this node ({reason})"
+    if isinstance(error, ProtocolError):
+        return f"{address} is reachable, but it is not a gossipcache node ({reason})"
+    return f"{address} is reachable, but {reason}"
 
 
 def _make_duplicate_key_error(first: Address, second: Address) -> DuplicateNodeKey:

@@ -60,7 +60,6 @@ from gossipcache.protocol.messages.membership import (
     TcpPingRequest,
     TcpPingResponse,
 )
-from gossipcache.protocol.messages.rpc import REFUSAL_MESSAGE_PREFIX
 from gossipcache.protocol.signing import Identity, PublicKey, Signed
 from gossipcache.system.concurrency import BackgroundTasks, log_errors, supervise
 from gossipcache.system.env import DatagramRefused, DatagramSocket, Env
@@ -531,7 +530,7 @@ class MembershipService:
         problems, rejection = self._push_pull.list_problems(), self._push_pull.rejection
         is_isolated = self._core.is_isolated(trio.current_time())
         if rejection is not None and not problems and (is_isolated or self._core.table.is_alone):
-            reason = rejection.message.removeprefix(REFUSAL_MESSAGE_PREFIX)
+            reason = rejection.refusal or rejection.message
             message = f"the cluster no longer admits this node: {reason}"
             return (ErrorReport(rejection.code, message, rejection.hint),)
         return (*problems, NO_SCHEDULER_REACHABLE) if is_isolated else problems

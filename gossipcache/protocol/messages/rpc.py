@@ -19,8 +19,6 @@ from gossipcache.protocol.codec import Message, NodeIdBytes
 
 MAX_HELLO_BYTES = 1024
 RUN_ID_BYTES = 16
-REFUSAL_MESSAGE_PREFIX = "the node refused: "
-"""The prefix of error messages that originate from a `HandshakeRefusal`."""
 MAX_CALL_ID = 2**63 - 1
 
 ConnectionPurpose = Literal["control", "pieces", "upload", "join"]
