@@ -17,7 +17,13 @@ from gossipcache.dht.membership.member import SavedMember
 from gossipcache.dht.membership.service import MembershipService
 from gossipcache.dht.records.client import RecordClient
 from gossipcache.dht.records.server import RecordServer
-from gossipcache.errors import Conflict, GossipcacheError, NoSpace, QuorumLost, TimedOut
+from gossipcache.errors import (
+    Conflict,
+    EntryUnknown,
+    NoSpace,
+    QuorumLost,
+    TimedOut,
+)
 from gossipcache.model.config import NodeConfig
 from gossipcache.model.ids import NodeId, TaskId, derive_task_id, format_task_name
 from gossipcache.model.results import ErrorReport, MemberInfo, NodeStatus, RingResult, RingShare
@@ -142,11 +148,13 @@ class StatusReporter:
         The control API and the gateways pass everything that they tell a user through here.
         """
         named: Any = outcome
-        if isinstance(outcome, GossipcacheError) and OFFLINE_CAUSE in outcome.message:
+        if isinstance(outcome, TimedOut | EntryUnknown):
             message, hint = self._insert_names(outcome.message, self._list_offline())
             # After a mere timeout, nobody should be told to forget a machine.
-            is_lost = outcome.hint == QuorumLost.default_hint
-            named = type(outcome)(message, hint if is_lost else outcome.hint)
+            is_lost = isinstance(outcome, QuorumLost | EntryUnknown)
+            if outcome.has_specific_hint or not is_lost:
+                hint = outcome.hint
+            named = type(outcome)(message, hint)
         elif isinstance(outcome, str):
             named, _ = self._insert_names(outcome, self._list_offline())
         elif getattr(outcome, "warnings", ()):
