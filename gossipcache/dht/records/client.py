@@ -157,8 +157,8 @@ class TaskListPage:
 
 
 @dataclass
-class _StaleRecord(Exception):
-    """A `StaleVersion`, with the record for which the manifest has to be signed again."""
+class _StaleRecord:
+    """The outcome of a write whose manifest has to be signed again, for `record`."""
 
     record: TaskRecord
 
@@ -585,13 +585,13 @@ class RecordClient:
     ) -> PublishResult:
         manifest = write.manifest
         while True:
-            try:
-                return await self._write_with_retries(manifest, change, deadline, is_retry=is_retry)
-            except _StaleRecord as stale:
-                generation = self.next_version(stale.record.version)
-                manifest = write.sign_again(stale.record, generation)
-                change = replace(change, manifest=manifest.signed, seen=stale.record.version)
-                is_retry = False
+            outcome = await self._write_with_retries(manifest, change, deadline, is_retry=is_retry)
+            if not isinstance(outcome, _StaleRecord):
+                return outcome
+            generation = self.next_version(outcome.record.version)
+            manifest = write.sign_again(outcome.record, generation)
+            change = replace(change, manifest=manifest.signed, seen=outcome.record.version)
+            is_retry = False
 
     def _build_change(self, task_id: TaskId, **fields: Any) -> RecordChange:
         # A write whose ID another member could predict and use first would count as done.
@@ -679,6 +679,8 @@ class RecordClient:
         """Commit a `RecordChange` with `fields` that concerns `subject`, and return the record."""
         change = self._build_change(subject.task_id, **fields)
         result = await self._write_with_retries(subject, change, trio.current_time() + timeout_s)
+        if isinstance(result, _StaleRecord):
+            raise StaleVersion("cannot write the record: it has changed meanwhile")
         return result.record
 
     async def _write_with_retries(
@@ -688,7 +690,7 @@ class RecordClient:
         deadline: float,
         *,
         is_retry: bool = False,
-    ) -> PublishResult:
+    ) -> PublishResult | _StaleRecord:
         """Commit one change, retrying transient errors until `deadline`."""
         request = WriteRecordsRequest(changes=(replace(change, seen=None),))
         retry_request = WriteRecordsRequest(changes=(replace(change, seen=change.seen or 0),))
@@ -706,7 +708,7 @@ class RecordClient:
                 error = from_code(result.code, result.message)
                 if isinstance(error, StaleVersion):
                     record = decode_record_in_epoch(result.value, response.epoch) or NO_RECORD
-                    raise _StaleRecord(dataclasses.replace(record, version=result.version))
+                    return _StaleRecord(dataclasses.replace(record, version=result.version))
                 if not _is_transient(error):
                     raise error
             await self._sleep_before_retry(next(attempts), deadline)
