@@ -200,21 +200,6 @@ class ControlClient:
             yield page
             after = page.next
 
-    def fetch(
-        self,
-        request: FetchRequest,
-        on_progress: ProgressCallback | None = None,
-        scratch_fd: int | None = None,
-    ) -> tuple[FetchResult, list[int]]:
-        """Fetch a task, and return the result and the descriptors that the caller must close.
-
-        The first descriptor is for the content, and the others for its segments. If the store is
-        full, the node writes the content to `scratch_fd` instead and no descriptor is returned.
-        Without `scratch_fd`, this raises `NoSpace`.
-        """
-        with self.open_fetch(request, on_progress, scratch_fd) as (result, fds, _):
-            return result, fds
-
     @contextmanager
     def open_fetch(
         self,
@@ -222,9 +207,13 @@ class ControlClient:
         on_progress: ProgressCallback | None = None,
         scratch_fd: int | None = None,
     ) -> Iterator[tuple[FetchResult, list[int], Callable[[], None]]]:
-        """Provide the outcome of `fetch`, and a function that waits until it is verified.
+        """Fetch a task, and provide the result, descriptors, and a wait for the verification.
 
-        That function raises `IntegrityError`; see `FetchRequest.defer_verification`.
+        The caller must close the descriptors. The first is for the content, and the others for its
+        segments. If the store is full, the node writes the content to `scratch_fd` instead and
+        passes no descriptor. Without `scratch_fd`, this raises `NoSpace`.
+
+        The function that waits raises `IntegrityError`; see `FetchRequest.defer_verification`.
         """
 
         def wait_until_verified() -> None:

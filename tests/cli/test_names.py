@@ -134,7 +134,7 @@ def test_get_returns_resolved_version_when_replaced_before_download(
     nodes: list[LocalNode], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     publisher, reader = nodes
-    content, fetch = os.urandom(2**21), ControlClient.fetch
+    content, fetch = os.urandom(2**21), ControlClient.open_fetch
 
     def replace_and_fetch(*args: Any, **options: Any) -> Any:
         for version in (b"second", b"third"):
@@ -142,7 +142,7 @@ def test_get_returns_resolved_version_when_replaced_before_download(
         return fetch(*args, **options)
 
     publisher.import_bytes(content, "race")
-    monkeypatch.setattr(ControlClient, "fetch", replace_and_fetch)
+    monkeypatch.setattr(ControlClient, "open_fetch", replace_and_fetch)
     assert reader.get("race").read_bytes() == content
 
 

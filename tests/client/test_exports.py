@@ -21,7 +21,7 @@ from gossipcache.client.cache import Cache
 from gossipcache.client.exports import export
 from gossipcache.errors import Conflict, IntegrityError, NoSpace, NotFound, NotPermitted, UsageError
 from gossipcache.home.directory import Home
-from gossipcache.model.results import ExportResult, FetchResult
+from gossipcache.model.results import ExportResult
 from gossipcache.requests import ExportRequest, TaskQuery
 from tests.embedded import DOWNLOADED_BYTES, EmbeddedDaemon
 
@@ -187,14 +187,14 @@ def test_export_succeeds_when_store_frees_space_before_retry(
     daemon: EmbeddedDaemon, output_dir: Path, monkeypatch: pytest.MonkeyPatch, target: str
 ) -> None:
     """The node then serves the content from its store, and leaves the scratch file empty."""
-    real, errors = ControlClient.fetch, [NoSpace("the store is full")]
+    real, errors = ControlClient.open_fetch, [NoSpace("the store is full")]
 
-    def fetch(self: ControlClient, *args: Any) -> tuple[FetchResult, list[int]]:
+    def fetch(self: ControlClient, *args: Any) -> Any:
         if errors:
             raise errors.pop()
         return real(self, *args)
 
-    monkeypatch.setattr(ControlClient, "fetch", fetch)
+    monkeypatch.setattr(ControlClient, "open_fetch", fetch)
     monkeypatch.setenv("TMPDIR", str(output_dir))
     out = output_dir / "out"
     out.write_bytes(b"old")
@@ -248,14 +248,14 @@ def test_in_place_export_ignores_symlink_swapped_in_during_fetch(
     out.write_bytes(b"mine")
     secret.write_bytes(b"my secret")
     monkeypatch.setattr("os.access", lambda *_path, **_how: False)
-    fetch = ControlClient.fetch
+    fetch = ControlClient.open_fetch
 
     def swap_and_fetch(*args: Any, **options: Any) -> Any:
         out.unlink()
         out.symlink_to(secret)
         return fetch(*args, **options)
 
-    monkeypatch.setattr(ControlClient, "fetch", swap_and_fetch)
+    monkeypatch.setattr(ControlClient, "open_fetch", swap_and_fetch)
     export_to(daemon, out, overwrite=True)
     assert secret.read_bytes() == b"my secret"
 
@@ -508,18 +508,19 @@ def test_export_without_staging_fails_when_cached_file_changes(
     os.utime(source, (0, 1000))
     out.touch()
     assert daemon.cache.import_file(source, "x", link=True, replace=True).method == "link"
-    fetch = ControlClient.fetch
+    fetch = ControlClient.open_fetch
 
     def refuse_stream(*_arguments: Any, **_options: Any) -> None:
         raise NoSpace("the store is full")
 
-    def fetch_and_edit(*arguments: Any) -> Any:
-        fetched = fetch(*arguments)
-        source.write_bytes(LARGE_CONTENT[::-1])
-        return fetched
+    @contextmanager
+    def fetch_and_edit(*arguments: Any) -> Iterator[object]:
+        with fetch(*arguments) as fetched:
+            source.write_bytes(LARGE_CONTENT[::-1])
+            yield fetched
 
     monkeypatch.setattr(ControlClient, "stream_content", refuse_stream)
-    monkeypatch.setattr(ControlClient, "fetch", fetch_and_edit)
+    monkeypatch.setattr(ControlClient, "open_fetch", fetch_and_edit)
     monkeypatch.setattr("os.access", lambda *_path, **_how: False)  # A read-only directory.
     with pytest.raises(IntegrityError):
         export_to(daemon, os.devnull if is_stream else out, overwrite=True)

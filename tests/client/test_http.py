@@ -19,7 +19,7 @@ from gossipcache.home.directory import Home
 from gossipcache.httpd.ndjson import encode_line
 from gossipcache.model.results import ImportResult
 from gossipcache.requests import ContentRequest, FetchRequest, ImportRequest, StatRequest, TaskQuery
-from tests.embedded import EmbeddedDaemon
+from tests.embedded import EmbeddedDaemon, fetch_descriptors
 from tests.fakes.forked import forked_child
 
 JSON_RESPONSE = b'HTTP/1.1 200 \r\nContent-Length: 14\r\n\r\n{"status":"o"}'
@@ -283,7 +283,7 @@ def test_interrupt_cancels_call_when_forked_child_holds_socket(tmp_path: Path) -
 
         client = ControlClient(daemon.home)
         with pytest.raises(KeyboardInterrupt):
-            client.fetch(FetchRequest(TaskQuery("x")), interrupt)
+            fetch_descriptors(client, FetchRequest(TaskQuery("x")), interrupt)
         exports.wait_cancelled()
 
 

@@ -48,7 +48,13 @@ from gossipcache.requests import (
 from gossipcache.system.concurrency import unwrap_single_error
 from gossipcache.system.metrics import Metrics
 from tests.e2e.cluster import list_open_files
-from tests.embedded import DOWNLOADED_BYTES, ROOT_SEED, EmbeddedDaemon, found_cluster
+from tests.embedded import (
+    DOWNLOADED_BYTES,
+    ROOT_SEED,
+    EmbeddedDaemon,
+    fetch_descriptors,
+    found_cluster,
+)
 
 FETCH = FetchRequest(TaskQuery("x"))
 
@@ -266,7 +272,7 @@ def test_request_fields_round_trip(daemon: EmbeddedDaemon, client: ControlClient
     client.upload(imported, [b"data"])
     digest = daemon.cache.stat("x").digest
     fetched = FetchRequest(TaskQuery("x", digest=digest), link=True, umask=0o022)
-    client.fetch(replace(fetched, timeout_s=0.0))
+    fetch_descriptors(client, replace(fetched, timeout_s=0.0))
     client.send(DeleteRequest(TaskQuery("x"), local=True, force=True, timeout_s=0))
     deleted = DeleteRequest(TaskQuery("x"), local=True, force=True, timeout_s=MAX_TIMEOUT_S)
     assert [log.requests for log in logs] == [[fetched], [imported], [deleted]]
@@ -361,7 +367,7 @@ def test_client_disconnect_cancels_command(daemon: EmbeddedDaemon, client: Contr
         raise KeyboardInterrupt
 
     with pytest.raises(KeyboardInterrupt):
-        client.fetch(FETCH, leave)
+        fetch_descriptors(client, FETCH, leave)
     exports.wait_cancelled()
 
 
@@ -391,7 +397,7 @@ def test_client_disconnect_cancels_drain(
 def test_abort_cancels_running_call(daemon: EmbeddedDaemon, client: ControlClient) -> None:
     exports = daemon.put_stalled("x")
     with pytest.raises(NodeUnreachable):
-        client.fetch(FETCH, lambda _: client.abort())
+        fetch_descriptors(client, FETCH, lambda _: client.abort())
     exports.wait_cancelled()
 
 
@@ -400,7 +406,7 @@ def test_shutdown_interrupts_running_commands(
 ) -> None:
     exports = daemon.put_stalled("x")
     with ThreadPoolExecutor(1) as pool:
-        call = pool.submit(client.fetch, FETCH)
+        call = pool.submit(fetch_descriptors, client, FETCH)
         exports.wait_started()
         daemon.stop()
         assert isinstance(call.exception(), Interrupted)
@@ -412,7 +418,7 @@ def test_descriptor_passing_does_not_leak(client: ControlClient, tmp_path: Path)
     before = len(os.listdir("/proc/self/fd"))
     for _ in range(20):
         client.import_path(ImportRequest(tmp_path / "f", "x"))
-        _, (file,) = client.fetch(FETCH)
+        (file,) = fetch_descriptors(client, FETCH)
         assert os.pread(file, 10, 0) == b"data"
         os.close(file)
         with (tmp_path / "f").open("rb") as unwanted, pytest.raises(EntryNotFound):
@@ -441,7 +447,7 @@ def test_passed_descriptor_is_closed_before_response(
     settings = {"store.quota_bytes": "64KiB"}
     with EmbeddedDaemon(Home(tmp_path / "full"), settings) as full, path.open("r+b") as room:
         full.add_peer().put("x", bytes(DOWNLOADED_BYTES))
-        assert ControlClient(full.home).fetch(FETCH, None, room.fileno())[1] == []
+        assert fetch_descriptors(ControlClient(full.home), FETCH, None, room.fileno()) == []
         assert list_open_files(os.getpid()).count(str(path)) == 1
 
 

@@ -1,0 +1,159 @@
+"""Get the content of an export from the node, as a file.
+
+The node normally passes the descriptors of its stored copy. If it has none to pass, it writes to a
+scratch file that the client provides.
+"""
+
+from __future__ import annotations
+
+import enum
+import errno
+import os
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing, contextmanager
+from pathlib import PurePath
+from typing import TYPE_CHECKING
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from gossipcache.client.api import (
+    ControlClient,
+)
+from gossipcache.errors import (
+    NoSpace,
+    ScratchFileRequired,
+)
+from gossipcache.model.results import (
+    FetchResult,
+    ProgressCallback,
+)
+from gossipcache.requests import (
+    ExportRequest,
+    FetchRequest,
+)
+
+if TYPE_CHECKING:
+    from gossipcache.system.filesystem import Disk, DiskFile
+
+
+class FetchedContent(Struct, frozen=True):
+    """The file that a node has provided.
+
+    Attributes:
+        is_scratch: Whether it is the caller's scratch file, rather than the node's copy.
+        wait_until_verified: Raises `IntegrityError`; see `FetchRequest.defer_verification`.
+    """
+
+    result: FetchResult
+    file: DiskFile
+    is_scratch: bool
+    wait_until_verified: Callable[[], None]
+
+
+class NeedsScratchFile(enum.Enum):
+    """Why the node cannot provide the content from its store."""
+
+    NO_SPACE = enum.auto()
+    """The store is full, or the output would not fit beside it."""
+    SELECTION = enum.auto()
+    """The request selects a part of a directory."""
+
+
+def fetch_from_store(
+    client: ControlClient,
+    request: FetchRequest,
+    on_progress: ProgressCallback | None,
+    output: PurePath,
+    stack: ExitStack,
+) -> FetchedContent | NeedsScratchFile:
+    """Open the node's copy until `stack` closes. Errors name the path of the `output`."""
+    try:
+        result, fds, wait = stack.enter_context(client.open_fetch(request, on_progress))
+    except NoSpace:
+        return NeedsScratchFile.NO_SPACE
+    except ScratchFileRequired:
+        return NeedsScratchFile.SELECTION
+    return _adopt_stored_copy(result, fds, wait, output, stack)
+
+
+def fetch_with_scratch_file(
+    client: ControlClient,
+    request: FetchRequest,
+    on_progress: ProgressCallback | None,
+    output: PurePath,
+    stack: ExitStack,
+    scratch: DiskFile,
+) -> FetchedContent:
+    """Like `fetch_from_store`, but let the node write to the empty file `scratch` if it has to."""
+    fetching = client.open_fetch(request, on_progress, scratch.fileno())
+    result, fds, wait = stack.enter_context(fetching)
+    if fds:
+        return _adopt_stored_copy(result, fds, wait, output, stack)
+    return FetchedContent(result, scratch, is_scratch=True, wait_until_verified=wait)
+
+
+def _adopt_stored_copy(
+    result: FetchResult,
+    fds: list[int],
+    wait: Callable[[], None],
+    output: PurePath,
+    stack: ExitStack,
+) -> FetchedContent:
+    """Join the descriptors of a fetch into one file, and let `stack` close them."""
+    from gossipcache.system.disk import OsFile
+    from gossipcache.system.segmented_file import SegmentedFile
+
+    base, *segments = [stack.enter_context(closing(OsFile(fd, output))) for fd in fds]
+    if len(segments) != len(result.segments):  # The kernel drops those that exceed RLIMIT_NOFILE.
+        raise OSError(errno.EMFILE, os.strerror(errno.EMFILE), str(output))
+    file: DiskFile = base
+    if segments:
+        file = SegmentedFile(base, result.size, result.segments, segments.__getitem__)
+    result = _forbid_sharing_foreign_files(result, os.fstat(fds[0]))
+    return FetchedContent(result, file, is_scratch=False, wait_until_verified=wait)
+
+
+def _forbid_sharing_foreign_files(result: FetchResult, status: os.stat_result) -> FetchResult:
+    """If another user owned a linked or moved file, they could modify the output later."""
+    if status.st_uid != os.geteuid():
+        return replace(result, may_link=False, movable_paths=())
+    if status.st_gid != os.getegid():
+        return replace(result, movable_paths=())
+    return result
+
+
+def build_fetch_request_without_link(request: ExportRequest) -> FetchRequest:
+    return replace(request.fetch_request, link=False, sync=False)
+
+
+@contextmanager
+def open_scratch_file_near(disk: Disk, target: PurePath, token: str) -> Iterator[DiskFile]:
+    """Provide a temporary file on the disk of `target`, for the node to download to."""
+    from gossipcache.files.materialize import open_scratch_output
+
+    with (
+        closing(open_scratch_output(disk, target, f"{token}-scratch")) as output,
+        closing(output.create_scratch_file()) as file,
+    ):
+        yield file
+
+
+@contextmanager
+def open_scratch_file() -> Iterator[DiskFile]:
+    """Provide an anonymous temporary file for content that does not fit in the store."""
+    import tempfile
+
+    from gossipcache.system.disk import OsFile
+
+    directory = get_scratch_directory()
+    with (
+        tempfile.TemporaryFile(dir=directory, buffering=0) as temporary,
+        closing(OsFile(os.dup(temporary.fileno()), PurePath(directory))) as file,
+    ):
+        yield file
+
+
+def get_scratch_directory() -> str:
+    """Return the directory for large temporary files. /tmp is often backed by memory."""
+    return os.environ.get("TMPDIR") or "/var/tmp"
