@@ -10,7 +10,7 @@ from itertools import accumulate
 
 from msgspec import Struct
 
-from gossipcache.errors import UsageError
+from gossipcache.model.base_errors import UsageError
 
 Patterns = str | Iterable[str]
 """One pattern, or several."""

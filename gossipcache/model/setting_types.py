@@ -12,7 +12,7 @@ from pathlib import PurePath
 from types import NoneType, UnionType
 from typing import Annotated, Any, Literal, TypeGuard, Union, cast, get_args, get_origin
 
-from gossipcache.errors import UsageError
+from gossipcache.model.base_errors import UsageError
 from gossipcache.model.ids import Address, is_connectable_host, parse_address
 from gossipcache.model.units import (
     parse_duration,

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping, Sequence
 
-from gossipcache.errors import UsageError
+from gossipcache.model.base_errors import UsageError
 
 _BYTES_PER_UNIT = {
     "": 1,

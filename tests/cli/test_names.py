@@ -198,6 +198,7 @@ def test_delete_prefix_reports_each_entry_when_some_fail(
     with pytest.raises(PartialFailure) as caught:
         publisher.delete_prefix("some/")
     assert caught.value.failures == {("some/a", ""): refusal}
+    assert caught.value.result is not None
     assert [entry.name for entry in caught.value.result.deleted] == ["some/b"]
 
 

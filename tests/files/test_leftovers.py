@@ -230,7 +230,7 @@ def test_delete_does_not_follow_symlink_swapped_for_leftover_directory(
 
     with pytest.raises(PartialFailure) as caught:
         export_with_delete(os_harness, target, progress=swap)
-    assert any(path.startswith("old") for path in caught.value.failures)
+    assert any(str(path).startswith("old") for path in caught.value.failures)
     assert list_paths(target.with_name("private")) == {"x"}
 
 
