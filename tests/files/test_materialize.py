@@ -12,6 +12,7 @@ from pathlib import Path, PurePath
 from typing import Any
 
 import pytest
+from blake3 import blake3
 
 from gossipcache.errors import Conflict, GossipcacheError, IntegrityError
 from gossipcache.files import materialize
@@ -24,9 +25,11 @@ from gossipcache.protocol.listing import (
     SymlinkEntry,
     TreeEntry,
     build_listing,
+    encode_listing,
     read_listing,
 )
 from gossipcache.protocol.tar import TaskByteRange, VirtualTar
+from gossipcache.system.disk import OsDisk
 from gossipcache.transfer.ingest.file import IngestResult
 from gossipcache.transfer.store.integrity import verify_digest
 from sim.storage.disk import SimDisk
@@ -542,3 +545,27 @@ def test_export_never_descends_through_symlink_from_earlier_export(
         export_task(os_harness, target, **options)
         assert snapshot_tree(target) == snapshot_tree(new)
     assert snapshot_tree(outside) == before
+
+
+@pytest.mark.parametrize("is_tree", [False, True], ids=["file", "directory"])
+def test_materialize_writes_nothing_when_content_is_edited_during_the_copy(
+    tmp_path: Path, is_tree: bool
+) -> None:
+    listing = build_listing([FileEntry(b"file", 3, False, blake3(b"old").digest())])
+    head = encode_listing(listing) if is_tree else b""
+    cached, target = tmp_path / "cached", tmp_path / "out"
+    cached.write_bytes(head + b"old")
+    os.utime(cached, ns=(1, 1))
+
+    def edit(_done_bytes: int) -> None:
+        cached.write_bytes(head + b"new")
+
+    with closing(OsDisk().open(cached, "read")) as file:
+        content = ContentFile(
+            file, file.size(), len(head), is_tree, verified_mtime_ns=1, leaf_size=PIECE
+        )
+        with pytest.raises(IntegrityError):
+            materialize_content(
+                OsDisk(), content, target, OutputOptions(), token="token", progress=edit
+            )
+    assert not target.exists()

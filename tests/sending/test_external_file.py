@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import os
 from pathlib import Path
 
 import pytest
@@ -22,3 +23,25 @@ def test_read_fails_when_file_is_shorter_than_its_size(
     with pytest.raises(OSError) as failure:
         ExternalFile([(path, stat)]).read_at(0, stat.size)
     assert failure.value.errno == errno.EIO
+
+
+def test_read_fails_when_file_is_edited_during_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    path = tmp_path / "file"
+    path.write_bytes(b"old")
+    os.utime(path, (1, 1))  # The edit may come within the same tick of the clock.
+    stat = OsDisk().stat(path)
+    assert stat is not None
+    read_into = OsFile.read_into
+
+    def edit_and_read(file: OsFile, offset: int, buffer: memoryview) -> int:
+        path.write_bytes(b"new")
+        return read_into(file, offset, buffer)
+
+    monkeypatch.setattr(OsFile, "read_into", edit_and_read)
+    file = ExternalFile([(path, stat)])
+    with pytest.raises(OSError) as failure:
+        file.read_at(0, stat.size)
+    assert failure.value.errno == errno.ESTALE
+    assert file.has_changed

@@ -14,6 +14,7 @@ from typing import Any
 
 import pytest
 from blake3 import blake3
+from msgspec.structs import replace
 
 from gossipcache import send
 from gossipcache.errors import Conflict, GossipcacheError, NoSpace
@@ -50,8 +51,8 @@ def old_model(hosts: FakeHosts) -> Path:
     return model
 
 
-def open_output(model: Path) -> closing[Output]:
-    listing, directory = zlib.compress(LISTING), bytes(model.parent)
+def open_output(model: Path, encoded: bytes = LISTING) -> closing[Output]:
+    listing, directory = zlib.compress(encoded), bytes(model.parent)
     return closing(
         Output(Compare("run", 0, "a", directory, listing, True, False, False, False, ALL_PATHS))
     )
@@ -71,6 +72,26 @@ def test_output_keeps_old_version_when_new_one_does_not_fit(
         with pytest.raises(NoSpace):
             output.stage_part(BytesFile(DATA), [PartFile(0, 0, blake3(DATA).digest())])
     assert describe(old_model) == before
+
+
+def test_output_refuses_duplicate_when_its_original_is_edited_during_the_copy(
+    old_model: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    digest, original = blake3(b"old").digest(), old_model / "file"
+    entries = [FileEntry(path, 3, False, digest) for path in (b"model/file", b"model/twin")]
+    create_file = StagedOutput.create_file
+
+    def edit_and_create(*args: Any) -> Any:
+        original.write_text("bad")
+        return create_file(*args)
+
+    with open_output(old_model, encode_listing(build_listing(entries))) as output:
+        output.take_inventory()
+        output.apply_plan(replace(NEEDS_FILE, kept=(0,), needed=(1,)))
+        monkeypatch.setattr(StagedOutput, "create_file", edit_and_create)
+        with pytest.raises(Conflict):
+            output.stage_copies({1: digest})
+    assert not (old_model / "twin").exists()
 
 
 def test_output_has_no_digest_for_unreadable_file(

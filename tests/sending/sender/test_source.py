@@ -8,9 +8,10 @@ from typing import Any
 from unittest.mock import Mock
 
 import pytest
+import trio
 
 from gossipcache import send
-from gossipcache.errors import Conflict, PartialFailure, make_source_changed_error
+from gossipcache.errors import Conflict, PartialFailure, SourceChanged, make_source_changed_error
 from gossipcache.files import known_files
 from gossipcache.files.scan import ScannedTree, scan_tree
 from gossipcache.model.path_filter import ALL_PATHS
@@ -180,3 +181,20 @@ def test_changed_file_is_named_when_another_host_fails(hosts: FakeHosts, model: 
     with pytest.raises(PartialFailure):
         send_to_both(hosts, model, progress=progress, warn=warnings.append)
     assert ["model/weights" in warning for warning in warnings] == [True]
+
+
+async def test_source_has_no_digest_for_file_that_is_edited_while_it_is_hashed(
+    hosts: FakeHosts, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    path = tmp_path / "file"
+    path.write_bytes(b"old")
+    os.utime(path, (1, 1))  # The edit may come within the same tick of the clock.
+    found = source.Source([str(path)], ALL_PATHS, follow_links=False, times=False, checksum=True)
+
+    def edit_and_hash(*args: Any) -> bytes:
+        path.write_bytes(b"new")
+        return known_files.hash_range(*args)
+
+    monkeypatch.setattr(source, "hash_range", edit_and_hash)
+    with pytest.raises(SourceChanged):
+        await trio.to_thread.run_sync(found.hash_files, [0])
