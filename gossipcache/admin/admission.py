@@ -314,11 +314,15 @@ def _connect_tls(address: Address, root: str | None) -> Iterator[ssl.SSLSocket]:
         context.verify_mode = ssl.CERT_REQUIRED
         context.load_verify_locations(cadata=root)
     context.set_alpn_protocols([ENROLLMENT_ALPN])
-    with (
-        socket.create_connection((address.host, address.port), REQUEST_TIMEOUT_S) as raw,
-        context.wrap_socket(raw) as stream,
-    ):
-        yield stream
+    with socket.create_connection((address.host, address.port), REQUEST_TIMEOUT_S) as raw:
+        try:
+            stream = context.wrap_socket(raw)
+        except TimeoutError as error:
+            advice = "if the node is healthy, lower this machine's MTU"
+            cause = f"TCP connects, but TLS times out; {advice}"
+            raise TimeoutError(errno.ETIMEDOUT, cause) from error
+        with stream:
+            yield stream
 
 
 def _send_enrollment_request(stream: ssl.SSLSocket, request: Message, response_type: type[M]) -> M:
@@ -360,6 +364,4 @@ def _describe_failure(error: OSError | GossipcacheError) -> str:
         return "the node's certificate was not issued by this cluster"
     if isinstance(error, ssl.SSLError):
         return "not a gossipcache node"
-    if isinstance(error, TimeoutError) and "handshake" in str(error):
-        return "TCP connects, but TLS times out; if the node is healthy, lower this machine's MTU"
     return error.strerror or str(error)

@@ -13,7 +13,7 @@ from gossipcache.errors import (
     from_code,
     normalize_error,
 )
-from gossipcache.model.results import ErrorReport
+from gossipcache.model.results import ErrorReport, HostStatus
 from gossipcache.model.units import format_count
 from gossipcache.system.concurrency import leaf_exceptions
 
@@ -70,5 +70,6 @@ def raise_failures(
     count = f"{len(failed)} of {format_count(len(statuses), 'host')}"
     message = f"cannot {action} {count}: {host}: {error.message}"
     if len(failed) < len(statuses) or error.code == PartialFailure.code:
-        raise PartialFailure(message, error.hint, statuses=statuses, failures=file_errors)
+        sent = [status for status in statuses if isinstance(status, HostStatus)]
+        raise PartialFailure(message, error.hint, statuses=sent, failures=file_errors)
     raise from_code(error.code, message, error.hint)
