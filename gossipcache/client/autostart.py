@@ -2,6 +2,7 @@
 
 The new process inherits as little as possible from its caller: `_build_node_environment` filters
 the variables, and `system.daemonize` resets the rest. It reports success or failure over a socket.
+An enabled node is started by systemd instead; see `user_service`.
 """
 
 from __future__ import annotations
@@ -59,11 +60,12 @@ _INHERITED_PATH_VARIABLES = frozenset(("PYTHONPATH", "SSL_CERT_DIR", "SSL_CERT_F
 
 
 class StartupPipe:
-    """The channel on which a background node sends one startup report to its launcher."""
+    """The channel on which a background node sends one startup report to its launcher, if any."""
 
-    def __init__(self, descriptor: int) -> None:
-        self._descriptor: int | None = descriptor
-        os.set_inheritable(descriptor, False)
+    def __init__(self, descriptor: int | None) -> None:
+        self._descriptor = descriptor
+        if descriptor is not None:
+            os.set_inheritable(descriptor, False)
 
     def report_ready(self, line: str) -> None:
         """Report a successful start, with the node's ready line."""
@@ -121,22 +123,46 @@ def freeze_gc_after_imports() -> Iterator[None]:
 
 
 def start_background_node(home: Home, mode: RunMode, flags: dict[str, object]) -> str:
-    """Start a node in the background and return its ready line.
+    """Start a node in the background, through systemd if it is enabled, and return its ready line.
 
     If the node fails to start, its error is raised here.
     """
-    import subprocess
+    from gossipcache.client.user_service import UserService
 
     home.prepare()
     home.warn_if_store_is_remote()
     settings = read_settings(home, flags)
     environment = _build_node_environment(has_s3_origins=bool(settings["gateway.s3_origins"]))
+    service = UserService(home)
+    if service.is_enabled() and service.is_loaded():
+        # Any program may start the node on demand, and must not make it run its own packages.
+        if mode != "auto":
+            service.reconfigure(environment)
+        report = json.loads(service.start(flags))
+    else:
+        if service.is_enabled():
+            warning_handler.get()("cannot reach systemd, so nothing restarts a crashed node")
+        report = json.loads(_spawn_node(home, mode, flags, environment))
+    if "code" in report:
+        raise from_code(report["code"], report["message"], report["hint"])
+    if settings.has_cluster_address and not home.credentials_path.exists():
+        # The node itself only logs this.
+        warning_handler.get()(f"{OPEN_PORT_WARNING}; run 'gossipcache cluster init'")
+    return cast("str", report["ready"])
+
+
+def _spawn_node(
+    home: Home, mode: RunMode, flags: dict[str, object], environment: Mapping[str, str]
+) -> bytes:
+    """Start the node's process, and return its startup report."""
+    import subprocess
+
     with fork_lock:  # A forked child holding `theirs` would hide the node's exit from us.
         ours, theirs = socket.socketpair()
         close_in_forked_children(ours)
         close_in_forked_children(theirs)
     with ours:
-        with theirs, _open_log(home) as log:
+        with theirs, open_log(home) as log:
             log_size = os.fstat(log).st_size
             # Other users can read the command line, which is fine because no flag is secret.
             arguments = {
@@ -153,13 +179,8 @@ def start_background_node(home: Home, mode: RunMode, flags: dict[str, object]) -
             )  # fmt: skip
         report = _read_startup_report(ours)
     child.wait()  # It exits as soon as it has forked the real node.
-    if "ready" in report:
-        if settings.has_cluster_address and not home.credentials_path.exists():
-            # The node itself only logs this.
-            warning_handler.get()(f"{OPEN_PORT_WARNING}; run 'gossipcache cluster init'")
-        return report["ready"]
-    if "code" in report:
-        raise from_code(report["code"], report["message"], report["hint"])
+    if report:
+        return report
     new_log = b""
     with suppress(OSError):
         new_log = home.log_path.read_bytes()[log_size:].strip()
@@ -260,7 +281,7 @@ def wait_until_listening(client: ControlClient, timeout_s: float) -> None:
 
 
 @contextmanager
-def _open_log(home: Home) -> Iterator[int]:
+def open_log(home: Home) -> Iterator[int]:
     """Open the node's log for appending, or /dev/null if the home is read-only."""
     try:
         descriptor = open_private_file(home.log_path, os.O_WRONLY | os.O_APPEND)
@@ -308,7 +329,7 @@ def build_python_path(environment: Mapping[str, str]) -> str:
     return os.pathsep.join(filter(None, paths))
 
 
-def _read_startup_report(report: socket.socket) -> dict[str, str]:
+def _read_startup_report(report: socket.socket) -> bytes:
     """Read the new node's startup report, which is empty if the node exited without sending it."""
     data = b""
     deadline = time.monotonic() + START_TIMEOUT_S
@@ -324,4 +345,4 @@ def _read_startup_report(report: socket.socket) -> dict[str, str]:
         if not part:
             break
         data += part
-    return cast("dict[str, str]", json.loads(data)) if data else {}
+    return data

@@ -1,4 +1,4 @@
-"""The entry point of the background node that `gossipcache.client.autostart` launches."""
+"""The entry point of the background node that `client.autostart` or systemd launches."""
 
 import sys
 

@@ -23,10 +23,18 @@ from zlib import crc32
 import trio
 
 from gossipcache.client.api import ControlClient
-from gossipcache.client.autostart import StartupPipe, read_settings
+from gossipcache.client.autostart import StartupPipe, open_log, read_settings
+from gossipcache.client.user_service import NO_RESTART_STATUS, UserService
 from gossipcache.daemon.embedded import prepare_home, running_node
 from gossipcache.daemon.listeners import ControlServer, serve_gateway
-from gossipcache.daemon.log import STDOUT, LineWriter, configure_logging, flush_log, quote_logfmt
+from gossipcache.daemon.log import (
+    STDERR,
+    STDOUT,
+    LineWriter,
+    configure_logging,
+    flush_log,
+    quote_logfmt,
+)
 from gossipcache.errors import GossipcacheError, HomeInUse
 from gossipcache.home.directory import Home, RunMode, RunningNode
 from gossipcache.home.settings import Settings
@@ -291,14 +299,46 @@ def _format_ready_line(**fields: object) -> str:
 
 
 def main() -> int:
-    """Run a background node from the JSON launch arguments in argv, and return the exit code."""
+    """Run a background node, and return the exit code.
+
+    The arguments are a JSON object from `client.autostart`, or `service HOME` from systemd.
+    """
+    if sys.argv[1] == "service":
+        return _run_service(Home(Path(sys.argv[2])))
     launch_args = json.loads(sys.argv[1])
     startup_pipe = StartupPipe(launch_args["report_fd"])
     detach()
     home = Home(Path(launch_args["home"]))
+    return _run_background(home, launch_args["flags"], launch_args["mode"], startup_pipe)
+
+
+def _run_service(home: Home) -> int:
+    """Run the node of a systemd user unit. systemd restarts it after any other failure."""
+    request = UserService(home).take_flags()
+    if request is None:
+        if not home.key_path.exists():  # Its disk may be mounted later.
+            print(f"cannot start the node: {home.path} is missing or empty", file=sys.stderr)
+            return 1
+        obstacle = "another one is running" if home.is_locked() else home.find_autostart_obstacle()
+        if obstacle:
+            print(f"not starting the node, because {obstacle}", file=sys.stderr)
+            return NO_RESTART_STATUS
+    flags, report_fd = request or ({}, None)
+    with open_log(home) as log:
+        os.dup2(log, STDERR)
+    return _run_background(home, flags, "background", StartupPipe(report_fd))
+
+
+def _run_background(
+    home: Home, flags: dict[str, object], mode: RunMode, startup_pipe: StartupPipe
+) -> int:
+    def report_ready(ready: str) -> None:
+        startup_pipe.report_ready(ready)
+        _notify_systemd()
+
     try:
-        settings = _load_settings_and_configure_logging(home, launch_args["flags"], home.log_path)
-        run_daemon(home, settings, launch_args["mode"], startup_pipe.report_ready)
+        settings = _load_settings_and_configure_logging(home, flags, home.log_path)
+        run_daemon(home, settings, mode, report_ready)
     except GossipcacheError as error:
         _log.error(error.message)
         startup_pipe.report_error(error)

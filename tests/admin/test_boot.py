@@ -61,12 +61,20 @@ def test_entry_moves_to_systemd_when_user_may_linger(home: Home, crontab: Path) 
     entry = BootEntry(home)
     entry.install()
     install_script("loginctl", "exit 0")
+    install_script("systemctl", "echo loaded")
     assert [entry.install(), entry.install()] == ["systemd", "systemd"]
     assert crontab.read_text() == ""
     (unit,) = list_enabled_units()
-    assert f'"{home.path}" node boot' in unit.read_text()
+    assert f'"{home.path}"' in unit.read_text()
     assert entry.remove()
     assert not list_enabled_units()
+
+
+def test_entry_uses_cron_when_systemd_does_not_see_the_unit(home: Home) -> None:
+    install_script("loginctl", "exit 0")
+    install_script("systemctl", "echo not-found")
+    assert BootEntry(home).install() == "cron"
+    assert not list(Path.home().rglob("*.service"))
 
 
 def test_entry_uses_cron_when_hosts_share_the_units(
