@@ -56,7 +56,7 @@ def normalize(lines: list[str]) -> list[str]:
     text = "\n".join(lines)
     for pattern, mask in (
         (r"~?/[\w./-]+", "PATH"),
-        (r"\((systemd|cron)\)|(?<=at boot from ).*", "METHOD"),
+        (r"\((systemd|cron).*\)|(?<=at boot from ).*", "METHOD"),
         (r"g[cs]1-[\w…]+", "TOKEN"),
         (r"\b[0-9a-f]{8,}\b", "HEX"),
         (r"\d+(\.\d+)*", "N"),

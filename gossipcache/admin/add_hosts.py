@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import time
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from functools import cache, partial
 from pathlib import Path
 from typing import Literal
 
 import trio
 from msgspec import Struct
 
-from gossipcache.admin.lifecycle import is_outdated, try_enable_node
+from gossipcache.admin.gateway_settings import select_settings
+from gossipcache.admin.known_hosts import KnownHost, read_known_hosts, remember_host
+from gossipcache.admin.lifecycle import try_enable_node
 from gossipcache.admin.local_home import LocalHome
 from gossipcache.admin.membership import create_cluster
 from gossipcache.client.api import ControlClient
@@ -22,7 +26,9 @@ from gossipcache.errors import (
     NotPermitted,
     TimedOut,
     UnsupportedVersion,
+    UsageError,
 )
+from gossipcache.home.directory import Home
 from gossipcache.home.system_node import has_system_node
 from gossipcache.model.ids import parse_address
 from gossipcache.model.results import BootMethod, ErrorReport, MemberInfo
@@ -30,14 +36,17 @@ from gossipcache.requests import InviteRequest, MembersRequest, PolicyRequest, S
 from gossipcache.ssh import messages
 from gossipcache.ssh.failures import describe_failure
 from gossipcache.ssh.install import Installer
-from gossipcache.ssh.launcher import MAX_CONCURRENT_LOGINS, HostConnection
+from gossipcache.ssh.launcher import MAX_CONCURRENT_LOGINS, HostConnection, Launcher
+from gossipcache.system.build import compute_build_id
 
 INVITE_TTL_S = 600.0
 ENROLL_TIMEOUT_S = 180.0
+GOSSIP_TIMEOUT_S = 5.0
+"""How long it may take us to hear that a member has restarted."""
 
 MemberState = Literal[
     "connecting", "installing", "joining", "waiting", "upgrading",
-    "joined", "upgraded", "started", "up to date", "failed",
+    "joined", "upgraded", "started", "up to date", "skipped", "failed",
 ]  # fmt: skip
 
 
@@ -56,6 +65,8 @@ class MemberStatus(Struct):
     """The size of the copy of gossipcache that the host has installed."""
     profile: str = ""
     """The file in which the host has extended the `PATH` of login shells."""
+    copied_settings: dict[str, str] = {}
+    """The settings of this machine that the host has taken over."""
 
     def report_upload(self, sent_bytes: int, size_bytes: int) -> None:
         self.state, self.sent_bytes, self.total_bytes = "installing", sent_bytes, size_bytes
@@ -72,40 +83,93 @@ class Founder:
 def ensure_cluster(local: LocalHome) -> Founder | None:
     """Create a cluster that starts at boot. Return None if this machine has one already."""
     home = local.home
-    if home.is_member() and is_outdated(home):
-        local.warn("this machine's node runs another build", "run 'gossipcache node restart'")
     if home.is_member() or has_system_node(home):
         return None
-    created = create_cluster(local)
+    created = create_cluster(local, {})
     return Founder(created.recovery_path, try_enable_node(local))
+
+
+def recall_launchers(
+    home: Home, rsh: str | None, remote_command: str | None
+) -> dict[str, Launcher]:
+    """Return how to reach each host that this machine has added. The arguments take precedence.
+
+    Raises `UsageError` if this machine has no cluster.
+    """
+    if not home.is_member() and not has_system_node(home):
+        raise UsageError(
+            "cannot upgrade the cluster: this machine is not a member of one",
+            "run 'gossipcache cluster add HOST' to create one",
+        )
+    return {
+        name: Launcher(rsh or host.rsh, remote_command or host.remote_command)
+        for name, host in read_known_hosts(home).items()
+    }
+
+
+def find_differing_members(client: ControlClient) -> list[str]:
+    """Return the names of the members that run another build than this command."""
+    deadline = time.monotonic() + GOSSIP_TIMEOUT_S
+    while True:
+        members = client.send(MembersRequest()).members
+        names = [member.name for member in members if member.build != compute_build_id()]
+        if not names or time.monotonic() >= deadline:
+            return names
+        time.sleep(0.2)
 
 
 class Enrollment:
     """One run of `cluster add`. Hosts join in parallel, but restart one at a time.
 
     Args:
+        launchers: The hosts, and how each is reached.
+        install: Whether to copy this build to the hosts that lack it.
         upgrade: Whether to restart the nodes that run another build.
+        admit: Whether a host that is not a member joins. Otherwise it is skipped.
     """
 
-    def __init__(self, client: ControlClient, installer: Installer, *, upgrade: bool) -> None:
+    def __init__(
+        self,
+        client: ControlClient,
+        launchers: Mapping[str, Launcher],
+        *,
+        install: bool,
+        upgrade: bool,
+        admit: bool,
+    ) -> None:
+        self.statuses = [MemberStatus(host) for host in launchers]
+        self.failed_upgrade: str | None = None
+        """The host whose node has been stopped, and has not started again."""
         self._client = client
-        self._installer = installer
+        self._launchers = launchers
+        # Hosts that are reached in the same way share one archive.
+        self._provide_installer = cache(partial(Installer, may_install=install))
         self._may_upgrade = upgrade
+        self._may_admit = admit
         self._cluster_id = client.send(PolicyRequest()).cluster_id
         self._members = client.send(MembersRequest()).members
+        self._settings = select_settings(client.home)
+        self._known_hosts = read_known_hosts(client.home)
         self._logins = trio.CapacityLimiter(MAX_CONCURRENT_LOGINS)
         self._upgrade_lock = trio.Lock()
-        self._failed_upgrade: str | None = None
 
-    async def run(self, statuses: Sequence[MemberStatus]) -> None:
-        """Add the host of each status, and keep the status current."""
+    async def run(self) -> None:
+        """Add each host, and keep its status current."""
         async with trio.open_nursery() as nursery:
-            for status in statuses:
-                nursery.start_soon(self._add_host, status)
+            for status in self.statuses:
+                known = self._known_hosts.get(status.host)
+                if self._may_admit or (known and self._is_member(known.node_id_hex)):
+                    nursery.start_soon(self._add_host, status)
+                else:
+                    status.state = "skipped"
+
+    def _is_member(self, node_id_hex: str) -> bool:
+        return any(member.id == node_id_hex for member in self._members)
 
     async def _add_host(self, status: MemberStatus) -> None:
         try:
-            connecting = self._installer.connect(status.host, status.report_upload)
+            installer = self._provide_installer(self._launchers[status.host])
+            connecting = installer.connect(status.host, status.report_upload)
             async with self._logins, connecting as connection:
                 status.install_bytes = status.sent_bytes
                 try:
@@ -119,14 +183,18 @@ class Enrollment:
     async def _update_host(self, status: MemberStatus, connection: HostConnection) -> None:
         await connection.send(messages.Inspect())
         membership = await connection.receive(messages.Membership)
-        if membership.cluster_id is None:
+        is_member = membership.cluster_id == self._cluster_id
+        if not self._may_admit and not (is_member and self._is_member(membership.node_id_hex)):
+            status.state = "skipped"
+        elif membership.cluster_id is None:
             _check_not_untrusted(status.host, self._members)
             status.state = "joining"
             request = InviteRequest(ttl_s=INVITE_TTL_S, uses=1)
             invite = await trio.to_thread.run_sync(self._client.send, request)
-            await self._enroll(status, connection, messages.Enroll(invite=invite.code))
+            enroll = messages.Enroll(invite=invite.code, settings=self._settings)
+            await self._enroll(status, connection, enroll)
             status.state = "joined"
-        elif membership.cluster_id != self._cluster_id:
+        elif not is_member:
             raise Conflict(
                 "it is a member of another cluster",
                 f"run 'gossipcache cluster leave' on {status.host} first",
@@ -143,17 +211,17 @@ class Enrollment:
         status.state = "waiting"
         async with self._upgrade_lock:
             # A build that does not start must not take the whole cluster down.
-            if self._failed_upgrade:
+            if self.failed_upgrade:
                 raise Conflict(
-                    f"not upgraded, because {self._failed_upgrade} has failed",
-                    f"run 'gossipcache node logs' on {self._failed_upgrade}",
+                    f"not upgraded, because {self.failed_upgrade} has failed",
+                    f"run 'gossipcache node logs' on {self.failed_upgrade}",
                 )
             status.state = "upgrading"
             try:
                 await self._enroll(status, connection, messages.Enroll(restart=True))
             except GossipcacheError as error:
                 if not isinstance(error, HomeInUse):  # That node has not been stopped.
-                    self._failed_upgrade = status.host
+                    self.failed_upgrade = status.host
                 raise
             status.state = "upgraded"
 
@@ -163,8 +231,8 @@ class Enrollment:
         with trio.move_on_after(ENROLL_TIMEOUT_S):
             await connection.send(request)
             match await connection.receive_any():
-                case messages.Enrolled(method, profile):
-                    status.boot_method, status.profile = method, profile
+                case messages.Enrolled() as enrolled:
+                    self._record_enrollment(status, enrolled)
                     return
                 case messages.Isolated():
                     raise self._make_isolation_error(status.host)
@@ -173,6 +241,15 @@ class Enrollment:
         raise TimedOut(
             "timed out waiting for its node", f"run 'gossipcache doctor' on {status.host}"
         )
+
+    def _record_enrollment(self, status: MemberStatus, enrolled: messages.Enrolled) -> None:
+        status.boot_method, status.profile = enrolled.boot_method, enrolled.profile
+        status.copied_settings = {
+            key: value for key, value in self._settings.items() if key in enrolled.copied_keys
+        }
+        launcher = self._launchers[status.host]
+        known = KnownHost(enrolled.node_id_hex, launcher.rsh, launcher.remote_command)
+        remember_host(self._client.home, status.host, known)
 
     def _make_isolation_error(self, host: str) -> NodeUnreachable:
         address = parse_address(str(self._client.send(StatusRequest()).listen))

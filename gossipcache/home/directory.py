@@ -110,6 +110,7 @@ class Home:
         """A symlink that lets the node find and prune checkouts stored outside the home."""
         self.members_path = self.path / "members.json"
         """The members known in the last run; see `gossipcache.dht.membership.snapshot`."""
+        self.added_hosts_path = self.path / "added-hosts.json"
         self._port_path = self.path / "node.port"
         self._seeds_path = self.path / "node.seeds"
         self._invite_hosts_path = self.path / "node.invite-hosts"

@@ -6,6 +6,7 @@ import json
 import os
 import shutil
 import signal
+import socket
 import subprocess
 import sys
 import time
@@ -18,6 +19,7 @@ import pytest
 import gossipcache
 from gossipcache.admin.lifecycle import stop_node
 from gossipcache.errors import NotPermitted, PartialFailure, UnsupportedVersion, UsageError
+from gossipcache.home.config_file import update_config
 from gossipcache.home.directory import Home
 from gossipcache.ssh.channel import EXIT_TIMEOUT_S
 from gossipcache.system.build import BUILDS_DIRECTORY
@@ -184,6 +186,54 @@ def test_add_upgrades_members_and_keeps_their_files(lab: Lab) -> None:
     subprocess.run([ours, "--version"], env=os.environ | {"HOME": str(lab.root / "a")}, check=True)
 
 
+def test_upgrade_without_names_visits_added_members_and_then_this_machine(lab: Lab) -> None:
+    lab.add("a", "b")
+    assert lab.run("b", "cluster", "leave").returncode == 0
+    lab.change_build("errors.py", "# Changed.\n")
+
+    result = lab.run("here", "cluster", "add", "--upgrade", "--json")
+
+    assert result.returncode == 0, result.stderr
+    states = {row["host"]: row["state"] for row in json.loads(result.stdout)["hosts"]}
+    assert states == {"a": "upgraded", "b": "skipped"}
+    assert not lab.homes["b"].is_member()
+    assert not (lab.root / "b" / BUILDS_DIRECTORY).exists()
+    members = json.loads(lab.run("here", "--json", "members").stdout)["members"]
+    (build,) = {member["build"] for member in members}
+    assert build in lab.run("here", "--version").stdout
+
+
+def test_upgrade_without_names_admits_nobody_and_names_those_that_differ(lab: Lab) -> None:
+    lab.add("a")
+    stop_node(lab.homes["a"])
+    lab.homes["a"].credentials_path.unlink()
+    lab.change_build("errors.py", "# Changed.\n")
+
+    result = lab.run("here", "cluster", "add", "--upgrade")
+
+    assert lab.homes["a"].read_credentials() is None
+    assert "cluster add --upgrade a'" in result.stderr
+
+
+@pytest.mark.parametrize("has_secrets", [False, True])
+def test_new_host_gets_mirrors_and_gateway_but_no_secrets(lab: Lab, has_secrets: bool) -> None:
+    public = {"gateway.oci_origins": ["https://docker.io"]}
+    others = {"gateway.hub_origin": "https://hub.example", "gateway.listen": "127.0.0.1:0"}
+    if has_secrets:
+        (lab.root / "tokens").write_text(f"write {'x' * 32}\n")
+        (lab.root / "tokens").chmod(0o600)
+        others["gateway.tokens"] = str(lab.root / "tokens")
+        others["gateway.hub_origin"] = "https://user:secret@hub.example"
+    update_config(lab.homes["here"], {**public, **others})
+
+    (row,) = lab.add_and_report("a")
+
+    running = lab.homes["a"].find_running_node()
+    assert running is not None
+    expected = public if has_secrets else {**public, **others}
+    assert {key: running.settings[key] for key in row["copied_settings"]} == expected
+
+
 def test_add_stops_upgrading_when_new_build_does_not_start(lab: Lab) -> None:
     lab.add("a", "b")
     lab.change_build("daemon/process.py", "del compute_build_id\n")
@@ -191,6 +241,15 @@ def test_add_stops_upgrading_when_new_build_does_not_start(lab: Lab) -> None:
     assert sum(lab.homes[name].is_locked() for name in "ab") == 1
 
 
+def test_host_joins_without_gateway_when_its_port_is_taken(lab: Lab) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as probe:
+        port = probe.getsockname()[1]
+    update_config(lab.homes["here"], {"gateway.listen": f"127.0.0.1:{port}"})
+    (row,) = lab.add_and_report("a")  # It shares the loopback interface with this machine.
+    assert (row["state"], row["copied_settings"], len(row["warnings"])) == ("joined", {}, 1)
+
+
 def test_add_creates_nothing_when_host_name_is_invalid(lab: Lab) -> None:
     assert lab.run("here", "cluster", "add", "a;b").returncode == UsageError.exit_code
+    assert lab.run("here", "cluster", "add", "--upgrade").returncode == UsageError.exit_code
     assert not lab.homes["here"].is_member()

@@ -92,4 +92,4 @@ def test_enabled_node_reports_a_failed_start_and_stays_drained(tmp_path: Path) -
         machine.gossipcache("node", "disable")
         machine.gossipcache("node", "ready")
         machine.gossipcache("node", "stop")
-        assert node.read_state() == "inactive"
+        wait_until(lambda: node.read_state() == "inactive")

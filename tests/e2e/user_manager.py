@@ -78,15 +78,7 @@ def boot_machine(home: Path) -> Iterator[SystemdMachine]:
         "LD_LIBRARY_PATH": os.environ.get("LD_LIBRARY_PATH", ""),
     }
     with _create_cgroup() as cgroup:
-        unshare = [
-            "unshare",
-            "--cgroup",
-            "--mount",
-            "--net",
-            "--pid",
-            "--mount-proc",
-            "--kill-child",
-        ]
+        unshare = ["unshare", "--cgroup", "--net", "--pid", "--mount-proc", "--kill-child"]
         command = ["sh", "-c", 'echo 0 >"$0/cgroup.procs" && exec "$@"', str(cgroup)]
         command += [*unshare, "sh", "-ec", _BOOT_SCRIPT]
         with subprocess.Popen(command, env=environment, stdout=subprocess.PIPE) as holder:

@@ -1,0 +1,35 @@
+"""The hosts that this machine has added, which `cluster add --upgrade` visits again."""
+
+from __future__ import annotations
+
+import msgspec
+
+from gossipcache.errors import UsageError
+from gossipcache.home.directory import Home, write_private_file
+
+
+class KnownHost(msgspec.Struct, frozen=True):
+    """The member that a host was, and how it was reached."""
+
+    node_id_hex: str
+    rsh: str
+    remote_command: str | None
+
+
+def read_known_hosts(home: Home) -> dict[str, KnownHost]:
+    """Return the hosts by the name that ssh takes. Raises `UsageError` for a damaged file."""
+    path = home.added_hosts_path
+    try:
+        return msgspec.json.decode(path.read_bytes(), type=dict[str, KnownHost])
+    except FileNotFoundError:
+        return {}
+    except msgspec.DecodeError as error:
+        raise UsageError(f"cannot read {path}: {error}", "remove it, and name the hosts") from error
+
+
+def remember_host(home: Home, name: str, host: KnownHost) -> None:
+    """Save a host under the name that ssh takes."""
+    home.prepare()  # The user of a system-wide node may have no home yet.
+    with home.lock_config():
+        hosts = read_known_hosts(home) | {name: host}
+        write_private_file(home.added_hosts_path, msgspec.json.encode(hosts))
