@@ -12,6 +12,7 @@ import math
 import os
 import select
 import socket
+import stat
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
@@ -69,6 +70,27 @@ class PipeChunk(NamedTuple):
     size_bytes: int
 
 
+def _is_reserved_for(path: Path, user: int) -> bool:
+    """Return whether `path` leads into a directory that root or this user has given to `user`.
+
+    That holds for /var/lib/gossipcache, but not for a directory that anyone could have created in
+    /tmp. Only entries that no other user can replace lead to True, so a race cannot fake it.
+    """
+    directory = Path(path.anchor)
+    for name in path.parts[1:]:
+        entry = directory / name
+        directory_mode, status = directory.stat().st_mode, entry.lstat()
+        is_shared = directory_mode & (stat.S_IWGRP | stat.S_IWOTH)
+        if status.st_uid not in (0, os.geteuid()):
+            return status.st_uid == user and stat.S_ISDIR(status.st_mode) and not is_shared
+        if is_shared and not directory_mode & stat.S_ISVTX:
+            return False
+        if stat.S_ISLNK(status.st_mode):
+            return _is_reserved_for(directory / entry.readlink() / path.relative_to(entry), user)
+        directory = entry
+    return False
+
+
 class HttpConnection:
     """A connection that carries one request at a time and is closed in forked children."""
 
@@ -95,8 +117,7 @@ class HttpConnection:
         """
         try:
             self._connect(self._home.control_path, timeout_s)
-            if self._home.is_default:
-                self._check_peer_uid()
+            self._check_peer_uid()
         except (FileNotFoundError, ConnectionRefusedError, NotADirectoryError):
             self.close()
             self._home.check_available()  # The system-wide node is no substitute for it.
@@ -127,19 +148,27 @@ class HttpConnection:
         self._reader = io.BufferedReader(_FdReceivingReader(sock, self.received_fds))
 
     def _check_peer_uid(self) -> None:
-        """Check that the node runs as this user or as root, and raise `NotPermitted` otherwise.
+        """Raise `NotPermitted` unless the connected node may be given this user's files.
 
-        `sudo -E` and `su -p` preserve the variables that locate the home, so root would otherwise
-        pass its files to a process of the invoking user.
+        Another user's node must be named explicitly, because `sudo -E` and `su -p` preserve the
+        variables that locate the default home.
         """
         assert self._socket is not None
-        user = get_peer_uid(self._socket.getsockopt)
-        if user not in (0, self._uid):
-            raise NotPermitted(
-                f"cannot use the node in {self._home.path}: it runs as user {user},"
-                f" but you are user {self._uid}",
-                "set HOME to your own home directory, as 'sudo -H' does, or pass `home`",
-            )
+        home, user = self._home, get_peer_uid(self._socket.getsockopt)
+        if user in (0, self._uid):
+            return
+        if home.is_default:
+            hint = "set HOME to your own home directory, as 'sudo -H' does, or pass `home`"
+        elif _is_reserved_for(home.control_path, user):
+            return
+        else:
+            hint = "use `home` to choose a directory that you own, or run the command as that user"
+        self.close()
+        raise NotPermitted(
+            f"cannot use the node in {home.path}: it runs as user {user},"
+            f" but you are user {self._uid}",
+            hint,
+        )
 
     def is_usable(self) -> bool:
         """Return whether this idle connection is still open and our uid has not changed."""
