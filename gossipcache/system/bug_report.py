@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from traceback import walk_tb
 
-from gossipcache.errors import GossipcacheError, InternalError, normalize_error
-from gossipcache.system.build import format_build
+from gossipcache.errors import GossipcacheError, InstallationChanged, InternalError, normalize_error
+from gossipcache.system.build import format_build, has_installation_changed
 
 MAX_FRAMES = 6
 MAX_DETAIL_CHARS = 200
@@ -26,6 +26,10 @@ def convert_exception(error: BaseException, *, is_for_owner: bool = True) -> Gos
         return (bugs or errors)[0]
     if isinstance(error, GossipcacheError | OSError):
         return normalize_error(error)
+    if has_installation_changed():  # A lazy import has probably failed, or loaded other code.
+        return InstallationChanged(
+            "cannot continue: gossipcache was removed or replaced while it was running"
+        )
     cause = type(error).__name__
     if is_for_owner:
         cause += f": {str(error)[:MAX_DETAIL_CHARS]}"

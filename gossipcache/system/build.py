@@ -18,7 +18,22 @@ _SOURCE_SUFFIXES = (".py", ".sh")
 
 @cache
 def compute_build_id() -> str:
-    """Return a hash of the package's source, because different builds may share a version."""
+    """Return a hash of the package's source, because different builds may share a version.
+
+    A node calls this when it starts, so the cached result describes the code that it runs.
+    """
+    return _hash_source()
+
+
+def has_installation_changed() -> bool:
+    """Return whether the running build has been removed from the disk, or replaced there."""
+    try:
+        return compute_build_id() != _hash_source() or not os.path.exists(sys.prefix)
+    except OSError as error:
+        return isinstance(error, FileNotFoundError)
+
+
+def _hash_source() -> str:
     package, hasher = str(Path(__file__).parent.parent), blake3()
     for path in sorted(_list_source_files(package)):
         hasher.update(blake3(os.fsencode(path.removeprefix(package))).digest())

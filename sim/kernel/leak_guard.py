@@ -74,6 +74,8 @@ class LeakGuard:
         """Wrap each forbidden call with `check` for the duration of the context."""
         compute_build_id()  # The report of a bug needs it, and only the first call reads files.
         with ExitStack() as stack:
+            has_changed = "gossipcache.system.bug_report.has_installation_changed"
+            stack.enter_context(mock.patch(has_changed, return_value=False))  # It reads files too.
             for owner, name, resource in _FORBIDDEN_CALLS:
                 checked = self._wrap_with_check(getattr(owner, name), resource)
                 stack.enter_context(mock.patch.object(owner, name, checked))

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import NoReturn
 
 import pytest
 import trio
 
 from gossipcache import send
-from gossipcache.errors import InternalError, NotFound, PartialFailure
+from gossipcache.errors import InstallationChanged, InternalError, NotFound, PartialFailure
 from gossipcache.system.bug_report import convert_exception
 from gossipcache.system.build import compute_build_id
 from gossipcache.system.concurrency import Future
@@ -45,6 +46,25 @@ def test_command_locates_bug_in_cli_or_node(
     result = run("--json", "stat", "model")
     assert (result.code, result.error["code"]) == (1, InternalError.code)
     assert_locates_bug(result.error["message"])
+
+
+@pytest.mark.parametrize("is_removed", [True, False], ids=["removed", "replaced"])
+def test_command_suggests_restart_when_installation_has_changed(
+    run: RunCli,
+    daemon: EmbeddedDaemon,
+    monkeypatch: pytest.MonkeyPatch,
+    tmp_path: Path,
+    is_removed: bool,
+) -> None:
+    package = tmp_path / "gossipcache"
+    if not is_removed:
+        package.mkdir()
+        (package / "__init__.py").touch()
+    monkeypatch.setattr("gossipcache.system.build.__file__", str(package / "system/build.py"))
+    monkeypatch.setattr("gossipcache.node.node.Node.stat", planted_bug)
+    error = run("--json", "stat", "model").error
+    assert error["code"] == InstallationChanged.code
+    assert "node restart" in error["hint"]
 
 
 @pytest.mark.slow
