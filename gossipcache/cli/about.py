@@ -10,6 +10,7 @@ from gossipcache.cli.options import (
     global_options,
 )
 from gossipcache.model.version import __version__
+from gossipcache.system.build import compute_build_id, format_build
 
 
 @click.command("help", epilog=format_examples("help export"))
@@ -24,5 +25,6 @@ def help_command(ctx: click.Context, command: tuple[str, ...]) -> None:
 @click.command("version", epilog=format_examples("version"))
 @global_options
 def version_command(options: GlobalOptions) -> None:
-    """Show the version."""
-    options.print_result({"version": __version__}, lambda: [f"gossipcache, version {__version__}"])
+    """Show the release and the build."""
+    result = {"version": __version__, "build": compute_build_id()}
+    options.print_result(result, lambda: [format_build()])

@@ -23,11 +23,15 @@ from gossipcache.cli.options import GlobalOptions, format_examples, global_optio
 from gossipcache.cli.output import adapt_to_shell, format_record_health
 from gossipcache.client.api import ControlClient
 from gossipcache.client.autostart import read_settings
+from gossipcache.client.maintenance import (
+    find_incompatible_members,
+    find_other_builds,
+    find_outdated_node,
+)
 from gossipcache.errors import (
     GossipcacheError,
     IntegrityError,
     NotPermitted,
-    UnsupportedVersion,
     normalize_error,
 )
 from gossipcache.home.directory import Home
@@ -35,7 +39,6 @@ from gossipcache.home.settings import check_network_settings
 from gossipcache.model.ids import parse_address
 from gossipcache.model.results import NodeStatus, ProbedNode
 from gossipcache.model.units import format_size, format_time
-from gossipcache.model.version import __version__
 from gossipcache.requests import (
     NAME_FLAGS,
     ClocksRequest,
@@ -135,6 +138,7 @@ def run_checks(home: Home) -> Iterator[DoctorFinding]:
     node = _run_check("node", lambda: _check_node_running(client))
     yield node
     if node.ok:
+        yield from _convert_errors_to_findings("build", _check_builds(client))
         yield _run_check("limits", lambda: _check_resource_limits(client))
         # A write makes the schedulers notice a faulty disk, which the next check then names.
         if not is_disk_hung:
@@ -242,12 +246,19 @@ def _fetch_status(client: ControlClient) -> NodeStatus:
 
 def _check_node_running(client: ControlClient) -> str:
     status = _fetch_status(client)
-    if status.version != __version__:
-        raise UnsupportedVersion(
-            f"the node runs version {status.version}, but this command is version {__version__}",
-            "run 'gossipcache node restart'",
-        )
     return f"{status.name} ({status.id}) is running, pid {status.pid}"
+
+
+def _check_builds(client: ControlClient) -> Iterator[DoctorFinding]:
+    """Compare the builds of this command, its node and the other members."""
+    node = _fetch_status(client)
+    members = client.send(MembersRequest(), timeout_s=CHECK_TIMEOUT_S).members
+    for problem in (find_outdated_node(client, node), find_incompatible_members(members)):
+        if problem is not None:
+            yield DoctorFinding("build", False, problem.message, problem.hint)
+    warning = find_other_builds(node, members)  # Compatible builds work together.
+    if warning is not None:
+        yield DoctorFinding("build", True, warning.message, warning.hint)
 
 
 def _check_resource_limits(client: ControlClient) -> str:
@@ -281,7 +292,7 @@ def _check_members(client: ControlClient) -> Iterator[DoctorFinding]:
     view = client.send(MembersRequest(), timeout_s=CHECK_TIMEOUT_S)
     own = {text for m in view.members if m.id == local_id for text in m.addresses}
     for member in view.members:
-        if member.id == local_id or member.state == "left":
+        if member.id == local_id or member.state == "left" or member.is_incompatible:
             continue
         label = f"{member.name} {member.address}"
         alive = member.state == "alive"

@@ -125,7 +125,7 @@ def _format_details(node: NodeStatus, local: _LocalState) -> list[str]:
     fields = [
         ("name", node.name),
         ("id", node.id),
-        ("version", node.version),
+        ("version", f"{node.version} (build {node.build})"),
         ("pid", str(node.pid)),
         ("uptime", str(timedelta(seconds=int(node.uptime_s)))),
         ("socket", f"{local.control} ({_SOCKET_REASONS[local.chosen]})"),

@@ -34,6 +34,7 @@ from gossipcache.model.warnings import OPEN_PORT_WARNING
 from gossipcache.node.node import Node
 from gossipcache.protocol.policy import decode_unverified_admission
 from gossipcache.protocol.signing import Identity
+from gossipcache.system.build import compute_build_id
 from gossipcache.system.concurrency import supervise, unwrap_single_error
 from gossipcache.system.real_env import create_real_env
 from gossipcache.system.sockets import TrioNetwork
@@ -78,6 +79,7 @@ async def running_node(
                 "run 'gossipcache cluster invite' on a member, then run the printed command here",
             )
     config = settings.to_node_config(home.path, host_name=platform.node(), networked=networked)
+    config = replace(config, build=compute_build_id())
     if credentials is not None and not config.roles & set(credentials.roles):
         requested, granted = ",".join(config.roles), ",".join(credentials.roles)
         raise NotPermitted(

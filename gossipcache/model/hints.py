@@ -10,6 +10,8 @@ _QUOTED_WORD = r"""'[^']*'(?:"'"'[^']*')*"""
 COMMAND_PATTERN = rf"'gossipcache((?: (?:[^\s']+|{_QUOTED_WORD}))+)'"
 """Matches a command in a hint. The group holds its arguments, each with a space before it."""
 
+UPGRADE_HINT = "run 'gossipcache cluster add --upgrade' on the machine with the newest build"
+
 
 def format_command(command: str, *operands: str, tag: str = "", options: Sequence[str] = ()) -> str:
     """Format a command for a hint, for example `'gossipcache history -t v1 model'`.

@@ -59,6 +59,9 @@ class TransportSecurity(Protocol):
     async def accept(self, raw: ByteStream) -> SecureSession:
         """Perform the server side of the handshake. Raises the same errors as `connect`."""
 
+    def is_incompatible(self, node: NodeId, /) -> bool:
+        """Return whether a recent handshake with `node` found no common protocol version."""
+
     def update_credentials(self, credentials: Credentials) -> None:
         """Use `credentials` for new connections. Existing connections are not affected."""
 

@@ -16,11 +16,12 @@ from dataclasses import dataclass
 from typing import Literal
 
 import trio
+from cachetools import LRUCache
 
 from gossipcache.auth.credentials import Credentials
 from gossipcache.auth.trust import TrustStore, loopback_credentials, parse_node_certificate
 from gossipcache.errors import ClusterMismatch, ProtocolError, UnsupportedVersion
-from gossipcache.model.ids import Address
+from gossipcache.model.ids import Address, NodeId
 from gossipcache.net.aead_stream import AeadStream
 from gossipcache.net.datagram_crypto import DatagramCipher
 from gossipcache.net.interface import SecureSession
@@ -32,6 +33,9 @@ from gossipcache.system.env import ByteStream, Env
 from gossipcache.system.tcp_stream import TcpStream
 
 Side = Literal["dialler", "acceptor"]
+_MAX_INCOMPATIBLE_NODES = 4096
+_INCOMPATIBLE_TTL_S = 600.0
+"""A node that still runs tries to rejoin well within this time."""
 _KEY_MATERIAL_BYTES = 32
 _HKDF_SALT = b"gossipcache pieces"
 _ALPN_CONTROL, _ALPN_JOIN = "gossipcache/1", "gossipcache-join/1"
@@ -73,6 +77,12 @@ class TlsSecurity(DatagramCipher):
         self._credentials = credentials
         self._lock = trio.Lock()
         self._contexts: _SslContexts | None = None
+        self._incompatible_at = LRUCache[NodeId, float](_MAX_INCOMPATIBLE_NODES)
+        """When each node's last handshake failed for lack of a common protocol version."""
+
+    def is_incompatible(self, node: NodeId) -> bool:
+        failed_at = self._incompatible_at.get(node)
+        return failed_at is not None and trio.current_time() < failed_at + _INCOMPATIBLE_TTL_S
 
     def update_credentials(self, credentials: Credentials) -> None:
         self._credentials, self._contexts = credentials, None
@@ -98,14 +108,19 @@ class TlsSecurity(DatagramCipher):
         self, ssl_stream: trio.SSLStream[ByteStream], raw: ByteStream, side: Side
     ) -> SecureSession:
         purpose = _PURPOSE_BY_ALPN.get(ssl_stream.selected_alpn_protocol())
+        certificate = ssl_stream.getpeercert(binary_form=True)
         if purpose is None:
+            if certificate is not None:
+                _, claims = parse_node_certificate(certificate)
+                self._incompatible_at[claims.node_id] = trio.current_time()
             raise UnsupportedVersion(
                 f"cannot connect to {raw.remote}: incompatible protocol version",
                 "upgrade the older of the two nodes",
             )
         if purpose == "join":
             return SecureSession(TlsStream(ssl_stream, raw), purpose, b"", None)
-        key, admitted = parse_node_certificate(ssl_stream.getpeercert(binary_form=True))
+        key, admitted = parse_node_certificate(certificate)
+        self._incompatible_at.pop(admitted.node_id, None)
         stream: ByteStream = TlsStream(ssl_stream, raw)
         if purpose in ("pieces", "upload"):
             stream = await self._switch_to_aead(ssl_stream, raw, side)

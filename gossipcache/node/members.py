@@ -13,7 +13,7 @@ from gossipcache.auth.invites import MAX_TOKEN_ADDRESSES
 from gossipcache.auth.trust import TrustStore
 from gossipcache.dht.membership.service import MembershipService
 from gossipcache.errors import GossipcacheError, NodeUnreachable, NotFound, NotPermitted
-from gossipcache.model.hints import format_command
+from gossipcache.model.hints import UPGRADE_HINT, format_command
 from gossipcache.model.ids import Address, NodeId, TaskId, format_task_name, parse_node_id
 from gossipcache.model.results import DownloadSource
 from gossipcache.model.timeouts import BULK_RPC_TIMEOUT_S, RPC_TIMEOUT_S
@@ -154,6 +154,9 @@ class Members:
                 remedy = "free up space" if fault == "full" else "check the disk"
                 hint = f"{remedy} on {names[position]}"
                 names[position] += f" (its disk is {fault})"
+            elif self._membership.is_incompatible(node):
+                hint = UPGRADE_HINT
+                names[position] += " (its protocol is incompatible)"
         return ", ".join(names), hint
 
     def format_offline_since(self, timestamp: float) -> str:

@@ -18,7 +18,7 @@ from gossipcache.auth.credentials import Credentials
 from gossipcache.auth.trust import ClusterIdentity, TrustStore
 from gossipcache.errors import ClusterMismatch, IntegrityError, NotPermitted
 from gossipcache.model.config import ALL_ROLES, Role
-from gossipcache.model.ids import INVITE_ID_BYTES, derive_node_id
+from gossipcache.model.ids import INVITE_ID_BYTES, NodeId, derive_node_id
 from gossipcache.net.interface import SecureSession
 from gossipcache.net.websocket import WebSocketStream
 from gossipcache.protocol import signing
@@ -130,6 +130,10 @@ class PlainSecurity:
                 f"{raw.remote} has no valid certificate for this cluster"
             ) from error
         return SecureSession(raw, hello.purpose, hello.key, admitted)
+
+    def is_incompatible(self, _node: NodeId) -> bool:
+        """Return False, because all simulated nodes run the same code."""
+        return False
 
     def update_credentials(self, credentials: Credentials) -> None:
         """Use the admission from `credentials` in future handshakes."""

@@ -51,6 +51,26 @@ async def graceful_leave(ctx: ScenarioContext) -> None:
     await cluster.export(others[-1], CID)
 
 
+@scenario("rolling-upgrade", nodes=3)
+async def rolling_upgrade(ctx: ScenarioContext) -> None:
+    """Restart the nodes in turn with a new build; every node must list each one's build."""
+    cluster = ctx.cluster
+    await cluster.start_cluster(ctx.nodes, build="01" * 8)
+
+    def are_builds_known() -> bool:
+        builds = {name: machine.config.build for name, machine in cluster.machines.items()}
+        views = [cluster.node(name).services.status.list_members() for name in builds]
+        return all({member.name: member.build for member in view} == builds for view in views)
+
+    for name, machine in cluster.machines.items():
+        await cluster.stop(name)
+        machine.config = replace(machine.config, build="02" * 8)
+        await cluster.start(name)
+        await cluster.expect_eventually(
+            f"all nodes know the new build of {name}", are_builds_known, within_s=10.0
+        )
+
+
 @scenario("suspect-keeps-its-keys")
 async def suspect_stays_on_ring(ctx: ScenarioContext) -> None:
     """Check that a scheduler stays on the ring while suspect and is removed once dead."""

@@ -15,6 +15,7 @@ import pytest
 from gossipcache import __version__
 from gossipcache.cli.app import cli, main
 from gossipcache.home.directory import Home
+from gossipcache.system.build import compute_build_id
 from tests.cli.conftest import RunCli
 from tests.embedded import EmbeddedDaemon, found_cluster
 
@@ -66,7 +67,7 @@ def test_private_node_is_not_started_when_system_node_is_stopped(
 
 
 def test_version_and_help_commands_match_flags(run: RunCli) -> None:
-    version = f"gossipcache, version {__version__}\n"
+    version = f"gossipcache {__version__} (build {compute_build_id()})\n"
     assert (run("--version").out, run("version").out) == (version, version)
     assert "import" in run("--help").out
     assert run("help").out == run("--help").out

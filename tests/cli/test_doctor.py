@@ -32,14 +32,13 @@ def test_doctor_passes_when_node_is_healthy(run: RunCli, daemon: EmbeddedDaemon)
     assert not daemon.read_all(), "the test file was not deleted"
 
 
-@pytest.mark.parametrize("change", [{"version": "0.0.1"}, {"pid": "of another type"}])
+@pytest.mark.parametrize("change", [{"build": "0" * 16}, {"pid": "of another type"}])
 def test_doctor_suggests_restart_when_node_has_another_version(
     run: RunCli, daemon: EmbeddedDaemon, monkeypatch: pytest.MonkeyPatch, change: dict[str, str]
 ) -> None:
     decode = StatusRequest.decode_result
     monkeypatch.setattr(StatusRequest, "decode_result", lambda body: decode(body | change))
     (failure,) = [check for check in run("--json", "doctor").json["checks"] if not check["ok"]]
-    assert failure["check"] == "node"
     assert "node restart" in failure["hint"]
 
 

@@ -1,14 +1,16 @@
-"""End-to-end test for a rolling upgrade."""
+"""End-to-end tests for upgrades."""
 
 from __future__ import annotations
 
+import json
 import shutil
 from pathlib import Path
 
 import pytest
 
 import gossipcache
-from tests.e2e.cluster import Node, create_cluster, random_file
+from gossipcache.errors import UnsupportedVersion
+from tests.e2e.cluster import Node, create_cluster, random_file, wait_until
 
 PACKAGE = Path(gossipcache.__file__).parent
 NEW_FIELDS = {
@@ -63,3 +65,34 @@ def test_exports_work_throughout_rolling_upgrade(tmp_path: Path) -> None:
             transfer(others[1], node, f"from others to new {number}")
         for node in nodes:
             node.export("before", tmp_path / f"after on {node.name}")
+
+
+def list_version_hints(node: Node) -> list[str]:
+    problems = json.loads(node.run("status", "--json").stdout)["problems"]
+    return [problem["hint"] for problem in problems if problem["code"] == UnsupportedVersion.code]
+
+
+@pytest.mark.slow
+def test_status_and_doctor_report_other_build_and_incompatible_protocol(tmp_path: Path) -> None:
+    folder = build_next_version(tmp_path / "next")
+    with create_cluster(tmp_path) as cluster:
+        old, new = cluster.start(2)
+        assert list_version_hints(old) == []
+
+        def upgrade() -> None:
+            new.kill()
+            new.environment, new.use_fork_server = {"PYTHONPATH": str(folder)}, False
+            cluster.restart(new)
+
+        upgrade()
+        wait_until(lambda: bool(list_version_hints(old)), "the new build is known")
+        assert "cluster add --upgrade" in list_version_hints(old)[0]
+        assert f"but {new.name} runs" in old.run("doctor").stdout
+
+        tls = folder / "gossipcache/net/tls.py"
+        tls.write_text(tls.read_text().replace('"gossipcache/1"', '"gossipcache/2"'))
+        upgrade()
+        wait_until(lambda: "incompatible" in old.run("status").stdout, "a handshake has failed")
+        doctor = old.run("doctor")
+        assert f"FAIL build: cannot connect to {new.name}" in doctor.stdout
+        assert "cluster forget" not in doctor.stdout + old.run("status").stderr

@@ -11,6 +11,7 @@ from heapq import nsmallest
 from gossipcache.errors import IntegrityError, NotPermitted
 from gossipcache.model.ids import Address, NodeId, is_connectable_host
 from gossipcache.model.setting_types import MAX_NAME_BYTES
+from gossipcache.model.version import __version__
 from gossipcache.protocol.codec import (
     MAX_PROTOCOL_VERSION,
     MIN_PROTOCOL_VERSION,
@@ -44,8 +45,8 @@ INCARNATION_EPOCH_S = 1_704_067_200
 """Boot epochs count seconds from 2024-01-01, so that 31 bits last until 2092."""
 MAX_INCARNATION = 2**63 - 1
 MAX_SAVED_MEMBERS = 32
-MAX_MEMBER_RECORD_BYTES = 504
-"""The payload limit for a member record, chosen so that two records fit in one datagram."""
+MAX_MEMBER_RECORD_BYTES = 544
+"""The payload limit for a member record. Two fit in one datagram, unless they near this limit."""
 
 
 def compute_boot_incarnation(wall_time: float) -> int:
@@ -78,6 +79,8 @@ class Member:
     protocol_max: int
     zone: str
     """The node's network zone, within which traffic is cheap. Empty if unset."""
+    release: str
+    build: str
     record: Signed
     claimed_roles: frozenset[str]
     admission: bytes
@@ -151,6 +154,7 @@ class MemberProfile:
     alternate_hosts: tuple[str, ...] = ()
     """The other hosts at which the node listens on the same port."""
     disk_fault: DiskFault = ""
+    build: str = ""
 
     def sign_record(self, identity: Identity, incarnation: int, phase: MemberPhase) -> Member:
         """Sign a record for this node and return the resulting member."""
@@ -167,6 +171,8 @@ class MemberProfile:
             zone=self.zone,
             admission=self.admission,
             disk_fault="" if phase == "left" else self.disk_fault,
+            release=__version__,
+            build=bytes.fromhex(self.build),
         )
         return _build_member(identity.sign(MEMBER_DOMAIN, encode(payload)), payload)
 
@@ -234,8 +240,8 @@ class GossipVerifier:
             raise IntegrityError("member record belongs to another cluster")
         if not payload.port or not all(map(is_connectable_host, payload.hosts)):
             raise IntegrityError("invalid member record: expected a unicast address and a port")
-        if not (payload.name + payload.zone).isprintable():
-            raise IntegrityError("invalid member record: name or zone is not printable")
+        if not (payload.name + payload.zone + payload.release).isprintable():
+            raise IntegrityError("invalid member record: name, zone or release is not printable")
         return _build_member(signed, payload)
 
     def authorize(self, member: Member) -> Member:
@@ -296,6 +302,8 @@ def _build_member(signed: Signed, payload: MemberRecord) -> Member:
         protocol_min=payload.protocol_min,
         protocol_max=payload.protocol_max,
         zone=payload.zone,
+        release=payload.release,
+        build=payload.build.hex(),
         record=signed,
         admission=payload.admission,
         invite=b"" if admission is None else admission.invite,

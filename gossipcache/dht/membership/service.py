@@ -199,6 +199,7 @@ class MembershipService:
         self._env = env
         self._config = config
         self._identity = identity
+        self._security = security
         self._rpc = rpc
         self._metrics = metrics
         self._core: SwimCore | None = None
@@ -262,6 +263,7 @@ class MembershipService:
             self._admission,
             self._config.zone,
             alternate_hosts,
+            build=self._config.build,
         )
         seeds = self._config.join if datagrams is not None else ()
         core = self._core = SwimCore(
@@ -432,6 +434,10 @@ class MembershipService:
         """Return why a live member counts as offline, or an empty string."""
         member = self.get_member(node_id)
         return "" if member is None else member.disk_fault
+
+    def is_incompatible(self, node_id: NodeId) -> bool:
+        """Return whether the member runs, but has no protocol version in common with this node."""
+        return self._security.is_incompatible(node_id)
 
     def iter_trusted_machines(self, nodes: Iterable[NodeId]) -> Iterator[NodeId]:
         """Yield the first trusted node of each machine among `nodes`."""

@@ -94,6 +94,9 @@ class StatusReporter:
                 is_trusted=self.trust.is_trusted(member.node_id),
                 addresses=tuple(map(str, member.addresses)),
                 disk_fault=member.disk_fault,
+                release=member.release,
+                build=member.build,
+                is_incompatible=self.membership.is_incompatible(member.node_id),
             )
             for member in self.membership.members()
         ]
@@ -107,7 +110,11 @@ class StatusReporter:
         """
         unseen = set(self.membership.list_unseen())
         saved = self.membership.take_snapshot()
-        return [_describe_unseen_member(item) for item in saved if item.node_id in unseen]
+        return [
+            _describe_unseen_member(item, self.membership.is_incompatible(item.node_id))
+            for item in saved
+            if item.node_id in unseen
+        ]
 
     def list_problems(self) -> tuple[ErrorReport, ...]:
         """Return warnings about joins, duplicate keys, degraded records, disks and conflicts."""
@@ -268,6 +275,7 @@ class StatusReporter:
             epoch=self.records.epoch_counter,
             degraded=self.record_server.is_degraded,
             ready=self._is_ready(),
+            build=self.config.build,
         )
 
     def _is_ready(self) -> bool:
@@ -321,7 +329,7 @@ class StatusReporter:
             return None
 
 
-def _describe_unseen_member(saved: SavedMember) -> MemberInfo:
+def _describe_unseen_member(saved: SavedMember, is_incompatible: bool) -> MemberInfo:
     return MemberInfo(
         id=saved.node_id.hex(),
         name=saved.name,
@@ -331,4 +339,5 @@ def _describe_unseen_member(saved: SavedMember) -> MemberInfo:
         incarnation=0,
         reachable=False,
         addresses=tuple(map(str, saved.addresses)),
+        is_incompatible=is_incompatible,
     )

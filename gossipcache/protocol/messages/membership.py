@@ -39,7 +39,8 @@ class MemberRecord(CompactRecord, frozen=True):
     lower 32. `hosts` are unicast IP addresses or host names, in the order in which to try them.
     `name` and `zone` must be printable, and `zone` is empty if none is configured. `admission`
     proves that a scheduler admitted the node. `disk_fault` is why a scheduler cannot write its
-    journal, and is empty if it can.
+    journal, and is empty if it can. `release` must be printable, and `build` is a hash of the
+    node's source code.
     """
 
     cluster_id: ClusterIdBytes
@@ -54,6 +55,8 @@ class MemberRecord(CompactRecord, frozen=True):
     zone: Annotated[str, Meta(max_length=32)]
     admission: EncodedAdmission
     disk_fault: DiskFault
+    release: Annotated[str, Meta(max_length=12)]
+    build: Annotated[bytes, Meta(max_length=8)]
 
 
 class Accusation(CompactRecord, frozen=True):

@@ -137,6 +137,7 @@ def test_largest_record_fits_payload_limit() -> None:
         "ü" * (MAX_ZONE_BYTES // 2),
         ("2001:db8:1111:2222:3333:4444:5555:6666",) * 3,
         "failing",
+        build="f" * 16,
     )
     member = longest.sign_record(identity(1), MAX_INCARNATION, "joining")
     assert len(member.record.payload) <= MAX_MEMBER_RECORD_BYTES
