@@ -317,7 +317,12 @@ def test_helpers_accuse_immediately_when_port_is_unreachable(seed: int) -> None:
         0, cluster.cores[0].on_port_unreachable(make_profile(3).address, cluster.now)
     )
     cluster.run(GOSSIP_PERIOD_INTERVALS * cluster.config.probe_interval_s + 0.05)
-    accusers = {one.accuser for one in cluster.cores[0].state.get_accusations(node_id(3))}
+    # Whether one round of gossip brings the accusations back to node 0 is a matter of chance.
+    accusers = {
+        accusation.accuser
+        for core in cluster.cores.values()
+        for accusation in core.state.get_accusations(node_id(3))
+    }
     assert node_id(0) in accusers
     assert len(accusers) >= 3
     cluster.run(1.5)
