@@ -52,7 +52,7 @@ def _list_source_files(directory: str) -> Iterator[str]:
 
 
 def format_build() -> str:
-    """Return the release and the build, as in `gossipcache 0.1.0 (build 0123456789abcdef)`."""
+    """Return the name of the program, its release and its build."""
     return f"gossipcache {__version__} (build {compute_build_id()})"
 
 
