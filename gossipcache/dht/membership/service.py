@@ -703,11 +703,12 @@ class MembershipService:
     async def _send_tcp_ping(self, node: NodeId, sequence: int) -> None:
         timeout_s = self._config.swim.probe_interval_s
         try:
-            await self._rpc.request(node, TcpPingRequest(), TcpPingResponse, timeout_s)
+            response = await self._rpc.request(node, TcpPingRequest(), TcpPingResponse, timeout_s)
         except GossipcacheError:
             return
         if self._core is not None:
-            self._apply_effects(self._core.handle_tcp_ack(sequence, trio.current_time()))
+            now = trio.current_time()
+            self._apply_effects(self._core.handle_tcp_ack(sequence, response.view, now))
 
     async def _renew_lease(self, node: NodeId) -> None:
         core, timeout_s = self._core, RPC_TIMEOUT_S
@@ -736,7 +737,8 @@ class MembershipService:
         return response
 
     async def _handle_tcp_ping(self, _peer: Peer, _message: TcpPingRequest) -> TcpPingResponse:
-        return TcpPingResponse()
+        view = b"" if self._core is None else self._core.table.short_digest()
+        return TcpPingResponse(view=view)
 
 
 async def keepalive_loop(rpc: RpcTransport, membership: MembershipService, me: NodeId) -> None:

@@ -138,7 +138,12 @@ class TcpPingRequest(Message, frozen=True, kw_only=True, tag="link-ping"):
 
 
 class TcpPingResponse(Message, frozen=True, kw_only=True, tag="link-pong"):
-    """The response to `TcpPingRequest`."""
+    """The response to `TcpPingRequest`.
+
+    `view` is as in `Ping`, or empty if the responder is still starting.
+    """
+
+    view: Annotated[bytes, Meta(max_length=8)]
 
 
 class LeaseRenewalRequest(Message, frozen=True, kw_only=True, tag="lease-renewal"):

@@ -250,21 +250,23 @@ class VirtualCluster:
     def _send_tcp_ping(self, number: int, node: NodeId, sequence: int) -> None:
         address = self._address_of(number, node)
         peer, core = self._numbers.get(address), self.cores[number]
-        if self._connect(number, address, node) is not None:
+        responder = self._connect(number, address, node)
+        if responder is not None:
+            view = self.cores[responder].table.short_digest()
             self._call_at(
                 self.now + 4 * LATENCY_S,
-                lambda: self._deliver_tcp_ack(number, core, sequence),
+                lambda: self._deliver_tcp_ack(number, core, sequence, view),
             )
         elif peer is not None and peer not in self.cores and not self.is_blocked(number, peer):
             self._call_at(
                 self.now + LATENCY_S, lambda: self._deliver_connection_refused(number, core, node)
             )
 
-    def _deliver_tcp_ack(self, number: int, core: SwimCore, sequence: int) -> None:
+    def _deliver_tcp_ack(self, number: int, core: SwimCore, sequence: int, view: bytes) -> None:
         if number in self._paused:
-            self._call_at(self.now + 0.1, lambda: self._deliver_tcp_ack(number, core, sequence))
+            self._call_at(self.now + 0.1, lambda: self._deliver_tcp_ack(number, core, sequence, view))
         elif self.cores.get(number) is core:
-            self._apply_effects(number, core.handle_tcp_ack(sequence, self.now))
+            self._apply_effects(number, core.handle_tcp_ack(sequence, view, self.now))
 
     def _deliver_port_unreachable(self, number: int, core: SwimCore, address: Address) -> None:
         if self.cores.get(number) is core:

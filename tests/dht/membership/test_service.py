@@ -432,6 +432,7 @@ async def test_revoked_node_reports_rejection(
         await wait_until(lambda: node.count_live() == 2)
         for kind in (SyncOpenRequest, LeaseRenewalRequest, TcpPingRequest):
             scheduler.links.handlers[kind] = refuse
+        node.links.handlers[SyncOpenRequest] = refuse  # Nobody starts a sync with a revoked node.
         scheduler.datagrams.is_down = True
         await trio.sleep(60)
         (problem,) = node.service.list_problems()

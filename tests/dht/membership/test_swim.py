@@ -351,12 +351,12 @@ def test_extend_suspicion_postpones_death() -> None:
     assert cluster.get_state(0, 1) == "suspect"
 
 
-def test_node_learns_new_members_when_udp_is_blocked() -> None:
+def test_node_learns_new_members_at_next_probe_when_udp_is_blocked() -> None:
     cluster = VirtualCluster()
     cluster.start_converged(3)
     cluster.firewalled.add(2)
     cluster.start(3, join=[0])
-    cluster.run_until(lambda: cluster.get_state(2, 3) == "alive", limit_s=60)
+    cluster.run_until(lambda: cluster.get_state(2, 3) == "alive", limit_s=3)
 
 
 def test_quickly_restarted_node_is_never_marked_dead() -> None:
