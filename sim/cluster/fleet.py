@@ -33,7 +33,6 @@ from sim.storage.inodes import DiskTiming
 
 R = TypeVar("R")
 
-SHARED_IP = "10.8.0.1"
 PORT = 7100
 HOME = PurePath("/home/node")
 PIECE_BYTES = 64 * 1024
@@ -152,11 +151,12 @@ class Fleet:
     def add_colocated(self, host_name: str, count: int) -> list[SimMachine]:
         """Add `count` nodes that the cluster takes to be on one machine, without starting them.
 
-        They have the same name and a common address. Faults still hit each of them separately.
+        They have the same name, and announce each other's addresses. Faults still hit each of them
+        separately.
         """
         machines = [self.add_machine(name=host_name) for _ in range(count)]
         for machine in machines:
-            machine.alternate_ips = (SHARED_IP,)
+            machine.alternate_ips = tuple(other.ip for other in machines if other is not machine)
         return machines
 
     async def start(self, name: str) -> None:

@@ -1,7 +1,9 @@
 """Tell which members run on the same machine, and so are lost together.
 
-Nodes share a machine if they have the same name and a common IP address. Neither suffices alone:
-cloned hosts have the same name, and hosts with a container bridge have a common address.
+Nodes share a machine if they have the same name, and one listens on the other's primary address.
+Other common addresses prove nothing: hosts that were cloned from one image have the same name, and
+the same addresses on their container bridges. A node ranks those last, and prefers an address with
+a route to other members.
 """
 
 from __future__ import annotations
@@ -15,8 +17,11 @@ def is_same_machine(first: Member, second: Member) -> bool:
     """Return whether two members run on one machine. A member shares a machine with itself."""
     if first.name != second.name:
         return False
-    hosts = {address.host for address in first.addresses}
-    return any(address.host in hosts for address in second.addresses)
+    return _has_host(first, second.address.host) or _has_host(second, first.address.host)
+
+
+def _has_host(member: Member, host: str) -> bool:
+    return any(address.host == host for address in member.addresses)
 
 
 def iter_one_per_machine(members: Iterable[Member]) -> Iterator[Member]:

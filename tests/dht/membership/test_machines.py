@@ -31,15 +31,19 @@ def make_member(number: int, name: str, host: str, *alternate_hosts: str) -> Mem
     [
         ("gpu1", ["10.0.0.1"], True),
         ("gpu1", ["10.0.1.1", "10.0.0.1"], True),
+        ("gpu1", ["172.17.0.1"], True),
         ("gpu1", ["10.0.0.2"], False),
+        ("gpu1", ["10.0.0.2", "172.17.0.1"], False),
         ("gpu2", ["10.0.0.1"], False),
     ],
 )
-def test_is_same_machine_needs_name_and_common_address(
+def test_is_same_machine_needs_name_and_primary_address(
     name: str, hosts: list[str], expected: bool
 ) -> None:
-    first = make_member(1, "gpu1", "10.0.0.1")
-    assert is_same_machine(first, make_member(2, name, *hosts)) is expected
+    first = make_member(1, "gpu1", "10.0.0.1", "172.17.0.1")
+    second = make_member(2, name, *hosts)
+    assert is_same_machine(first, second) is expected
+    assert is_same_machine(second, first) is expected
 
 
 def test_count_machines_does_not_depend_on_order() -> None:
