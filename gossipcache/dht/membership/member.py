@@ -135,9 +135,13 @@ class SavedMember:
 
     node_id: NodeId
     addresses: tuple[Address, ...]
-    was_alive: bool
-    """Whether the member was alive when saved. After a restart, we wait only for such members."""
+    state: MemberState
     name: str = ""
+
+    @property
+    def was_alive(self) -> bool:
+        """Whether the member was live when saved. After a restart, we wait only for those."""
+        return self.state in ("alive", "suspect")
 
 
 @dataclass(frozen=True, slots=True)
@@ -194,7 +198,7 @@ def select_members_to_save(
 
     others = (member for member in members if member.node_id != me and member.address.port)
     known = [
-        SavedMember(member.node_id, member.addresses, member.is_live, member.name)
+        SavedMember(member.node_id, member.addresses, member.state, member.name)
         for member in nsmallest(MAX_SAVED_MEMBERS, others, key=rank)
     ]
     return (*known, *unseen_saved_members)[:MAX_SAVED_MEMBERS]

@@ -9,13 +9,14 @@ from __future__ import annotations
 import json
 import logging
 from pathlib import PurePath
-from typing import Any, Protocol
+from typing import Any, Protocol, get_args
 
 import trio
 
 from gossipcache.dht.membership.member import MAX_SAVED_MEMBERS, SavedMember
 from gossipcache.errors import GossipcacheError
 from gossipcache.model.ids import NODE_ID_BYTES, NodeId, parse_address
+from gossipcache.protocol.messages.membership import MemberState
 from gossipcache.system.env import Env
 from gossipcache.system.filesystem import write_file_atomically
 
@@ -103,7 +104,7 @@ class MemberSnapshot:
                 {
                     "id": member.node_id.hex(),
                     "addresses": [str(address) for address in member.addresses],
-                    "was_alive": member.was_alive,
+                    "state": member.state,
                     "name": member.name,
                 }
                 for member in members
@@ -119,4 +120,7 @@ def _parse_member(fields: dict[str, Any]) -> SavedMember:
     if len(node_id) != NODE_ID_BYTES:
         raise ValueError(f"invalid node ID length: {len(node_id)}")
     addresses = tuple(parse_address(str(address)) for address in fields["addresses"])
-    return SavedMember(NodeId(node_id), addresses, bool(fields["was_alive"]), str(fields["name"]))
+    state = fields["state"]
+    if state not in get_args(MemberState):
+        raise ValueError(f"invalid member state: {state!r}")
+    return SavedMember(NodeId(node_id), addresses, state, str(fields["name"]))

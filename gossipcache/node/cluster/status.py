@@ -334,7 +334,7 @@ def _describe_unseen_member(saved: SavedMember, is_incompatible: bool) -> Member
         id=saved.node_id.hex(),
         name=saved.name,
         address=str(saved.addresses[0]),
-        state="dead" if saved.was_alive else "left",
+        state="left" if saved.state == "left" else "dead",
         roles=(),
         incarnation=0,
         reachable=False,

@@ -264,7 +264,9 @@ class VirtualCluster:
 
     def _deliver_tcp_ack(self, number: int, core: SwimCore, sequence: int, view: bytes) -> None:
         if number in self._paused:
-            self._call_at(self.now + 0.1, lambda: self._deliver_tcp_ack(number, core, sequence, view))
+            self._call_at(
+                self.now + 0.1, lambda: self._deliver_tcp_ack(number, core, sequence, view)
+            )
         elif self.cores.get(number) is core:
             self._apply_effects(number, core.handle_tcp_ack(sequence, view, self.now))
 

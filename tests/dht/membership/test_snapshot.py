@@ -14,6 +14,7 @@ import trio.testing
 from gossipcache.dht.membership.member import Member, SavedMember, select_members_to_save
 from gossipcache.dht.membership.snapshot import WRITE_RETRY_INTERVAL_S, MemberSnapshot
 from gossipcache.model.ids import NodeId
+from gossipcache.protocol.messages.membership import MemberState
 from gossipcache.system.filesystem import write_file_atomically
 from sim.storage.disk import SimDisk
 from tests.dht.membership.harness import make_profile
@@ -30,8 +31,8 @@ def make_member(number: int, *, roles: tuple[str, ...] = ("scheduler",)) -> Memb
     return replace(signed, roles=frozenset(roles))
 
 
-def make_saved_member(number: int, *, was_alive: bool = True) -> SavedMember:
-    return SavedMember(node_id(number), (address(number),), was_alive, make_profile(number).name)
+def make_saved_member(number: int, *, state: MemberState = "alive") -> SavedMember:
+    return SavedMember(node_id(number), (address(number),), state, make_profile(number).name)
 
 
 class StubMembership:
@@ -79,6 +80,7 @@ def test_selection_prefers_live_schedulers_and_is_bounded() -> None:
     assert len(chosen) == 32
     few = select_members_to_save(me, [*gone, peers[0]], [make_saved_member(50)])
     assert [each.was_alive for each in few] == [True, False, False, True]
+    assert {each.state for each in few[1:3]} == {"dead", "left"}
     assert few[0].node_id == node_id(0)
     assert few[3] == make_saved_member(50), "who has not answered yet is not forgotten"
 
@@ -99,11 +101,11 @@ async def test_snapshot_loads_only_for_same_cluster(
     disk = SimDisk()
     disk.make_dirs(PATH.parent)
     async with run_save_loop(disk) as membership:
-        membership.set_members(make_saved_member(1), make_saved_member(2, was_alive=False))
+        membership.set_members(make_saved_member(1), make_saved_member(2, state="dead"))
         await trio.sleep(1)
     assert await make_snapshot(disk).load() == (
         make_saved_member(1),
-        make_saved_member(2, was_alive=False),
+        make_saved_member(2, state="dead"),
     )
     assert await make_snapshot(disk, b"another1").load() == ()
 
@@ -127,7 +129,7 @@ async def test_snapshot_of_another_cluster_is_overwritten(
 
 SHORT_ID = (
     b'{"version": 1, "cluster": "%s", "members": '
-    b'[{"id": "00", "addresses": ["10.0.0.1:1"], "was_alive": true}]}' % CLUSTER_ID.hex().encode()
+    b'[{"id": "00", "addresses": ["10.0.0.1:1"], "state": "alive"}]}' % CLUSTER_ID.hex().encode()
 )
 
 
@@ -172,7 +174,7 @@ async def test_node_rejoins_from_snapshot_without_seeds(
     await nursery.start(early.run, (make_saved_member(2),))
     await trio.sleep(60)
     assert not early.service.joined.is_set(), "it waits for who was alive"
-    await nursery.start(late.run, (make_saved_member(7, was_alive=False),))
+    await nursery.start(late.run, (make_saved_member(7, state="dead"),))
     assert late.service.joined.is_set(), "it does not wait for who was gone"
     await wait_until(lambda: early.count_live() == late.count_live() == 2, limit_s=5)
     assert {each.node_id for each in late.service.take_snapshot()} == {node_id(1), node_id(7)}
@@ -201,7 +203,7 @@ async def test_loopback_node_ignores_other_node_at_saved_address(
     network = FakeNetwork()
     outsider, node = Node(network, 2, cluster=None), Node(network, 1, cluster=None)
     await nursery.start(outsider.run)
-    reused = SavedMember(node_id(5), (address(2),), was_alive=True)
+    reused = SavedMember(node_id(5), (address(2),), state="alive")
     await nursery.start(node.run, (reused,))
     await trio.sleep(60)
     assert (outsider.count_live(), node.count_live()) == (1, 1), "two clusters became one"

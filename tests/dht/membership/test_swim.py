@@ -536,7 +536,7 @@ def test_revoked_dead_member_is_reaped_only_once() -> None:
 def test_isolated_node_retries_saved_members_indefinitely() -> None:
     cluster = VirtualCluster(config=make_swim_config(dead_member_ttl_s=100.0))
     cluster.start(
-        0, last_members=(SavedMember(node_id(1), (make_profile(1).address,), was_alive=True),)
+        0, last_members=(SavedMember(node_id(1), (make_profile(1).address,), state="alive"),)
     )
     cluster.run(200)
     cluster.start(1)
