@@ -10,7 +10,7 @@ from pathlib import PurePath
 
 import trio
 
-from gossipcache.errors import NoSpace
+from gossipcache.errors import IntegrityError, NoSpace
 from gossipcache.model.config import StoreConfig, TransferConfig
 from gossipcache.requests import ExportRequest, TaskQuery
 from gossipcache.system.journal import RESERVE_BYTES
@@ -51,6 +51,27 @@ async def bit_rot(ctx: ScenarioContext) -> None:
     # Serving n2 may have triggered a repair, so corrupt the file again.
     await ctx.faults.inject(BitRot(node="n0", path=str(data), offset=rng.randrange(FILE_BYTES)))
     await cluster.export("n0", CID)
+
+
+@scenario("rotten-only-copy")
+async def rotten_only_copy(ctx: ScenarioContext) -> None:
+    """Corrupt the only copy; a reader's complaint must withdraw it, and keep its intact pieces."""
+    cluster = ctx.cluster
+    await cluster.start_cluster(ctx.nodes)
+    await cluster.import_content("n0", CID, FILE_BYTES)
+    data = _find_data_file(cluster.machines["n0"], FILE_BYTES)
+    offset = cluster.streams.get("scenario").randrange(FILE_BYTES)
+    await ctx.faults.inject(BitRot(node="n0", path=str(data), offset=offset))
+    with suppress(IntegrityError):
+        await cluster.export("n1", CID)
+    await trio.sleep(5.0)
+    with suppress(IntegrityError):
+        await cluster.stat("n2", CID)
+        cluster.report_violation("a copy that has proved corrupt is still complete")
+    (entry,) = cluster.node("n0").services.maintenance.list_tasks()
+    if entry.pieces_present != entry.pieces - 1:
+        cluster.report_violation(f"{entry.pieces_present} of {entry.pieces} pieces were kept")
+    await cluster.delete("n0", CID)
 
 
 @scenario("disk-full")

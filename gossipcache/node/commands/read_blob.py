@@ -11,6 +11,7 @@ import trio
 
 from gossipcache.errors import (
     Conflict,
+    IntegrityError,
     NodeUnreachable,
     NoSpace,
 )
@@ -72,7 +73,11 @@ class _StoredFile:
 
     def read_leaves(self, leaves: range) -> bytes:
         file, tree = self.open()
-        return read_leaves(file, self._info, tree, leaves)
+        try:
+            return read_leaves(file, self._info, tree, leaves)
+        except IntegrityError:
+            self._store.reader.failed_blobs.add(self._info.blob_id)
+            raise
 
 
 @dataclass

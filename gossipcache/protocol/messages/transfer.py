@@ -169,6 +169,18 @@ PieceMessage = (
 """The messages allowed on a piece channel."""
 
 
+class CorruptionNotification(Message, frozen=True, kw_only=True, tag="corruption"):
+    """A child's complaint that one of `count` pieces from `index` on failed verification.
+
+    It is sent over the control connection. The parent hashes those pieces, and acts only on its own
+    result. It hashes 1 MiB/s for each child, after a burst of 256 MiB, and ignores the excess.
+    """
+
+    blob_id: BlobIdBytes
+    index: PieceIndex
+    count: Annotated[int, Meta(ge=1, le=MAX_PIECES_PER_REQUEST)]
+
+
 MAX_INLINE_CONTENT_BYTES = 64 * 1024
 """The limit on the total content in one response."""
 MAX_SUGGESTED_HOLDERS = 4

@@ -61,6 +61,7 @@ from gossipcache.transfer.download.events import (
     ParentsAssigned,
     PieceReceived,
     RecordPiece,
+    ReportCorruption,
     RequestQueued,
     RequestRejected,
     SendHave,
@@ -740,7 +741,8 @@ class DownloadCore:
         parent = request.parent
         self._penalize_parent(parent.node, "damaged", now)
         self._banned.add(parent.node)
-        return self._drop_parent(parent, "damaged")
+        report = ReportCorruption(parent.node, request.index, request.count)
+        return [report, *self._drop_parent(parent, "damaged")]
 
     def _on_piece_refused(self, request: InFlightRequest, now: float) -> list[Effect]:
         parent = request.parent

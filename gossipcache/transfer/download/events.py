@@ -199,6 +199,14 @@ class DropParent(Struct, frozen=True):
     fault: FaultCause | None
 
 
+class ReportCorruption(Struct, frozen=True):
+    """Tell a parent that one of `count` pieces that it sent was corrupt."""
+
+    parent: NodeId
+    index: int
+    count: int
+
+
 class SendHave(Struct, frozen=True):
     """Tell a parent not to suggest `pieces`."""
 
@@ -229,6 +237,7 @@ Effect = (
     | RecordPiece
     | CancelPieceRequest
     | DropParent
+    | ReportCorruption
     | SendHave
     | SendWant
     | DiagnoseStall

@@ -7,7 +7,7 @@ size and modification time are unchanged, and otherwise mark the blob as suspect
 from __future__ import annotations
 
 from contextlib import closing
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from gossipcache.errors import EntryNotFound, IntegrityError
 from gossipcache.model.ids import BlobId
@@ -29,6 +29,8 @@ class BlobReader:
     catalog: WritableCatalog
     sidecars: Sidecars
     segments: Segments
+    failed_blobs: set[BlobId] = field(default_factory=set)
+    """The blobs in which a read has found corruption, and which are due to be scrubbed."""
 
     def open(self, blob_id: BlobId, *, for_download: bool = False) -> DiskFile:
         """Open a blob's content. With `for_download`, a partial blob is opened for writing too.
@@ -67,8 +69,16 @@ class BlobReader:
             info = self.catalog.get_blob(blob_id).info
             data = file.read_at(0, info.size)
         if integrity.match_content(info, data) is None:
+            self.failed_blobs.add(blob_id)
             raise integrity.make_corruption_error("the file")
         return data
+
+    def check_pieces(self, blob_id: BlobId, pieces: range) -> None:
+        """Hash some pieces of a complete blob, and add it to `failed_blobs` if one is corrupt."""
+        with self.catalog.protect(blob_id), closing(self.open_complete(blob_id)) as file:
+            info = self.catalog.get_blob(blob_id).info
+            if integrity.find_corrupt_pieces(file, info, self.load_tree(blob_id), pieces):
+                self.failed_blobs.add(blob_id)
 
     def load_tree(self, blob_id: BlobId) -> DigestTree:
         """Return a blob's Merkle tree. Raises `IntegrityError` if it is corrupt or unreadable."""
