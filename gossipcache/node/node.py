@@ -160,7 +160,7 @@ class Node:
     async def leave(self) -> None:
         """Notify the other members that this node is leaving. Do nothing if it is not running."""
         if self._running is not None:
-            await self.services.membership.leave()
+            await self.services.leave()
 
     @property
     def services(self) -> NodeServices:

@@ -91,6 +91,24 @@ def test_cluster_recovers_from_full_outage_without_seed_node(machines: list[Mach
         assert item.wait_for_member_names(2) == {"b", "c"}
 
 
+def test_restarted_node_tells_crashed_member_from_stopped_one(machines: list[Machine]) -> None:
+    mine, crashed, stopped = machines[:3]
+    seed = mine.start("--name", "a", "--listen", "127.0.0.1:0")["listen"]
+    for item in (crashed, stopped):
+        item.start("--name", item.name, "--join", seed)
+    mine.wait_for_member_names(3)
+
+    def list_states() -> dict[str, str]:
+        answer = ControlClient(mine.home).call("GET", "/v1/members")
+        return {item["name"]: item["state"] for item in answer["members"]}
+
+    crashed.kill()
+    wait_until(lambda: list_states()["b"] == "dead", "b is declared dead")
+    assert stopped.run("node", "stop").returncode == 0
+    assert mine.run("node", "restart").returncode == 0
+    assert list_states() == {"a": "alive", "b": "dead", "c": "left"}
+
+
 def test_ephemeral_port_can_change_but_configured_port_cannot(
     machines: list[Machine],
 ) -> None:

@@ -48,6 +48,7 @@ class MemberSnapshot:
         self._cluster_id = cluster_id
         self._written: tuple[SavedMember, ...] | None = None
         """The current file contents, or None if the file must be rewritten."""
+        self._write_lock = trio.Lock()
 
     async def load(self) -> tuple[SavedMember, ...]:
         """Load the saved members.
@@ -61,6 +62,13 @@ class MemberSnapshot:
             _log.warning("cannot read member snapshot %s: %s", self._path, error)
         return ()
 
+    async def save(self, members: tuple[SavedMember, ...]) -> None:
+        """Rewrite the file, unless it already lists `members`."""
+        async with self._write_lock:
+            if members != self._written:
+                await self._env.workers.run(lambda: self._write(members))
+                self._written = members
+
     async def save_loop(self, membership: _SnapshotSource) -> None:
         """Rewrite the file whenever the snapshot changes, until cancelled."""
         has_failed = False
@@ -72,7 +80,7 @@ class MemberSnapshot:
                 await membership.wait_for_change(version)
                 continue
             try:
-                await self._env.workers.run(lambda snapshot=members: self._write(snapshot))  # type: ignore[misc]
+                await self.save(members)
             except (OSError, GossipcacheError) as error:
                 if not has_failed:
                     _log.warning("cannot write member snapshot %s, retrying: %s", self._path, error)
@@ -80,7 +88,6 @@ class MemberSnapshot:
                 await trio.sleep(WRITE_RETRY_INTERVAL_S)
             else:
                 has_failed = False
-                self._written = members
                 await trio.sleep(MIN_WRITE_INTERVAL_S)
 
     def _read(self) -> tuple[SavedMember, ...] | None:
