@@ -100,6 +100,7 @@ def test_add_creates_cluster_of_two_and_is_idempotent(lab: Lab) -> None:
     stop_node(lab.homes["a"])
     assert lab.add("a") == ["started"]
     assert lab.run("a", "cluster", "invite").returncode == 0  # Only a trusted member may.
+    assert json.loads(lab.run("here", "--json", "node", "stop").stdout)["only_here"] == []
 
 
 def test_add_fails_alone_when_host_is_unreachable_or_in_another_cluster(lab: Lab) -> None:
