@@ -11,6 +11,7 @@ const STATES = {
   dead: { level: "bad", text: "offline" },
   left: { level: "off", text: "stopped" },
 };
+const INCOMPATIBLE = { level: "bad", text: "incompatible" };
 
 let overview, rows;
 
@@ -31,7 +32,7 @@ export async function refresh() {
 }
 
 function row(member, share) {
-  const { level, text } = STATES[member.state];
+  const { level, text } = member.is_incompatible ? INCOMPATIBLE : STATES[member.state];
   return h("tr", { "data-key": member.id },
     h("th", { scope: "row" }, safeText(member.name), " ", h("code", { title: member.id }, member.id.slice(0, 12))),
     h("td", {}, h("span", { class: `dot ${level}` }), text),
