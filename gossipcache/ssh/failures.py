@@ -59,6 +59,7 @@ def raise_failures(
         file_errors: The `failures` of a `PartialFailure`.
 
     Raises:
+        InternalError: A host has hit a bug.
         PartialFailure: Some hosts have failed.
         GossipcacheError: All have failed. The class is that of the first one's error.
     """
@@ -69,7 +70,8 @@ def raise_failures(
     host, error = (bugs or failed)[0]
     count = f"{len(failed)} of {format_count(len(statuses), 'host')}"
     message = f"cannot {action} {count}: {host}: {error.message}"
-    if len(failed) < len(statuses) or error.code == PartialFailure.code:
+    is_partial = len(failed) < len(statuses) or error.code == PartialFailure.code
+    if is_partial and not bugs:
         sent = [status for status in statuses if isinstance(status, HostStatus)]
         raise PartialFailure(message, error.hint, statuses=sent, failures=file_errors)
     raise from_code(error.code, message, error.hint)

@@ -9,7 +9,7 @@ import pytest
 import trio
 
 from gossipcache import send
-from gossipcache.errors import InstallationChanged, InternalError, NotFound, PartialFailure
+from gossipcache.errors import InstallationChanged, InternalError, NotFound
 from gossipcache.system.bug_report import convert_exception
 from gossipcache.system.build import compute_build_id
 from gossipcache.system.concurrency import Future
@@ -71,7 +71,7 @@ def test_command_suggests_restart_when_installation_has_changed(
 def test_send_locates_bug_on_host_when_another_host_fails_too(hosts: FakeHosts) -> None:
     (hosts.a / "sitecustomize.py").write_text(HOST_HOOK)
     (hosts.a / "profile").write_text("export PYTHONPATH=$PWD PYTHONDONTWRITEBYTECODE=1")
-    with pytest.raises(PartialFailure) as caught:
+    with pytest.raises(InternalError) as caught:
         send(__file__, "data", hosts=["missing", "a", "b"], rsh=hosts.rsh)
     assert_locates_bug(caught.value.message)
     assert caught.value.hint == InternalError.default_hint
