@@ -138,7 +138,8 @@ def start_background_node(home: Home, mode: RunMode, flags: dict[str, object]) -
         # Any program may start the node on demand, and must not make it run its own packages.
         if mode != "auto":
             service.reconfigure(environment)
-        report = json.loads(service.start(flags))
+        # Nor may it end the retries of a boot, which can be waiting for an address.
+        report = json.loads(service.start(flags, may_retry=mode == "auto"))
     else:
         if service.is_enabled():
             warning_handler.get()("cannot reach systemd, so nothing restarts a crashed node")

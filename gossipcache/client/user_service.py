@@ -118,8 +118,10 @@ class UserService:
             lines.append(f'{name}="{escaped}"\n')
         write_private_file(self._runtime_path / f"{self.name}.env", os.fsencode("".join(lines)))
 
-    def start(self, flags: Mapping[str, object]) -> bytes:
+    def start(self, flags: Mapping[str, object], *, may_retry: bool) -> bytes:
         """Start the node with `flags`, and return its startup report.
+
+        If the start fails, systemd keeps trying only with `may_retry`.
 
         Raises:
             TimedOut: The node is still starting.
@@ -136,8 +138,8 @@ class UserService:
                 self._flags_path.unlink(missing_ok=True)
             file.seek(0)
             report = file.read()
-        if result.returncode:
-            self.stop()  # The user is here to see the error, so systemd need not retry.
+        if result.returncode and not may_retry:
+            self.stop()
         if report in (request, b""):
             raise GossipcacheError(
                 f"cannot start the node: its systemd unit {self.name} has failed",

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from gossipcache.errors import NodeUnreachable, NotFound, UsageError
+from gossipcache.home.config_file import update_config
 from gossipcache.home.directory import Home
 from tests.e2e.user_manager import SystemdMachine, boot_machine, wait_until
 
@@ -82,6 +83,12 @@ def test_enabled_node_reports_a_failed_start_and_stays_drained(tmp_path: Path) -
         foreign_address = ("--listen", "203.0.113.1:7101")
         machine.gossipcache("node", "restart", *foreign_address, exit_code=UsageError.exit_code)
         assert node.find_pid()
+
+        machine.gossipcache("node", "stop")
+        update_config(node.home, {"listen": foreign_address[1]})
+        machine.gossipcache("ls", exit_code=UsageError.exit_code)
+        machine.run("ip", "address", "add", "203.0.113.1", "dev", "lo")
+        wait_until(node.find_pid)
 
         machine.gossipcache("node", "drain")
         assert node.read_state() == "inactive"
