@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cache, partial
 from pathlib import Path
@@ -65,8 +65,12 @@ class MemberStatus(Struct):
     """The size of the copy of gossipcache that the host has installed."""
     profile: str = ""
     """The file in which the host has extended the `PATH` of login shells."""
+    skip_reason: str = ""
     copied_settings: dict[str, str] = {}
     """The settings of this machine that the host has taken over."""
+
+    def skip(self, reason: str) -> None:
+        self.state, self.skip_reason = "skipped", reason
 
     def report_upload(self, sent_bytes: int, size_bytes: int) -> None:
         self.state, self.sent_bytes, self.total_bytes = "installing", sent_bytes, size_bytes
@@ -89,32 +93,33 @@ def ensure_cluster(local: LocalHome) -> Founder | None:
     return Founder(created.recovery_path, try_enable_node(local))
 
 
-def recall_launchers(
-    home: Home, rsh: str | None, remote_command: str | None
-) -> dict[str, Launcher]:
-    """Return how to reach each host that this machine has added. The arguments take precedence.
-
-    Raises `UsageError` if this machine has no cluster.
-    """
+def check_has_cluster(home: Home) -> None:
+    """Raise `UsageError` if this machine has no cluster to upgrade."""
     if not home.is_member() and not has_system_node(home):
         raise UsageError(
             "cannot upgrade the cluster: this machine is not a member of one",
-            "run 'gossipcache cluster add HOST' to create one",
+            "omit --upgrade, and name the hosts, to create one",
         )
+
+
+def recall_launchers(
+    home: Home, rsh: str | None, remote_command: str | None
+) -> dict[str, Launcher]:
+    """Return how to reach each host that this machine has added. Arguments take precedence."""
     return {
         name: Launcher(rsh or host.rsh, remote_command or host.remote_command)
         for name, host in read_known_hosts(home).items()
     }
 
 
-def find_differing_members(client: ControlClient) -> list[str]:
-    """Return the names of the members that run another build than this command."""
+def find_differing_members(client: ControlClient) -> list[MemberInfo]:
+    """Return the members that are not known to run the build of this command."""
     deadline = time.monotonic() + GOSSIP_TIMEOUT_S
     while True:
         members = client.send(MembersRequest()).members
-        names = [member.name for member in members if member.build != compute_build_id()]
-        if not names or time.monotonic() >= deadline:
-            return names
+        differing = [member for member in members if member.build != compute_build_id()]
+        if not differing or time.monotonic() >= deadline:
+            return differing
         time.sleep(0.2)
 
 
@@ -124,8 +129,7 @@ class Enrollment:
     Args:
         launchers: The hosts, and how each is reached.
         install: Whether to copy this build to the hosts that lack it.
-        upgrade: Whether to restart the nodes that run another build.
-        admit: Whether a host that is not a member joins. Otherwise it is skipped.
+        upgrade: Whether to have members run this build, instead of admitting hosts.
     """
 
     def __init__(
@@ -135,7 +139,6 @@ class Enrollment:
         *,
         install: bool,
         upgrade: bool,
-        admit: bool,
     ) -> None:
         self.statuses = [MemberStatus(host) for host in launchers]
         self.failed_upgrade: str | None = None
@@ -144,27 +147,40 @@ class Enrollment:
         self._launchers = launchers
         # Hosts that are reached in the same way share one archive.
         self._provide_installer = cache(partial(Installer, may_install=install))
-        self._may_upgrade = upgrade
-        self._may_admit = admit
+        self._is_upgrade = upgrade
         self._cluster_id = client.send(PolicyRequest()).cluster_id
-        self._members = client.send(MembersRequest()).members
+        self._members = {member.id: member for member in client.send(MembersRequest()).members}
         self._settings = select_settings(client.home)
         self._known_hosts = read_known_hosts(client.home)
         self._logins = trio.CapacityLimiter(MAX_CONCURRENT_LOGINS)
         self._upgrade_lock = trio.Lock()
 
-    async def run(self) -> None:
-        """Add each host, and keep its status current."""
-        async with trio.open_nursery() as nursery:
-            for status in self.statuses:
-                known = self._known_hosts.get(status.host)
-                if self._may_admit or (known and self._is_member(known.node_id_hex)):
-                    nursery.start_soon(self._add_host, status)
-                else:
-                    status.state = "skipped"
+    def skip_former_members(self) -> None:
+        """Do not log in to the hosts that this machine has added, but that have left since."""
+        for status in self.statuses:
+            if self._find_member(status.host) is None:
+                status.skip("it is no longer a member")
 
-    def _is_member(self, node_id_hex: str) -> bool:
-        return any(member.id == node_id_hex for member in self._members)
+    async def run(self) -> None:
+        """Add or upgrade each host, and keep its status current."""
+        pending = [status for status in self.statuses if status.state != "skipped"]
+        if self._is_upgrade:
+            # An earlier upgrade may have taken these down. They show whether this build starts.
+            await self._add_hosts([status for status in pending if self._is_offline(status.host)])
+        await self._add_hosts([status for status in pending if status.state == "connecting"])
+
+    def _find_member(self, host: str) -> MemberInfo | None:
+        known = self._known_hosts.get(host)
+        return None if known is None else self._members.get(known.node_id_hex)
+
+    def _is_offline(self, host: str) -> bool:
+        member = self._find_member(host)
+        return member is not None and not member.reachable
+
+    async def _add_hosts(self, statuses: Sequence[MemberStatus]) -> None:
+        async with trio.open_nursery() as nursery:
+            for status in statuses:
+                nursery.start_soon(self._add_host, status)
 
     async def _add_host(self, status: MemberStatus) -> None:
         try:
@@ -183,31 +199,41 @@ class Enrollment:
     async def _update_host(self, status: MemberStatus, connection: HostConnection) -> None:
         await connection.send(messages.Inspect())
         membership = await connection.receive(messages.Membership)
-        is_member = membership.cluster_id == self._cluster_id
-        if not self._may_admit and not (is_member and self._is_member(membership.node_id_hex)):
-            status.state = "skipped"
+        if self._is_upgrade:
+            await self._upgrade(status, connection, membership)
         elif membership.cluster_id is None:
-            _check_not_untrusted(status.host, self._members)
+            _check_not_untrusted(status.host, self._members.values())
             status.state = "joining"
             request = InviteRequest(ttl_s=INVITE_TTL_S, uses=1)
             invite = await trio.to_thread.run_sync(self._client.send, request)
             enroll = messages.Enroll(invite=invite.code, settings=self._settings)
             await self._enroll(status, connection, enroll)
             status.state = "joined"
-        elif not is_member:
+        elif membership.cluster_id != self._cluster_id:
             raise Conflict(
                 "it is a member of another cluster",
                 f"run 'gossipcache cluster leave' on {status.host} first",
             )
         elif membership.is_outdated:
-            await self._upgrade(status, connection)
+            raise UnsupportedVersion("its node runs another build", "add --upgrade to restart it")
         else:
             await self._enroll(status, connection, messages.Enroll())
             status.state = "up to date" if membership.is_running else "started"
 
-    async def _upgrade(self, status: MemberStatus, connection: HostConnection) -> None:
-        if not self._may_upgrade:
-            raise UnsupportedVersion("its node runs another build", "add --upgrade to restart it")
+    async def _upgrade(
+        self, status: MemberStatus, connection: HostConnection, membership: messages.Membership
+    ) -> None:
+        if membership.cluster_id != self._cluster_id or membership.node_id_hex not in self._members:
+            status.skip("it is not a member")
+        elif membership.obstacle and not membership.is_running:
+            status.skip(f"it stays stopped, because {membership.obstacle}")
+        elif membership.is_running and not membership.is_outdated:
+            await self._enroll(status, connection, messages.Upgrade())  # Its boot entry may be old.
+            status.state = "up to date"
+        else:
+            await self._restart(status, connection)
+
+    async def _restart(self, status: MemberStatus, connection: HostConnection) -> None:
         status.state = "waiting"
         async with self._upgrade_lock:
             # A build that does not start must not take the whole cluster down.
@@ -218,7 +244,7 @@ class Enrollment:
                 )
             status.state = "upgrading"
             try:
-                await self._enroll(status, connection, messages.Enroll(restart=True))
+                await self._enroll(status, connection, messages.Upgrade())
             except GossipcacheError as error:
                 if not isinstance(error, HomeInUse):  # That node has not been stopped.
                     self.failed_upgrade = status.host
@@ -226,7 +252,10 @@ class Enrollment:
             status.state = "upgraded"
 
     async def _enroll(
-        self, status: MemberStatus, connection: HostConnection, request: messages.Enroll
+        self,
+        status: MemberStatus,
+        connection: HostConnection,
+        request: messages.Enroll | messages.Upgrade,
     ) -> None:
         with trio.move_on_after(ENROLL_TIMEOUT_S):
             await connection.send(request)
@@ -260,7 +289,7 @@ class Enrollment:
         )
 
 
-def _check_not_untrusted(host: str, members: Sequence[MemberInfo]) -> None:
+def _check_not_untrusted(host: str, members: Iterable[MemberInfo]) -> None:
     """Raise `NotPermitted` if `host` has the name or address of a member that is not trusted.
 
     Such a machine could become trusted by claiming that it has no cluster. We go by the name that

@@ -213,7 +213,20 @@ def test_upgrade_without_names_admits_nobody_and_names_those_that_differ(lab: La
     result = lab.run("here", "cluster", "add", "--upgrade")
 
     assert lab.homes["a"].read_credentials() is None
-    assert "cluster add --upgrade a'" in result.stderr
+    assert "warning: a " in result.stderr
+    assert lab.add("a", "b", "--upgrade") == ["skipped", "skipped"]
+
+
+def test_upgrade_undoes_neither_a_drain_nor_a_disable(lab: Lab) -> None:
+    lab.add("a", "b")
+    assert lab.run("a", "node", "drain").returncode == 0
+    assert lab.run("b", "node", "disable").returncode == 0
+    lab.change_build("errors.py", "# Changed.\n")
+
+    assert lab.add("a", "b", "--upgrade") == ["skipped", "upgraded"]
+
+    assert not lab.homes["a"].is_locked()
+    assert (lab.root / "b/crontab").read_text() == ""
 
 
 @pytest.mark.parametrize("has_secrets", [False, True])
@@ -238,8 +251,10 @@ def test_new_host_gets_mirrors_and_gateway_but_no_secrets(lab: Lab, has_secrets:
 def test_add_stops_upgrading_when_new_build_does_not_start(lab: Lab) -> None:
     lab.add("a", "b")
     lab.change_build("daemon/process.py", "del compute_build_id\n")
-    assert "conflict" in lab.add("a", "b", "--upgrade", exit_code=None)
-    assert sum(lab.homes[name].is_locked() for name in "ab") == 1
+    for _ in range(2):  # Trying again must not take down the next one.
+        assert "conflict" in lab.add("--upgrade", exit_code=None)
+        assert sum(lab.homes[name].is_locked() for name in "ab") == 1
+    assert lab.homes["here"].is_locked()
 
 
 def test_host_joins_without_gateway_when_its_port_is_taken(lab: Lab) -> None:
