@@ -52,6 +52,11 @@ ReachableRead = Confirmed | Degraded
 RecordRead = Confirmed | Degraded | Unreachable
 
 
+def is_unknown(read: RecordRead | None) -> bool:
+    """Return whether a record is degraded, and neither a replica nor a holder has supplied it."""
+    return read == Degraded(record=None, is_vacant=False)
+
+
 def require_reachable(read: RecordRead) -> ReachableRead:
     """Return `read`, or raise `TimedOut` if it is `Unreachable`."""
     if isinstance(read, Unreachable):
