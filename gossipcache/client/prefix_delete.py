@@ -37,7 +37,7 @@ def plan_deletion(client: ControlClient, prefix: str, keep_last: int) -> PrefixD
     if keep_last < 0:
         raise UsageError(f"invalid number of entries to keep: {keep_last}", "pass 0 or more")
     listing = client.list_cluster_tasks(prefix)
-    tasks = sorted(require_complete(listing, prefix), key=lambda task: task.version)
+    tasks = sorted(require_complete(listing, prefix), key=lambda task: task.last_change)
     split = max(0, len(tasks) - keep_last)
     return PrefixDeleteResult(
         tuple(tasks[:split]), tuple(tasks[split:]), dry_run=True, degraded=listing.degraded

@@ -151,7 +151,7 @@ def test_delete_prefix_keeps_most_recently_written(
     run: RunCli, nodes: list[LocalNode], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     node, command = nodes[1], ("--json", "delete", "--prefix", "run/", "--keep-last")
-    for cid in ("run/8", "run/9", "run/10", "run/11", "run2"):
+    for cid in ("run/8", "run/9", "run/10", "run/11", "run2", "run/8"):  # A repeat does not count.
         node.import_bytes(b"weights", cid)
     checkout = node.get("run/8")
     assert run(*command, "5").json["deleted"] == []

@@ -28,7 +28,7 @@ BATCH_SIZE = 200
 """How many records to process between Trio checkpoints (about 3 ms of work)."""
 MAX_SCANNED_PER_PAGE = 2000
 """Limits the work per page, because most of the scanned entries may be deleted tasks."""
-_ROW_OVERHEAD_BYTES = 180
+_ROW_OVERHEAD_BYTES = 190
 """An upper bound on the encoded size of a listed task, excluding its name and holders."""
 
 _Name = tuple[str, str]
@@ -171,6 +171,7 @@ class NameTable:
             dict(manifest.metadata).get("etag", "")[:MAX_LISTED_ETAG_BYTES],
             manifest.retention,
             manifest.upstream,
+            record.history[-1].version,
         )
 
     def _merge_unsorted(self) -> None:

@@ -334,6 +334,8 @@ class ListedTask(CompactRecord, frozen=True):
     retention: Retention = "keep"
     upstream: Annotated[str, Meta(max_length=MAX_UPSTREAM_CHARS)] = ""
     """The model, image or bucket that a mirror fetched the task for, if any."""
+    last_change: Count = 0
+    """The latest version in the record's history."""
 
 
 class ListTasksResponse(Message, frozen=True, kw_only=True, tag="tasks_listed"):
