@@ -40,9 +40,9 @@ class _DeleteStormState:
     healthy: list[str]
     """Nodes that suffer no faults. They perform the deletions, so they retain the tombstones."""
     faulty: list[str]
-    deleted_generation: int = 0
-    """The highest generation whose deletion was acknowledged."""
-    confirmed_generation: int = 0
+    deleted_counter: int = 0
+    """The counter of the latest write whose deletion was acknowledged."""
+    confirmed_counter: int = 0
     """The same, but only for deletions with a quorum. The others take effect when replayed."""
     is_deleted: bool = False
     """Whether the task was deleted and no import has been attempted since."""
@@ -71,7 +71,7 @@ class _DeleteStormState:
                 continue
             catalog = self.cluster.node(fault.node).services.store.catalog
             for item in catalog.get_references(self.task_id):
-                if item.state == "superseded" and item.generation <= self.deleted_generation:
+                if item.state == "superseded" and item.signed.dot.counter <= self.deleted_counter:
                     return True
         return False
 
@@ -134,7 +134,7 @@ async def delete_storm(ctx: ScenarioContext) -> None:
     )
     for name in names:
         await _check_final_state(storm, name)
-    cluster.metrics["dead generation"] = storm.deleted_generation
+    cluster.metrics["dead generation"] = storm.deleted_counter
     cluster.metrics["healthy nodes"] = len(storm.healthy)
 
 
@@ -181,9 +181,9 @@ async def _delete_and_reimport(storm: _DeleteStormState) -> None:
         catalog = cluster.node(name).services.store.catalog
         deletion = catalog.find_deletion(storm.task_id)
         assert deletion is not None
-        storm.deleted_generation = deletion.tombstone.manifest.manifest.generation
+        storm.deleted_counter = deletion.tombstone.manifest.dot.counter
         if result.record_copies:
-            storm.confirmed_generation = storm.deleted_generation
+            storm.confirmed_counter = storm.deleted_counter
         storm.is_deleted = True
         await trio.sleep(rng.uniform(0.0, 4.0))
         if rng.random() < 0.4 and not storm.has_rolled_back_node():
@@ -262,7 +262,7 @@ async def _check_stays_deleted(storm: _DeleteStormState, scope: trio.CancelScope
 
 
 async def _check_not_found(storm: _DeleteStormState, name: str) -> None:
-    dead = storm.confirmed_generation
+    dead = storm.confirmed_counter
     if not dead or storm.has_rolled_back_node():
         return
     with suppress(GossipcacheError, NodeKilled):
@@ -274,9 +274,9 @@ async def _check_not_found(storm: _DeleteStormState, name: str) -> None:
             # This may be a cached record. The resolver adds the deletions that its node knows.
             found = storm.cluster.node(name).services.replayer.merge_local(storm.task_id, found)
         head = None if found is None else found.manifest
-        if head is not None and head.manifest.generation <= dead:
+        if head is not None and head.dot.counter <= dead:
             storm.cluster.report_violation(
-                f"{name} found generation {head.manifest.generation} after {dead} was deleted"
+                f"{name} found generation {head.dot.counter} after {dead} was deleted"
             )
 
 
@@ -284,8 +284,8 @@ async def _check_final_state(storm: _DeleteStormState, name: str) -> None:
     """Check that a node neither stores nor finds a deleted generation after recovery."""
     cluster = storm.cluster
     for stored in cluster.node(name).services.store.catalog.get_references(storm.task_id):
-        if stored.generation <= storm.deleted_generation:
-            cluster.report_violation(f"{name} still holds generation {stored.generation}")
+        if stored.signed.dot.counter <= storm.deleted_counter:
+            cluster.report_violation(f"{name} still holds generation {stored.signed.dot.counter}")
     try:
         await cluster.stat(name, storm.cid)
     except (EntryNotFound, NodeUnreachable) as error:
@@ -295,8 +295,8 @@ async def _check_final_state(storm: _DeleteStormState, name: str) -> None:
             )
         return
     record = cluster.node(name).services.record_server.get_record(storm.task_id)
-    generation = None if record is None else record.last_manifest.manifest.generation
-    if generation is not None and generation <= storm.deleted_generation:
+    generation = None if record is None else record.last_manifest.dot.counter
+    if generation is not None and generation <= storm.deleted_counter:
         cluster.report_violation(f"{name} still finds deleted generation {generation}")
     elif storm.is_deleted:
         cluster.report_violation(f"{name} still finds the deleted task")

@@ -127,3 +127,27 @@ def test_forget_warns_about_files_that_only_lost_machine_had(tmp_path: Path) -> 
         assert forgotten.returncode == 0
         assert "single" in forgotten.stderr
         assert "double" not in forgotten.stderr
+
+
+@pytest.mark.slow
+def test_repeated_import_survives_changes_that_did_not_see_it(tmp_path: Path) -> None:
+    kept, offline = (random_file(tmp_path / name, 1000) for name in ("kept", "offline"))
+    with create_cluster(tmp_path / "nodes") as cluster:
+        first, second = cluster.start(2)
+        wait_until(lambda: len(first.ring("deleted")["schedulers"]) == 2, "both keep records")
+        for cid in ("deleted", "replaced"):
+            digest = first.import_file(kept, cid)["digest"]
+        second.kill()
+        first.delete("deleted")
+        first.import_file(offline, "replaced", replace=True)
+        first.kill()
+
+        cluster.restart(second)
+        assert second.import_file(kept, "deleted")["already_present"]
+        assert second.import_file(kept, "replaced", replace=True)["already_present"]
+        cluster.restart(first)
+
+        cache = Cache(first.home.path)
+        wait_until(lambda: len(cache.list("replaced")) == 2, "the replace is a conflict copy")
+        for cid in ("deleted", "replaced"):
+            assert first.stat(cid)["digest"] == digest

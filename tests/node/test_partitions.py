@@ -97,6 +97,52 @@ def test_provisional_write_becomes_conflict_copy_when_name_has_changed(has_base:
     run_in_cluster(test)
 
 
+def test_replace_is_refused_when_name_is_unknown_and_replicas_are_unreachable() -> None:
+    async def test(world: SimCluster) -> None:
+        await put(world, "n0", b"base")
+        owner, replicas, _ = await world.find_record_replicas("n0", "model")
+        laptop = next(name for name in world.machines if name not in (owner, *replicas, "n0"))
+        async with partition(world, laptop):
+            with pytest.raises(QuorumLost):
+                await put(world, laptop, b"laptop", replace=True)
+            assert (await put(world, laptop, b"laptop")).warnings[0] == NO_QUORUM_WARNING
+
+    run_in_cluster(test, nodes=5)
+
+
+def test_write_survives_deletion_that_saw_only_another_write_of_its_content() -> None:
+    async def test(world: SimCluster) -> None:
+        world.oracle.is_linearizable = False
+        await world.kill("n0")
+        await put(world, "n1", b"same")
+        await world.kill("n1")
+        await world.delete("n2", "model")
+        await world.kill("n2")
+        await world.start("n0")
+        await trio.sleep(SETTLE_S)
+        await put(world, "n0", b"same")
+        for name in ("n1", "n2"):
+            await world.start(name)
+            await trio.sleep(SETTLE_S)
+        assert await read_all_tags(world, "n2") == {"": b"same"}
+
+    run_in_cluster(test)
+
+
+def test_repeat_keeps_version_history_and_previous_version() -> None:
+    async def test(world: SimCluster) -> None:
+        await put(world, "n0", b"old")
+        first = await put(world, "n0", b"new", replace=True)
+        history = await world.run_on_node("n0", lambda node: node.history(query("model")))
+        for name in world.running_names():
+            again = await put(world, name, b"new", replace=True)
+            assert (again.already_present, again.version) == (True, first.version)
+        assert await world.run_on_node("n0", lambda node: node.history(query("model"))) == history
+        assert await read_content(world, "n1", "model", version="previous") == b"old"
+
+    run_in_cluster(test)
+
+
 def test_pin_stays_with_name_when_its_version_becomes_conflict_copy() -> None:
     async def test(world: SimCluster) -> None:
         async with partition(world, "n2"):

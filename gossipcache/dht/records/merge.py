@@ -136,7 +136,11 @@ class Replay:
     def _merge_equal_content(
         self, record: TaskRecord, live: SignedManifest, signed: SignedManifest
     ) -> TaskRecord:
-        """Keep the trusted one of two writes of the same bytes, or else the longer lasting."""
+        """Keep the trusted one of two writes of the same bytes, or else the longer lasting.
+
+        On a tie the replayed one stays, because a deletion that is yet to come is less likely to
+        have seen it.
+        """
 
         def rank(write: SignedManifest) -> tuple[bool, tuple[float, int, int]]:
             return self.permissions.is_trusted(write.publisher), write.manifest.guarantees
@@ -144,14 +148,15 @@ class Replay:
         may_replace = self.permissions.may_write(
             signed.publisher, live.manifest.cid, live.publisher
         )
-        if may_replace and rank(signed) > rank(live):
+        if may_replace and rank(signed) >= rank(live):
             return add_replaced(replace(record, manifest=signed), [live.dot], self.now_s)
         return add_replaced(record, [signed.dot], self.now_s)
 
     def _may_be_purged(self, signed: SignedManifest) -> bool:
         if not self.max_purged_version:
             return False
-        return signed.manifest.generation <= self.max_purged_version + PURGE_MARGIN_MS
+        written_at_ms = max(signed.manifest.generation, signed.dot.counter)  # It may be a repeat.
+        return written_at_ms <= self.max_purged_version + PURGE_MARGIN_MS
 
     def _may_restore(
         self, record: TaskRecord, previous: SignedManifest, context: Iterable[Dot]

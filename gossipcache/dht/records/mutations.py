@@ -125,7 +125,10 @@ class RecordMutation:
             return None
         # A replay that leaves the head alone must not make a conditional write fail.
         has_new_head = (changed.manifest, changed.tombstone) != (record.manifest, record.tombstone)
-        if has_new_head or changed.version != record.version:
+        if _changes_only_dot(record.manifest, changed.manifest):
+            # Holders have to learn the new dot, but repeats must not crowd out the history.
+            changed = replace(changed, version=max(int(self.now_s * 1000), self.last_version + 1))
+        elif has_new_head or changed.version != record.version:
             changed = self._add_revision(changed)
         return Register(version=changed.version, value=encode_record(changed))
 
@@ -207,17 +210,20 @@ class RecordMutation:
     def _apply_manifest(self, record: TaskRecord, signed: SignedManifest) -> TaskRecord:
         live = record.get_live_manifest(self.now_s)
         is_change = check_condition(self.change.condition, live, signed.manifest)
-        if not (is_change or is_takeover(self.permissions, self.sender, live)):
-            return record
+        context = get_replaced(self.permissions, signed)
+        # If the record is lost, only the context can tell that this write came after the head.
+        misses_head = live is not None and not covers(context, live.dot)
+        if misses_head and not (is_change or is_takeover(self.permissions, self.sender, live)):
+            return record  # A concurrent write has given this content a new dot already.
         if signed.publisher != self.sender:
             raise NotPermitted("the manifest was signed by another node")
         publisher = None if live is None else live.publisher
         if not self.permissions.may_write(self.sender, signed.manifest.cid, publisher):
             raise NotPermitted("this node may not write this name")
-        context = get_replaced(self.permissions, signed)
-        # If the record is lost, only the context can tell that this write came after the head.
-        misses_head = live is not None and not covers(context, live.dot)
-        is_outdated = signed.manifest.generation <= self.last_version
+        if live is not None and signed.manifest.is_same_version(live.manifest) and not is_change:
+            is_outdated = not signed.manifest.outlasts(live.manifest)  # It has missed a renewal.
+        else:
+            is_outdated = signed.manifest.generation <= self.last_version
         if misses_head or is_outdated or record.has_seen(signed):
             raise StaleVersion(f"record is already at version {self.last_version}")
         return add_replaced(set_head(record, signed), context, self.now_s)
@@ -255,6 +261,13 @@ class RecordMutation:
             raise Conflict("the record was modified concurrently")
         if deleted.dot != record.manifest.dot:
             raise Conflict("the entry has been replaced")
+
+
+def _changes_only_dot(old: SignedManifest | None, new: SignedManifest | None) -> bool:
+    """Return whether `new` is a repeat of `old` that raises none of its guarantees."""
+    if old is None or new is None or new.dot == old.dot:
+        return False
+    return new.manifest.is_same_version(old.manifest) and old.manifest.outlasts(new.manifest)
 
 
 def is_condition_met(condition: WriteCondition, old: Manifest | None, new: Manifest) -> bool:

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-
-from msgspec.structs import replace
+from operator import attrgetter
 
 from gossipcache.auth.trust import TrustStore
 from gossipcache.dht.records.mutations import check_condition, is_takeover
@@ -19,12 +18,27 @@ from gossipcache.protocol.messages.records import (
     WriteCondition,
 )
 
+_get_description = attrgetter(
+    "digest", "kind", "listed_size", "segments", "metadata", "executable", "private", "mtime_ns"
+)
+
 
 @dataclass(frozen=True)
 class AlreadyThere:
-    """The name has this content. At most its guarantees have to be raised."""
+    """The name has this content, and this node may not replace its publisher's writes."""
 
     live: SignedManifest
+
+
+@dataclass(frozen=True)
+class Repeat:
+    """The name has this content. It keeps its version, but gets a dot of this node.
+
+    Another machine may have deleted or replaced the head without a quorum. The replay of that
+    change does not cover the new dot, so it cannot undo our write.
+    """
+
+    manifest: Manifest
 
 
 @dataclass(frozen=True)
@@ -49,8 +63,7 @@ def plan_write(
     condition: WriteCondition,
     *,
     is_hashed: bool,
-    is_degraded: bool,
-) -> AlreadyThere | NewVersion | Forged:
+) -> AlreadyThere | Repeat | NewVersion | Forged:
     """Decide how to write `new` over `live`. With `is_hashed`, this node has computed its digest.
 
     Raises `Conflict`, `NotPermitted`, or `IntegrityError` for a forgery that we cannot correct.
@@ -64,24 +77,16 @@ def plan_write(
     if live is None or is_change:
         return NewVersion(new)
 
-    # The name has this content. In two cases we still sign it as our own, and keep its guarantees.
+    # The name has this content. If we may, we still sign it as our own, and keep its guarantees.
     old = live.manifest
-    if is_takeover(trust, members.node_id, live):
+    # After a restart, we do not know whether an absent publisher is trusted.
+    is_accurate = _get_description(old) == _get_description(new)
+    is_credible = is_accurate and not trust.is_distrusted(live.publisher)
+    if is_takeover(trust, members.node_id, live) and not is_credible:
         # A peer does not decide how much space our write takes.
         return NewVersion(raise_guarantees(new, old.expires_at, 1, old.retention))
-    if is_degraded and trust.may_write(members.node_id, old.cid, live.publisher):
-        # The head may be deleted elsewhere, and our write must survive.
-        same = replace(
-            new,
-            kind=old.kind,
-            listed_size=old.listed_size,
-            metadata=old.metadata,
-            executable=old.executable,
-            private=old.private,
-            mtime_ns=old.mtime_ns,
-            has_times=old.has_times,
-        )
-        return NewVersion(raise_guarantees(same, old.expires_at, old.copies, old.retention))
+    if trust.may_write(members.node_id, old.cid, live.publisher):
+        return Repeat(raise_guarantees(old, new.expires_at, new.copies, new.retention))
     return AlreadyThere(live)
 
 

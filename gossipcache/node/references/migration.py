@@ -62,7 +62,7 @@ async def migrate_local_tasks(
                 cluster_id=cluster_id,
                 generation=generation,
                 branch=branch,
-                first_generation=None,
+                counter=None,
                 context=(),
                 previous=None,
             )

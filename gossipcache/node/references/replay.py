@@ -236,7 +236,7 @@ class Replayer:
         manifest = replace(
             signed.manifest,
             generation=generation,
-            first_generation=signed.dot.counter,
+            counter=signed.dot.counter,
             created_at=generation // 1000,
         )
         return sign_manifest(manifest, self._identity)

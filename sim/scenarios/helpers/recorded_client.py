@@ -199,9 +199,6 @@ class RecordedClient:
         if isinstance(outcome.error, _REFUSALS):
             return
         is_confirmed = result is not None and result.record_copies > 0
-        if isinstance(result, ImportResult) and result.already_present and is_confirmed:
-            history.add_read(machine, result.digest, result.version, outcome.epoch, is_stored=False)
-            return
         write = self._create_write(machine, command, digest)
         write.is_acknowledged = result is not None
         write.epoch = outcome.epoch if is_confirmed else 0

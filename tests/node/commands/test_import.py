@@ -101,7 +101,7 @@ def test_import_of_same_content_adds_holder() -> None:
         again = await world.import_content("n1", "report", PIECE_BYTES)
         assert not first.already_present
         assert again.already_present
-        assert again.publisher == first.publisher
+        assert again.version == first.version
         found = await world.stat("n2", "report")
         assert sorted(holder.name for holder in found.holders) == ["n0", "n1"]
 
@@ -237,6 +237,7 @@ async def _import_others(world: SimCluster) -> None:
 
 async def _import_same(world: SimCluster) -> None:
     await _import_key(world, "n0", OURS)
+    await trio.sleep(30)  # The other holders learn of the new dot with their next heartbeat.
 
 
 async def _delete(world: SimCluster) -> None:
@@ -495,7 +496,7 @@ def test_longest_ttl_of_all_imports_applies(
         first = await _import_key(world, "n0", OURS, ttl_s=first_s)
         second = await _import_key(world, again_on, OURS, ttl_s=second_s)
         assert second.already_present
-        assert second.publisher == first.publisher
+        assert second.version == first.version
         await _sleep_and_gc(world, 20)
         for name in world.machines:
             assert await _export_key(world, name) == OURS
