@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from functools import partial
 from random import Random
 
 import trio
@@ -13,6 +14,7 @@ from sim.cluster.cluster import SimCluster
 
 NAMES = ("model", "dataset", "counter")
 FILE_BYTES = 500
+REPLICA_COUNT = 3
 ANNOUNCE_TIMEOUT_S = 15.0
 """A holder announces its copies to a restarted scheduler after its next heartbeat."""
 
@@ -23,15 +25,22 @@ async def write_on_side(
     """Write each name from some nodes, and return the digests that must survive, by name."""
     written: dict[str, list[str]] = {}
     for cid in NAMES:
-        options = {"if_digest": base.digest} if cid == "counter" else {"replace": True}
         for machine in rng.sample(side, min(len(side), 2)):
             content = rng.randbytes(FILE_BYTES)
-            with suppress(*((Conflict, QuorumLost) if cid == "counter" else ())):
-                result = await cluster.import_content(
-                    machine, cid, 0, tag="", content=content, **options
-                )
-                # It has knowingly replaced the write before it, which was made on the same side.
-                written[cid] = [result.digest]
+            write = partial(cluster.import_content, machine, cid, 0, content=content)
+            if cid == "counter":
+                with suppress(Conflict, QuorumLost):
+                    written[cid] = [(await write(if_digest=base.digest)).digest]
+                continue
+            try:
+                result = await write(replace=True)
+            except QuorumLost:
+                # Only a side without a replica may refuse, and only a name that is new to it.
+                if cid in written or len(cluster.machines) - len(side) < REPLICA_COUNT:
+                    raise
+                result = await write()
+            # It has knowingly replaced the write before it, which was made on the same side.
+            written[cid] = [result.digest]
     return written
 
 
