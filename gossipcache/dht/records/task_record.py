@@ -76,10 +76,12 @@ class TaskRecord:
         return self.get_live_manifest(now_s) and _unless_expired(self.previous, now_s)
 
     def get_generation(self, version: int) -> int:
-        """Translate a version in `history` to the generation of its manifest.
+        """Translate this version, or one in `history`, to the generation of its manifest.
 
-        The two are usually equal. They differ for a renewal and for a replay.
+        The two are usually equal. They differ for a renewal, a repeat and a replay.
         """
+        if version == self.version and self.manifest is not None:
+            return self.manifest.manifest.generation
         return next((item.generation for item in self.history if item.version == version), version)
 
     def get_version(self, signed: SignedManifest) -> int:
