@@ -74,7 +74,7 @@ def follow_command(
     request = _build_request(task, target, **flags)
     client = options.connect()
     warn_if_task_missing(options, client, task)
-    handled, printed, backoff_s = 0, None, INITIAL_BACKOFF_S
+    handled, printed, backoff_s = None, None, INITIAL_BACKOFF_S
     with suppress(KeyboardInterrupt):  # Ctrl-C is the normal way to stop, not an error.
         while True:
             version = client.wait_for_version(task, handled)
@@ -90,7 +90,7 @@ def follow_command(
                 continue
             if request is not None:  # PATH is ours now, however much the next version differs.
                 request = replace(request, force=True)
-            handled, backoff_s = version.version, INITIAL_BACKOFF_S
+            handled, backoff_s = version, INITIAL_BACKOFF_S
             if command is not None:
                 _run_command(options, command, task, content)
     return Interrupted.exit_code

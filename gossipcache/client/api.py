@@ -337,15 +337,18 @@ class ControlClient:
             line.get_result()
             response.finish()
 
-    def wait_for_version(self, task: TaskQuery, after: int) -> EntryVersion:
+    def wait_for_version(self, task: TaskQuery, after: EntryVersion | None) -> EntryVersion:
         """Wait until the task has a version newer than `after`, and return the newest one.
 
-        Pass 0 to accept any version. Keeps waiting across restarts of the node. A consistent client
-        also keeps waiting until a quorum confirms the version.
+        Pass None to accept any version. Keeps waiting across restarts of the node. A consistent
+        client also keeps waiting until a quorum confirms the version.
         """
+        request = WatchRequest(task)
+        if after is not None:
+            request = WatchRequest(task, after.version, after.digest)
         while True:
             try:
-                version = self.send(WatchRequest(task, after)).version
+                version = self.send(request).version
                 if version is None:
                     continue
                 if not self._consistent or version in self.send(HistoryRequest(task)).versions:

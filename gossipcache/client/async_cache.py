@@ -278,14 +278,15 @@ class _VersionIterator(AsyncIterator[EntryVersion]):
     """
 
     def __init__(self, cache: AsyncCache, task: TaskQuery) -> None:
-        self._cache, self._task, self._last = cache, task, 0
+        self._cache, self._task = cache, task
+        self._last: EntryVersion | None = None
 
     async def __anext__(self) -> EntryVersion:
         task, last = self._task, self._last
         version = await self._cache._run_in_thread(
             lambda cache: cache._wait_for_version(task, last)
         )
-        self._last = version.version
+        self._last = version
         return version
 
 
