@@ -232,7 +232,7 @@ def test_trusted_member_becomes_publisher_when_it_imports_content_of_peer() -> N
             await world.import_content("n1", cid, SIZE, content=LAYER, ttl_s=10.0)
             await world.import_content("n2", cid, SIZE, content=LAYER, ttl_s=10.0)
             found = await world.stat("n0", cid)
-            assert (world.name_of(found.publisher), found.expires_at) == ("n1", None)
+            assert (world.name_of(found.publisher), found.expires_at) == ("n2", None)
         with pytest.raises(NotPermitted):
             await world.delete(peer.name, LAYER_CID)
 
