@@ -84,10 +84,13 @@ class Founder:
     boot_method: BootMethod | None
 
 
+def _has_cluster(home: Home) -> bool:
+    return home.is_member() or has_system_node(home)
+
+
 def ensure_cluster(local: LocalHome) -> Founder | None:
     """Create a cluster that starts at boot. Return None if this machine has one already."""
-    home = local.home
-    if home.is_member() or has_system_node(home):
+    if _has_cluster(local.home):
         return None
     created = create_cluster(local, {})
     return Founder(created.recovery_path, try_enable_node(local))
@@ -95,7 +98,7 @@ def ensure_cluster(local: LocalHome) -> Founder | None:
 
 def check_has_cluster(home: Home) -> None:
     """Raise `UsageError` if this machine has no cluster to upgrade."""
-    if not home.is_member() and not has_system_node(home):
+    if not _has_cluster(home):
         raise UsageError(
             "cannot upgrade the cluster: this machine is not a member of one",
             "omit --upgrade, and name the hosts, to create one",
