@@ -96,6 +96,14 @@ class Reconfigurer:
             and not acceptor.wiped_members
         )
 
+    @property
+    def is_joining(self) -> bool:
+        """Whether this scheduler is not on the ring, but the others may be adding it."""
+        acceptor = self._acceptor
+        if acceptor.me in acceptor.ring.members or acceptor.me in acceptor.leaving_members:
+            return False
+        return acceptor.me in self._list_live() and not self.is_degraded()
+
     def list_needed_members(self) -> list[NodeId]:
         """Return the schedulers that may store records."""
         ring = self._acceptor.ring

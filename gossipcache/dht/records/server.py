@@ -361,6 +361,10 @@ class RecordServer:
 
         If this is cancelled, the scheduler rejoins.
         """
+        # The leader may already have proposed a ring that includes us, and cannot withdraw it. So
+        # our absence from the ring is final only once we have been added and then removed.
+        while self.is_active and self._reconfigurer.is_joining:  # noqa: ASYNC110
+            await trio.sleep(MIN_RECONFIGURE_INTERVAL_S)
         try:
             self.set_leaving(True)
             while self.is_needed:  # noqa: ASYNC110

@@ -5,11 +5,13 @@ from __future__ import annotations
 import pytest
 import trio
 
+from gossipcache.dht.records.acceptor import NEXT_RING_KEY
 from gossipcache.model.config import StoreConfig
 from gossipcache.node.commands import drain
+from gossipcache.protocol.messages.paxos import PaxosPrepareRequest
 from tests.node.cluster.test_standby import add_volunteer
 from tests.node.commands.test_drain import LONG, SIZE, SLOW, list_holders
-from tests.node.harness import SimCluster, run_in_cluster
+from tests.node.harness import SimCluster, record_requests, run_in_cluster
 from tests.node.helpers import delete_local
 
 TIMEOUT_S = 300.0
@@ -86,6 +88,24 @@ def test_scale_down_does_not_rely_on_node_that_is_still_draining() -> None:
         await expect_quorum(world, "shared")
 
     run_in_cluster(test)
+
+
+@pytest.mark.parametrize("moment", ["membership known", "ring proposed"])
+def test_scale_down_keeps_quorum_when_node_is_still_joining(moment: str) -> None:
+    async def test(world: SimCluster) -> None:
+        def has_moment_come() -> bool:
+            if moment == "ring proposed":
+                return any(NEXT_RING_KEY in request.keys for request in prepares)
+            return len(world.node("n1").services.membership.schedulers()) == 2
+
+        with record_requests(world, "n0", PaxosPrepareRequest) as prepares:
+            await world.start(world.add_machine().name)
+            await world.wait_for(moment, has_moment_come, 1.0, 0.0001)
+        assert not world.node("n1").services.record_server.is_needed
+        await terminate(world, "n1")
+        await expect_quorum(world)
+
+    run_in_cluster(test, nodes=1)
 
 
 def test_eviction_does_not_rely_on_node_that_is_still_draining() -> None:
