@@ -495,6 +495,22 @@ def test_export_skips_patch_when_own_link_is_fast(monkeypatch: pytest.MonkeyPatc
     run_in_cluster(test)
 
 
+@pytest.mark.parametrize(
+    ("rate", "patch_bytes", "patch_count", "is_faster"),
+    [
+        (150e6, 250_000_000, 1, True),
+        (250e6, 250_000_000, 1, False),
+        (250e6, 10_000_000, 1, True),
+        (250e6, 150_000_000, 3, True),
+    ],
+    ids=["dense on slow link", "dense", "sparse", "chain of sparse"],
+)
+def test_policy_expects_dense_patch_to_decode_more_slowly(
+    rate: float, patch_bytes: int, patch_count: int, is_faster: bool
+) -> None:
+    assert patch_policy.is_patch_faster(rate, 10**9, patch_bytes, patch_count) == is_faster
+
+
 # Storage
 
 
