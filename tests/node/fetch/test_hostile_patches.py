@@ -12,10 +12,11 @@ from unittest import mock
 import pytest
 import trio
 from msgspec.structs import replace
+from trio.testing import MockClock
 
 from gossipcache.errors import EntryNotFound
 from gossipcache.model.ids import BlobId, derive_task_id
-from gossipcache.node.fetch.patch_fetch import STALL_TIMEOUT_S
+from gossipcache.node.fetch.patch_fetch import STALL_TIMEOUT_S, PatchDeadline
 from gossipcache.node.names.patch_creation import PatchCreator
 from gossipcache.node.names.publisher import Publication
 from gossipcache.node.references.reconciler import PENDING_TTL_S
@@ -26,6 +27,8 @@ from gossipcache.protocol.messages.transfer import DownloadRateRequest, Download
 from gossipcache.transfer.patch.layout import UnitKind
 from gossipcache.transfer.store.committer import NewBlob
 from gossipcache.transfer.store.rows import Reference
+from sim.faults import EndlessPromise
+from sim.faults.injection.injector import FaultInjector
 from sim.scenarios.helpers.versions import make_versions
 from tests.fakes.manifests import random_content
 from tests.node.harness import (
@@ -303,6 +306,30 @@ def test_export_falls_back_when_only_holder_of_patch_trickles() -> None:
         await check_export(world, within_s=2 * STALL_TIMEOUT_S)
 
     run_with_base(test)
+
+
+@pytest.mark.slow
+def test_export_falls_back_when_only_holder_of_patch_keeps_promising() -> None:
+    async def test(world: SimCluster) -> None:
+        await inherit_chain(world, random_content(SIZE // 3))
+        await FaultInjector(world).inject(EndlessPromise(node=ATTACKER, for_s=300.0))
+        await check_export(world, within_s=2 * STALL_TIMEOUT_S)
+        assert world.node(VICTIM).metrics.value("patch_failures", cause="unavailable") == 1
+
+    run_with_base(test)
+
+
+async def test_deadline_is_not_renewed_when_progress_restarts(autojump_clock: MockClock) -> None:
+    deadline = PatchDeadline(size_bytes=100, timeout_s=10.0)
+
+    async def restart_repeatedly() -> None:
+        for done_bytes in [50, 0] * 20:
+            await trio.sleep(1)
+            deadline.record_progress(NEW_ID, done_bytes)
+
+    with pytest.raises(trio.TooSlowError), deadline.enforce():
+        await restart_repeatedly()
+    assert trio.current_time() == 11
 
 
 @pytest.mark.slow

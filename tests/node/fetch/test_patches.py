@@ -13,6 +13,7 @@ from gossipcache.errors import EntryNotFound
 from gossipcache.model.config import StoreConfig, TransferConfig
 from gossipcache.model.ids import CONFLICT_TAG_PREFIX
 from gossipcache.node.fetch import patch_policy
+from gossipcache.node.fetch.patch_fetch import STALL_TIMEOUT_S
 from gossipcache.protocol.manifest import MAX_PATCHES
 from gossipcache.protocol.messages.replication import ReconcileRequest
 from gossipcache.protocol.messages.transfer import DownloadRateRequest
@@ -113,6 +114,24 @@ def test_export_applies_chain_when_only_holder_was_offline(count: int) -> None:
             assert len(list_states(world, "n1", "model")) == 2 + count
 
     run_in_cluster(test)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("count", "duration_s"), [(1, 40), (MAX_PATCHES, 75)])
+def test_export_keeps_patches_when_link_has_slowed_down(count: int, duration_s: int) -> None:
+    """A tenth of the chain arrives in time, but one piece of each of its patches would not."""
+
+    async def test(world: SimCluster) -> None:
+        await seed(world)
+        for number in range(1, count + 1):
+            await publish(world, number)
+        patch_bytes = sum(item.size for item in list_patches(world, "n0"))
+        rate = patch_bytes // duration_s
+        world.node("n0").services.limits.upload.set_rate(rate, trio.current_time())
+        with trio.fail_after(duration_s + STALL_TIMEOUT_S):
+            assert await export(world) == patch_bytes
+
+    run_in_cluster(test, nodes=2)
 
 
 @pytest.mark.slow
