@@ -28,19 +28,27 @@ class ExternalFile(ReadOnlyFile):
     Several large files are each padded to a leaf boundary. A host can then store each as a segment
     of its own, and find the leaves that it shares with its old version.
 
+    Args:
+        errors: Receives the error of each file that has not changed, but cannot be read.
+
     Attributes:
         offsets: The start of each file, followed by the total size.
-        has_changed: Whether a read has failed because of a change.
+        has_failed: Whether a read has failed, because a file has changed or is unreadable.
     """
 
-    def __init__(self, files: Iterable[tuple[PurePath, FileStat]]) -> None:
+    def __init__(
+        self,
+        files: Iterable[tuple[PurePath, FileStat]],
+        errors: dict[PurePath, OSError] | None = None,
+    ) -> None:
         self._files = list(files)
+        self._errors = {} if errors is None else errors
         self._sizes = [stat.size for _, stat in self._files]
         self._is_padded = len(self._sizes) > 1 and min(self._sizes) >= LARGE_FILE_BYTES
         alignment = LEAF_BYTES if self._is_padded else 1
         padded_sizes = (size + -size % alignment for size in self._sizes)
         self.offsets = list(accumulate(padded_sizes, initial=0))
-        self.has_changed = False
+        self.has_failed = False
 
     def list_segments(self) -> tuple[tuple[int, int, bool], ...]:
         """Return the value of `Manifest.segments`."""
@@ -82,10 +90,12 @@ class ExternalFile(ReadOnlyFile):
                 yield file
                 if is_same_version(file.stat(), expected):
                     return
-        except OSError:
-            if is_same_version(disk.stat(path), expected):
+        except OSError as error:
+            if isinstance(error, PermissionError) or is_same_version(disk.stat(path), expected):
+                self._errors[path] = error
+                self.has_failed = True
                 raise
-        self.has_changed = True
+        self.has_failed = True
         raise OSError(errno.ESTALE, "it has changed", path)
 
     def size(self) -> int:

@@ -44,4 +44,4 @@ def test_read_fails_when_file_is_edited_during_it(
     with pytest.raises(OSError) as failure:
         file.read_at(0, stat.size)
     assert failure.value.errno == errno.ESTALE
-    assert file.has_changed
+    assert file.has_failed

@@ -82,8 +82,8 @@ class Demand:
         return not self._lacking
 
     def has_lost_part(self) -> bool:
-        """Return whether a file has ever been found to have changed in a part that was offered."""
-        self._has_lost_part |= any(part.blob.content.has_changed for part in self._downloads)
+        """Return whether reading a part that was offered has ever failed."""
+        self._has_lost_part |= any(part.blob.content.has_failed for part in self._downloads)
         return self._has_lost_part
 
     def _rank_file(self, position: int) -> tuple[int, int]:
@@ -122,7 +122,7 @@ class Demand:
 
     def _take_files(self, part: Part) -> Offer | None:
         """Return the offer with which `part` meets some of the demand, if it does."""
-        if part.blob.content.has_changed:
+        if part.blob.content.has_failed:
             return None
         wanted = {at: digest for at, digest in part.digests.items() if at in self._lacking}
         files = self._select_files(part, wanted)
