@@ -60,6 +60,8 @@ class MarkerSearch:
             return True
         if self._directory_marker in self._list_markers(path.parent):
             return True
+        if source.name == name and self._directory_marker in self._list_markers(source.parent):
+            return True  # `path` is a symlink to the output.
         self.check_outside_outputs(source)
         inner = self._directory if self._directory.is_relative_to(source) else source
         if self._directory_marker in self._list_markers(inner):

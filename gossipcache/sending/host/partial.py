@@ -12,9 +12,8 @@ from contextlib import suppress
 from pathlib import Path
 from zlib import crc32
 
-from gossipcache.errors import Conflict, NoSpace, NotPermitted
+from gossipcache.errors import Conflict, NotPermitted
 from gossipcache.home.directory import FileLock
-from gossipcache.model.units import format_size
 from gossipcache.system.disk import OsDirHandle
 
 SUFFIX = ".gossipcache-partial"
@@ -36,7 +35,6 @@ class PartialDirectory:
     Attributes:
         home: The home of the host's temporary node. It reaches the directory through a descriptor,
             because another user who may write to `DIR` could replace `path` with a symlink.
-        needs_cleanup: Whether `check_space` has counted on the space of an earlier download.
 
     Raises:
         Conflict: `DIR` is not a directory.
@@ -65,7 +63,6 @@ class PartialDirectory:
             self._handle.close()
             raise make_foreign_owner_error(path)
         self.home = Path(f"/proc/self/fd/{descriptor}")
-        self.needs_cleanup = False
         self._lock_path = self.home / "lock"
         self._owner_path = self.home / "owner"
         self._store_path = self.home / "store"
@@ -91,18 +88,15 @@ class PartialDirectory:
             "wait until it has finished",
         )
 
-    def check_space(self, size_bytes: int) -> None:
-        """Raise `NoSpace` unless a download of this size fits, counting what we have of it."""
+    def measure_room(self) -> int | None:
+        """Return the space for a download, counting what we have of it, or None if unknown."""
         disk = shutil.disk_usage(self.home)
-        available_bytes = disk.free + self.measure_download()
-        self.needs_cleanup = size_bytes > disk.free
         # Some FUSE file systems report no size.
-        if disk.total and size_bytes > available_bytes:
-            raise NoSpace(
-                f"not enough space in {self.path.parent}: need {format_size(size_bytes)},"
-                f" have {format_size(available_bytes)}",
-                "free up space, then run the same command again",
-            )
+        return disk.free + self.measure_download() if disk.total else None
+
+    def has_free_space(self, size_bytes: int) -> bool:
+        """Return whether a download fits even beside what an earlier one has left."""
+        return size_bytes <= shutil.disk_usage(self.home).free
 
     def measure_download(self) -> int:
         """Return the disk space of the pieces that have arrived."""

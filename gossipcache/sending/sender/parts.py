@@ -19,7 +19,7 @@ import trio
 from gossipcache.protocol.blob import LARGE_FILE_BYTES
 from gossipcache.protocol.layout import is_run_boundary
 from gossipcache.sending.external_file import ExternalFile
-from gossipcache.sending.sender.source import MEDIUM_FILE_BYTES, Source
+from gossipcache.sending.sender.source import MAX_SMALL_PACK_BYTES, MEDIUM_FILE_BYTES, Source
 from gossipcache.ssh.messages import Offer, PartFile, Serve
 
 PACK_SIZES_BYTES = (16 * 2**20, 32 * 2**20, 64 * 2**20, 128 * 2**20)
@@ -66,7 +66,15 @@ class Demand:
         present: The digests of that content.
     """
 
-    def __init__(self, source: Source, lacking: Iterable[int], kept: Mapping[bytes, int]) -> None:
+    def __init__(
+        self,
+        source: Source,
+        lacking: Iterable[int],
+        kept: Mapping[bytes, int],
+        *,
+        is_short_of_space: bool,
+    ) -> None:
+        self.is_short_of_space = is_short_of_space
         self._source = source
         self._lacking = set(lacking)
         self._min_pack_bytes = _choose_pack_size(source.listing.content_size)
@@ -97,7 +105,7 @@ class Demand:
         limits = MEDIUM_FILE_BYTES, LARGE_FILE_BYTES, self._min_pack_bytes
         return bisect_right(limits, self._source.get_size(position))
 
-    def pop_group(self) -> list[int]:
+    def pop_group(self, *, is_small: bool) -> list[int]:
         """Return the files for a new part. Call this only while the demand is not met."""
         group: list[int] = []
         size_bytes = 0
@@ -111,6 +119,9 @@ class Demand:
             group.append(position)
             entry = self._source.get_entry(position)
             size_bytes += entry.size
+            # The next file could take the pack beyond `MAX_SMALL_PACK_BYTES`.
+            if is_small and size_bytes >= LARGE_FILE_BYTES:
+                break
             if is_run_boundary(entry, size_bytes, self._min_pack_bytes):
                 break
         return group
@@ -142,6 +153,9 @@ class Demand:
 
     def _select_files(self, part: Part, wanted: Mapping[int, bytes]) -> tuple[PartFile, ...]:
         """Return one wanted file for each new content of `part`, if they are worth its download."""
+        is_large_pack = len(part.offsets) > 1 and part.blob.content.size() > MAX_SMALL_PACK_BYTES
+        if is_large_pack and self.is_short_of_space:
+            return ()
         new: dict[bytes, PartFile] = {}
         for position, digest in wanted.items():
             if digest in part.offsets and digest not in self.present:
@@ -174,6 +188,7 @@ class PartList:
         self._source = source
         self._publish = publish
         self._parts: list[Part] = []
+        self._makes_small_packs = False
         self._lock = trio.Lock()
         self._has_grown = trio.Event()
 
@@ -182,10 +197,13 @@ class PartList:
 
         Raises `SourceChanged` or `OSError` if a file of a new part cannot be read.
         """
+        # Once one host needs small packs, all get them, so that they can still share them.
+        self._makes_small_packs |= demand.is_short_of_space
         if index == len(self._parts) and not demand.is_met:
             async with self._lock:
                 if index == len(self._parts):
-                    self._parts.append(await self._create_part(demand.pop_group(), demand.present))
+                    group = demand.pop_group(is_small=self._makes_small_packs)
+                    self._parts.append(await self._create_part(group, demand.present))
                     self._has_grown.set()
                     self._has_grown = trio.Event()
         while index == len(self._parts):
