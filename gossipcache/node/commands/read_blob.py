@@ -24,7 +24,7 @@ from gossipcache.protocol.blob import BlobInfo
 from gossipcache.protocol.tar import TaskByteRange
 from gossipcache.system.env import Env
 from gossipcache.system.filesystem import DiskFile
-from gossipcache.transfer.download.manager import DOWNLOAD_LINGER_S, DownloadHandle
+from gossipcache.transfer.download.manager import DownloadHandle
 from gossipcache.transfer.merkle import DigestTree
 from gossipcache.transfer.store.integrity import read_leaves
 from gossipcache.transfer.store.rows import Blob, Reference
@@ -112,6 +112,7 @@ class BufferedBlobReader:
     fetcher: Fetcher
     cache: ReadCache
     reference: Reference
+    linger_s: float
 
     def __post_init__(self) -> None:
         self._manifest = manifest = self.reference.signed.manifest
@@ -164,7 +165,7 @@ class BufferedBlobReader:
                     tracker=self.tracker,
                     needs_digest=needs_digest,
                     fetch_all=fetch_all,
-                    linger_s=DOWNLOAD_LINGER_S,
+                    linger_s=self.linger_s,
                 )
             )
             self._download_stack.push_async_callback(self._close_stored_file)
@@ -219,6 +220,14 @@ class BufferedBlobReader:
             chunk = self._buffer[start - self._buffer_offset : stop - self._buffer_offset]
             start += len(chunk)
             yield chunk
+
+    async def wait_for_tree(self) -> DigestTree:
+        """Return the digests of the blob's leaves."""
+        if self._download is not None:
+            await self._download.wait_started()
+            if self._download.tree is not None:
+                return self._download.tree
+        return await self.env.workers.run(partial(self.store.reader.load_tree, self._blob_id))
 
     async def wait_stored(self) -> None:
         """Download the rest of the blob into the store. The reader must not be bypassing it."""

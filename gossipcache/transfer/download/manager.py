@@ -11,7 +11,7 @@ from collections.abc import (
     Iterable,
     Mapping,
 )
-from contextlib import asynccontextmanager, nullcontext
+from contextlib import asynccontextmanager, nullcontext, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 
@@ -45,7 +45,9 @@ from gossipcache.transfer.download.runner import (
     SessionFactory,
     SpaceEvictor,
     SpaceReclaimer,
+    SuppliedPiece,
 )
+from gossipcache.transfer.merkle import DigestTree
 from gossipcache.transfer.store.rows import Reference
 
 DOWNLOAD_LINGER_S = 5.0
@@ -82,6 +84,8 @@ class DownloadHandle:
         """The bitmap of the range that this caller is reading now."""
         self.file_pieces = 0
         """The bitmap of the file that contains the range."""
+        self.demand = PieceDemand()
+        """That of the shared download, once this caller has joined it."""
         self._on_demand_changed = on_demand_changed
         self._piece_count = piece_count
         self._on_progress = on_progress
@@ -94,6 +98,11 @@ class DownloadHandle:
     def have(self) -> PieceSet:
         """The pieces that are readable from the store."""
         return PieceSet(self._present, self._piece_count)
+
+    @property
+    def tree(self) -> DigestTree | None:
+        """The digests of the leaves, once the download has started."""
+        return self.demand.tree
 
     @property
     def has_all_pieces(self) -> bool:
@@ -121,6 +130,14 @@ class DownloadHandle:
         """Ask for the whole blob, like `fetch_all` in `DownloadManager.join`."""
         self.fetch_all = True
         self._on_demand_changed()
+
+    async def supply_piece(self, index: int, data: bytes) -> None:
+        """Store a piece from another source than the swarm, if it is valid and still of use."""
+        if self.demand.supplied is not None:
+            piece = SuppliedPiece(index, data, trio.Event())
+            with suppress(trio.BrokenResourceError):  # The download has ended.
+                await self.demand.supplied.send(piece)
+                await piece.handled.wait()
 
     async def wait_started(self) -> None:
         """Wait until the tree and the reference are stored, or raise the download's error."""
@@ -271,6 +288,7 @@ class _SharedDownload:
 
     def attach(self, caller: _Caller) -> None:
         self._callers.append(caller)
+        caller.handle.demand = self._demand
         self.scope.deadline = math.inf
         self.update_demand()
         caller.handle.notify_progress(self._demand.present_pieces)

@@ -1,0 +1,220 @@
+"""The node's part in an export over an existing output; see `client.export_update`.
+
+The node reads and writes only the descriptors that the client passes, never its paths.
+"""
+
+from __future__ import annotations
+
+import math
+from contextlib import AsyncExitStack, aclosing
+from dataclasses import dataclass
+from functools import partial
+
+import msgspec
+import trio
+from msgspec.structs import replace
+
+from gossipcache.errors import NodeUnreachable, TimedOut, UsageError
+from gossipcache.model.results import RangesResult
+from gossipcache.node.commands.export_selection import describe_selection, select_files
+from gossipcache.node.commands.read import ReaderFactory, TaskReader
+from gossipcache.node.commands.read_blob import BufferedBlobReader
+from gossipcache.node.copies.locator import CopyLocator
+from gossipcache.node.fetch.fetcher import Fetcher, requires_digest
+from gossipcache.node.members import Members
+from gossipcache.node.names.indexes import select_blob
+from gossipcache.node.names.resolver import Resolver
+from gossipcache.node.progress import ProgressTracker
+from gossipcache.node.space.manager import Priority, SpaceManager
+from gossipcache.node.warnings import collect_warnings
+from gossipcache.protocol.bitmap import PieceSet
+from gossipcache.protocol.listing import Listing, encode_listing
+from gossipcache.protocol.manifest import SignedManifest
+from gossipcache.protocol.outline import Outline
+from gossipcache.protocol.tar import TaskByteRange
+from gossipcache.requests import (
+    OutlineRequest,
+    RangesRequest,
+    ReclaimRequest,
+    SupplyRequest,
+)
+from gossipcache.schedule.client import SchedulerClient
+from gossipcache.system.chunks import write_sparse
+from gossipcache.system.env import Env
+from gossipcache.system.filesystem import DiskFile, list_top_names
+from gossipcache.transfer.download.dedup import LocalDedup
+from gossipcache.transfer.download.manager import DOWNLOAD_LINGER_S
+from gossipcache.transfer.merkle import DigestTree
+from gossipcache.transfer.store.rows import Reference, Segment
+from gossipcache.transfer.store.segments import derive_segment_key
+from gossipcache.transfer.store.store import Store
+
+HOLDER_LOOKUP_TIMEOUT_S = 10.0
+
+
+@dataclass
+class UpdateServer:
+    """Describes content to a client, and exchanges pieces with it."""
+
+    env: Env
+    members: Members
+    announcer: SchedulerClient
+    locator: CopyLocator
+    store: Store
+    space: SpaceManager
+    fetcher: Fetcher
+    resolver: Resolver
+    readers: ReaderFactory
+
+    async def write_outline(
+        self, request: OutlineRequest, file: DiskFile, tracker: ProgressTracker
+    ) -> None:
+        """Write an `Outline` to `file`. Raises the same errors as an export."""
+        run = self.env.workers.run
+        with collect_warnings() as warnings:
+            # A download that lingered would keep the export that follows from using patches.
+            async with self.readers.open_reader(
+                request.task,
+                prefetch=False,
+                may_evict=False,
+                linger_s=0,
+                local=request.local,
+                timeout_s=request.timeout_s,
+            ) as reader:
+                tracker.start_phase("compare", 0)
+                select = partial(select_files, reader, request.task, request.path_filter)
+                listing = await run(select)
+                tree = await reader.blob.wait_for_tree()
+                outline = await run(partial(self._build_outline, request, reader, listing, tree))
+        sources = self.members.describe_download_sources(reader.tracker.bytes_by_source)
+        result = replace(outline.result, sources=sources, warnings=tuple(warnings))
+        encoded = await run(partial(msgspec.msgpack.encode, replace(outline, result=result)))
+        await run(partial(file.write_at, 0, encoded))
+
+    def _build_outline(
+        self, request: OutlineRequest, reader: TaskReader, listing: Listing, tree: DigestTree
+    ) -> Outline:
+        signed, manifest = reader.signed, reader.signed.manifest
+        encoded = encode_listing(listing)
+        result = describe_selection(reader, listing, len(encoded))
+        blob_offsets = reader.locate_files(listing)
+        large = {(offset, size) for offset, size, is_file in manifest.segments if is_file}
+        keys = []
+        located = listing.locate_files(result.listing_size, 0)
+        for (entry, start), offset in zip(located, blob_offsets, strict=True):
+            if (offset, entry.size) in large:
+                key = derive_segment_key(Segment(offset, entry.size, True), manifest.blob, tree)
+                keys.append((start, entry.size, key))
+        needs_digest = requires_digest(request.task, signed)
+        # The leaf digests prove only that a large file is what the publisher has signed.
+        verified = [0] if needs_digest else [0, *(start for start, _, _ in keys)]
+        digest = None
+        if needs_digest and reader.kind == "file":
+            digest = reader.digest
+        return Outline(
+            result=replace(
+                result, needs_check=True, verified_offsets=tuple(verified), segment_keys=tuple(keys)
+            ),
+            task=select_blob(signed),
+            blob=manifest.blob,
+            leaf_digests=tree.digests,
+            listing=encoded,
+            blob_offsets=blob_offsets,
+            top_names=list_top_names(entry.path for entry in reader.entries),
+            is_whole=not (reader.path or request.path_filter.has_patterns),
+            required_digest=digest,
+            cached_pieces=self._find_cached_pieces(signed, tree).to_bytes(),
+            has_room=not reader.blob.is_bypassing,
+            shares_disk=self.store.files.is_on_device(request.disk_device),
+        )
+
+    def _find_cached_pieces(self, signed: SignedManifest, tree: DigestTree) -> PieceSet:
+        catalog = self.store.catalog
+        blob = catalog.find_blob(signed.blob_id)
+        stored = PieceSet.empty(signed.manifest.piece_count) if blob is None else blob.have
+        if stored.complete:
+            return stored
+        return stored.with_pieces(LocalDedup(self.store, catalog, signed, tree).copyable_pieces)
+
+    async def copy_ranges(
+        self, request: RangesRequest, file: DiskFile, tracker: ProgressTracker
+    ) -> RangesResult:
+        """Copy ranges of a blob to `file`. Raises the same errors as an export."""
+        reference, _ = await self.resolver.resolve(request.task, local=request.local)
+        parts = [TaskByteRange(offset, size) for offset, size, _ in request.ranges]
+        if any(part.end > reference.size for part in parts):
+            raise UsageError("invalid ranges: one ends beyond the content")
+        blob = self.readers.create_blob_reader(reference, linger_s=0)
+        tracker.start_phase("export", sum(part.size for part in parts))
+        with trio.move_on_after(request.timeout_s or math.inf) as scope:
+            async with AsyncExitStack() as stack:
+                bypass_store = request.bypass_store
+                await blob.open(
+                    stack, fetch_all=False, needs_digest=False, bypass_store=bypass_store
+                )
+                for part in parts:
+                    blob.want_range(part, part)
+                for part, (_, _, file_offset) in zip(parts, request.ranges, strict=True):
+                    await self._copy_range(blob, part, file, file_offset, tracker)
+        if scope.cancelled_caught:
+            raise TimedOut(f"cannot export {request.task.cid!r}: timed out")
+        return RangesResult(self.members.describe_download_sources(blob.tracker.bytes_by_source))
+
+    async def _copy_range(
+        self,
+        blob: BufferedBlobReader,
+        part: TaskByteRange,
+        file: DiskFile,
+        offset: int,
+        tracker: ProgressTracker,
+    ) -> None:
+        async with aclosing(blob.iter_range(part, part, needs_digest=False)) as chunks:
+            async for chunk in chunks:
+                await self.env.workers.run(partial(write_sparse, file.write_at, offset, chunk))
+                offset += len(chunk)
+                tracker.done_bytes += len(chunk)
+                tracker.sources = blob.tracker.sources
+
+    async def store_pieces(self, request: SupplyRequest, file: DiskFile) -> None:
+        """Store the pieces that `file` has in a row. Those that fail verification are ignored.
+
+        The download lingers, so that the next request or the export continues it.
+        """
+        reference, _ = await self.resolver.resolve(request.task)
+        info = reference.signed.manifest.blob
+        if any(index >= info.piece_count for index in request.pieces):
+            raise UsageError("invalid pieces: one is beyond the content")
+        async with self.fetcher.open_blob(
+            reference, Priority.CACHE, fetch_all=False, linger_s=DOWNLOAD_LINGER_S
+        ) as download:
+            if download is None:
+                return
+            await download.wait_started()
+            for position, index in enumerate(request.pieces):
+                read = partial(file.read_at, position * info.piece_size, info.piece_length(index))
+                await download.supply_piece(index, await self.env.workers.run(read))
+
+    async def reclaim_space(self, request: ReclaimRequest) -> None:
+        """Evict for an output on the cache's disk. See `ReclaimRequest` for the errors."""
+        if request.before_removal:
+            reference, _ = await self.resolver.resolve(request.task)
+            await self._check_available(reference)
+            await self.space.evictor.evict_exported_versions(reference)
+        await self.space.make_room(request.size_bytes, Priority.CACHE)
+
+    async def _check_available(self, reference: Reference) -> None:
+        """Raise `NodeUnreachable` unless this node has all of a blob, or reaches one that has."""
+        if self.store.catalog.has_complete_blob(reference.blob_id):
+            return
+        holders = await self.announcer.find_holders(
+            reference.task_id, HOLDER_LOOKUP_TIMEOUT_S, reference.blob_id
+        )
+        for holder in holders.online:
+            is_candidate = holder.complete and holder.node_id != self.members.node_id
+            # The cluster takes some seconds to notice that a node has died.
+            if is_candidate and await self.locator.probe_node(holder.node_id) is None:
+                return
+        raise NodeUnreachable(
+            f"cannot update to {reference.cid!r}: no machine that has all of it is reachable",
+            "start a machine that has it, and run the same command again",
+        )

@@ -1,0 +1,38 @@
+"""What a node tells its client about some content, so that the client can compare an output."""
+
+from __future__ import annotations
+
+from msgspec import Struct
+
+from gossipcache.model.results import FetchResult
+from gossipcache.protocol.blob import BlobInfo
+from gossipcache.requests import TaskQuery
+
+
+class Outline(Struct, frozen=True, kw_only=True):
+    """The selected files of one version, without their data. It travels as MessagePack."""
+
+    result: FetchResult
+    """Describes the selection as a file: `listing`, followed by the files without gaps."""
+    task: TaskQuery
+    """Selects this version, even if the name is replaced meanwhile."""
+    blob: BlobInfo
+    leaf_digests: bytes
+    listing: bytes
+    """Encoded, and verified by the node. A single file has a listing too, but not in `result`."""
+    blob_offsets: tuple[int, ...]
+    """Where each file starts in the blob."""
+    top_names: tuple[bytes, ...]
+    """The names at the top level of a directory, whatever the patterns select."""
+    is_whole: bool
+    """Whether all of the blob is selected, so that the blob starts with `listing`."""
+    required_digest: str | None
+    """Set for a single file whose name or query pins its digest."""
+
+    # The state of the cache
+    cached_pieces: bytes
+    """The bitmap of the pieces that the node has, in this version or in another."""
+    has_room: bool
+    """Whether the cache can take all of the blob without evicting anything."""
+    shares_disk: bool
+    """Whether the cache is on the disk of the output."""
