@@ -47,7 +47,7 @@ INITIAL_BACKOFF_S, MAX_BACKOFF_S = 1.0, 30.0
 )
 @task_argument(path_option="target")
 @click.option("-O", "--output", "target", metavar="PATH", help="Same as PATH.")
-@request_options(ExportRequest, "delete", "force")
+@request_options(ExportRequest, "delete", "force", "remove_first")
 @click.option(
     "--exec",
     "command",
@@ -115,7 +115,7 @@ def warn_if_task_missing(options: GlobalOptions, client: ControlClient, task: Ta
 
 
 def _build_request(
-    task: TaskQuery, target: str | None, *, delete: bool, force: bool
+    task: TaskQuery, target: str | None, *, delete: bool, force: bool, remove_first: bool
 ) -> ExportRequest | None:
     if target is None:
         if delete:
@@ -123,7 +123,9 @@ def _build_request(
         return None
     if not target or is_stdout(target):
         raise click.UsageError(f"invalid output path: {target!r}")
-    request = build_export_request(task, target, overwrite=True, delete=delete, force=force)
+    request = build_export_request(
+        task, target, overwrite=True, delete=delete, force=force, remove_first=remove_first
+    )
     check_destination(str(request.path), overwrite=True)  # The first version may be hours away.
     return request
 

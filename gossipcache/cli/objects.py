@@ -575,12 +575,13 @@ def format_export_result(result: ExportResult, *, dry_run: bool) -> Iterator[str
     """Yield the lines that say what an export changed, and where the content came from."""
     for change in result.changes:
         yield f"{change.action:7} {change.path}"
+    received = f"; {format_size(result.network_bytes)} received" if result.network_bytes else ""
     if not (result.added or result.updated or result.deleted):
-        yield f"{result.path} is up to date"
+        yield f"{result.path} is up to date{received}"
         return
     counts = f"{result.added} added, {result.updated} updated, {result.deleted} deleted"
     if dry_run:
-        yield f"would write {result.path}: {counts} (dry run)"
+        yield f"would write {result.path}: {counts} (dry run){received}"
         return
     seconds, network_bytes = result.seconds, result.network_bytes
     if network_bytes and result.resumed_bytes:
@@ -597,5 +598,5 @@ def format_export_result(result: ExportResult, *, dry_run: bool) -> Iterator[str
             line += f" over {source.interface}"
         yield line
     if result.resumed_bytes:
-        origin = "reused from the cache" if network_bytes else "already cached"
+        origin = "already on this machine" if network_bytes else "already cached"
         yield f"  {format_size(result.resumed_bytes)} {origin}"

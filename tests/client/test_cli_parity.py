@@ -38,6 +38,7 @@ METHOD_OPTIONS = {
     ("follow", "--output"): "export",
     ("follow", "--delete"): "export",
     ("follow", "--force"): "export",
+    ("follow", "--remove-first"): "export",
     ("pin", "--list"): "pins",
     ("delete", "--prefix"): "delete_prefix",
     ("delete", "--keep-last"): "delete_prefix",

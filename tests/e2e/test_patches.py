@@ -226,5 +226,5 @@ def test_export_prints_saving(pair: list[Node], tmp_path: Path) -> None:
     assert "transferred" not in first + cached
     assert ": 20.0 MiB, " in patched
     assert " KiB transferred in " in patched
-    assert patched.endswith(" MiB reused from the cache\n")
+    assert patched.endswith(" MiB already on this machine\n")
     assert cached.endswith("  20.0 MiB already cached\n")
