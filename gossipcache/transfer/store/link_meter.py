@@ -101,9 +101,7 @@ class LinkMeter:
             # An output that was imported with --link has more links that are ours.
             return stat is not None and stat.links > 1 + borrowed_links[stat.inode]
 
-        holders: dict[int, BlobId] = {}
-        sizes: dict[int, int] = {}
-        # Of the versions that share a file, only the one that was used last has to stay.
+        exported: list[tuple[BlobId, list[Segment]]] = []
         for blob in sorted(blobs, key=self._catalog.get_last_use):
             if not blob.is_complete:  # It cannot lend its files to the next version.
                 continue
@@ -113,9 +111,14 @@ class LinkMeter:
             linked = list(filter(is_exported, files))
             total_bytes = _count_charged_bytes(files) + self._catalog.borrowed.count_own_bytes(blob)
             if 2 * _count_charged_bytes(linked) > total_bytes:
-                for item in linked:
-                    holders[item.file_number] = blob.blob_id
-                    sizes[item.file_number] = item.charged_bytes
+                exported.append((blob.blob_id, linked))
+        holders: dict[int, BlobId] = {}
+        sizes: dict[int, int] = {}
+        # Of the versions that share a file, only the one that the output has most of has to stay.
+        for blob_id, linked in sorted(exported, key=lambda item: _count_charged_bytes(item[1])):
+            for item in linked:
+                holders[item.file_number] = blob_id
+                sizes[item.file_number] = item.charged_bytes
         self._catalog.exported_blobs = dict.fromkeys(holders.values())
         self._quota.exported_bytes = sum(sizes.values())
 
