@@ -89,6 +89,7 @@ class OutputUpdate:
 
     Attributes:
         has_supplied_pieces: Whether the node has got any piece from the output.
+        can_assemble: Whether the disk has room for the files that differ.
     """
 
     def __init__(
@@ -106,6 +107,8 @@ class OutputUpdate:
         self._path = Path(request.path)
         self._directory = self._path if self._path.is_dir() else self._path.parent
         self.has_supplied_pieces = False
+        self.can_assemble = False
+        self._may_download = True
         self._started_at = time.monotonic()
         self._sources: list[DownloadSource] = []
         self._changes_before_removal: Sequence[FileChange] | None = None
@@ -116,11 +119,12 @@ class OutputUpdate:
         elapsed_s = time.monotonic() - self._started_at
         return replace(self._request, timeout_s=shorten_timeout(self._request.timeout_s, elapsed_s))
 
-    def run(self) -> ExportResult | None:
-        """Update the output, or return None if an ordinary export should follow.
+    def run(self, *, may_download: bool = True) -> ExportResult | None:
+        """Update the output, or with `may_download` return None if an ordinary export is better.
 
         Pass the result of either to `add_totals`.
         """
+        self._may_download = may_download
         outline = self._fetch_outline()
         if needs_related_check(self._client.home, self._request):
             check_related(self._request, outline.top_names)
@@ -199,7 +203,12 @@ class OutputUpdate:
             if step is None:
                 writer.write(content)
         if stat_cache is not None:
-            stat_cache.save(is_exported=step is None)
+            if step is None:
+                stat_cache.record_export()
+            elif self._changes_before_removal is not None:
+                # What is left may look unrelated to a rerun with `delete`.
+                stat_cache.record_export(map(os.fsencode, os.listdir(self._path)))
+            stat_cache.save()
         return step or describe_export(request, result, writer.changes, writer.list_warnings())
 
     # Space
@@ -213,45 +222,51 @@ class OutputUpdate:
     ) -> NextStep | None:
         """Prepare the next step and return it, or return None if we should write the output."""
         needed_bytes = sum(map(leaves.measure_data, lacking))
-        if needed_bytes and self._make_room(outline, writer, needed_bytes + SPACE_MARGIN_BYTES):
-            return NextStep.COMPARE  # The bytes that we have removed no longer count as present.
+        if needed_bytes and self._make_room(outline, lacking, writer, needed_bytes):
+            return NextStep.COMPARE  # The bytes that are gone no longer count as present.
         spare_bytes = self._measure_free_bytes() - needed_bytes
-        if spare_bytes < 0:
-            if outline.is_whole and outline.shares_disk:
+        may_download = self._may_download and outline.is_whole
+        self.can_assemble = spare_bytes >= 0
+        if not self.can_assemble:
+            if may_download and outline.shares_disk:
                 return NextStep.DOWNLOAD  # Links to the cached files may need less.
             raise NoSpace(f"cannot write to {self._path}: not enough disk space")
-        if not outline.is_whole:
+        if not may_download:
             return None
         info = outline.blob
         uncached = PieceSet.from_bytes(outline.cached_pieces, info.piece_count).missing()
-        download_bytes = len(uncached) * info.piece_size
-        if outline.has_room and not (outline.shares_disk and download_bytes > spare_bytes):
-            if not self._has_patch:
-                self._supply_pieces(outline, leaves, uncached)
-            return NextStep.DOWNLOAD
-        if lacking and not _saves_enough(outline, leaves, lacking, uncached):
+        competes_for_space = outline.shares_disk and outline.store_bytes > spare_bytes
+        if outline.has_room and not competes_for_space:
+            if self._has_patch or self._supply_pieces(outline, leaves, uncached):
+                return NextStep.DOWNLOAD
+        elif lacking and not _saves_enough(outline, leaves, lacking, uncached):
             return NextStep.DOWNLOAD
         return None
 
-    def _make_room(self, outline: Outline, writer: OutputWriter, size_bytes: int) -> bool:
-        """Try to get `size_bytes` free, and return whether that has removed files of the output."""
+    def _make_room(
+        self,
+        outline: Outline,
+        lacking: Sequence[SelectedFile],
+        writer: OutputWriter,
+        needed_bytes: int,
+    ) -> bool:
+        """Try to make the `lacking` files fit, and return whether anything was removed for that."""
+        size_bytes, free_bytes = needed_bytes + SPACE_MARGIN_BYTES, self._measure_free_bytes()
+        if size_bytes <= free_bytes:
+            return False
         reclaim = ReclaimRequest(outline.task, size_bytes if outline.shares_disk else 0)
-        if outline.shares_disk and size_bytes > self._measure_free_bytes():
-            self._client.send(reclaim)
+        self._client.send(reclaim)
         may_remove = self._request.remove_first and self._changes_before_removal is None
-        if not may_remove or size_bytes <= self._measure_free_bytes():
-            return False
-        self._client.send(replace(reclaim, before_removal=True))
-        old_files = writer.find_old_files()
-        missing_bytes = size_bytes - self._measure_free_bytes()
-        if not 0 < missing_bytes <= old_files.measure_freed_bytes():
-            return False
-        self._changes_before_removal = writer.changes
-        # A new file would have taken its mode from the old one, and must not be open to more users.
-        umask = self._request.umask | old_files.find_withheld_permissions()
-        self._request = replace(self._request, umask=umask)
-        old_files.remove()
-        return True
+        if may_remove and size_bytes > self._measure_free_bytes():
+            self._client.send(replace(reclaim, before_removal=True))
+            old_files = writer.find_old_files()
+            if 0 < size_bytes - self._measure_free_bytes() <= old_files.measure_freed_bytes():
+                self._changes_before_removal = writer.changes
+                umask = self._request.umask | _find_withheld_permissions(lacking)
+                self._request = replace(self._request, umask=umask)
+                old_files.remove()
+                return True
+        return self._measure_free_bytes() >= free_bytes + outline.blob.piece_size
 
     def _measure_free_bytes(self) -> int:
         space = os.statvfs(self._directory)
@@ -261,11 +276,10 @@ class OutputUpdate:
 
     # Moving data
 
-    def _supply_pieces(self, outline: Outline, leaves: OutputLeaves, pieces: Sequence[int]) -> None:
-        """Give the node those of `pieces` that the output has."""
+    def _supply_pieces(self, outline: Outline, leaves: OutputLeaves, pieces: Sequence[int]) -> bool:
+        """Give the node those of `pieces` that the output has, and return whether it took them."""
         piece_size = outline.blob.piece_size
         batch_size = max(1, SUPPLY_BATCH_BYTES // max(piece_size, CHUNK_BYTES))
-        # The export that follows reports whatever is still wrong by then.
         with closing(_open_memory_file()) as file, suppress(NoSpace, NodeUnreachable, NotFound):
             for first in range(0, len(pieces), batch_size):
                 if self._on_progress is not None:
@@ -282,6 +296,8 @@ class OutputUpdate:
                     supply = SupplyRequest(outline.task, tuple(found))
                     self._client.send(supply, fds=[file.fileno()])
                     self.has_supplied_pieces = True
+            return True
+        return False
 
     def _assemble_files(
         self,
@@ -321,8 +337,21 @@ def _list_files(outline: Outline, output: Path) -> Iterator[SelectedFile]:
     located = decode_listing(outline.listing).locate_files(listing_size, 0)
     for (entry, start), blob_offset in zip(located, outline.blob_offsets, strict=True):
         if entry.size:
-            source = output / decode_path(entry.path) if listing_size else output
-            yield SelectedFile(entry, start, blob_offset, source)
+            path = output / decode_path(entry.path) if listing_size else output
+            yield SelectedFile(entry, start, blob_offset, path, source=path)
+
+
+def _find_withheld_permissions(files: Iterable[SelectedFile]) -> int:
+    """Return the permissions that the user has taken from others on one of the old `files`.
+
+    A new file would have taken its mode from the old one, and must not be open to more users.
+    """
+    withheld = 0
+    for file in files:
+        if not file.entry.private:
+            with suppress(OSError):
+                withheld |= 0o066 & ~file.path.stat().st_mode
+    return withheld
 
 
 def _saves_enough(

@@ -8,7 +8,7 @@ from __future__ import annotations
 import dataclasses
 import errno
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -86,7 +86,8 @@ def _write_with_checks(
     stat_cache = OutputStatCache(home, request)
     exported = write(checker=OutputChecker(result), known=stat_cache.known)
     if not request.dry_run:
-        stat_cache.save(is_exported=True)
+        stat_cache.record_export()
+        stat_cache.save()
     return exported
 
 
@@ -100,20 +101,23 @@ class OutputStatCache:
 
         self._request = request
         self._file = StatCacheFile(home, "export", request.path)
-        self._previous = self._file.load()
-        trusted = StatCache() if request.checksum else self._previous
+        previous = self._file.load()
+        self._cid, self._top_names = previous.cid, previous.top_names
+        trusted = StatCache() if request.checksum else previous
         self.known = KnownFiles(trusted, time.time_ns, time.sleep)
 
-    def save(self, *, is_exported: bool) -> None:
-        """Remember the files. With `is_exported`, also remember whose content they are."""
-        from gossipcache.system.disk import OsDisk
+    def record_export(self, other_paths: Iterable[bytes] = ()) -> None:
+        """Note that the directory holds the exported name; see `delete_guard`."""
         from gossipcache.system.filesystem import list_top_names
 
-        cid, top_names = self._previous.cid, self._previous.top_names
-        if is_exported:
-            cid, top_names = self._request.task.cid, list_top_names(self.known.paths)
+        self._cid = self._request.task.cid
+        self._top_names = list_top_names([*self.known.paths, *other_paths])
+
+    def save(self) -> None:
+        from gossipcache.system.disk import OsDisk
+
         self.known.sync(OsDisk(), self._request.path)
-        self._file.save(replace(self.known.build_cache(), cid=cid, top_names=top_names))
+        self._file.save(replace(self.known.build_cache(), cid=self._cid, top_names=self._top_names))
 
 
 def write_output(

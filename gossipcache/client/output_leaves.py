@@ -35,6 +35,7 @@ class SelectedFile:
     start: int
     """Its offset in the selection, as `Outline.result` describes that."""
     blob_offset: int
+    path: Path
     source: Path
     """The existing file that most likely has its bytes."""
 
@@ -104,13 +105,12 @@ class OutputLeaves:
         wanted: dict[int, dict[bytes, list[SelectedFile]]] = defaultdict(dict)
         for file in lacking:
             wanted[file.entry.size].setdefault(self._get_fingerprint(file), []).append(file)
-        kept = {file.source for file in self._files} - {file.source for file in lacking}
-        own_paths = {file.start: file.source for file in lacking}
+        kept = {file.path for file in self._files} - {file.path for file in lacking}
         found: set[int] = set()
         for path in islice(_walk_files(directory), MAX_SEARCHED_FILES):
             for file in () if path in kept else self._match(path, wanted):
                 # Large files may differ despite their fingerprints, so we prefer the same path.
-                if file.start not in found or path == own_paths[file.start]:
+                if file.start not in found or path == file.path:
                     file.source = path
                     found.add(file.start)
 

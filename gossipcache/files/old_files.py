@@ -31,14 +31,6 @@ class OldFiles:
         freed = (stat for stat in files.values() if stat.links == links[stat.file_id])
         return sum(stat.allocated_bytes for stat in freed)
 
-    def find_withheld_permissions(self) -> int:
-        """Return the permissions to read and to write that some file denies to other users."""
-        withheld = 0
-        for stat in self._stats.values():
-            if stat.kind == "file":
-                withheld |= 0o066 & ~stat.mode
-        return withheld
-
     def remove(self) -> int:
         """Remove the files, and return their number.
 

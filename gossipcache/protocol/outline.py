@@ -32,7 +32,9 @@ class Outline(Struct, frozen=True, kw_only=True):
     # The state of the cache
     cached_pieces: bytes
     """The bitmap of the pieces that the node has, in this version or in another."""
-    has_room: bool
-    """Whether the cache can take all of the blob without evicting anything."""
+    store_bytes: int
+    """The space that the cache needs for the rest of the blob."""
+    has_room: bool = False
+    """Whether it has that space without evicting anything."""
     shares_disk: bool
     """Whether the cache is on the disk of the output."""

@@ -258,3 +258,58 @@ def test_remove_first_removes_nothing_when_source_has_died(
     with pytest.raises(NodeUnreachable):
         lab.export(remove_first=True)
     assert read_files(lab.output) == old
+
+
+def test_remove_first_can_be_repeated_after_interruption(
+    small_lab: Lab, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    lab = small_lab
+    change_all_shards(lab.output)
+    (lab.output / "config.json").unlink()
+    (lab.output / "onnx").mkdir()
+    (lab.output / "onnx/obsolete").touch(0o600)
+    with monkeypatch.context() as patch:
+        patch.setattr("gossipcache.client.exports._export_whole_content", interrupt)
+        with pytest.raises(KeyboardInterrupt):
+            lab.export(remove_first=True, delete=True)
+    assert [path.name for path in lab.output.rglob("*")] == ["onnx"]
+    lab.export(remove_first=True, delete=True)
+    assert lab.is_equal()
+
+
+def interrupt(*_arguments: object, **_options: object) -> None:
+    raise KeyboardInterrupt
+
+
+def test_remove_first_succeeds_when_only_differing_files_fit(small_lab: Lab) -> None:
+    lab = small_lab
+    random_file(lab.model / "tokenizer", 8 * MIB)
+    shutil.copy(lab.model / "tokenizer", lab.output)
+    change_all_shards(lab.output)
+    lab.publish()
+    random_file(lab.output.with_name("ballast"), shutil.disk_usage(lab.output).free - 9 * MIB)
+    lab.export(remove_first=True)
+    assert lab.is_equal()
+
+
+def test_equal_output_is_up_to_date_on_full_disk(small_lab: Lab) -> None:
+    lab = small_lab
+    assert lab.host.run("export", "model/config.json", "-").stdout == "new"
+    random_file(lab.output.with_name("ballast"), shutil.disk_usage(lab.output).free)
+    assert lab.export() <= 1
+    lab.host.run("delete", "model", "--local")
+    random_file(lab.output.with_name("more"), shutil.disk_usage(lab.output).free)
+    assert lab.export() <= 1
+
+
+def test_linked_output_with_times_is_updated_repeatedly(small_lab: Lab) -> None:
+    lab = small_lab
+    lab.host.limit(download_rate="40MiB/s")
+    shutil.rmtree(lab.output)
+    for _ in range(3):
+        scramble(lab.model / "shard1", 0, 1024)
+        lab.source.import_file(lab.model, "model", replace=True, times=True)
+        is_first = not lab.output.exists()
+        assert lab.export(overwrite=True) <= (86 if is_first else 4)
+        assert lab.is_equal()
+    assert not lab.host.export("model", lab.output, dry_run=True)["changes"]

@@ -6,7 +6,7 @@ The node reads and writes only the descriptors that the client passes, never its
 from __future__ import annotations
 
 import math
-from contextlib import AsyncExitStack, aclosing
+from contextlib import AsyncExitStack, ExitStack, aclosing
 from dataclasses import dataclass
 from functools import partial
 
@@ -78,6 +78,7 @@ class UpdateServer:
                 prefetch=False,
                 may_evict=False,
                 linger_s=0,
+                scratch_file=file,  # It is in memory, whereas the disk may be full.
                 local=request.local,
                 timeout_s=request.timeout_s,
             ) as reader:
@@ -88,7 +89,10 @@ class UpdateServer:
                 outline = await run(partial(self._build_outline, request, reader, listing, tree))
         sources = self.members.describe_download_sources(reader.tracker.bytes_by_source)
         result = replace(outline.result, sources=sources, warnings=tuple(warnings))
-        encoded = await run(partial(msgspec.msgpack.encode, replace(outline, result=result)))
+        has_room = not outline.store_bytes or await self.space.has_room(outline.store_bytes)
+        outline = replace(outline, result=result, has_room=has_room)
+        encoded = await run(partial(msgspec.msgpack.encode, outline))
+        await run(partial(file.truncate, 0))
         await run(partial(file.write_at, 0, encoded))
 
     def _build_outline(
@@ -124,9 +128,16 @@ class UpdateServer:
             is_whole=not (reader.path or request.path_filter.has_patterns),
             required_digest=digest,
             cached_pieces=self._find_cached_pieces(signed, tree).to_bytes(),
-            has_room=not reader.blob.is_bypassing,
+            store_bytes=self._measure_rest(signed, tree),
             shares_disk=self.store.files.is_on_device(request.disk_device),
         )
+
+    def _measure_rest(self, signed: SignedManifest, tree: DigestTree) -> int:
+        blob = self.store.catalog.find_blob(signed.blob_id)
+        if blob is not None:
+            return blob.unreserved_bytes
+        with ExitStack() as protections:
+            return self.store.starter.measure_download(signed.manifest, tree, protections)
 
     def _find_cached_pieces(self, signed: SignedManifest, tree: DigestTree) -> PieceSet:
         catalog = self.store.catalog

@@ -113,6 +113,9 @@ class BufferedBlobReader:
     cache: ReadCache
     reference: Reference
     linger_s: float
+    """See `DownloadManager.join`."""
+    scratch_file: DiskFile | None
+    """An empty file to use instead of a temporary one in the store."""
 
     def __post_init__(self) -> None:
         self._manifest = manifest = self.reference.signed.manifest
@@ -299,10 +302,14 @@ class BufferedBlobReader:
         """Leave the current download, and start one into a new temporary file."""
         stack = self._download_stack
         await stack.aclose()
-        staging = self.store.stage()
-        stack.push_async_callback(self._run_cleanup, staging.discard)
-        scratch = await self.env.workers.run(partial(staging.create, self._manifest.size, ()))
-        stack.push_async_callback(self._run_cleanup, scratch.close)
+        scratch = self.scratch_file
+        if scratch is None:
+            staging = self.store.stage()
+            stack.push_async_callback(self._run_cleanup, staging.discard)
+            scratch = await self.env.workers.run(partial(staging.create, self._manifest.size, ()))
+            stack.push_async_callback(self._run_cleanup, scratch.close)
+        else:
+            await self.env.workers.run(partial(scratch.truncate, self._manifest.size))
         self._download = await stack.enter_async_context(
             self.fetcher.open_uncached(self.reference, scratch, self.tracker, fetch_all=False)
         )
