@@ -8,14 +8,13 @@ from __future__ import annotations
 import dataclasses
 import errno
 from bisect import bisect_right
-from collections.abc import Iterable, Iterator
-from contextlib import closing, contextmanager
+from collections.abc import Iterable
+from contextlib import closing, suppress
 from itertools import accumulate
 from pathlib import PurePath
 
-from gossipcache.files.stat_cache import FileStamp
 from gossipcache.protocol.blob import LARGE_FILE_BYTES, LEAF_BYTES, MAX_SEGMENTS
-from gossipcache.system.disk import OsDisk
+from gossipcache.system.disk import OsDisk, read_with_stat
 from gossipcache.system.filesystem import DiskFile, FileStat, OpenMode, ReadOnlyFile
 
 
@@ -38,8 +37,8 @@ class ExternalFile(ReadOnlyFile):
 
     def __init__(
         self,
-        files: Iterable[tuple[PurePath, FileStat]],
-        errors: dict[PurePath, OSError] | None = None,
+        files: Iterable[tuple[str, FileStat]],
+        errors: dict[str, OSError] | None = None,
     ) -> None:
         self._files = list(files)
         self._errors = {} if errors is None else errors
@@ -65,9 +64,7 @@ class ExternalFile(ReadOnlyFile):
             view = buffer[at - offset : stop - offset]
             start = at - self.offsets[index]
             count = max(0, min(len(view), self._sizes[index] - start))
-            with self._open(index) as file:
-                if file.read_into(start, view[:count]) != count:  # As with the files of sysfs.
-                    raise OSError(errno.EIO, "it is shorter than its size", self._files[index][0])
+            view[:count] = self._read(index, start, count)
             view[count:] = bytes(len(view) - count)  # The padding.
             at = stop
         return at - offset
@@ -79,24 +76,18 @@ class ExternalFile(ReadOnlyFile):
     def find_data(self, start: int, end: int) -> tuple[int, int]:
         if len(self._files) > 1:  # Huge files are alone, and the others are quickly read.
             return start, end
-        with self._open(0) as file:
-            return file.find_data(start, end)
+        with suppress(OSError), closing(OsDisk().open(PurePath(self._files[0][0]), "read")) as file:
+            start, end = file.find_data(start, end)
+        self._read(0, 0, 0)  # The holes of another version would mean nothing.
+        return start, end
 
-    @contextmanager
-    def _open(self, index: int) -> Iterator[DiskFile]:
-        disk, (path, expected) = OsDisk(), self._files[index]
-        try:
-            with closing(disk.open(path, "read")) as file:
-                yield file
-                if is_same_version(file.stat(), expected):
-                    return
-        except OSError as error:
-            if isinstance(error, PermissionError) or is_same_version(disk.stat(path), expected):
-                self._errors[path] = error
-                self.has_failed = True
-                raise
-        self.has_failed = True
-        raise OSError(errno.ESTALE, "it has changed", path)
+    def _read(self, index: int, offset: int, count: int) -> bytes:
+        path, expected = self._files[index]
+        data = read_version(path, expected, offset, count, self._errors)
+        if data is None:
+            self.has_failed = True
+            raise self._errors.get(path) or OSError(errno.ESTALE, "it has changed", path)
+        return data
 
     def size(self) -> int:
         return self.offsets[-1]
@@ -112,9 +103,38 @@ class ExternalFile(ReadOnlyFile):
         pass
 
 
+def read_version(
+    path: str, expected: FileStat, offset: int, count: int, errors: dict[str, OSError]
+) -> bytes | None:
+    """Read a range of the file that `expected` describes, or return None if that is impossible.
+
+    Args:
+        errors: Receives the error if the file has not changed, but cannot be read.
+    """
+    try:
+        data, found = read_with_stat(path, offset, count)
+    except OSError as error:
+        if isinstance(error, PermissionError) or is_same_version(OsDisk().stat(path), expected):
+            error.filename = path
+            errors[path] = error
+        return None
+    if not is_same_version(found, expected):
+        return None
+    if len(data) < count:  # As with the files of sysfs.
+        errors[path] = OSError(errno.EIO, "it is shorter than its size", path)
+        return None
+    return data
+
+
 def is_same_version(found: FileStat | None, expected: FileStat) -> bool:
     """Return whether a file has been neither written to nor replaced."""
-    return found is not None and FileStamp.from_stat(found) == FileStamp.from_stat(expected)
+    return (
+        found is not None
+        and found.ctime_ns == expected.ctime_ns
+        and found.mtime_ns == expected.mtime_ns
+        and found.inode == expected.inode
+        and found.size == expected.size
+    )
 
 
 class TemporaryDisk(OsDisk):
@@ -131,8 +151,8 @@ class TemporaryDisk(OsDisk):
             return self._external[path]
         return super().open(path, mode)
 
-    def stat(self, path: PurePath) -> FileStat | None:
-        if path in self._external:
+    def stat(self, path: PurePath | str) -> FileStat | None:
+        if isinstance(path, PurePath) and path in self._external:
             return self._external[path].stat()
         # A download that becomes the output may get another mtime, which the store would take for
         # damage. Whoever reads from it verifies the pieces anyway.
