@@ -34,9 +34,10 @@ from gossipcache.model.ids import parse_address
 from gossipcache.model.results import BootMethod, ErrorReport, MemberInfo
 from gossipcache.requests import InviteRequest, MembersRequest, PolicyRequest, StatusRequest
 from gossipcache.ssh import messages
+from gossipcache.ssh.connection import HostConnection
 from gossipcache.ssh.failures import describe_failure
 from gossipcache.ssh.install import Installer
-from gossipcache.ssh.launcher import MAX_CONCURRENT_LOGINS, HostConnection, Launcher
+from gossipcache.ssh.launcher import MAX_CONCURRENT_LOGINS, Launcher
 from gossipcache.system.build import compute_build_id
 
 INVITE_TTL_S = 600.0

@@ -7,7 +7,7 @@ set -f
 . ./environment.sh
 . ./safe_path.sh
 
-# launcher.py explains these exit statuses. They matter only if the command has not answered.
+# connection.py explains these exit statuses. They matter only if the command has not answered.
 broken=123
 unsafe_builds=124
 unsafe=125

@@ -1,0 +1,204 @@
+"""Exchange messages with a host.
+
+A host is not trusted: whatever it prints is parsed within bounds, and is never executed.
+"""
+
+from __future__ import annotations
+
+import logging
+import re
+from collections import deque
+from contextlib import suppress
+from typing import TypeVar
+
+import trio
+
+from gossipcache.errors import (
+    GossipcacheError,
+    NodeUnreachable,
+    NotPermitted,
+    TimedOut,
+    UnsupportedVersion,
+    from_code,
+)
+from gossipcache.ssh import messages
+from gossipcache.ssh.messages import SILENCE_TIMEOUT_S, Message
+from gossipcache.system.chunks import ByteProgressCallback, ignore_progress
+
+M = TypeVar("M", bound=Message)
+
+_log = logging.getLogger(__name__)
+
+START_TIMEOUT_S = 60.0
+"""How long a host may take to log us in and start Python, perhaps from a slow file server."""
+FINISH_TIMEOUT_S = 60.0
+EXIT_TIMEOUT_S = 3.0
+MAX_STDERR_BYTES = 2000
+MAX_WARNINGS = 100
+_SEND_CHUNK_BYTES = 64 * 1024
+# The exit statuses of `scripts/launch.sh`.
+_BROKEN_STATUS, _UNSAFE_BUILDS_STATUS, _UNSAFE_STATUS = 123, 124, 125
+_OTHER_BUILD_STATUS, _NOT_FOUND_STATUS = 126, 127
+_LAUNCH_FAILURES: dict[int | None, str] = {
+    _BROKEN_STATUS: "its gossipcache does not start: {cause}",
+    _UNSAFE_STATUS: "cannot run gossipcache: another user controls {cause}",
+    _OTHER_BUILD_STATUS: "another build of gossipcache is installed",
+    _NOT_FOUND_STATUS: "gossipcache is not installed",
+}
+
+
+class HostConnection:
+    """The standard streams of the process that leads to a host."""
+
+    def __init__(self, host: str, process: trio.Process, max_line_bytes: int) -> None:
+        assert process.stdin is not None
+        assert process.stdout is not None
+        assert process.stderr is not None
+        self._host = host
+        self._process = process
+        self._stdin, self._stdout, self._stderr = process.stdin, process.stdout, process.stderr
+        self._send_lock = trio.Lock()
+        self._parser = messages.MessageParser(max_line_bytes)
+        self._inbox: deque[Message] = deque()
+        self._has_answered = trio.Event()
+        self._stderr_tail = b""
+        self._stderr_closed = trio.Event()
+        self.warnings: deque[str] = deque(maxlen=MAX_WARNINGS)
+        """The warnings that `receive` has passed so far."""
+
+    async def send(self, message: Message) -> None:
+        """Send a message. If the host is gone, the next `receive` explains why."""
+        self._log_message("sending", message)
+        await self.upload(messages.encode_message(message))
+
+    def _log_message(self, verb: str, message: Message) -> None:
+        # Only the type is logged, because some messages carry credentials.
+        if not isinstance(message, messages.Heartbeat):
+            _log.debug("%s: %s %s", self._host, verb, type(message).__name__)
+
+    async def upload(self, data: bytes, progress: ByteProgressCallback = ignore_progress) -> None:
+        """Write to the host's stdin, unless it is gone. Raises `TimedOut` if it does not read."""
+        view, timeout_s = memoryview(data), self._get_timeout_s()
+        async with self._send_lock:
+            for start in range(0, len(view), _SEND_CHUNK_BYTES):
+                chunk = view[start : start + _SEND_CHUNK_BYTES]
+                with trio.move_on_after(timeout_s) as scope:
+                    try:
+                        await self._stdin.send_all(chunk)
+                    except trio.BrokenResourceError:
+                        return
+                if scope.cancelled_caught:
+                    raise self._make_timeout_error(timeout_s)
+                progress(start + len(chunk))
+
+    def _get_timeout_s(self) -> float:
+        return SILENCE_TIMEOUT_S if self._has_answered.is_set() else START_TIMEOUT_S
+
+    async def wait_for_exit(self, timeout_s: float) -> tuple[int | None, list[str]]:
+        """Return the exit status, or None after `timeout_s`, and the last lines of stderr."""
+        with trio.move_on_after(timeout_s):
+            await self._process.wait()
+        with trio.move_on_after(EXIT_TIMEOUT_S):
+            await self._stderr_closed.wait()
+        lines = self._stderr_tail.decode(errors="replace").strip().splitlines()
+        # srun ends with the exit status of the task, which would hide the reason.
+        own_lines = [line for line in lines if not re.match(r"srun: error: .* task \d+: ", line)]
+        return self._process.returncode, [line.strip() for line in own_lines or lines]
+
+    async def receive(self, kind: type[M]) -> M:
+        """Return the next message, which must be of this `kind`. See `receive_any` for errors."""
+        message = await self.receive_any()
+        if not isinstance(message, kind):
+            raise messages.make_unexpected_error(message)
+        return message
+
+    async def receive_any(self) -> Message:
+        """Return the next message that is neither a heartbeat nor a warning.
+
+        Raises:
+            GossipcacheError: The host's own error, or the reason why we have lost it.
+            UnsupportedVersion: The host has no executable of our build.
+            NotPermitted: Nor can one be installed, because another user controls the place.
+        """
+        while True:
+            match await self._read_message():
+                case messages.Heartbeat():
+                    continue
+                case messages.Warn(text):
+                    self.warnings.append(text)
+                case messages.Failed(code, text, hint):
+                    raise from_code(code, text, hint)
+                case message:
+                    return message
+
+    async def _read_message(self) -> Message:
+        timeout_s = self._get_timeout_s()
+        with trio.move_on_after(timeout_s) as scope:
+            while not self._inbox:
+                data = await self._stdout.receive_some()
+                if not data:
+                    raise await self._explain_exit()
+                self._inbox += self._parser.feed(data)
+                if self._has_answered.is_set():  # A long message on a slow link is no silence.
+                    scope.relative_deadline = timeout_s
+            self._has_answered.set()
+            self._log_message("received", self._inbox[0])
+            return self._inbox.popleft()
+        raise self._make_timeout_error(timeout_s)
+
+    def _make_timeout_error(self, timeout_s: float) -> TimedOut:
+        return TimedOut(
+            f"no response for {timeout_s:g} s", f"check that 'ssh {self._host}' still works"
+        )
+
+    async def _explain_exit(self) -> GossipcacheError:
+        status, lines = await self.wait_for_exit(EXIT_TIMEOUT_S)
+        cause = lines[-1] if lines else "the connection closed"
+        if self._has_answered.is_set():
+            return NodeUnreachable(cause, "run the same command again to resume")
+        if status == _UNSAFE_BUILDS_STATUS:
+            return NotPermitted(
+                _LAUNCH_FAILURES[_UNSAFE_STATUS].format(cause=cause),
+                f"on {self._host}, make sure that you own it, and remove others' write access",
+            )
+        if status in _LAUNCH_FAILURES:
+            return UnsupportedVersion(
+                _LAUNCH_FAILURES[status].format(cause=cause),
+                "omit --no-install and `remote_command`, and this build is copied there",
+            )
+        return NodeUnreachable(cause, f"check that 'ssh {self._host}' works without a prompt")
+
+    async def finish(self) -> None:
+        """Let the host clean up, and wait until it has."""
+        with trio.move_on_after(FINISH_TIMEOUT_S), suppress(GossipcacheError):
+            await self.send(messages.Finish())
+            while True:  # The end of the stream raises an error.
+                await self._read_message()
+
+    async def send_heartbeats(self) -> None:
+        await self._has_answered.wait()
+        while True:
+            await trio.sleep(messages.HEARTBEAT_INTERVAL_S)
+            await self.send(messages.Heartbeat())
+
+    async def collect_stderr(self) -> None:
+        """Keep the end of stderr, and log each line. It includes the host's own log."""
+        unfinished = b""
+        async for data in self._stderr:
+            self._stderr_tail = (self._stderr_tail + data)[-MAX_STDERR_BYTES:]
+            *lines, unfinished = (unfinished[:MAX_STDERR_BYTES] + data).split(b"\n")
+            for line in lines:
+                _log.debug("%s: %s", self._host, line.decode(errors="replace").rstrip())
+        self._stderr_closed.set()
+
+    async def aclose(self) -> None:
+        """Close the host's stdin, give it a moment to exit, and then kill the local process."""
+        await self._stdin.aclose()
+        # We wait for the end of stdout, because ssh itself also waits for forwarded connections.
+        with trio.move_on_after(EXIT_TIMEOUT_S if self._has_answered.is_set() else 0):
+            async for _ in self._stdout:
+                pass
+        self._process.kill()
+        await self._process.wait()
+        await self._stdout.aclose()
+        await self._stderr.aclose()
