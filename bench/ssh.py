@@ -238,19 +238,48 @@ def _interrupt_and_edit(testbed: _Testbed, tool: str) -> None:
     data.edit_config(testbed.source)
 
 
-def _measure_one_line(job: BenchmarkParams) -> list[Figure]:
-    with _create_testbed(job, 1) as testbed:
-        data.create_model(testbed.source, _scale(job, 192 * MIB))
+def _measure_against_rsync(
+    job: BenchmarkParams,
+    *,
+    case: str,
+    create: Callable[[BenchmarkParams, Path], None],
+    edit: Callable[[Path], None] | None = None,
+    host_count: int = 1,
+    max_ratio: float | None = None,
+) -> list[Figure]:
+    """Time first copies of what `create` makes, or with `edit` its updates."""
+    with _create_testbed(job, host_count) as testbed:
+        create(job, testbed.source)
 
-        def edit_and_update(tool: str) -> Sample:
-            data.edit_config(testbed.source)
-            return testbed.time_update(tool)
+        def run(tool: str) -> Sample:
+            if edit is None:
+                return testbed.time_copy(tool)
+            edit(testbed.source)
+            return testbed.time_update(tool)  # The warm-up round makes the first copies.
 
-        # The warm-up round makes the first copies.
-        samples = _time_tools(job, edit_and_update, (SEND, RSYNC))
-    case, ratio = "one line changed on 1 host", 1 / compute_speedup(samples, SEND, RSYNC)
-    figure = Figure(f"{case}: duration against rsync", ratio, "times", at_most=3.5)
+        samples = _time_tools(job, run, _add_baseline(job, SEND, RSYNC))
+    ratio = 1 / compute_speedup(samples, SEND, RSYNC)
+    figure = Figure(f"{case}: duration against rsync", ratio, "times", at_most=max_ratio)
     return [*_summarize_times(case, samples), figure]
+
+
+def _create_tiny_files(job: BenchmarkParams, source: Path) -> None:
+    data.create_dataset(source, max(1, _scale(job, 50_000)), 2000)
+
+
+def _create_virtualenv(job: BenchmarkParams, source: Path) -> None:
+    data.create_virtualenv(source, job.size_bytes / data.FULL_SIZE_BYTES)
+
+
+def _edit_module(source: Path) -> None:
+    modules = data.list_modules(source)
+    data.add_line(modules[len(modules) // 2])
+
+
+def _create_two_files(job: BenchmarkParams, source: Path) -> None:
+    source.mkdir()
+    write_random_file(source / "weights.bin", _scale(job, 128 * MIB))
+    (source / "train.py").write_text("steps = 1\n")
 
 
 def _measure_many_files(
@@ -417,7 +446,44 @@ _MEASURE_PART: Mapping[str, Callable[[BenchmarkParams], list[Figure]]] = {
         prepare=_interrupt_and_edit,
         max_copies=0.4,
     ),
-    "one-line": _measure_one_line,
+    "tiny-files": partial(
+        _measure_against_rsync,
+        case="50,000 files of 2 kB to 1 host",
+        create=_create_tiny_files,
+        max_ratio=1.25,
+    ),
+    "tiny-files-three-hosts": partial(
+        _measure_against_rsync,
+        case="50,000 files of 2 kB to 3 hosts",
+        create=_create_tiny_files,
+        host_count=3,
+    ),
+    "virtualenv": partial(
+        _measure_against_rsync,
+        case="a virtualenv to 1 host",
+        create=_create_virtualenv,
+        max_ratio=1.5,
+    ),
+    "virtualenv-line": partial(
+        _measure_against_rsync,
+        case="one line of a virtualenv changed on 1 host",
+        create=_create_virtualenv,
+        edit=_edit_module,
+        max_ratio=2.0,
+    ),
+    "one-line": partial(
+        _measure_against_rsync,
+        case="one line of two files changed on 1 host",
+        create=_create_two_files,
+        edit=lambda source: data.add_line(source / "train.py"),
+        max_ratio=1.6,
+    ),
+    "medium-file": partial(
+        _measure_against_rsync,
+        case="128 MiB to 1 host",
+        create=lambda job, source: write_random_file(source, _scale(job, 128 * MIB)),
+        max_ratio=1.4,
+    ),
     "many-shards": partial(
         _measure_many_files, nominal_count=60, file_bytes=16 * MIB, mbit_per_s=500
     ),
