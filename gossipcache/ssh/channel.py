@@ -5,12 +5,13 @@ This uses threads, because a host that is up to date finishes sooner than Trio c
 
 from __future__ import annotations
 
+import fcntl
 import os
-import queue
 import select
 import signal
 import threading
 import time
+from collections import deque
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import TypeVar
@@ -23,7 +24,11 @@ M = TypeVar("M", bound=Message)
 
 EXIT_TIMEOUT_S = 3.0
 """How long the process may take to save its progress once the sender is gone."""
-_READ_BYTES = 2**16
+MAX_INBOX_BYTES = 8 * 2**20
+"""Beyond this we stop reading, which holds the sender back."""
+_MESSAGE_OVERHEAD_BYTES = 256
+_HANGUP_POLL_INTERVAL_S = 0.5
+_READ_BYTES = 2**20
 _STDIN, _STDOUT = 0, 1
 
 
@@ -31,12 +36,24 @@ class SenderChannel:
     """Exchanges messages with the sender, and ends the process soon after the sender is gone."""
 
     def __init__(self) -> None:
-        self._inbox: queue.SimpleQueue[Message] = queue.SimpleQueue()
+        self._parser = messages.MessageParser(messages.MAX_COMPARE_BYTES)
+        self._inbox: deque[tuple[Message, int]] = deque()
+        self._inbox_bytes = 0
+        self._inbox_changed = threading.Condition()
         self._send_lock = threading.Lock()
         self._exit_lock = threading.Lock()
         self.send(messages.Hello())
         threading.Thread(target=self._read_messages, daemon=True).start()
         threading.Thread(target=self._send_heartbeats, daemon=True).start()
+
+    @property
+    def has_backlog(self) -> bool:
+        """Whether messages arrive faster than we take them."""
+        return self._inbox_bytes > MAX_INBOX_BYTES // 2
+
+    def limit_messages(self, max_bytes: int) -> None:
+        """Treat a longer message like the loss of the sender."""
+        self._parser.max_message_bytes = max_bytes
 
     def send(self, message: Message) -> None:
         data = memoryview(messages.encode_message(message))
@@ -64,7 +81,11 @@ class SenderChannel:
 
         Raises `Interrupted` for a `Finish` that is not among `kinds`.
         """
-        message = self._inbox.get()
+        with self._inbox_changed:
+            self._inbox_changed.wait_for(lambda: self._inbox)
+            message, size_bytes = self._inbox.popleft()
+            self._inbox_bytes -= size_bytes
+            self._inbox_changed.notify_all()
         if isinstance(message, kinds):
             return message
         if isinstance(message, messages.Finish):
@@ -72,12 +93,13 @@ class SenderChannel:
         raise messages.make_unexpected_error(message)
 
     def _read_messages(self) -> None:
-        parser = messages.MessageParser(messages.MAX_SENDER_LINE_BYTES)
+        with suppress(OSError):  # With the default size, we would wake up for every packet.
+            fcntl.fcntl(_STDIN, fcntl.F_SETPIPE_SZ, _READ_BYTES)
         with suppress(OSError, ProtocolError):
-            while data := self._read_before_timeout():
-                for message in parser.feed(data):
-                    self._deliver(message)
-        self._deliver(messages.Finish())
+            while self._wait_for_room() and (data := self._read_before_timeout()):
+                for message, size_bytes in self._parser.feed(data):
+                    self._deliver(message, size_bytes)
+        self._deliver(messages.Finish(), 0)
         # The main thread may be hashing a large file, or waiting for a disk.
         time.sleep(EXIT_TIMEOUT_S)
         with self._exit_lock:
@@ -87,11 +109,28 @@ class SenderChannel:
         is_readable, _, _ = select.select([_STDIN], [], [], messages.SILENCE_TIMEOUT_S)
         return os.read(_STDIN, _READ_BYTES) if is_readable else b""
 
-    def _deliver(self, message: Message) -> None:
+    def _wait_for_room(self) -> bool:
+        """Return True once the inbox has room, or False if the sender has gone meanwhile."""
+        with self._inbox_changed:
+            while self._inbox_bytes > MAX_INBOX_BYTES:
+                if not self._inbox_changed.wait(_HANGUP_POLL_INTERVAL_S) and _has_hung_up():
+                    return False
+        return True
+
+    def _deliver(self, message: Message, size_bytes: int) -> None:
         if not isinstance(message, messages.Heartbeat):
-            self._inbox.put(message)
+            with self._inbox_changed:
+                self._inbox.append((message, size_bytes + _MESSAGE_OVERHEAD_BYTES))
+                self._inbox_bytes += size_bytes + _MESSAGE_OVERHEAD_BYTES
+                self._inbox_changed.notify_all()
 
     def _send_heartbeats(self) -> None:
         while True:
             time.sleep(messages.HEARTBEAT_INTERVAL_S)
             self.send(messages.Heartbeat())
+
+
+def _has_hung_up() -> bool:
+    poller = select.poll()
+    poller.register(_STDIN, select.POLLHUP | select.POLLRDHUP)
+    return bool(poller.poll(0))

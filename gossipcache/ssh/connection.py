@@ -6,6 +6,7 @@ A host is not trusted: whatever it prints is parsed within bounds, and is never 
 from __future__ import annotations
 
 import logging
+import math
 import re
 from collections import deque
 from contextlib import suppress
@@ -24,6 +25,7 @@ from gossipcache.errors import (
 from gossipcache.ssh import messages
 from gossipcache.ssh.messages import SILENCE_TIMEOUT_S, Message
 from gossipcache.system.chunks import ByteProgressCallback, ignore_progress
+from gossipcache.system.filesystem import Buffer
 
 M = TypeVar("M", bound=Message)
 
@@ -35,6 +37,7 @@ FINISH_TIMEOUT_S = 60.0
 EXIT_TIMEOUT_S = 3.0
 MAX_STDERR_BYTES = 2000
 MAX_WARNINGS = 100
+_PACING_INTERVAL_S = 0.05
 _SEND_CHUNK_BYTES = 64 * 1024
 # The exit statuses of `scripts/launch.sh`.
 _BROKEN_STATUS, _UNSAFE_BUILDS_STATUS, _UNSAFE_STATUS = 123, 124, 125
@@ -50,7 +53,7 @@ _LAUNCH_FAILURES: dict[int | None, str] = {
 class HostConnection:
     """The standard streams of the process that leads to a host."""
 
-    def __init__(self, host: str, process: trio.Process, max_line_bytes: int) -> None:
+    def __init__(self, host: str, process: trio.Process, max_message_bytes: int) -> None:
         assert process.stdin is not None
         assert process.stdout is not None
         assert process.stderr is not None
@@ -58,7 +61,8 @@ class HostConnection:
         self._process = process
         self._stdin, self._stdout, self._stderr = process.stdin, process.stdout, process.stderr
         self._send_lock = trio.Lock()
-        self._parser = messages.MessageParser(max_line_bytes)
+        self._paced_until = -math.inf
+        self._parser = messages.MessageParser(max_message_bytes)
         self._inbox: deque[Message] = deque()
         self._has_answered = trio.Event()
         self._stderr_tail = b""
@@ -71,12 +75,30 @@ class HostConnection:
         self._log_message("sending", message)
         await self.upload(messages.encode_message(message))
 
+    async def send_frame(self, frame: Buffer, rate: int | None = None) -> None:
+        """Send an encoded message, at most at `rate` bytes per second.
+
+        A busy host may hold us up for any time. So another task must be receiving, to notice if
+        the host is lost.
+        """
+        view = memoryview(frame)
+        step = len(view) if rate is None else max(1, int(rate * _PACING_INTERVAL_S))
+        async with self._send_lock:
+            for start in range(0, len(view), step):
+                part = view[start : start + step]
+                if rate is not None:
+                    earliest = trio.current_time() - _PACING_INTERVAL_S
+                    self._paced_until = max(self._paced_until, earliest) + len(part) / rate
+                    await trio.sleep_until(self._paced_until)
+                with suppress(trio.BrokenResourceError):
+                    await self._stdin.send_all(part)
+
     def _log_message(self, verb: str, message: Message) -> None:
         # Only the type is logged, because some messages carry credentials.
         if not isinstance(message, messages.Heartbeat):
             _log.debug("%s: %s %s", self._host, verb, type(message).__name__)
 
-    async def upload(self, data: bytes, progress: ByteProgressCallback = ignore_progress) -> None:
+    async def upload(self, data: Buffer, progress: ByteProgressCallback = ignore_progress) -> None:
         """Write to the host's stdin, unless it is gone. Raises `TimedOut` if it does not read."""
         view, timeout_s = memoryview(data), self._get_timeout_s()
         async with self._send_lock:
@@ -138,7 +160,7 @@ class HostConnection:
                 data = await self._stdout.receive_some()
                 if not data:
                     raise await self._explain_exit()
-                self._inbox += self._parser.feed(data)
+                self._inbox += (message for message, _ in self._parser.feed(bytes(data)))
                 if self._has_answered.is_set():  # A long message on a slow link is no silence.
                     scope.relative_deadline = timeout_s
             self._has_answered.set()

@@ -53,6 +53,15 @@ def hosts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> FakeHosts:
     return FakeHosts(tmp_path / "hosts")
 
 
+@pytest.fixture(params=["stream", "swarm"])
+def route(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> str:
+    """Run a test with a single host once for each way to move content."""
+    if request.param == "swarm":
+        monkeypatch.setattr("gossipcache.sending.sender.plan.MAX_STREAM_BYTES", 0)
+        monkeypatch.setattr("gossipcache.sending.sender.plan.MAX_SHORT_STREAM_BYTES", 0)
+    return str(request.param)
+
+
 @pytest.fixture
 def model(tmp_path: Path) -> Path:
     model = tmp_path / "model"

@@ -1,5 +1,5 @@
 """The tests reach hosts that are directories of this machine."""
 
-from tests.fakes.hosts import hosts, model
+from tests.fakes.hosts import hosts, model, route
 
-__all__ = ["hosts", "model"]
+__all__ = ["hosts", "model", "route"]

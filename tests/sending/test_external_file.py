@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from gossipcache.sending.external_file import ExternalFile
-from gossipcache.system.disk import OsDisk, OsFile
+from gossipcache.system.disk import OsDisk
 
 
 def test_read_fails_when_file_is_shorter_than_its_size(
@@ -19,9 +19,9 @@ def test_read_fails_when_file_is_shorter_than_its_size(
     path.write_bytes(b"content")
     stat = OsDisk().stat(path)
     assert stat is not None
-    monkeypatch.setattr(OsFile, "read_into", lambda *_args: 3)
+    monkeypatch.setattr(os, "pread", lambda *_args: b"")
     with pytest.raises(OSError) as failure:
-        ExternalFile([(path, stat)]).read_at(0, stat.size)
+        ExternalFile([(str(path), stat)]).read_at(0, stat.size)
     assert failure.value.errno == errno.EIO
 
 
@@ -33,14 +33,14 @@ def test_read_fails_when_file_is_edited_during_it(
     os.utime(path, (1, 1))  # The edit may come within the same tick of the clock.
     stat = OsDisk().stat(path)
     assert stat is not None
-    read_into = OsFile.read_into
+    pread = os.pread
 
-    def edit_and_read(file: OsFile, offset: int, buffer: memoryview) -> int:
+    def edit_and_read(descriptor: int, count: int, offset: int) -> bytes:
         path.write_bytes(b"new")
-        return read_into(file, offset, buffer)
+        return pread(descriptor, count, offset)
 
-    monkeypatch.setattr(OsFile, "read_into", edit_and_read)
-    file = ExternalFile([(path, stat)])
+    monkeypatch.setattr(os, "pread", edit_and_read)
+    file = ExternalFile([(str(path), stat)])
     with pytest.raises(OSError) as failure:
         file.read_at(0, stat.size)
     assert failure.value.errno == errno.ESTALE

@@ -3,29 +3,39 @@
 from __future__ import annotations
 
 import pytest
+from msgspec import msgpack
 
 from gossipcache.errors import ProtocolError
 from gossipcache.ssh import messages
 from gossipcache.ssh.messages import MessageParser, encode_message
 
+MARKER = b"gossipcache-message:"
 
-def test_parser_skips_noise_and_joins_split_lines() -> None:
+
+def test_parser_skips_noise_and_joins_split_messages() -> None:
     sent: list[messages.Message] = [messages.Hello(), messages.Receiving(1)]
     data = b"Last login\n\xffWelcome!" + b"".join(map(encode_message, sent))
     parser = MessageParser(100)
-    assert [found for byte in data for found in parser.feed(bytes([byte]))] == sent
+    assert [found for byte in data for found, _ in parser.feed(bytes([byte]))] == sent
 
 
 @pytest.mark.parametrize(
     "payload",
-    [b"{", b'{"type":"Nonsense"}', b'{"type":"Done","deleted":-1}', b"[" * 100_000, b'"\xff"'],
+    [
+        b"",
+        msgpack.encode({"type": "Nonsense"}),
+        msgpack.encode({"type": "Done", "deleted": -1}),
+        msgpack.encode({"type": "Hello", "deep": 0})[:-1] + b"\x91" * 100_000,
+        b"\xa1\xff",
+    ],
     ids=range(5),
 )
 def test_parser_rejects_malformed_message(payload: bytes) -> None:
     with pytest.raises(ProtocolError):
-        MessageParser(100).feed(b"gossipcache-message:" + payload + b"\n")
+        MessageParser(2**20).feed(MARKER + len(payload).to_bytes(4) + payload)
 
 
-def test_parser_rejects_endless_line() -> None:
+@pytest.mark.parametrize("data", [bytes(200), MARKER + (101).to_bytes(4)], ids=["noise", "message"])
+def test_parser_rejects_endless_data(data: bytes) -> None:
     with pytest.raises(ProtocolError):
-        MessageParser(100).feed(bytes(101))
+        MessageParser(100).feed(data)

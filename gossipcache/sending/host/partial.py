@@ -8,6 +8,7 @@ from __future__ import annotations
 import os
 import shutil
 import time
+from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 from zlib import crc32
@@ -66,6 +67,7 @@ class PartialDirectory:
         self._lock_path = self.home / "lock"
         self._owner_path = self.home / "owner"
         self._store_path = self.home / "store"
+        self.stream_path = self.home / "stream"
 
     def open_lock(self) -> FileLock:
         """Return the directory's lock, which is not yet acquired."""
@@ -99,11 +101,17 @@ class PartialDirectory:
         return size_bytes <= shutil.disk_usage(self.home).free
 
     def measure_download(self) -> int:
-        """Return the disk space of the pieces that have arrived."""
-        return sum(path.lstat().st_blocks * 512 for path in self._store_path.glob("content/*"))
+        """Return the disk space of all that has arrived."""
+        return self.measure_parts() + self.measure_stream()
+
+    def measure_parts(self) -> int:
+        return _measure_files(self._store_path.glob("content/*"))
+
+    def measure_stream(self) -> int:
+        return _measure_files(self.stream_path.glob("*"))
 
     def prepare(self) -> None:
-        """Remove what earlier runs have left, except for their downloads."""
+        """Remove what earlier runs have left, except for the downloads of their nodes."""
         kept = {self._lock_path, self._owner_path, self._store_path}
         for path in set(self.home.iterdir()) - kept:
             if path.is_dir():
@@ -120,6 +128,10 @@ class PartialDirectory:
         # NFS keeps a deleted file while it is open, so `remove` fails while we hold the lock.
         with suppress(OSError):
             self.path.rmdir()
+
+
+def _measure_files(paths: Iterable[Path]) -> int:
+    return sum(path.lstat().st_blocks * 512 for path in paths)
 
 
 def make_foreign_owner_error(path: Path) -> NotPermitted:

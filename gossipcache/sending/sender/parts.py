@@ -19,7 +19,8 @@ import trio
 from gossipcache.protocol.blob import LARGE_FILE_BYTES
 from gossipcache.protocol.layout import is_run_boundary
 from gossipcache.sending.external_file import ExternalFile
-from gossipcache.sending.sender.source import MAX_SMALL_PACK_BYTES, MEDIUM_FILE_BYTES, Source
+from gossipcache.sending.sender.plan import MAX_SMALL_PACK_BYTES
+from gossipcache.sending.sender.source import MEDIUM_FILE_BYTES, Source
 from gossipcache.ssh.messages import Offer, PartFile, Serve
 
 PACK_SIZES_BYTES = (16 * 2**20, 32 * 2**20, 64 * 2**20, 128 * 2**20)

@@ -25,7 +25,7 @@ from gossipcache.protocol.listing import FileEntry, build_listing, encode_listin
 from gossipcache.sending.digest_cache import locate_digest_cache
 from gossipcache.sending.host import output as output_module
 from gossipcache.sending.host.output import Output
-from gossipcache.sending.sender.broadcast import MAX_INLINE_BYTES
+from gossipcache.sending.sender.plan import MAX_SHORT_STREAM_BYTES
 from gossipcache.ssh.messages import Compare, PartFile, Prepare
 from gossipcache.system.disk import OsDisk
 from gossipcache.system.filesystem import BytesFile
@@ -35,9 +35,7 @@ DATA = b"new"
 LISTING = encode_listing(
     build_listing([FileEntry(b"model/file", len(DATA), False, blake3(DATA).digest())])
 )
-NEEDS_FILE = Prepare(
-    kept=(), needed=(0,), skipped=(), disk_bytes=0, inline_files=(), inline_data=b""
-)
+NEEDS_FILE = Prepare(kept=(), needed=(0,), skipped=(), disk_bytes=0)
 
 
 @pytest.fixture
@@ -148,6 +146,7 @@ def test_send_repairs_metadata_without_download(hosts: FakeHosts, model: Path) -
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("route")
 def test_send_is_refused_once_another_has_compared_the_directory(
     hosts: FakeHosts, model: Path
 ) -> None:
@@ -160,7 +159,7 @@ def test_send_is_refused_once_another_has_compared_the_directory(
         errors.append(refusal.value)
 
     with ThreadPoolExecutor(1) as executor:
-        progress = once_in_state("hashing", lambda: executor.submit(send_again).result())
+        progress = once_in_state("receiving", lambda: executor.submit(send_again).result())
         send(model, "a:data", rsh=hosts.rsh, progress=progress)
     assert errors
     assert describe(hosts.a / "data/model") == describe(model)
@@ -168,11 +167,12 @@ def test_send_is_refused_once_another_has_compared_the_directory(
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("route")
 def test_send_fails_when_one_with_another_lock_replaces_a_kept_file(
     hosts: FakeHosts, model: Path
 ) -> None:
     send(model, "a:data", rsh=hosts.rsh)
-    (model / "sub/config").write_bytes(bytes(MAX_INLINE_BYTES + 1))  # It takes a download.
+    (model / "sub/config").write_bytes(os.urandom(MAX_SHORT_STREAM_BYTES + 1))  # It takes a while.
     rival = hosts.b / "run"
     rival.write_text("another version")
 
@@ -180,7 +180,7 @@ def test_send_fails_when_one_with_another_lock_replaces_a_kept_file(
         send(rival, f"b:{hosts.a / 'data/model'}", rsh=hosts.rsh)
 
     with ThreadPoolExecutor(1) as executor:
-        progress = once_in_state("hashing", lambda: executor.submit(send_rival).result())
+        progress = once_in_state("receiving", lambda: executor.submit(send_rival).result())
         with pytest.raises(Conflict):
             send(model, "a:data", rsh=hosts.rsh, progress=progress)
     assert (hosts.a / "data/model/sub/config").read_text() == "one"

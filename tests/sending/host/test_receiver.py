@@ -56,6 +56,15 @@ def test_dataset_needs_its_size_and_a_fixed_margin(
         assert describe(host / "data/dataset") == describe(dataset)
 
 
+def test_streamed_dataset_needs_only_its_size(
+    hosts: FakeHosts, mount_disk: MountDisk, tmp_path: Path
+) -> None:
+    dataset = create_files(tmp_path / "dataset", 40, MIB // 2)
+    mount_disk(hosts.a, 21)
+    send(dataset, "a:data", rsh=hosts.rsh)
+    assert describe(hosts.a / "data/dataset") == describe(dataset)
+
+
 def test_remove_first_removes_nothing_unless_asked_and_useful(
     hosts: FakeHosts, versions: tuple[Path, Path]
 ) -> None:
@@ -71,6 +80,7 @@ def test_remove_first_removes_nothing_unless_asked_and_useful(
     assert describe(old) == before
 
 
+@pytest.mark.usefixtures("route")
 def test_remove_first_mixes_no_versions_and_is_completed_by_a_rerun(
     hosts: FakeHosts, versions: tuple[Path, Path]
 ) -> None:
@@ -92,11 +102,12 @@ def test_remove_first_mixes_no_versions_and_is_completed_by_a_rerun(
 
 
 def test_remove_first_spares_the_old_file_when_its_source_vanishes(
-    hosts: FakeHosts, versions: tuple[Path, Path]
+    hosts: FakeHosts, versions: tuple[Path, Path], route: str
 ) -> None:
     old, new = versions
     spared = (old / "00").read_bytes()
-    vanish = once_in_state("receiving", (new / "00").unlink)  # It has been read by then.
+    last_state_before_removal = "receiving" if route == "swarm" else "comparing"
+    vanish = once_in_state(last_state_before_removal, (new / "00").unlink)
     with pytest.raises(PartialFailure) as caught:
         send(new, "a:data", rsh=hosts.rsh, remove_first=True, progress=vanish)
     assert [status.removed_first for status in caught.value.statuses] == [1]

@@ -192,7 +192,7 @@ def test_shared_directory_has_its_writers_outcome_when_a_host_has_several(
 
 def print_messages(*sent: messages.Message) -> str:
     data = b"".join(map(messages.encode_message, sent))
-    return f"printf %s {shlex.quote(data.decode())}"
+    return "printf '" + "".join(f"\\{byte:03o}" for byte in data) + "'"
 
 
 NOTHING_FOUND = messages.Inventory({10**9: b""})
@@ -203,7 +203,7 @@ NOTHING_FOUND = messages.Inventory({10**9: b""})
     ("profile", "code"),
     [
         ("echo 'Permission denied' >&2; exit 255", "unreachable"),
-        ("echo 'gossipcache-message:{'; exit", "protocol"),
+        ("echo 'gossipcache-message:{{{{'; exit", "protocol"),
         (print_messages(messages.Hello(), messages.Finish()) + "; exit", "protocol"),
         (print_messages(messages.Hello(), NOTHING_FOUND, messages.Done(0)) + "; exit", "protocol"),
         (print_messages(messages.Hello(), messages.Shared(0)) + "; exit", "protocol"),

@@ -29,7 +29,18 @@ from tests.fakes.hosts import (
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("state", ["comparing", "hashing", "receiving"])
+@pytest.mark.parametrize(
+    ("route", "state"),
+    [
+        ("stream", "comparing"),
+        ("stream", "receiving"),
+        ("swarm", "comparing"),
+        ("swarm", "hashing"),
+        ("swarm", "receiving"),
+    ],
+    indirect=["route"],
+)
+@pytest.mark.usefixtures("route")
 @pytest.mark.parametrize("vanishes", [False, True])
 def test_file_that_changes_fails_alone_and_keeps_its_old_copy(
     hosts: FakeHosts, model: Path, state: str, vanishes: bool
@@ -157,8 +168,8 @@ def test_sender_reads_unchanged_file_only_with_checksum(
 
 def test_source_sends_file_for_which_host_has_no_digest(hosts: FakeHosts, model: Path) -> None:
     found = source.Source([str(model)], ALL_PATHS, follow_links=False, times=False, checksum=False)
-    plan = found.plan_transfer(Inventory({}), "data", max_inline_bytes=None)
-    assert (len(plan.needed), plan.kept) == (3, ())
+    kept, differing = found.compare(Inventory({}), set())
+    assert (kept, len(differing)) == ([], 3)
 
 
 @pytest.mark.slow

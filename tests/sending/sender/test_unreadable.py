@@ -13,7 +13,6 @@ from pathlib import Path
 import pytest
 
 from gossipcache.errors import NotPermitted, PartialFailure
-from gossipcache.system.disk import OsFile
 from tests.embedded import EmbeddedDaemon
 from tests.fakes.hosts import MIB, FakeHosts, describe, send_to_both
 from tests.fakes.permissions import run_unprivileged
@@ -81,17 +80,17 @@ def test_file_fails_alone_when_reading_it_fails(
     hosts: FakeHosts, model: Path, monkeypatch: pytest.MonkeyPatch, name: str
 ) -> None:
     (model / "more").write_bytes(os.urandom(5 * MIB))
-    expected, inode, read_into = describe(model), (model / name).stat().st_ino, OsFile.read_into
+    expected, inode, pread = describe(model), (model / name).stat().st_ino, os.pread
     del expected[Path(name)]
 
-    def read_or_fail(file: OsFile, offset: int, buffer: memoryview) -> int:
-        if file.stat().inode == inode:
+    def read_or_fail(descriptor: int, count: int, offset: int) -> bytes:
+        if os.fstat(descriptor).st_ino == inode:
             raise OSError(errno.EIO, "Input/output error")
-        return read_into(file, offset, buffer)
+        return pread(descriptor, count, offset)
 
     shutil.copytree(model, hosts.a / "data/model", ignore=lambda *_: ["config", "link", "weights"])
     (hosts.b / "data/model/sub").mkdir(parents=True)
-    monkeypatch.setattr(OsFile, "read_into", read_or_fail)
+    monkeypatch.setattr(os, "pread", read_or_fail)
     with pytest.raises(PartialFailure) as raised:
         send_to_both(hosts, model)
     assert list(raised.value.failures) == [f"model/{name}"]

@@ -1,0 +1,91 @@
+"""Decide how each file that a host lacks gets there: in its stream, or through the swarm."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from gossipcache.protocol.blob import LARGE_FILE_BYTES
+from gossipcache.sending.sender.source import MEDIUM_FILE_BYTES, Source
+from gossipcache.ssh.messages import Inventory, Prepare
+
+MAX_STREAM_BYTES = 2 * 2**30
+"""The limit on the stream to a single host. Beyond it, nodes save more CPU time than they cost."""
+MAX_SHORT_STREAM_BYTES = 4 * 2**20
+"""The limit on the streams to several hosts together. A short stream is not worth resuming."""
+MAX_SMALL_PACK_BYTES = 2 * LARGE_FILE_BYTES
+"""The limit on a pack for a host that is short of space."""
+STORE_BYTES = 2 * 2**20
+"""What a host's temporary node needs besides the parts, mostly for its index."""
+
+
+@dataclass(frozen=True, slots=True)
+class StreamPolicy:
+    """What decides how much a host gets in its stream."""
+
+    host_count: int
+    upload_rate: int | None
+    is_encrypted: bool
+    """False with srun."""
+
+    def select_files(self, source: Source, needed: Sequence[int], host: Inventory) -> Sequence[int]:
+        """Return those of the `needed` files that should be streamed to a `host`."""
+        if self._prefers_stream(source.measure(needed), host):
+            return needed
+        # Each stream has a limit of its own, so together they must take at most a second of it.
+        max_bytes = min(MAX_SHORT_STREAM_BYTES, self.upload_rate or MAX_SHORT_STREAM_BYTES)
+        for size_limit in (LARGE_FILE_BYTES, MEDIUM_FILE_BYTES, 1):
+            selected = [position for position in needed if source.get_size(position) < size_limit]
+            if source.measure(selected) <= max_bytes // self.host_count:
+                break
+        return selected
+
+    def _prefers_stream(self, size_bytes: int, host: Inventory) -> bool:
+        # Neither way can resume what the other has left.
+        if host.has_parts or not self.is_encrypted:
+            return False
+        if self.host_count == 1:
+            return size_bytes <= MAX_STREAM_BYTES or host.streamed_bytes > 0
+        return not self.upload_rate and 2 * host.streamed_bytes > size_bytes
+
+
+def plan_transfer(
+    source: Source, host: Inventory, directory: str, policy: StreamPolicy, *, may_remove: bool
+) -> Prepare:
+    """Decide what becomes of each file in a `host`'s `directory`. Call this in a Trio thread.
+
+    `may_remove` says that the host may remove its old files if it is short of space.
+    Raises `Conflict` if the output overlaps the source.
+    """
+    own_names = source.find_own_outputs(host, directory)
+    kept, differing = source.compare(host, own_names)
+    streamed = () if host.is_preview else policy.select_files(source, differing, host)
+    needs_node = len(streamed) < len(differing)
+    file_bytes, pack_bytes = source.measure_disk_bytes(differing)
+    extra_bytes = pack_bytes + (STORE_BYTES if needs_node else 0)
+    is_short = host.room_bytes is not None and file_bytes + extra_bytes > host.room_bytes
+    if is_short:
+        extra_bytes = STORE_BYTES + min(pack_bytes, MAX_SMALL_PACK_BYTES) if needs_node else 0
+        if needs_node:
+            streamed = ()  # The host may make room only once it has all offers.
+    if is_short and may_remove and not needs_node:
+        lost = [position for position in differing if source.find_digest(position) is None]
+    else:  # The stream finds out by itself, which saves opening each small file twice.
+        unchecked = {at for at in streamed if source.get_size(at) < MEDIUM_FILE_BYTES}
+        lost = [at for at in differing if at not in unchecked and not source.can_open(at)]
+    if lost:
+        file_bytes -= source.measure_disk_bytes(lost)[0]
+    streamed = _omit(streamed, lost)
+    return Prepare(
+        kept=tuple(kept),
+        needed=_omit(differing, lost),
+        skipped=(*own_names, *map(source.record_failure, lost), *source.unscanned),
+        disk_bytes=file_bytes + extra_bytes,
+        streamed=streamed,
+        is_resumable=source.measure(streamed) > MAX_SHORT_STREAM_BYTES,
+        is_short_of_space=is_short,
+    )
+
+
+def _omit(positions: Sequence[int], omitted: Sequence[int]) -> tuple[int, ...]:
+    return tuple(sorted(set(positions).difference(omitted)) if omitted else positions)
