@@ -146,8 +146,8 @@ def test_window_outside_base_reads_as_zeros(offset: int) -> None:
 def test_decompression_bomb_is_not_expanded(kind: UnitKind) -> None:
     count = (LEAF // 8).to_bytes(4, "little") if kind == UnitKind.SPARSE else b""
     record = pack_unit(kind, LEAF, 0, count + compress_zeros(64))
-    with limit_memory(16):
-        assert len(decode_record(record)) == LEAF
+    with limit_memory(16), pytest.raises(IntegrityError):
+        decode_record(record)
 
 
 @pytest.mark.parametrize("kind", [UnitKind.SAME, UnitKind.MATCHES])
