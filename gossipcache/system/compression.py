@@ -25,6 +25,8 @@ INITIAL_DEBT_S = 0.003
 MAX_DEBT_S = 0.05
 """Otherwise one pause of the process would turn compression off for minutes."""
 MAX_CREDIT_S = 0.25
+RETRY_INTERVAL_BYTES = 512 * 1024
+"""Content that does not compress is sampled once in this many bytes, however small its blocks."""
 _RATE_SAMPLE_COUNT = 5
 _PLANE_COUNT = 4
 _SAMPLE_PART_COUNT, _SAMPLE_PART_BYTES = 4, 4096
@@ -95,6 +97,7 @@ class AdaptiveCompressor:
         self._rates: deque[float] = deque(maxlen=_RATE_SAMPLE_COUNT)
         self._credit_s = -INITIAL_DEBT_S
         self._last_block_at = time.monotonic()
+        self._bytes_until_retry = 0
 
     def compress(
         self, data: bytes | bytearray | memoryview, link_bytes_per_s: float | None
@@ -109,7 +112,8 @@ class AdaptiveCompressor:
         if rate > MAX_LINK_BYTES_PER_S:
             self._credit_s = min(self._credit_s, -INITIAL_DEBT_S)
             return None
-        if len(data) < MIN_BLOCK_BYTES:
+        self._bytes_until_retry -= len(data)
+        if len(data) < MIN_BLOCK_BYTES or self._bytes_until_retry > 0:
             return None
         # A connection that mostly waits for requests has little use for the time.
         busy_share = len(data) / max(len(data), rate * (self._last_block_at - previous_at))
@@ -122,6 +126,8 @@ class AdaptiveCompressor:
         spent_s = time.monotonic() - started_at
         saved_s = link_s * (1 - len(body or data) / len(data))
         self._credit_s = max(-MAX_DEBT_S, self._credit_s + saved_s - spent_s)
+        if body is None:
+            self._bytes_until_retry = RETRY_INTERVAL_BYTES
         return body
 
     def _estimate_rate(self, sample: float | None) -> float:
