@@ -96,6 +96,7 @@ class HandshakeParams:
     entropy: Callable[[int], bytes]
     metrics: Metrics
     enrollment_handler: EnrollmentHandler | None = None
+    may_compress: bool = True
 
 
 class NodeConnection:
@@ -385,6 +386,7 @@ class _Handshake:
             return None
         if secured.purpose == "upload":
             self._is_client = not is_dialler
+        secured.stream.may_compress = params.may_compress
         stream = self._stream = params.security.stream_class(
             secured.stream,
             params.metrics,

@@ -82,8 +82,11 @@ A `GossipcacheError` raised by a request handler is re-raised on the calling nod
 """
 
 
-Throttle = Callable[[int], Awaitable[None]]
-"""A function that waits until the rate limit allows sending the given number of bytes."""
+Throttle = Callable[[int], Awaitable[int | None]]
+"""A function that waits until the rate limit allows sending the given number of bytes.
+
+It returns the limit in bytes per second, or None if there no longer is one.
+"""
 
 
 class PieceSink(Protocol):
@@ -91,6 +94,8 @@ class PieceSink(Protocol):
 
     size: int
     chunk_size: int
+    saved_bytes: int
+    """By how much compression has shortened the piece. The channel sets it before `finish`."""
 
     def write(self, chunk: memoryview) -> None:
         """Consume the next `chunk_size` bytes in the receiving thread. Must not raise."""

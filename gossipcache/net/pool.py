@@ -125,6 +125,7 @@ class ConnectionManager:
         signature_limiter: Limits how many invalid signatures one node can make us verify.
         enrollment_handler: Serves joining nodes, which have no certificate yet.
         interface: The network interface to prefer for piece channels, instead of the fastest.
+        may_compress: Whether to compress the pieces that we send over a slow link.
     """
 
     members: NodeResolver
@@ -140,6 +141,8 @@ class ConnectionManager:
         signature_limiter: PerSourceRateLimiter | None = None,
         enrollment_handler: EnrollmentHandler | None = None,
         interface: str | None = None,
+        *,
+        may_compress: bool = True,
     ) -> None:
         self._signature_limiter = signature_limiter or PerSourceRateLimiter()
         self._env, self._metrics = env, metrics
@@ -152,6 +155,7 @@ class ConnectionManager:
             entropy=env.entropy,
             metrics=metrics,
             enrollment_handler=enrollment_handler,
+            may_compress=may_compress,
         )
         self._handlers = HandlerRegistry()
         self._channel_handler: ChannelHandler | None = None

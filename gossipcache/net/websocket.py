@@ -78,6 +78,8 @@ class WebSocketStream(trio.abc.Stream):
         self.ended = trio.Event()
         """Set once the underlying stream is closed or broken."""
         self._received_bytes = 0
+        self._last_saved_bytes = 0
+        """By how much compression has shortened the content that was sent last."""
         self._stream, self._metrics = stream, metrics
         self._is_client = is_client
         self._scanner = FrameScanner(
@@ -257,12 +259,13 @@ class WebSocketStream(trio.abc.Stream):
         prefix = encode_piece_prefix(request_id, count)
         header = encode_frame_header(len(prefix) + count)
         first_slice_bytes = count
+        self._stream.rate_limit = None
         if throttle is not None:
             first_slice_bytes = min(THROTTLED_SLICE_BYTES, count)
             # Wait before sending the header, because the peer times out partial messages.
-            await throttle(first_slice_bytes)
+            await self._wait_for_limit(throttle, first_slice_bytes)
         async with self._send_lock:
-            await self._stream.send_file(
+            await self._send_content(
                 file, offset, first_slice_bytes, self._take_send_buffer(header, prefix)
             )
             if throttle is not None:
@@ -275,8 +278,21 @@ class WebSocketStream(trio.abc.Stream):
     ) -> None:
         for offset in range(start, end, THROTTLED_SLICE_BYTES):
             size = min(THROTTLED_SLICE_BYTES, end - offset)
-            await throttle(size)
-            await self._stream.send_file(file, offset, size)
+            await self._wait_for_limit(throttle, size)
+            await self._send_content(file, offset, size)
+
+    async def _wait_for_limit(self, throttle: Throttle, size: int) -> None:
+        # The limit counts bytes on the wire. Those of this slice are not known yet, so we pay for
+        # it in full, and deduct what the previous one has saved.
+        self._stream.rate_limit = await throttle(max(0, size - self._last_saved_bytes))
+
+    async def _send_content(
+        self, file: DiskFile, offset: int, count: int, head: bytes = b""
+    ) -> None:
+        saved_before = self._stream.saved_bytes
+        await self._stream.send_file(file, offset, count, head)
+        self._last_saved_bytes = self._stream.saved_bytes - saved_before
+        self._metrics.wire_sent_bytes.inc(count - self._last_saved_bytes)
 
     async def send_close(self, code: int) -> None:
         """Send a close frame with status `code` (RFC 6455, section 7.4), at most once."""
@@ -344,9 +360,13 @@ class WebSocketStream(trio.abc.Stream):
                 sink.write(chunk)
 
         chunk_size = _DISCARD_CHUNK_BYTES if sink is None else sink.chunk_size
+        saved_before = self._stream.saved_bytes
         await self._stream.receive_chunks(piece.size, chunk_size, consume, piece.head)
+        saved_bytes = self._stream.saved_bytes - saved_before
+        self._metrics.wire_received_bytes.inc(piece.size - saved_bytes)
         if sink is not None and self._current_request_id is not None:
             self._current_request_id = None
+            sink.saved_bytes = saved_bytes
             sink.finish()
 
     def _start_piece(self, request_id: int, size: int) -> PieceSink | None:

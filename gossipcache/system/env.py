@@ -47,6 +47,12 @@ class ByteStream(trio.abc.HalfCloseableStream):
     local: Address
     remote: Address
     progress: ReceiveProgress
+    may_compress = False
+    """Whether `send_file` may compress. Only a stream with a record layer can."""
+    rate_limit: int | None = None
+    """The bytes per second to which the caller holds `send_file`, as a hint for compression."""
+    saved_bytes = 0
+    """By how much compression has shortened all that was sent or received so far."""
 
     async def receive_chunks(
         self, count: int, chunk_size: int, consume: ChunkConsumer, head: bytes = b""

@@ -214,6 +214,13 @@ class Metrics(Collector):
         )
         self.piece_received_bytes = received_bytes.labels("piece")
         self.inline_received_bytes = received_bytes.labels("inline")
+        self.wire_sent_bytes = counter(
+            "wire_sent_bytes", "Pieces sent to other nodes, by their size after compression."
+        )
+        self.wire_received_bytes = counter(
+            "wire_received_bytes",
+            "Pieces from other nodes, by their size after compression, including discarded ones.",
+        )
         self.pieces_received = counter("pieces_received", "Pieces received and verified.")
         content_rejected = counter(
             "content_rejected",

@@ -7,6 +7,7 @@ without the GIL. The event loop passes MSG_DONTWAIT instead.
 from __future__ import annotations
 
 import errno
+import math
 import mmap
 import operator
 import os
@@ -36,6 +37,11 @@ PROGRESS_INTERVAL_US = 250_000
 
 _TCP_NOTSENT_LOWAT = 25
 """Missing from the socket module in conda's Python; see tcp(7)."""
+_TCP_INFO = struct.Struct("120xQ32x3Q")
+"""The fields bytes_acked, delivery_rate, busy_time and rwnd_limited of `struct tcp_info`."""
+_MIN_MEASURED_BYTES = 512 * 1024
+"""Until then, slow start and the burst that a shaper allows distort the rate."""
+_MAX_RECEIVER_LIMITED_SHARE = 0.25
 _DEFAULT_RECEIVE_BYTES = 64 * 1024
 _SENDFILE_UNSUPPORTED_ERRNOS = frozenset((errno.EINVAL, errno.ENOSYS, errno.EOPNOTSUPP))
 
@@ -81,6 +87,7 @@ class TcpStream(ByteStream):
         self._receive_guard = ConflictDetector("receiving from this stream")
         self._send_guard = ConflictDetector("sending to this stream")
         self._is_closed = self._is_eof_sent = False
+        self._busy_us = self._receiver_limited_us = 0
         self._thread_count = 0
         self._threads_idle = trio.lowlevel.ParkingLot()
 
@@ -207,6 +214,22 @@ class TcpStream(ByteStream):
         """Send all of `data`."""
         with _StreamErrorTranslator():
             self._get_socket().sendall(data)
+
+    def measure_link_rate(self) -> float | None:
+        """Return the bytes per second that the network lets us send, or None if that is unknown.
+
+        The result is infinite if the receiver has set the pace since the last call. Timing
+        `send_blocking` instead would not tell a slow link from a busy CPU.
+        """
+        with _StreamErrorTranslator():
+            info = self._get_socket().getsockopt(socket.SOL_TCP, socket.TCP_INFO, _TCP_INFO.size)
+        # An old kernel has fewer fields.
+        acked_bytes, rate, busy_us, limited_us = _TCP_INFO.unpack(info.ljust(_TCP_INFO.size, b"\0"))
+        limited_share = (limited_us - self._receiver_limited_us) / max(1, busy_us - self._busy_us)
+        self._busy_us, self._receiver_limited_us = busy_us, limited_us
+        if acked_bytes < _MIN_MEASURED_BYTES or not rate:
+            return None
+        return math.inf if limited_share > _MAX_RECEIVER_LIMITED_SHARE else float(rate)
 
     def receive_blocking(self, buffer: memoryview) -> int:
         """Try to fill `buffer` for `PROGRESS_INTERVAL_US`, and return the byte count.

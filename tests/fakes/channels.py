@@ -34,6 +34,7 @@ class BufferSink:
     """A `PieceSink` that fills `buffer`."""
 
     chunk_size = 65_536
+    saved_bytes = 0
 
     def __init__(self, buffer: bytearray, on_finished: Callable[[], None] | None = None) -> None:
         self.size = len(buffer)
