@@ -32,6 +32,7 @@ from gossipcache.cli.options import (
 from gossipcache.cli.output import (
     ProgressBar,
     format_address,
+    format_compression,
     format_fields,
     format_json,
     format_task_name,
@@ -596,7 +597,7 @@ def format_export_result(result: ExportResult, *, dry_run: bool) -> Iterator[str
         # A machine with only loopback and one other interface had no choice.
         if source.interface not in ("", "lo") and len(socket.if_nameindex()) > 2:
             line += f" over {source.interface}"
-        yield line
+        yield line + format_compression(source.size_bytes, source.size_bytes - source.saved_bytes)
     if result.resumed_bytes:
         origin = "already on this machine" if network_bytes else "already cached"
         yield f"  {format_size(result.resumed_bytes)} {origin}"

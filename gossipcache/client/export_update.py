@@ -136,8 +136,12 @@ class OutputUpdate:
         """Return `result` with the downloads and the changes of all steps."""
         sources: dict[str, DownloadSource] = {}
         for source in (*self._sources, *result.sources):
-            earlier_bytes = sources[source.node].size_bytes if source.node in sources else 0
-            sources[source.node] = replace(source, size_bytes=earlier_bytes + source.size_bytes)
+            earlier = sources.get(source.node, DownloadSource(source.node, source.name, 0))
+            sources[source.node] = replace(
+                source,
+                size_bytes=earlier.size_bytes + source.size_bytes,
+                saved_bytes=earlier.saved_bytes + source.saved_bytes,
+            )
         download = FetchResult(
             result.size, 0, result.digest, tuple(sources.values()), content_size=result.size
         )
@@ -145,7 +149,7 @@ class OutputUpdate:
         totals = ExportResult.from_download(
             download, result.path, changes or (), verbose=self._request.verbose
         )
-        fields = ["sources", "network_bytes", "resumed_bytes"]
+        fields = ["sources", "network_bytes", "wire_bytes", "resumed_bytes"]
         if changes is not None:
             fields += ["added", "updated", "deleted", "changes"]
         return replace(result, **{field: getattr(totals, field) for field in fields})

@@ -247,6 +247,13 @@ def load_settings(
     return Settings(resolved, ignored)
 
 
+def load_setting(key: str, environ: Mapping[str, str], config_text: str, config_name: str) -> Any:
+    """Return the value of one setting, without checking the others. See `load_settings`."""
+    variables, _ = _read_environment(environ)
+    file_values = parse_config(config_text, config_name)
+    return _resolve_setting(_find_spec(key), {}, variables, file_values, config_name).value
+
+
 def to_toml_value(key: str, value: object) -> object:
     """Validate `value` and convert it to the form that is stored in `config.toml`.
 

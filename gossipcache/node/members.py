@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import TypeVar
@@ -24,6 +24,7 @@ from gossipcache.protocol.manifest import Manifest
 from gossipcache.requests import TaskQuery
 from gossipcache.system.concurrency import run_with_background
 from gossipcache.system.env import Env
+from gossipcache.transfer.download.progress import DownloadTraffic
 
 M = TypeVar("M", bound=Message)
 
@@ -162,14 +163,17 @@ class Members:
     def format_offline_since(self, timestamp: float) -> str:
         return f"offline since {format_time(timestamp, self._env.wall_time())}"
 
-    def describe_download_sources(
-        self, bytes_by_source: Mapping[NodeId, int]
-    ) -> tuple[DownloadSource, ...]:
+    def describe_download_sources(self, download: DownloadTraffic) -> tuple[DownloadSource, ...]:
         """Convert per-node byte counts to `DownloadSource` objects, adding the node names."""
-        find_interface_name = self._transport.find_interface_name
         return tuple(
-            DownloadSource(node.hex(), self.get_name(node), count, find_interface_name(node))
-            for node, count in bytes_by_source.items()
+            DownloadSource(
+                node.hex(),
+                self.get_name(node),
+                count,
+                self._transport.find_interface_name(node),
+                download.saved_by_source.get(node, 0),
+            )
+            for node, count in download.bytes_by_source.items()
         )
 
     async def request_while_alive(

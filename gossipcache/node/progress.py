@@ -33,6 +33,7 @@ class ProgressTracker:
         self.start_phase(phase, total_bytes)
         self.sources: dict[str, int] = {}
         self.bytes_by_source = Counter[NodeId]()
+        self.saved_by_source = Counter[NodeId]()
         self.waits_for = ""
         """See `Progress.waits_for`. Use `set_waiting_for` to change it."""
         self._stalled_since = 0.0

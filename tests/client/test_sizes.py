@@ -8,7 +8,14 @@ from pathlib import Path
 import pytest
 
 from gossipcache import Cache
-from gossipcache.model.results import DownloadSource, ExportResult, FetchResult, Progress
+from gossipcache.cli.objects import format_export_result
+from gossipcache.model.results import (
+    DownloadSource,
+    ExportResult,
+    FetchResult,
+    FileChange,
+    Progress,
+)
 
 
 @pytest.mark.parametrize("size", [0, 5, pytest.param(2**24 + 5, marks=pytest.mark.slow)])
@@ -40,6 +47,17 @@ def test_export_sources_add_up_to_size_of_files() -> None:
 
     assert {source.name: source.size_bytes for source in result.sources} == {"a": 500, "b": 100}
     assert (result.size, result.network_bytes, result.resumed_bytes) == (600, 600, 0)
+
+
+def test_export_reports_size_after_compression() -> None:
+    sources = (DownloadSource("0a", "a", 900, saved_bytes=500), DownloadSource("0b", "b", 100))
+    download = FetchResult(1000, 0, "", sources, content_size=600)
+
+    result = ExportResult.from_download(download, "out", [FileChange("added", "file")])
+
+    assert (result.network_bytes, result.wire_bytes) == (600, 500)
+    lines = list(format_export_result(result, dry_run=False))
+    assert lines[1:] == ["  500 B from a (compressed to 400 B)", "  100 B from b"]
 
 
 def test_export_counts_bytes_that_were_sent_twice() -> None:

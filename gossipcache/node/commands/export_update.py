@@ -87,7 +87,7 @@ class UpdateServer:
                 listing = await run(select)
                 tree = await reader.blob.wait_for_tree()
                 outline = await run(partial(self._build_outline, request, reader, listing, tree))
-        sources = self.members.describe_download_sources(reader.tracker.bytes_by_source)
+        sources = self.members.describe_download_sources(reader.tracker)
         result = replace(outline.result, sources=sources, warnings=tuple(warnings))
         has_room = not outline.store_bytes or await self.space.has_room(outline.store_bytes)
         outline = replace(outline, result=result, has_room=has_room)
@@ -169,7 +169,7 @@ class UpdateServer:
                     await self._copy_range(blob, part, file, file_offset, tracker)
         if scope.cancelled_caught:
             raise TimedOut(f"cannot export {request.task.cid!r}: timed out")
-        return RangesResult(self.members.describe_download_sources(blob.tracker.bytes_by_source))
+        return RangesResult(self.members.describe_download_sources(blob.tracker))
 
     async def _copy_range(
         self,

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Callable, Mapping
+from collections.abc import AsyncGenerator, Callable
 from contextlib import AsyncExitStack
 from dataclasses import dataclass
 from functools import partial
@@ -15,7 +15,7 @@ from gossipcache.errors import (
     NodeUnreachable,
     NoSpace,
 )
-from gossipcache.model.ids import NodeId, format_task_name
+from gossipcache.model.ids import format_task_name
 from gossipcache.node.commands.read_cache import ReadCache
 from gossipcache.node.fetch.fetcher import Fetcher
 from gossipcache.node.progress import MIN_REPORTED_STALL_S, ProgressTracker
@@ -25,6 +25,7 @@ from gossipcache.protocol.tar import TaskByteRange
 from gossipcache.system.env import Env
 from gossipcache.system.filesystem import DiskFile
 from gossipcache.transfer.download.manager import DownloadHandle
+from gossipcache.transfer.download.progress import DownloadResult, DownloadTraffic
 from gossipcache.transfer.merkle import DigestTree
 from gossipcache.transfer.store.integrity import read_leaves
 from gossipcache.transfer.store.rows import Blob, Reference
@@ -238,13 +239,13 @@ class BufferedBlobReader:
             self._download.fetch_remaining()
             await self._download.wait_written()
 
-    async def wait_for_sources(self) -> Mapping[NodeId, int]:
+    async def wait_for_sources(self) -> DownloadTraffic:
         """Return how many bytes each node has served. Call this after reading everything."""
         if self._download is None:
-            return {}
+            return DownloadResult()
         if self.is_bypassing:
-            return self.tracker.bytes_by_source
-        return (await self._download.wait_written()).bytes_by_source
+            return self.tracker
+        return await self._download.wait_written()
 
     def _find_pieces(self, start: int, stop: int) -> range:
         """Return the pieces that overlap a range of bytes."""

@@ -57,6 +57,9 @@ class TemporaryCluster:
     def count_sent_bytes(self) -> int:
         return self._node.metrics.value("piece_sent_bytes")
 
+    def count_wire_bytes(self) -> int:
+        return self._node.metrics.value("wire_sent_bytes")
+
     def admit(self, public_key: bytes) -> Join:
         """Return the message that lets the holder of `public_key` join and download."""
         authority, policy = (
@@ -74,19 +77,26 @@ class TemporaryCluster:
         )
         credentials = trust.build_credentials(authority.cluster, self._credentials.root, issued)
         seeds = tuple(map(str, self._node.services.membership.me.addresses))
-        return Join(encode_credentials(credentials), seeds, self._tag)
+        compression = self._node.config.transfer.compression
+        return Join(encode_credentials(credentials), seeds, self._tag, compression)
 
 
 @asynccontextmanager
 async def run_temporary_cluster(
-    port: int, upload_rate: int | None
+    port: int, upload_rate: int | None, *, compression: bool
 ) -> AsyncIterator[TemporaryCluster]:
     """Create a cluster whose first node listens on `port`, and remove every trace afterwards."""
     identity = Identity(os.urandom(32))
     credentials = trust.create_cluster(os.urandom(32), os.urandom(32), identity)
     with _create_scratch_home() as home:
         async with run_temporary_node(
-            home, SENDER_NAME, identity, credentials, port=port, upload_rate=upload_rate
+            home,
+            SENDER_NAME,
+            identity,
+            credentials,
+            port=port,
+            upload_rate=upload_rate,
+            compression=compression,
         ) as node:
             yield TemporaryCluster(node, credentials)
 

@@ -438,7 +438,9 @@ class DownloadCore:
                 self._on_parent_activity(parents[node], now)
                 self._stall_detector.record_progress(now)
             case PieceReceived(request_id, is_valid=True) if request_id in self._in_flight:
-                effects += self._on_piece_received(self._in_flight[request_id], now)
+                effects += self._on_piece_received(
+                    self._in_flight[request_id], event.saved_bytes, now
+                )
             case PieceReceived(request_id) if request_id in self._in_flight:
                 effects += self._on_piece_corrupt(self._in_flight[request_id], now)
             case RequestRejected(node, request_id) if self._is_in_flight(node, request_id):
@@ -723,7 +725,9 @@ class DownloadCore:
         self._allow_hedging(*(other for other in same_slot if not other.is_hedgeable))
         return []
 
-    def _on_piece_received(self, request: InFlightRequest, now: float) -> list[Effect]:
+    def _on_piece_received(
+        self, request: InFlightRequest, saved_bytes: int, now: float
+    ) -> list[Effect]:
         parent = request.parent
         self._remove_request(request)
         elapsed_s = parent.record_piece(request, now, self._budget)
@@ -734,7 +738,7 @@ class DownloadCore:
         self._faults.pop(parent.node, None)
         self._picker.mark_present(range_to_bitmap(request.indexes))
         self._check_overdue_pieces()
-        record = RecordPiece(parent.node, request.index, elapsed_s, request.count)
+        record = RecordPiece(parent.node, request.index, elapsed_s, request.count, saved_bytes)
         return [record, *map(self._cancel_request, self._find_duplicate_requests(request))]
 
     def _on_piece_corrupt(self, request: InFlightRequest, now: float) -> list[Effect]:

@@ -75,6 +75,8 @@ class PieceReceived(Struct, frozen=True):
 
     request_id: int
     is_valid: bool = True
+    saved_bytes: int = 0
+    """By how much compression has shortened it."""
 
 
 class DiskBusy(Struct, frozen=True):
@@ -179,6 +181,7 @@ class RecordPiece(Struct, frozen=True):
     index: int
     elapsed_s: float
     count: int = 1
+    saved_bytes: int = 0
 
 
 class CancelPieceRequest(Struct, frozen=True):

@@ -419,7 +419,10 @@ class _SharedDownload:
             if errors:
                 raise errors[0]
         received = dict(self._progress.bytes_by_source)
-        return DownloadResult(received, reference.size - sum(received.values()))
+        resumed_bytes = reference.size - sum(received.values())
+        return DownloadResult(
+            received, resumed_bytes, saved_by_source=self._progress.saved_by_source
+        )
 
     def _finish_callers(self, outcome: DownloadResult | BaseException) -> None:
         for caller in self._callers:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Literal
+from typing import Literal, Protocol
 
 from gossipcache.errors import GossipcacheError, NodeUnreachable
 from gossipcache.model.ids import NodeId
@@ -66,6 +66,17 @@ def abort_on_timeout(stall: Stall) -> None:
         stall.explain("any holder")
 
 
+class DownloadTraffic(Protocol):
+    """What each node has sent for a download."""
+
+    @property
+    def bytes_by_source(self) -> Mapping[NodeId, int]: ...
+
+    @property
+    def saved_by_source(self) -> Mapping[NodeId, int]:
+        """How much of `bytes_by_source` compression has kept off the wire."""
+
+
 @dataclass(frozen=True, slots=True)
 class DownloadProgress:
     """A progress report. `done_bytes` includes data that was already stored locally."""
@@ -74,6 +85,7 @@ class DownloadProgress:
     bytes_by_source: Mapping[NodeId, int]
     waits_for: str = ""
     """The nodes that a stalled download is waiting for, or empty while pieces are arriving."""
+    saved_by_source: Mapping[NodeId, int] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,6 +96,7 @@ class DownloadResult:
     resumed_bytes: int = 0
     is_cached: bool = True
     """False if the download bypassed the store."""
+    saved_by_source: Mapping[NodeId, int] = field(default_factory=dict)
 
 
 DownloadProgressCallback = Callable[[DownloadProgress], None]

@@ -11,7 +11,7 @@ from gossipcache.sending.sender.cluster import run_temporary_cluster
 async def test_admitted_host_may_only_read() -> None:
     public_key = Identity(bytes(32)).public_key
     host = derive_node_id(public_key)
-    async with run_temporary_cluster(port=0, upload_rate=None) as cluster:
+    async with run_temporary_cluster(port=0, upload_rate=None, compression=True) as cluster:
         credentials = decode_credentials(cluster.admit(public_key).credentials, "credentials")
         trust = cluster._node.services.policy.trust
         claims = trust.verify_claims(host, credentials.admission)

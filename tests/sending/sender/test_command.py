@@ -34,6 +34,7 @@ from tests.fakes.hosts import (
     once_in_state,
     send_to_both,
 )
+from tests.fakes.weights import generate_bf16
 
 FAKE_SRUN = """\
 while [ "${1#--}" != "$1" ]; do shift; done
@@ -365,6 +366,22 @@ def test_dry_run_counts_the_deletions_that_it_cannot_list(hosts: FakeHosts, tmp_
 def test_bwlimit_slows_the_source(hosts: FakeHosts, model: Path) -> None:
     [status] = send(model, "a:data", rsh=hosts.rsh, bwlimit="2MiB/s")
     assert status.seconds > 8
+
+
+@pytest.mark.slow
+def test_send_takes_only_compression_from_config_file(
+    hosts: FakeHosts, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "weights").write_bytes(generate_bf16(6 * MIB))
+    monkeypatch.setenv("GOSSIPCACHE_HOME", str(tmp_path))
+    config = "[transfer]\nupload_rate = 'invalid'\ncompression = "
+    shares = {}
+    for setting in ("true", "false"):
+        (tmp_path / "config.toml").write_text(config + setting)
+        [status] = send(tmp_path / "weights", f"a:{setting}", rsh=hosts.rsh, bwlimit="3MiB/s")
+        shares[setting] = status.wire_bytes / status.network_bytes
+    assert shares["true"] < 0.9
+    assert shares["false"] == 1
 
 
 @pytest.mark.slow
