@@ -14,8 +14,9 @@ from pathlib import Path
 import click
 
 import gossipcache
-from bench import delta, directories, everyday, readers, ssh
+from bench import compression, delta, directories, everyday, readers, ssh
 from bench.columns import measure_columns
+from bench.compression import measure_compression
 from bench.delta import MAX_RUNS, measure_delta
 from bench.delta_data import DATA_LAYOUT
 from bench.directories import measure_directories
@@ -61,6 +62,7 @@ BENCHMARKS: dict[str, Callable[[BenchmarkParams], Report]] = {
     "stat": measure_latency,
     "wan": measure_wan,
     "delta": measure_delta,
+    "compression": measure_compression,
     "seek": measure_seek,
     "columns": measure_columns,
     "watchers": measure_watchers,
@@ -84,6 +86,7 @@ NEEDS_NAMESPACES = {
     "seek",
     "wan",
     "delta",
+    "compression",
     "long-partition",
 }
 PARTS = {
@@ -91,18 +94,20 @@ PARTS = {
     "everyday": everyday.PARTS,
     "directories": directories.PARTS,
     "delta": delta.PARTS,
+    "compression": compression.PARTS,
     "readers": readers.PARTS,
 }
 DEFAULT_SIZES_MIB = {
     "one-to-twenty": 256,
     "gil": 8192,
     "delta": 96,
+    "compression": 256,
     "readers": 128,
     "columns": 4096,
 }
 _EPILOG = f"""\
-The layout of --data DIR is as follows. bench/rivals/train_weights.py writes the required paths, and
-optional pairs are generated if they are missing.
+For delta, the layout of --data DIR is as follows. bench/rivals/train_weights.py writes the required
+paths, and optional pairs are generated if they are missing.
 
 \b
 {DATA_LAYOUT}
@@ -116,8 +121,8 @@ optional pairs are generated if they are missing.
     "--size-mib",
     type=int,
     help="File size, with which all inputs of ssh, everyday and directories scale.  "
-    "[default: 1024; 96 for delta; 128 for readers; 256 for one-to-twenty; 4096 for columns; "
-    "8192 for gil]",
+    "[default: 1024; 96 for delta; 128 for readers; 256 for compression and one-to-twenty; "
+    "4096 for columns; 8192 for gil]",
 )
 @click.option("--tasks", default=100_000, show_default=True, help="Tasks for large-store.")
 @click.option(
@@ -134,7 +139,7 @@ optional pairs are generated if they are missing.
     "--data",
     type=click.Path(path_type=Path, exists=True, file_okay=False, resolve_path=True),
     metavar="DIR",
-    help="Real data for delta; see below.  [default: synthetic data]",
+    help="A model for compression, or real data for delta; see below.  [default: synthetic data]",
 )
 @click.option(
     "--part",
