@@ -149,7 +149,9 @@ class TemporaryDisk(OsDisk):
     def open(self, path: PurePath, mode: OpenMode) -> DiskFile:  # type: ignore[override]
         if path in self._external:
             return self._external[path]
-        return super().open(path, mode)
+        file = super().open(path, mode)
+        file.enable_write_behind()  # A download becomes an output, whose sync the user waits for.
+        return file
 
     def stat(self, path: PurePath | str) -> FileStat | None:
         if isinstance(path, PurePath) and path in self._external:
