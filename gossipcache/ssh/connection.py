@@ -7,10 +7,13 @@ from __future__ import annotations
 
 import logging
 import math
+import os
 import re
+import subprocess
 from collections import deque
-from contextlib import suppress
-from typing import TypeVar
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager, suppress
+from typing import IO, TypeVar
 
 import trio
 
@@ -23,8 +26,10 @@ from gossipcache.errors import (
     from_code,
 )
 from gossipcache.ssh import messages
+from gossipcache.ssh.launcher import Launcher
 from gossipcache.ssh.messages import SILENCE_TIMEOUT_S, Message
 from gossipcache.system.chunks import ByteProgressCallback, ignore_progress
+from gossipcache.system.concurrency import unwrap_single_error
 from gossipcache.system.filesystem import Buffer
 
 M = TypeVar("M", bound=Message)
@@ -50,16 +55,48 @@ _LAUNCH_FAILURES: dict[int | None, str] = {
 }
 
 
+@asynccontextmanager
+async def open_connection(
+    launcher: Launcher,
+    host: str,
+    script: Sequence[str] = (),
+    max_message_bytes: int = messages.MAX_FIXED_MESSAGE_BYTES,
+) -> AsyncIterator[HostConnection]:
+    """Run `gossipcache remote` on `host` for the block, or else a `script` with its arguments."""
+    if script:
+        process = await trio.to_thread.run_sync(launcher.start_script, host, *script)
+    else:
+        process = await trio.to_thread.run_sync(launcher.log_in, host)
+    connection = HostConnection(host, process, max_message_bytes)
+    try:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(connection.send_heartbeats)
+            nursery.start_soon(connection.collect_stderr)
+            yield connection
+            nursery.cancel_scope.cancel()
+    except BaseExceptionGroup as group:
+        raise unwrap_single_error(group) from None
+    finally:
+        with trio.CancelScope(shield=True):
+            await connection.aclose()
+            await trio.to_thread.run_sync(launcher.cancel_tunnel, host)
+
+
+def _adopt_pipe(pipe: IO[bytes] | None) -> trio.lowlevel.FdStream:
+    assert pipe is not None
+    with pipe:
+        return trio.lowlevel.FdStream(os.dup(pipe.fileno()))
+
+
 class HostConnection:
     """The standard streams of the process that leads to a host."""
 
-    def __init__(self, host: str, process: trio.Process, max_message_bytes: int) -> None:
-        assert process.stdin is not None
-        assert process.stdout is not None
-        assert process.stderr is not None
+    def __init__(self, host: str, process: subprocess.Popen[bytes], max_message_bytes: int) -> None:
         self._host = host
         self._process = process
-        self._stdin, self._stdout, self._stderr = process.stdin, process.stdout, process.stderr
+        self._stdin = _adopt_pipe(process.stdin)
+        self._stdout = _adopt_pipe(process.stdout)
+        self._stderr = _adopt_pipe(process.stderr)
         self._send_lock = trio.Lock()
         self._paced_until = -math.inf
         self._parser = messages.MessageParser(max_message_bytes)
@@ -116,10 +153,15 @@ class HostConnection:
     def _get_timeout_s(self) -> float:
         return SILENCE_TIMEOUT_S if self._has_answered.is_set() else START_TIMEOUT_S
 
+    async def _wait_for_process(self) -> None:
+        # Hundreds of hosts may be installing, and must not use up the shared threads.
+        limiter = trio.CapacityLimiter(1)
+        await trio.to_thread.run_sync(self._process.wait, abandon_on_cancel=True, limiter=limiter)
+
     async def wait_for_exit(self, timeout_s: float) -> tuple[int | None, list[str]]:
         """Return the exit status, or None after `timeout_s`, and the last lines of stderr."""
         with trio.move_on_after(timeout_s):
-            await self._process.wait()
+            await self._wait_for_process()
         with trio.move_on_after(EXIT_TIMEOUT_S):
             await self._stderr_closed.wait()
         lines = self._stderr_tail.decode(errors="replace").strip().splitlines()
@@ -221,6 +263,6 @@ class HostConnection:
             async for _ in self._stdout:
                 pass
         self._process.kill()
-        await self._process.wait()
+        await self._wait_for_process()
         await self._stdout.aclose()
         await self._stderr.aclose()
