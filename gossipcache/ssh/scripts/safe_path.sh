@@ -2,6 +2,8 @@
 # Functions that tell whether only this user and root can change what a path runs.
 # The caller has turned off globbing with `set -f`.
 
+uid=$(PATH=/usr/bin:/bin:$PATH id -u)
+
 # Arguments: user id, group id.
 # Many systems give each user a group of the same name, and a umask of 002.
 is_private_group() {
@@ -24,21 +26,39 @@ is_safe_entry() {
     esac
 }
 
+# Arguments: paths. A name with a newline only adds lines that have to pass too.
+are_safe_entries() {
+    # If `ls` fails, the empty line is unsafe.
+    { ls -ldn "$@" || echo; } | (
+        while read -r line; do
+            # Each field becomes an argument.
+            # shellcheck disable=SC2086
+            is_safe_entry $line || exit
+        done
+    )
+}
+
 # Argument: a path. Prints its first unsafe component, or that of a symlink's target, to stderr.
 is_safe_path() (
     PATH=/usr/bin:/bin:$PATH
-    uid=$(id -u)
     case $1 in
         /*) entry=$1 ;;
         *) entry=$PWD/$1 ;;
     esac
+    set --
     while [ "$entry" ]; do
-        # Each field becomes an argument.
-        # shellcheck disable=SC2046
-        if ! is_safe_entry $(ls -ldn "$entry"); then
-            echo "$entry" >&2
-            exit 1
-        fi
+        set -- "$@" "$entry"
+        entry=${entry%/*}
+    done
+    # Every login waits for this, so we check them one by one only to name the culprit.
+    if ! are_safe_entries "$@" 2>/dev/null; then
+        for entry; do
+            are_safe_entries "$entry" || break
+        done
+        echo "$entry" >&2
+        exit 1
+    fi
+    for entry; do
         if [ -L "$entry" ] && [ -e "$entry" ]; then
             target=$(readlink "$entry")
             case $target in
@@ -47,7 +67,6 @@ is_safe_path() (
             esac
             is_safe_path "$target" || exit
         fi
-        entry=${entry%/*}
     done
 )
 
