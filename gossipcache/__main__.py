@@ -24,7 +24,10 @@ def main() -> int:
     # background jobs, and that must not change.
     if sigint_handler is signal.default_int_handler:
         signal.signal(signal.SIGINT, signal.SIG_DFL)
-    from gossipcache.cli import app
+    if sys.argv[1:2] == ["remote"]:
+        from gossipcache.cli.remote import main as run_command
+    else:
+        from gossipcache.cli.app import main as run_command
 
     signal.signal(signal.SIGINT, sigint_handler)
     for signum in (signal.SIGTERM, signal.SIGHUP):
@@ -32,7 +35,7 @@ def main() -> int:
             # Treat these like Ctrl-C, so that commands clean up their temporary files.
             signal.signal(signum, signal.default_int_handler)
     try:
-        return app.main()
+        return run_command()
     finally:
         gc.freeze()
 

@@ -20,6 +20,8 @@ from blake3 import blake3
 
 from gossipcache.protocol.blob import MAX_SEGMENTS, MIN_SEGMENT_LEAVES
 
+MAX_LISTING_BYTES = 256 * 2**20
+"""The size limit of a directory listing, which allows two million paths of 80 bytes."""
 MIN_RUN_LEAVES = 8
 """On average a run is twice as long, so that half a leaf of padding costs about 3 %."""
 

@@ -11,9 +11,9 @@ from random import Random
 import pytest
 
 from gossipcache.client.api import ControlClient
-from gossipcache.client.exports import get_umask
 from gossipcache.errors import Conflict
 from gossipcache.home.directory import Home
+from gossipcache.home.host import get_umask
 from gossipcache.requests import VerifyRequest
 from tests.embedded import EmbeddedDaemon
 

@@ -9,12 +9,8 @@ import pytest
 from gossipcache.auth.trust import LOOPBACK_CLUSTER
 from gossipcache.errors import ProtocolError
 from gossipcache.protocol.blob import MAX_LEAVES
-from gossipcache.protocol.manifest import (
-    MAX_LISTING_BYTES,
-    MAX_METADATA_BYTES,
-    MAX_PIECES,
-    verify_manifest,
-)
+from gossipcache.protocol.layout import MAX_LISTING_BYTES
+from gossipcache.protocol.manifest import MAX_METADATA_BYTES, MAX_PIECES, verify_manifest
 from tests.fakes.manifests import make_signed_manifest
 
 TREE = {"kind": "tree", "digest": f"tree:{'0' * 64}", "leaf_size": 2**20}

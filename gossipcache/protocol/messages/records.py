@@ -30,6 +30,7 @@ from typing import Annotated, Literal, TypeVar
 
 from msgspec import Meta
 
+from gossipcache.model.fields import Digest
 from gossipcache.model.ids import MAX_CID_BYTES, MAX_TAG_BYTES
 from gossipcache.protocol.codec import (
     MAX_RESPONSE_ROWS_BYTES,
@@ -39,7 +40,7 @@ from gossipcache.protocol.codec import (
     Message,
     NodeIdBytes,
 )
-from gossipcache.protocol.manifest import MAX_UPSTREAM_CHARS, Digest, TaskIdBytes
+from gossipcache.protocol.manifest import MAX_UPSTREAM_CHARS, TaskIdBytes
 from gossipcache.protocol.signing import Signed
 from gossipcache.protocol.versions import Context
 from gossipcache.requests import Retention

@@ -31,8 +31,9 @@ from typing import Annotated, Literal
 
 from msgspec import Meta
 
+from gossipcache.model.fields import Digest
 from gossipcache.protocol.codec import CompactRecord, Count, Message, NodeIdBytes
-from gossipcache.protocol.manifest import MAX_PIECES, BlobIdBytes, Digest
+from gossipcache.protocol.manifest import MAX_PIECES, BlobIdBytes
 from gossipcache.protocol.messages.records import MAX_TASKS_PER_MESSAGE, TaskIdBatch
 
 MAX_PAGE_BYTES = 32 * 1024
