@@ -342,7 +342,7 @@ def _measure_bare_host(job: BenchmarkParams) -> list[Figure]:
         samples = _time_tools(job, install_and_copy, (SEND, RSYNC))
     case = "6 bytes to 1 host without gossipcache"
     upload_mb = median(sender.sent_bytes for sender, _ in testbed.traffic[SEND]) / 1e6
-    upload = Figure(f"{case}: upload", upload_mb, "MB", at_most=60)
+    upload = Figure(f"{case}: upload", upload_mb, "MB", at_most=30)
     return [*_summarize_times(case, samples, max_s=10), upload]
 
 

@@ -150,7 +150,7 @@ class Enrollment:
         self._client = client
         self._launchers = launchers
         # Hosts that are reached in the same way share one archive.
-        self._provide_installer = cache(partial(Installer, may_install=install))
+        self._provide_installer = cache(partial(Installer, may_install=install, needs_numpy=True))
         self._is_upgrade = upgrade
         self._cluster_id = client.send(PolicyRequest()).cluster_id
         self._members = {member.id: member for member in client.send(MembersRequest()).members}

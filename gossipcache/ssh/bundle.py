@@ -5,6 +5,7 @@
     libexec/, stdlib/              the interpreter with its fixed search path, and its modules
     lib/, libc/                    shared libraries; `libc/` is for hosts with an older glibc
 
+NumPy is a third of all this, and only a permanent node needs it, so it has an archive of its own.
 The archive for other architectures has only our package, and a script that installs the rest.
 """
 
@@ -12,10 +13,13 @@ from __future__ import annotations
 
 import gzip
 import importlib.metadata
+import importlib.util
 import io
 import json
+import marshal
 import os
 import re
+import struct
 import subprocess
 import sys
 import sysconfig
@@ -25,12 +29,21 @@ from collections.abc import Iterable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
+from importlib.machinery import SourceFileLoader
 from pathlib import Path
+from types import ModuleType
 
 from gossipcache.errors import UnsupportedVersion
 from gossipcache.model.version import __version__
 from gossipcache.ssh.shell import read_script
 
+_HOST_MODULES = (
+    "gossipcache.cli.remote",
+    "gossipcache.sending.host.receiver",
+    "gossipcache.sending.host.download",
+    "gossipcache.system.zstandard",
+)
+"""What a host of `send` imports."""
 _PACKAGE = Path(__file__).parent.parent
 _GZIP_MEMBER_BYTES = 4 * 2**20
 _UNUSED_PATH = re.compile(
@@ -41,6 +54,14 @@ _UNUSED_PATH = re.compile(
 )
 _LAZY_NUMPY_PATH = re.compile(r"numpy/(f2py|fft|random)/")
 """We use none of these packages, but NumPy 1 imports them at its start."""
+_NUMPY_PREFIX = "packages/numpy"
+_UNCHECKED_PYC_HEADER = importlib.util.MAGIC_NUMBER + struct.pack("<IQ", 1, 0)
+"""Nobody edits a copy, so Python need not compare its bytecode with the source (PEP 552)."""
+_ELF64_MAGIC = b"\x7fELF\x02\x01"
+_ELF_HEADER = struct.Struct("<32xQ14xHH6x")
+"""`e_phoff`, `e_phentsize` and `e_phnum`; see elf(5)."""
+_ELF_SEGMENT = struct.Struct("<8xQ16xQ")
+"""`p_offset` and `p_filesz`."""
 _GLIBC_NAME = re.compile(r"ld-|lib(c|m|dl|rt|util|pthread|resolv)\.so")
 _SYSTEM_PATH = re.compile(r"/($|(usr|lib|lib64)(/|$))")
 """Only root can write there, on any host."""
@@ -66,23 +87,24 @@ entry-points."fsspec.specs".gossipcache = "gossipcache.client.fsspec:CacheFileSy
 
 
 def pack_runtime() -> bytes:
-    """Return a tar.gz archive for hosts of our architecture, which need nothing else.
+    """Return a tar.gz archive for hosts of our architecture, with all that `send` needs.
 
     Raises `UnsupportedVersion` if this installation cannot be copied.
     """
-    if Path(sys.prefix, "libexec/python._pth").exists():  # We are such a copy ourselves.
-        return _pack(_read_files(_list_files(Path(sys.prefix), "")))
-    paths = {"libexec/python": Path(sys.executable).resolve()}
-    paths |= _list_files(Path(sysconfig.get_path("stdlib")), "stdlib/")
-    paths |= _list_dependency_files()
-    libraries, search_path = _find_libraries(paths)
+    paths, _ = _list_installation()
+    if _is_runtime_copy():
+        return _pack(_read_files(paths) | _collect_bytecode(paths))
+    with ThreadPoolExecutor(1) as executor:
+        search = executor.submit(_find_libraries, paths)
+        bytecode = _collect_bytecode(paths)
+        own_bytecode = _collect_bytecode(_list_files(_PACKAGE, "packages/gossipcache/"))
+    libraries, search_path = search.result()
     loaders = [path.name for path in libraries.values() if path.name.startswith("ld-linux")]
     if not loaders:
         raise UnsupportedVersion("this machine's Python does not use glibc")
-    files = _read_files(paths | libraries)
-    library_prefixes = (path.parent.parent for path in libraries.values())
-    prefixes = [Path(sys.base_prefix), Path(sys.prefix), *library_prefixes, *search_path]
-    _disable_prefixes(files, prefixes)
+    files = _read_files(paths | libraries) | bytecode
+    _disable_prefixes(files, _list_prefixes(libraries, search_path))
+    _disable_prefixes(own_bytecode, [_PACKAGE])
     glibc_minor = str(os.confstr("CS_GNU_LIBC_VERSION")).split(".")[1]
     scripts = {
         "bin/python": read_script("python.sh"),
@@ -90,7 +112,25 @@ def pack_runtime() -> bytes:
         "libexec/python._pth": _SEARCH_PATH,
         "stdlib/sitecustomize.py": _SITECUSTOMIZE,
     }
-    return _pack(files | _collect_own_files(scripts))
+    return _pack(files | own_bytecode | _collect_own_files(scripts))
+
+
+def pack_numpy() -> bytes:
+    """Return a tar.gz archive of what a permanent node needs besides `pack_runtime`.
+
+    Raises `UnsupportedVersion` if this installation lacks it too.
+    """
+    runtime_paths, paths = _list_installation()
+    if not paths:
+        raise UnsupportedVersion("this machine's gossipcache has no NumPy")
+    if _is_runtime_copy():
+        return _pack(_read_files(paths))
+    runtime_libraries, _ = _find_libraries(runtime_paths)
+    libraries, search_path = _find_libraries(paths)
+    lacking = {name: path for name, path in libraries.items() if name not in runtime_libraries}
+    files = _read_files(paths | lacking)
+    _disable_prefixes(files, _list_prefixes(libraries, search_path))
+    return _pack(files)
 
 
 def pack_source() -> bytes:
@@ -105,11 +145,47 @@ def pack_source() -> bytes:
     return _pack(_collect_own_files(scripts))
 
 
+def _is_runtime_copy() -> bool:
+    return Path(sys.prefix, "libexec/python._pth").exists()
+
+
+def _list_installation() -> tuple[dict[str, Path], dict[str, Path]]:
+    """Return the files of the runtime and those of NumPy, by their names in the archives."""
+    if _is_runtime_copy():
+        paths = _list_files(Path(sys.prefix), "")
+    else:
+        paths = {"libexec/python": Path(sys.executable).resolve()}
+        paths |= _list_files(Path(sysconfig.get_path("stdlib")), "stdlib/")
+        paths |= _list_dependency_files()
+    numpy_names = [name for name in paths if name.startswith(_NUMPY_PREFIX)]
+    numpy_paths = {name: paths.pop(name) for name in numpy_names}
+    return paths, numpy_paths
+
+
+def _collect_bytecode(paths: Mapping[str, Path]) -> dict[str, bytes]:
+    """Return the bytecode of those `paths` that a host loads, and would take seconds to compile."""
+    if sys.flags.optimize:  # Ours then lacks assertions.
+        return {}
+    for module in _HOST_MODULES:
+        importlib.import_module(module)
+    # Unlike `getattr`, `vars` does not wake a lazy module.
+    modules = [module for module in list(sys.modules.values()) if isinstance(module, ModuleType)]
+    loaded = {vars(module).get("__file__") for module in modules}
+    files = {}
+    for name, path in paths.items():
+        if path.suffix == ".py" and str(path) in loaded:
+            code = SourceFileLoader(name, str(path)).get_code(name)
+            cached_name = f"__pycache__/{path.stem}.{sys.implementation.cache_tag}.pyc"
+            cached_path = os.path.join(os.path.dirname(name), cached_name)
+            files[cached_path] = _UNCHECKED_PYC_HEADER + marshal.dumps(code)
+    return files
+
+
 def _list_dependency_files() -> dict[str, Path]:
     """Return the files of our dependencies that we use, by their names in the archive."""
-    is_numpy_lazy = not importlib.metadata.version("numpy").startswith("1.")
     paths = {}
     for distribution in _list_dependencies():
+        is_numpy_lazy = distribution.name == "numpy" and not distribution.version.startswith("1.")
         for path in distribution.files or ():
             if is_numpy_lazy and _LAZY_NUMPY_PATH.match(str(path)):
                 continue
@@ -169,7 +245,7 @@ def _list_dependencies() -> list[importlib.metadata.Distribution]:
 
 def _find_libraries(paths: Mapping[str, Path]) -> tuple[dict[str, Path], list[Path]]:
     """Return the further libraries that `paths` need, and the directories that they name."""
-    binaries = [paths["libexec/python"], *(path for path in paths.values() if path.suffix == ".so")]
+    binaries = [path for name, path in paths.items() if name.endswith((".so", "libexec/python"))]
     report = subprocess.run(
         ["ldd", *binaries],
         env=os.environ | {"LD_DEBUG": "libs"},
@@ -187,6 +263,12 @@ def _find_libraries(paths: Mapping[str, Path]) -> tuple[dict[str, Path], list[Pa
             libraries[f"{directory}/{path.name}"] = Path(line)
     searched = re.findall(r"search path=(.*)\t\t\(R(?:UN)?PATH from", report.stderr)
     return libraries, [Path(entry) for entry in ":".join(searched).split(":")]
+
+
+def _list_prefixes(libraries: Mapping[str, Path], search_path: Iterable[Path]) -> list[Path]:
+    """Return the directories of this machine that may be compiled into a copy."""
+    library_prefixes = (path.parent.parent for path in libraries.values())
+    return [Path(sys.base_prefix), Path(sys.prefix), *library_prefixes, *search_path]
 
 
 def _disable_prefixes(files: dict[str, bytes], prefixes: Iterable[Path]) -> None:
@@ -227,7 +309,27 @@ def _walk(root: Path, directory: str) -> Iterator[str]:
 
 def _read_files(paths: Mapping[str, Path]) -> dict[str, bytes]:
     # Distributions remove some files that the metadata lists, or that symlinks point to.
-    return {name: path.read_bytes() for name, path in paths.items() if path.is_file()}
+    return {name: _strip(path.read_bytes()) for name, path in paths.items() if path.is_file()}
+
+
+def _strip(data: bytes) -> bytes:
+    """Cut off the symbols and debug data of a 64-bit ELF file. Other data is returned as it is.
+
+    The loader reads only segments, and these sections follow the last one.
+    """
+    if not data.startswith(_ELF64_MAGIC):
+        return data
+    table_start, entry_bytes, count = _ELF_HEADER.unpack_from(data)
+    if not count:  # An object file has only sections.
+        return data
+    end = table_end = table_start + count * entry_bytes
+    for position in range(table_start, table_end, entry_bytes):
+        offset, size = _ELF_SEGMENT.unpack_from(data, position)
+        end = max(end, offset + size)
+    header = bytearray(data[: _ELF_HEADER.size])
+    header[40:48] = bytes(8)  # e_shoff
+    header[60:64] = bytes(4)  # e_shnum and e_shstrndx
+    return bytes(header) + data[_ELF_HEADER.size : end]
 
 
 def _pack(files: Mapping[str, bytes]) -> bytes:

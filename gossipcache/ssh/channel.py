@@ -14,6 +14,7 @@ import time
 from collections import deque
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from importlib.util import find_spec
 from typing import TypeVar
 
 from gossipcache.errors import Interrupted, ProtocolError
@@ -42,7 +43,7 @@ class SenderChannel:
         self._inbox_changed = threading.Condition()
         self._send_lock = threading.Lock()
         self._exit_lock = threading.Lock()
-        self.send(messages.Hello())
+        self.send(messages.Hello(has_numpy=find_spec("numpy") is not None))
         threading.Thread(target=self._read_messages, daemon=True).start()
         threading.Thread(target=self._send_heartbeats, daemon=True).start()
 

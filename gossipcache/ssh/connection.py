@@ -13,6 +13,7 @@ import subprocess
 from collections import deque
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager, suppress
+from functools import partial
 from typing import IO, TypeVar
 
 import trio
@@ -64,7 +65,7 @@ async def open_connection(
 ) -> AsyncIterator[HostConnection]:
     """Run `gossipcache remote` on `host` for the block, or else a `script` with its arguments."""
     if script:
-        process = await trio.to_thread.run_sync(launcher.start_script, host, *script)
+        process = await trio.to_thread.run_sync(partial(launcher.start_script, host, *script))
     else:
         process = await trio.to_thread.run_sync(launcher.log_in, host)
     connection = HostConnection(host, process, max_message_bytes)

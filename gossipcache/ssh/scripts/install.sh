@@ -1,24 +1,27 @@
 # shellcheck shell=sh
 # Install the archive on stdin, and remove old copies. The end of stdin cancels the installation.
 #
-# Arguments: the copy (see environment.sh), the size of the archive in bytes, and the architecture
-# that it needs or nothing.
+# Arguments: the copy (see environment.sh), the kind of archive (see install.py), and the
+# architecture that it needs or nothing. The first line of stdin is the archive's size in bytes.
 set -e
 . ./environment.sh
-size=$1
+kind=$1
 architecture=$2
 builds=${build%/*}
 
 # This exit status tells install.py that another kind of archive may work.
 unusable=102
 
-# Argument: a copy. The imports also compile what the first command needs, so we use two cores.
+# These load the native libraries, which are what may fail on another machine.
+modules=gossipcache.sending.host.receiver,gossipcache.system.zstandard
+modules=$modules,gossipcache.protocol.signing,ssl,cryptography.x509
+if [ "$kind" != runtime ]; then
+    modules=$modules,numpy,gossipcache.daemon.process
+fi
+
+# Argument: a copy.
 can_start() {
-    "$1/bin/python" -I -c "import numpy, gossipcache.sending.host.receiver" &
-    other=$!
-    "$1/bin/python" -I -c "import gossipcache.daemon.process"
-    result=$?
-    wait $other && [ $result = 0 ]
+    "$1/bin/python" -I -c "import $modules"
 }
 
 is_intact() {
@@ -29,6 +32,19 @@ is_intact() {
 list_users() {
     # shellcheck disable=SC2010
     ls -l "$builds" | grep -F -- "-> ${1##*/}"
+}
+
+# Moves the files of the draft into the copy, unless a host that shares it has been faster.
+add_numpy() {
+    # The package itself comes last, because its presence says that the rest is there.
+    for entry in lib/* libc/* packages/numpy?* packages/numpy; do
+        if [ -e "$entry" ]; then
+            mv -T "$entry" "$build/$entry" || [ -e "$build/$entry" ] || return
+        fi
+    done
+    can_start "$build" && return
+    mv "$build/packages/numpy" "$draft"
+    false
 }
 
 if [ "$architecture" ] && [ "$architecture" != "$(uname -m)" ]; then
@@ -42,6 +58,7 @@ if is_intact 2>/dev/null; then
     exit
 fi
 
+read -r size
 draft=$(mktemp -d "$builds/draft-XXXXXX")
 # A copy is private, because Python later adds bytecode to it under the user's umask.
 mkdir -m 700 "$draft/new"
@@ -58,7 +75,11 @@ fi
 # The end of stdin now means that the sender is gone.
 exec 3<&0 </dev/null
 { cat; kill 0; } <&3 >/dev/null 2>&1 &
-if [ -f setup ]; then
+if [ "$kind" = numpy ]; then
+    add_numpy || exit $unusable
+    exit
+fi
+if [ "$kind" = source ]; then
     sh setup >&2 || exit $unusable
 fi
 can_start "$draft/new" || exit $unusable
