@@ -64,6 +64,7 @@ def test_output_keeps_old_version_when_new_one_does_not_fit(
 
     before = describe(old_model)
     monkeypatch.setattr(StagedOutput, "create_file", fill_disk)
+    monkeypatch.setattr(StagedOutput, "write_file", fill_disk)
     with open_output(old_model) as output:
         output.take_inventory()
         output.apply_plan(NEEDS_FILE)
