@@ -13,6 +13,7 @@ from contextlib import closing, suppress
 from itertools import accumulate
 from pathlib import PurePath
 
+from gossipcache.files.stat_cache import FileStamp
 from gossipcache.protocol.blob import LARGE_FILE_BYTES, LEAF_BYTES, MAX_SEGMENTS
 from gossipcache.system.disk import OsDisk, read_with_stat
 from gossipcache.system.filesystem import DiskFile, FileStat, OpenMode, ReadOnlyFile
@@ -37,7 +38,7 @@ class ExternalFile(ReadOnlyFile):
 
     def __init__(
         self,
-        files: Iterable[tuple[str, FileStat]],
+        files: Iterable[tuple[str, FileStat | FileStamp]],
         errors: dict[str, OSError] | None = None,
     ) -> None:
         self._files = list(files)
@@ -104,7 +105,7 @@ class ExternalFile(ReadOnlyFile):
 
 
 def read_version(
-    path: str, expected: FileStat, offset: int, count: int, errors: dict[str, OSError]
+    path: str, expected: FileStat | FileStamp, offset: int, count: int, errors: dict[str, OSError]
 ) -> bytes | None:
     """Read a range of the file that `expected` describes, or return None if that is impossible.
 
@@ -126,7 +127,7 @@ def read_version(
     return data
 
 
-def is_same_version(found: FileStat | None, expected: FileStat) -> bool:
+def is_same_version(found: FileStat | None, expected: FileStat | FileStamp) -> bool:
     """Return whether a file has been neither written to nor replaced."""
     return (
         found is not None
