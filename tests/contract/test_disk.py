@@ -388,6 +388,16 @@ def test_list_dir_returns_sorted_names(disk: Disk, home: PurePath) -> None:
         disk.list_dir(home / "none")
 
 
+def test_write_new_creates_complete_file(disk: Disk, home: PurePath) -> None:
+    with closing(disk.open_dir(home)) as directory:
+        written = directory.write_new("a", 0o666, b"content", 10**9)
+        assert written == directory.stat("a")
+        assert (written.size, written.mode, written.mtime_ns) == (7, 0o666, 10**9)
+        with pytest.raises(FileExistsError):
+            directory.write_new("a", 0o666, b"", None)
+    disk.sync_file_system(home / "a")
+
+
 def test_sync_all_accepts_files_and_directories(disk: Disk, home: PurePath) -> None:
     put(disk, home / "a", b"1")
     put(disk, home / "b", b"2")

@@ -11,6 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from pathlib import Path, PurePath
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from blake3 import blake3
@@ -24,12 +25,12 @@ from gossipcache.model.path_filter import ALL_PATHS
 from gossipcache.protocol.listing import FileEntry, build_listing, encode_listing
 from gossipcache.sending.digest_cache import locate_digest_cache
 from gossipcache.sending.host import output as output_module
-from gossipcache.sending.host.output import Output
+from gossipcache.sending.host.output import MIN_LISTED_FILES, Output
 from gossipcache.sending.sender.plan import MAX_SHORT_STREAM_BYTES
 from gossipcache.ssh.messages import Compare, PartFile, Prepare
 from gossipcache.system.disk import OsDisk
 from gossipcache.system.filesystem import BytesFile
-from tests.fakes.hosts import FakeHosts, count_changes, describe, once_in_state
+from tests.fakes.hosts import FakeHosts, count_changes, create_files, describe, once_in_state
 
 DATA = b"new"
 LISTING = encode_listing(
@@ -198,3 +199,42 @@ def test_host_that_cannot_lock_fails_only_when_it_has_something_to_change(
     (model / "sub/config").write_text("two")
     with pytest.raises(GossipcacheError):
         send(model, "a:data", rsh=hosts.rsh)
+
+
+@pytest.fixture
+def known_tree(hosts: FakeHosts) -> tuple[Path, bytes]:
+    """Return a directory of many files whose digests the host has saved, and its listing."""
+    model = create_files(hosts.a / "model", MIN_LISTED_FILES + 1, len(DATA))
+    paths = (b"model/" + name for name in os.listdir(bytes(model)))
+    entries = (FileEntry(path, len(DATA), False, bytes(32)) for path in paths)
+    listing = encode_listing(build_listing(entries))
+    with open_output(model, listing) as output:
+        output.take_inventory()
+    return model, listing
+
+
+def test_output_updates_known_file_and_stats_each_other_once(
+    known_tree: tuple[Path, bytes], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    model, _ = known_tree
+    stat = Mock(wraps=os.stat)
+    monkeypatch.setattr(os, "stat", stat)
+    with open_output(*known_tree) as output:
+        _, *kept = output.take_inventory().digests
+        output.apply_plan(replace(NEEDS_FILE, kept=tuple(kept)))
+        output.stage_part(BytesFile(DATA), [PartFile(0, 0, blake3(DATA).digest())])
+        done = output.commit()
+    assert (done.added, done.updated, done.deleted) == (0, 1, 0)
+    assert (model / "00").read_bytes() == DATA
+    assert [call.args[0] for call in stat.call_args_list].count("01") == 1
+
+
+def test_output_fails_when_known_file_is_replaced_meanwhile(known_tree: tuple[Path, bytes]) -> None:
+    model, _ = known_tree
+    with open_output(*known_tree) as output:
+        kept = tuple(output.take_inventory().digests)
+        output.apply_plan(replace(NEEDS_FILE, kept=kept, needed=()))
+        (model / "rival").write_bytes(DATA)
+        (model / "rival").replace(model / "01")
+        with pytest.raises(Conflict):
+            output.commit()
