@@ -12,11 +12,12 @@ import trio
 
 from gossipcache import send
 from gossipcache.errors import Conflict, PartialFailure, SourceChanged, make_source_changed_error
-from gossipcache.files import known_files
 from gossipcache.files.scan import ScannedTree, scan_tree
 from gossipcache.model.path_filter import ALL_PATHS
+from gossipcache.sending import external_file
 from gossipcache.sending.sender import source
 from gossipcache.ssh.messages import Inventory
+from gossipcache.system.disk import read_with_stat
 from tests.fakes.hosts import (
     MIB,
     FakeHosts,
@@ -160,10 +161,10 @@ def test_sender_reads_unchanged_file_only_with_checksum(
     hosts: FakeHosts, model: Path, checksum: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     send(model, "a:data", rsh=hosts.rsh)
-    hash_range = Mock(wraps=known_files.hash_range)
-    monkeypatch.setattr(source, "hash_range", hash_range)
+    read = Mock(wraps=read_with_stat)
+    monkeypatch.setattr(external_file, "read_with_stat", read)
     send(model, "a:data", rsh=hosts.rsh, checksum=checksum)
-    assert hash_range.call_count == (3 if checksum else 0)
+    assert len({call.args[0] for call in read.call_args_list}) == (3 if checksum else 0)
 
 
 def test_source_sends_file_for_which_host_has_no_digest(hosts: FakeHosts, model: Path) -> None:
@@ -202,10 +203,10 @@ async def test_source_has_no_digest_for_file_that_is_edited_while_it_is_hashed(
     os.utime(path, (1, 1))  # The edit may come within the same tick of the clock.
     found = source.Source([str(path)], ALL_PATHS, follow_links=False, times=False, checksum=True)
 
-    def edit_and_hash(*args: Any) -> bytes:
+    def edit_and_read(*args: Any) -> object:
         path.write_bytes(b"new")
-        return known_files.hash_range(*args)
+        return read_with_stat(*args)
 
-    monkeypatch.setattr(source, "hash_range", edit_and_hash)
+    monkeypatch.setattr(external_file, "read_with_stat", edit_and_read)
     with pytest.raises(SourceChanged):
         await trio.to_thread.run_sync(found.hash_files, [0])
