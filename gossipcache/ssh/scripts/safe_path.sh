@@ -3,6 +3,8 @@
 # The caller has turned off globbing with `set -f`.
 
 uid=$(PATH=/usr/bin:/bin:$PATH id -u)
+newline='
+'
 
 # Arguments: user id, group id.
 # Many systems give each user a group of the same name, and a umask of 002.
@@ -26,7 +28,7 @@ is_safe_entry() {
     esac
 }
 
-# Arguments: paths. A name with a newline only adds lines that have to pass too.
+# Arguments: paths without newlines.
 are_safe_entries() {
     # If `ls` fails, the empty line is unsafe.
     { ls -ldn "$@" || echo; } | (
@@ -38,49 +40,64 @@ are_safe_entries() {
     )
 }
 
-# Argument: a path. Prints its first unsafe component, or that of a symlink's target, to stderr.
+# Argument: an absolute path. Adds its components to the lines of $entries, and those of the targets
+# of its symlinks. Fails for a name that no line can hold.
+collect_entries() {
+    case $1 in
+        *"$newline"*) echo "$1" >&2 && return 1 ;;
+    esac
+    while [ "$1" ]; do
+        case $entries in
+            *"$newline$1$newline"*) return 0 ;;
+        esac
+        entries=$entries$1$newline
+        if [ -L "$1" ] && [ -e "$1" ]; then
+            target=$(readlink "$1")
+            case $target in
+                /*) collect_entries "$target" || return ;;
+                *) collect_entries "${1%/*}/$target" || return ;;
+            esac
+        fi
+        set -- "${1%/*}"
+    done
+}
+
+# Arguments: paths. Prints the first unsafe component of one, or of a symlink's target, to stderr.
 is_safe_path() (
     PATH=/usr/bin:/bin:$PATH
-    case $1 in
-        /*) entry=$1 ;;
-        *) entry=$PWD/$1 ;;
-    esac
+    entries=$newline
+    for path; do
+        case $path in
+            /*) collect_entries "$path" || exit ;;
+            *) collect_entries "$PWD/$path" || exit ;;
+        esac
+    done
+    lines=$entries
     set --
-    while [ "$entry" ]; do
-        set -- "$@" "$entry"
-        entry=${entry%/*}
+    while lines=${lines#*"$newline"} && [ "$lines" ]; do
+        set -- "$@" "${lines%%"$newline"*}"
     done
     # Every login waits for this, so we check them one by one only to name the culprit.
-    if ! are_safe_entries "$@" 2>/dev/null; then
-        for entry; do
-            are_safe_entries "$entry" || break
-        done
-        echo "$entry" >&2
-        exit 1
-    fi
+    are_safe_entries "$@" 2>/dev/null && exit
     for entry; do
-        if [ -L "$entry" ] && [ -e "$entry" ]; then
-            target=$(readlink "$entry")
-            case $target in
-                /*) ;;
-                *) target=${entry%/*}/$target ;;
-            esac
-            is_safe_path "$target" || exit
-        fi
+        are_safe_entries "$entry" || break
     done
+    echo "$entry" >&2
+    exit 1
 )
 
 # Argument: the path of an executable.
 # A script runs what its first line names. That may be `env python3`, or a shell that starts the
 # virtualenv's Python.
 is_safe_program() {
-    is_safe_path "$1" || return
     shebang=$(sed -n '1s/^#.//p;q' "$1" 2>/dev/null)
-    for word in $shebang "$(command -v "${1%/*}/python")"; do
+    [ -x "${1%/*}/python" ] && set -- "$1" "${1%/*}/python"
+    for word in $shebang; do
         case $word in
             /*) ;;
             *) word=$(command -v -- "$word") || continue ;;
         esac
-        is_safe_path "$word" || return
+        set -- "$@" "$word"
     done
+    is_safe_path "$@"
 }
