@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
 from gossipcache.client.api import ControlClient
-from gossipcache.client.http import warning_handler
+from gossipcache.client.warnings import warning_handler
 from gossipcache.errors import (
     GossipcacheError,
     HomeInUse,

@@ -24,8 +24,8 @@ from msgspec.structs import replace
 
 from gossipcache.client.cache import Cache
 from gossipcache.client.file import EntryWriter
-from gossipcache.client.http import warning_handler
 from gossipcache.client.prefix_delete import require_complete
+from gossipcache.client.warnings import warning_handler
 from gossipcache.errors import Conflict, EntryNotFound, NoSpace, NotPermitted
 from gossipcache.model.ids import normalize_cid
 from gossipcache.model.results import ClusterEntry, ImportResult, StatResult

@@ -14,13 +14,13 @@ import select
 import socket
 import stat
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from contextvars import ContextVar
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple, TypeAlias
 from weakref import finalize
 
+from gossipcache.client.warnings import warning_handler
 from gossipcache.errors import NotPermitted, SourceChanged
 from gossipcache.home.directory import SYSTEM_SOCKET, Home, short_socket_path
 from gossipcache.model.warnings import WARNING_HEADER
@@ -326,16 +326,6 @@ class _FdReceivingReader(io.RawIOBase):
         count, ancillary, _, _ = self._socket.recvmsg_into([buffer], ancillary_bytes, flags)
         self._fds += unpack_fds(ancillary)
         return count
-
-
-def _log_warning(message: str) -> None:
-    import logging  # The command line has its own handler, and must start quickly.
-
-    logging.getLogger("gossipcache").warning("%s", message)
-
-
-warning_handler: ContextVar[Callable[[str], None]] = ContextVar("warnings", default=_log_warning)
-"""Receives the warning in the header of a response, such as that of a stale read."""
 
 
 class HttpResponse:

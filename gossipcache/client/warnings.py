@@ -1,0 +1,16 @@
+"""Deliver the warnings of a node to whoever has made the request."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextvars import ContextVar
+
+
+def _log_warning(message: str) -> None:
+    import logging  # The command line has its own handler, and must start quickly.
+
+    logging.getLogger("gossipcache").warning("%s", message)
+
+
+warning_handler: ContextVar[Callable[[str], None]] = ContextVar("warnings", default=_log_warning)
+"""Receives the warning in the header of a response, such as that of a stale read."""
