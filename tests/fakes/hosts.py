@@ -57,8 +57,8 @@ def hosts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> FakeHosts:
 def route(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> str:
     """Run a test with a single host once for each way to move content."""
     if request.param == "swarm":
-        monkeypatch.setattr("gossipcache.sending.sender.plan.MAX_STREAM_BYTES", 0)
-        monkeypatch.setattr("gossipcache.sending.sender.plan.MAX_SHORT_STREAM_BYTES", 0)
+        for limit in ("MAX_STREAM_BYTES", "MIN_SWARM_FILE_BYTES", "MAX_SHORT_STREAM_BYTES"):
+            monkeypatch.setattr(f"gossipcache.sending.sender.plan.{limit}", 0)
     return str(request.param)
 
 

@@ -9,8 +9,13 @@ from gossipcache.protocol.blob import LARGE_FILE_BYTES
 from gossipcache.sending.sender.source import MEDIUM_FILE_BYTES, Source
 from gossipcache.ssh.messages import Inventory, Prepare
 
-MAX_STREAM_BYTES = 2 * 2**30
-"""The limit on the stream to a single host. Beyond it, nodes save more CPU time than they cost."""
+MAX_STREAM_BYTES = 256 * 2**20
+"""The limit on the stream to a single host.
+
+Nodes take a second to start, but ssh's default cipher costs twice as much CPU time as theirs.
+"""
+MIN_SWARM_FILE_BYTES = 16 * 2**10
+"""Each file costs the swarm as much extra time as this much content costs the stream."""
 MAX_SHORT_STREAM_BYTES = 4 * 2**20
 """The limit on the streams to several hosts together. A short stream is not worth resuming."""
 MAX_SMALL_PACK_BYTES = 2 * LARGE_FILE_BYTES
@@ -30,7 +35,7 @@ class StreamPolicy:
 
     def select_files(self, source: Source, needed: Sequence[int], host: Inventory) -> Sequence[int]:
         """Return those of the `needed` files that should be streamed to a `host`."""
-        if self._prefers_stream(source.measure(needed), host):
+        if self._prefers_stream(len(needed), source.measure(needed), host):
             return needed
         # Each stream has a limit of its own, so together they must take at most a second of it.
         max_bytes = min(MAX_SHORT_STREAM_BYTES, self.upload_rate or MAX_SHORT_STREAM_BYTES)
@@ -40,12 +45,13 @@ class StreamPolicy:
                 break
         return selected
 
-    def _prefers_stream(self, size_bytes: int, host: Inventory) -> bool:
+    def _prefers_stream(self, file_count: int, size_bytes: int, host: Inventory) -> bool:
         # Neither way can resume what the other has left.
         if host.has_parts or not self.is_encrypted:
             return False
         if self.host_count == 1:
-            return size_bytes <= MAX_STREAM_BYTES or host.streamed_bytes > 0
+            max_bytes = MAX_STREAM_BYTES + file_count * MIN_SWARM_FILE_BYTES
+            return size_bytes <= max_bytes or host.streamed_bytes > 0
         return not self.upload_rate and 2 * host.streamed_bytes > size_bytes
 
 
