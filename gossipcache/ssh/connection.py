@@ -62,12 +62,14 @@ async def open_connection(
     host: str,
     script: Sequence[str] = (),
     max_message_bytes: int = messages.MAX_FIXED_MESSAGE_BYTES,
+    *,
+    is_source: bool = False,
 ) -> AsyncIterator[HostConnection]:
     """Run `gossipcache remote` on `host` for the block, or else a `script` with its arguments."""
     if script:
         process = await trio.to_thread.run_sync(partial(launcher.start_script, host, *script))
     else:
-        process = await trio.to_thread.run_sync(launcher.log_in, host)
+        process = await trio.to_thread.run_sync(partial(launcher.log_in, host, is_source=is_source))
     connection = HostConnection(host, process, max_message_bytes)
     try:
         async with trio.open_nursery() as nursery:
@@ -80,7 +82,9 @@ async def open_connection(
     finally:
         with trio.CancelScope(shield=True):
             await connection.aclose()
-            await trio.to_thread.run_sync(launcher.cancel_tunnel, host)
+            await trio.to_thread.run_sync(
+                partial(launcher.cancel_tunnel, host, is_source=is_source)
+            )
 
 
 def _adopt_pipe(pipe: IO[bytes] | None) -> trio.lowlevel.FdStream:

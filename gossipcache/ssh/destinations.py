@@ -19,6 +19,8 @@ _DESTINATION_PATTERN = r"(?P<host>([^:/\[]|\[[^\]]*\])*):(?P<directory>.*)"
 _RANGE_PATTERN = r"\[(\d{1,9}(-\d{1,9})?(,\d{1,9}(-\d{1,9})?)*)\]"
 """The hostlist syntax of Slurm and pdsh, as in `gpu[01-04,7]`."""
 MAX_HOSTS_PER_RANGE = 10_000
+THIS_MACHINE = "(here)"
+"""The host that is reached without a login. It is not a valid name, so no user can type it."""
 
 
 class Destination(NamedTuple):

@@ -26,8 +26,8 @@ def logins(monkeypatch: pytest.MonkeyPatch) -> list[subprocess.Popen[bytes]]:
     processes = []
     start_script = Launcher.start_script
 
-    def record(*arguments: Any) -> subprocess.Popen[bytes]:
-        processes.append(start_script(*arguments))
+    def record(*arguments: Any, **options: Any) -> subprocess.Popen[bytes]:
+        processes.append(start_script(*arguments, **options))
         return processes[-1]
 
     monkeypatch.setattr(Launcher, "start_script", record)
