@@ -74,6 +74,8 @@ REVERSE_DIAL_DELAY_S = 0.5
 """How long the direct dials run alone before we also request a reverse dial."""
 LOOPBACK_DIAL_DELAY_S = 0.2
 """How much longer to wait for a node's other addresses before we dial it through a tunnel."""
+TUNNEL_DIAL_DELAY_S = 1.0
+"""How long a node may take to open a piece channel to us before we use a tunnel."""
 ALTERNATE_DIAL_TIMEOUT_S = 1.0
 """How long to wait for a node's other addresses after its first one has refused us."""
 REVERSE_DIAL_REQUEST_TIMEOUT_S = 1.0
@@ -438,13 +440,23 @@ class ConnectionManager:
                     self._ranking.record_failure(node, earlier.address)
             nursery.cancel_scope.cancel()
 
+        async def wait_before_loopback() -> None:
+            # A tunnel connects at once, so it could win while a busy machine is still
+            # connecting to a better address.
+            await _wait_for_attempts(attempts, LOOPBACK_DIAL_DELAY_S)
+            is_tunnel = not all(address.is_loopback for address in addresses)
+            # A tunnel may pass through a laptop, so data takes it last.
+            if by_speed and is_tunnel and reverse_dial is not None:
+                with trio.move_on_after(TUNNEL_DIAL_DELAY_S), suppress(GossipcacheError):
+                    results.append(await reverse_dial())
+                    nursery.cancel_scope.cancel()
+                await trio.lowlevel.checkpoint()
+
         ranked = self._ranking.sort(node, addresses, trio.current_time(), by_speed=by_speed)
         async with trio.open_nursery() as nursery:
             for address in ranked:
                 if address.is_loopback:
-                    # A tunnel connects at once, so it could win while a busy machine is still
-                    # connecting to a better address.
-                    await _wait_for_attempts(attempts, LOOPBACK_DIAL_DELAY_S)
+                    await wait_before_loopback()
                 if attempts:  # The previous address has failed, and may be a third party's.
                     self._dial_limiter.charge(node, 1, trio.current_time())
                 attempt = _DialAttempt(address)
