@@ -41,6 +41,8 @@ _HOST_MODULES = (
     "gossipcache.cli.remote",
     "gossipcache.sending.host.receiver",
     "gossipcache.sending.host.download",
+    "gossipcache.sending.host.source",
+    "gossipcache.sending.sender.cluster",
     "gossipcache.system.zstandard",
 )
 """What a host of `send` imports."""

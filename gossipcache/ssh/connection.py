@@ -5,6 +5,7 @@ A host is not trusted: whatever it prints is parsed within bounds, and is never 
 
 from __future__ import annotations
 
+import fcntl
 import logging
 import math
 import os
@@ -104,6 +105,7 @@ class HostConnection:
         self._stderr = _adopt_pipe(process.stderr)
         self._send_lock = trio.Lock()
         self._paced_until = -math.inf
+        self._read_bytes = _SEND_CHUNK_BYTES
         self._parser = messages.MessageParser(max_message_bytes)
         self._inbox: deque[Message] = deque()
         self._has_answered = trio.Event()
@@ -117,13 +119,14 @@ class HostConnection:
         self._log_message("sending", message)
         await self.upload(messages.encode_message(message))
 
-    async def send_frame(self, frame: Buffer, rate: int | None = None) -> None:
-        """Send an encoded message, at most at `rate` bytes per second.
+    async def send_without_timeout(self, message: Message, rate: int | None) -> None:
+        """Send a message, at most at `rate` bytes per second.
 
         A busy host may hold us up for any time. So another task must be receiving, to notice if
         the host is lost.
         """
-        view = memoryview(frame)
+        self._log_message("sending", message)
+        view = memoryview(messages.encode_message(message))
         step = len(view) if rate is None else max(1, int(rate * _PACING_INTERVAL_S))
         async with self._send_lock:
             for start in range(0, len(view), step):
@@ -134,6 +137,16 @@ class HostConnection:
                     await trio.sleep_until(self._paced_until)
                 with suppress(trio.BrokenResourceError):
                     await self._stdin.send_all(part)
+
+    def limit_messages(self, max_bytes: int) -> None:
+        self._parser.max_message_bytes = max_bytes
+
+    def widen_pipes(self) -> None:
+        """Let whole blocks pass in one call. The kernel allows a user only so many wide pipes."""
+        self._read_bytes = messages.BLOCK_BYTES
+        for pipe in (self._stdin, self._stdout):
+            with suppress(OSError):
+                fcntl.fcntl(pipe.fileno(), fcntl.F_SETPIPE_SZ, messages.BLOCK_BYTES)
 
     def _log_message(self, verb: str, message: Message) -> None:
         # Only the type is logged, because some messages carry credentials.
@@ -204,7 +217,7 @@ class HostConnection:
         timeout_s = self._get_timeout_s()
         with trio.move_on_after(timeout_s) as scope:
             while not self._inbox:
-                data = await self._stdout.receive_some()
+                data = await self._stdout.receive_some(self._read_bytes)
                 if not data:
                     raise await self._explain_exit()
                 self._inbox += (message for message, _ in self._parser.feed(bytes(data)))

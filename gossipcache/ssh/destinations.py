@@ -30,8 +30,39 @@ class Destination(NamedTuple):
     directory: str
 
 
-def parse_destinations(targets: Sequence[str], hosts: Sequence[str]) -> list[Destination]:
+def parse_sources(paths: Sequence[str]) -> tuple[str | None, list[str]]:
+    """Return the host that has `paths`, or None for this machine, and the paths there.
+
+    A path that exists here is local, whatever colons it has. Raises `UsageError`.
+    """
+    parsed = (parse_remote_path(path) for path in paths if not os.path.lexists(path))
+    remotes = list(filter(None, parsed))
+    if not remotes:
+        return None, list(paths)
+    hosts = expand_hosts(remote.host for remote in remotes)
+    if len(hosts) > 1 or len(remotes) < len(paths):
+        raise UsageError(
+            "cannot send: the paths are on several machines",
+            "name the destination with `to`, and send from one machine at a time",
+        )
+    remote_paths = [remote.directory.rstrip("/") for remote in remotes]
+    for path in remote_paths:
+        # We must know NAME without asking the source, which could otherwise choose `.ssh`.
+        is_home = path.startswith("~") and "/" not in path
+        if is_home or os.path.basename(path) in ("", os.curdir, os.pardir):
+            raise UsageError(
+                f"cannot send {hosts[0]}:{path}: it does not end with a name",
+                "name a file or directory, as in HOST:checkpoints",
+            )
+    return hosts[0], remote_paths
+
+
+def parse_destinations(
+    targets: Sequence[str], hosts: Sequence[str], *, is_pull: bool = False
+) -> list[Destination]:
     """Combine `targets`, which are either `HOST:DIR` or a `DIR` for each of `hosts`.
+
+    With `is_pull`, there are no `hosts`, and a `DIR` is on this machine.
 
     Raises:
         UsageError: A host name is invalid, or hosts or directories are missing.
@@ -48,9 +79,14 @@ def parse_destinations(targets: Sequence[str], hosts: Sequence[str]) -> list[Des
         destinations += (remote._replace(host=host) for host in expand_hosts([remote.host]))
     if hosts and not directories:
         raise UsageError("cannot send: the hosts need a directory", "add `to` DIR")
+    if not targets and is_pull:
+        raise UsageError("cannot send: no destination is named", "add `to` . to fetch it to here")
     if not targets:
         raise UsageError("cannot send: no host is named", "add `to` HOST:DIR")
-    if directories and not hosts:
+    if is_pull:
+        paths = (Path(os.path.expanduser(directory)).absolute() for directory in directories)
+        destinations += (Destination(THIS_MACHINE, str(path)) for path in paths)
+    elif directories and not hosts:
         raise UsageError("cannot send: no host is named", "add `hosts` A,B, or use `to` HOST:DIR")
     for directory in directories:
         destinations += (Destination(host, directory) for host in expand_hosts(hosts))

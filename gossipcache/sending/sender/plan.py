@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Sequence
-from dataclasses import dataclass
 
 from gossipcache.protocol.blob import LARGE_FILE_BYTES
 from gossipcache.sending.sender.source import MEDIUM_FILE_BYTES, Source
-from gossipcache.ssh.messages import Inventory, Prepare
+from gossipcache.ssh.messages import Feed, FeedOptions, Inventory, Prepare
 
 MAX_STREAM_BYTES = 256 * 2**20
 """The limit on the stream to a single host.
@@ -24,48 +24,15 @@ STORE_BYTES = 2 * 2**20
 """What a host's temporary node needs besides the parts, mostly for its index."""
 
 
-@dataclass(frozen=True, slots=True)
-class StreamPolicy:
-    """What decides how much a host gets in its stream."""
+def plan_transfer(source: Source, request: Feed, options: FeedOptions) -> Prepare:
+    """Decide what becomes of each file in a host's directory. Call this in a Trio thread.
 
-    host_count: int
-    upload_rate: int | None
-    is_encrypted: bool
-    """False with srun."""
-
-    def select_files(self, source: Source, needed: Sequence[int], host: Inventory) -> Sequence[int]:
-        """Return those of the `needed` files that should be streamed to a `host`."""
-        if self._prefers_stream(len(needed), source.measure(needed), host):
-            return needed
-        # Each stream has a limit of its own, so together they must take at most a second of it.
-        max_bytes = min(MAX_SHORT_STREAM_BYTES, self.upload_rate or MAX_SHORT_STREAM_BYTES)
-        for size_limit in (LARGE_FILE_BYTES, MEDIUM_FILE_BYTES, 1):
-            selected = [position for position in needed if source.get_size(position) < size_limit]
-            if source.measure(selected) <= max_bytes // self.host_count:
-                break
-        return selected
-
-    def _prefers_stream(self, file_count: int, size_bytes: int, host: Inventory) -> bool:
-        # Neither way can resume what the other has left.
-        if host.has_parts or not self.is_encrypted:
-            return False
-        if self.host_count == 1:
-            max_bytes = MAX_STREAM_BYTES + file_count * MIN_SWARM_FILE_BYTES
-            return size_bytes <= max_bytes or host.streamed_bytes > 0
-        return not self.upload_rate and 2 * host.streamed_bytes > size_bytes
-
-
-def plan_transfer(
-    source: Source, host: Inventory, directory: str, policy: StreamPolicy, *, may_remove: bool
-) -> Prepare:
-    """Decide what becomes of each file in a `host`'s `directory`. Call this in a Trio thread.
-
-    `may_remove` says that the host may remove its old files if it is short of space.
     Raises `Conflict` if the output overlaps the source.
     """
+    host, directory = request.inventory, os.fsdecode(request.directory)
     own_names = source.find_own_outputs(host, directory)
     kept, differing = source.compare(host, own_names)
-    streamed = () if host.is_preview else policy.select_files(source, differing, host)
+    streamed = () if host.is_preview else _select_streamed(source, differing, request, options)
     needs_node = len(streamed) < len(differing)
     file_bytes, pack_bytes = source.measure_disk_bytes(differing)
     extra_bytes = pack_bytes + (STORE_BYTES if needs_node else 0)
@@ -74,7 +41,7 @@ def plan_transfer(
         extra_bytes = STORE_BYTES + min(pack_bytes, MAX_SMALL_PACK_BYTES) if needs_node else 0
         if needs_node:
             streamed = ()  # The host may make room only once it has all offers.
-    if is_short and may_remove and not needs_node:
+    if is_short and options.remove_first and not needs_node:
         lost = [position for position in differing if source.find_digest(position) is None]
     else:  # The stream finds out by itself, which saves opening each small file twice.
         unchecked = {at for at in streamed if source.get_size(at) < MEDIUM_FILE_BYTES}
@@ -91,6 +58,33 @@ def plan_transfer(
         is_resumable=source.measure(streamed) > MAX_SHORT_STREAM_BYTES,
         is_short_of_space=is_short,
     )
+
+
+def _select_streamed(
+    source: Source, needed: Sequence[int], request: Feed, options: FeedOptions
+) -> Sequence[int]:
+    if request.is_pull or _prefers_stream(source, needed, request.inventory, options):
+        return needed
+    # Each stream has a limit of its own, so together they must take at most a second of it.
+    max_bytes = min(MAX_SHORT_STREAM_BYTES, options.upload_rate or MAX_SHORT_STREAM_BYTES)
+    for size_limit in (LARGE_FILE_BYTES, MEDIUM_FILE_BYTES, 1):
+        selected = [position for position in needed if source.get_size(position) < size_limit]
+        if source.measure(selected) <= max_bytes // options.host_count:
+            break
+    return selected
+
+
+def _prefers_stream(
+    source: Source, needed: Sequence[int], host: Inventory, options: FeedOptions
+) -> bool:
+    # Neither way can resume what the other has left.
+    if host.has_parts or not options.may_stream_everything:
+        return False
+    size_bytes = source.measure(needed)
+    if options.host_count == 1:
+        max_bytes = MAX_STREAM_BYTES + len(needed) * MIN_SWARM_FILE_BYTES
+        return size_bytes <= max_bytes or host.streamed_bytes > 0
+    return not options.upload_rate and 2 * host.streamed_bytes > size_bytes
 
 
 def _omit(positions: Sequence[int], omitted: Sequence[int]) -> tuple[int, ...]:

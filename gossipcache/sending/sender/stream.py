@@ -18,9 +18,9 @@ from msgspec.structs import replace
 
 from gossipcache.errors import ProtocolError
 from gossipcache.protocol.layout import is_run_boundary
+from gossipcache.sending.sender.link import HostLink
 from gossipcache.sending.sender.source import Source
 from gossipcache.ssh import messages
-from gossipcache.ssh.connection import HostConnection
 from gossipcache.ssh.messages import BLOCK_BYTES, MAX_BATCH_FILES, Batch, Block, Probe
 from gossipcache.system.compression import AdaptiveCompressor
 
@@ -46,51 +46,35 @@ class StreamSender:
 
     Args:
         kept: The position of a file that the host keeps, for each distinct digest.
-        upload_rate: The limit in bytes per second, which counts compressed bytes.
-
-    Attributes:
-        is_finished: Whether the host may report that it is done.
-        sent_bytes: The content that has been sent.
-        wire_bytes: The same after compression.
-        lost: The positions of the files that have changed, or cannot be read.
     """
 
     def __init__(
         self,
         source: Source,
-        connection: HostConnection,
+        link: HostLink,
         positions: Sequence[int],
         kept: Mapping[bytes, int],
-        *,
-        upload_rate: int | None,
-        may_compress: bool,
+        options: messages.FeedOptions,
     ) -> None:
         self._source = source
-        self._connection = connection
+        self._link = link
         self._positions = positions
         self._present = dict(kept)
-        self._upload_rate = upload_rate
-        self._compressor = AdaptiveCompressor() if may_compress else None
+        self._upload_rate = options.upload_rate
+        self._compressor = AdaptiveCompressor() if options.compression else None
         self._meter = _LinkMeter()
         self._reusable = messages.Reusable()
         self._has_reusable = trio.Event()
         self._add_answer, self._answers = trio.open_memory_channel[messages.Found](
             MAX_PROBES_AHEAD + 1
         )
-        self.is_finished = not positions
-        self.sent_bytes = 0
-        self.wire_bytes = 0
-        self.lost: list[int] = []
 
     async def run(self, *, is_resumable: bool) -> None:
         """Send the files. Another task must pass the host's messages to the `on_` methods."""
         if is_resumable:
             await self._has_reusable.wait()
         await trio.to_thread.run_sync(self._send_chunks)
-        for position in self.lost:
-            self._source.record_failure(position)
-        self.is_finished = True
-        await self._connection.send_frame(messages.encode_message(messages.EndOfStream()))
+        await self._link.send(messages.EndOfStream())
 
     def on_reusable(self, reusable: messages.Reusable) -> None:
         self._reusable = reusable
@@ -111,7 +95,7 @@ class StreamSender:
         waiting: deque[_Chunk] = deque()
         for chunk in self._read_chunks():
             if chunk.probe is not None:
-                self._send(chunk.probe)
+                trio.from_thread.run(self._link.send, chunk.probe)
             waiting.append(chunk)
             while waiting and (waiting[0].probe is None or len(waiting) > MAX_PROBES_AHEAD):
                 self._send_chunk(waiting.popleft())
@@ -124,20 +108,14 @@ class StreamSender:
             origin = trio.from_thread.run(self._answers.receive).origin
             if origin is not None:
                 message = replace(message, encoding=origin, data=messages.NO_DATA)
-        self.sent_bytes += len(message.data)
         if message.data and self._compressor is not None:
             rate = self._upload_rate or self._meter.take_sample()
             body = self._compressor.compress(message.data, rate)
             if body is not None:
                 message = replace(message, encoding="compressed", data=memoryview(body))
-        self.wire_bytes += len(message.data)
-        self._send(message)
-
-    def _send(self, message: messages.Message) -> None:
-        frame = messages.encode_message(message)
         started_at = time.monotonic()
-        trio.from_thread.run(self._connection.send_frame, frame, self._upload_rate)
-        self._meter.record(len(frame), time.monotonic() - started_at)
+        trio.from_thread.run(self._link.send, message)
+        self._meter.record(len(message.data), time.monotonic() - started_at)
 
     def _read_chunks(self) -> Iterator[_Chunk]:
         # Large files go first, so that the disk writes them while the host creates the others.
@@ -160,7 +138,7 @@ class StreamSender:
         for offset in range(0, size, BLOCK_BYTES):
             data = self._source.read(position, offset, min(BLOCK_BYTES, size - offset))
             if data is None:
-                self.lost.append(position)
+                self._source.record_failure(position)
                 return
             hasher.update(data)
             digest = b""
@@ -201,7 +179,7 @@ class StreamSender:
         for position in group:
             content = source.read(position, 0, source.get_size(position))
             if content is None:
-                self.lost.append(position)
+                self._source.record_failure(position)
                 continue
             digest = blake3(content).digest()
             source.add_digest(position, digest)

@@ -18,7 +18,7 @@ from blake3 import blake3
 from msgspec.structs import replace
 
 from gossipcache import send
-from gossipcache.errors import Conflict, GossipcacheError, NoSpace
+from gossipcache.errors import Conflict, GossipcacheError, IntegrityError, NoSpace
 from gossipcache.files.atomic_write import StagedOutput
 from gossipcache.files.stat_cache import CLOCK_TICK_NS
 from gossipcache.model.path_filter import ALL_PATHS
@@ -50,11 +50,23 @@ def old_model(hosts: FakeHosts) -> Path:
     return model
 
 
-def open_output(model: Path, encoded: bytes = LISTING) -> closing[Output]:
+def open_output(model: Path, encoded: bytes = LISTING, **fields: Any) -> closing[Output]:
     listing, directory = zlib.compress(encoded), bytes(model.parent)
     return closing(
-        Output(Compare("run", 0, "a", directory, listing, True, False, False, False, ALL_PATHS))
+        Output(
+            Compare(
+                "run", 0, "a", directory, listing, True, False, False, False, ALL_PATHS, **fields
+            )
+        )
     )
+
+
+def test_output_refuses_false_digest_of_remote_source(old_model: Path) -> None:
+    file = PartFile(0, 0, blake3(DATA).digest())
+    with open_output(old_model, has_remote_source=True) as output:
+        output.verify_digests(BytesFile(DATA), [file])
+        with pytest.raises(IntegrityError):
+            output.verify_digests(BytesFile(b"bad"), [file])
 
 
 def test_output_keeps_old_version_when_new_one_does_not_fit(

@@ -1,0 +1,103 @@
+"""Run the feeder of a `send` whose source is on this host. The user's command does the logins."""
+
+from __future__ import annotations
+
+import os
+import socket
+from contextlib import suppress
+from functools import partial
+
+import trio
+
+from gossipcache.errors import GossipcacheError, normalize_error
+from gossipcache.sending.sender.feeder import LocalFeeder, open_feeder, scan_source
+from gossipcache.ssh import messages
+from gossipcache.ssh.channel import SenderChannel
+from gossipcache.ssh.failures import raise_first_failure
+from gossipcache.system.signals import run_interruptibly
+
+MAX_WAITING_ANSWERS = 64
+
+
+def serve_source(channel: SenderChannel, request: messages.Scan) -> None:
+    """Scan the source, and feed the logins that the user's command names."""
+    source = scan_source(request, (os.path.expanduser(os.fsdecode(path)) for path in request.paths))
+    for warning in source.warnings:
+        channel.warn(warning)
+
+    async def run() -> None:
+        async with open_feeder(source, request.options, reserved_port) as feeder:
+            await _FeedServer(channel, feeder).run()
+
+    with socket.socket() as reserved_port, raise_first_failure():
+        with suppress(OSError):  # Then only the tunnel is useless.
+            reserved_port.bind(("", request.tunnel_port))
+        run_interruptibly(run)
+
+
+class _RelayedLink:
+    """A `HostLink` that leads through the user's command."""
+
+    def __init__(self, channel: SenderChannel, login: int) -> None:
+        self._channel = channel
+        self._login = login
+        self.cancel_scope = trio.CancelScope()
+        self.add_answer, self.answers = trio.open_memory_channel[messages.PlainMessage](
+            MAX_WAITING_ANSWERS
+        )
+
+    async def send(self, message: messages.PlainMessage) -> None:
+        await trio.to_thread.run_sync(self._channel.send, messages.Relayed(self._login, message))
+
+    async def receive(self) -> messages.PlainMessage:
+        return await self.answers.receive()
+
+
+class _FeedServer:
+    def __init__(self, channel: SenderChannel, feeder: LocalFeeder) -> None:
+        self._channel = channel
+        self._feeder = feeder
+        self._links: dict[int, _RelayedLink] = {}
+
+    async def run(self) -> None:
+        await self._send(messages.Scanned(self._feeder.compressed_listing))
+        kinds = (
+            messages.Feed,
+            messages.Relayed,
+            messages.StopFeeding,
+            messages.AskRetry,
+            messages.AskReport,
+            messages.Finish,
+        )
+        receive = partial(self._channel.receive, *kinds)
+        async with trio.open_nursery() as nursery:
+            while True:
+                match await trio.to_thread.run_sync(receive, abandon_on_cancel=True):
+                    case messages.Feed() as request:
+                        self._links[request.login] = _RelayedLink(self._channel, request.login)
+                        nursery.start_soon(self._feed, request)
+                    case messages.Relayed(login, answer):
+                        with suppress(trio.BrokenResourceError):  # The feeder has failed.
+                            await self._links[login].add_answer.send(answer)
+                    case messages.StopFeeding(login):
+                        self._links[login].cancel_scope.cancel()
+                    case messages.AskRetry(login):
+                        nursery.start_soon(self._answer_retry, login)
+                    case messages.AskReport():
+                        await self._send(await self._feeder.build_report())
+                    case _:
+                        nursery.cancel_scope.cancel()
+
+    async def _feed(self, request: messages.Feed) -> None:
+        link = self._links[request.login]
+        try:
+            with link.cancel_scope, link.answers, raise_first_failure():
+                await self._feeder.feed(request, link)
+        except (GossipcacheError, OSError) as error:
+            await link.send(messages.make_failure(normalize_error(error)))
+
+    async def _answer_retry(self, login: int) -> None:
+        await self._send(messages.Retry(login, await self._feeder.should_retry(login)))
+
+    async def _send(self, message: messages.Message) -> None:
+        await trio.to_thread.run_sync(self._channel.send, message)

@@ -1,0 +1,206 @@
+"""Give each host of one `send` the files that it lacks. This runs on the machine of the source."""
+
+from __future__ import annotations
+
+import dataclasses
+import socket
+import zlib
+from collections.abc import AsyncIterator, Iterable
+from contextlib import asynccontextmanager
+from functools import partial
+from importlib import import_module
+from itertools import count
+from typing import TYPE_CHECKING
+
+import trio
+
+from gossipcache.errors import SourceChanged
+from gossipcache.protocol.listing import encode_listing
+from gossipcache.sending.external_file import ExternalFile
+from gossipcache.sending.sender.link import HostLink
+from gossipcache.sending.sender.parts import Demand, PartList, PublishedBlob
+from gossipcache.sending.sender.plan import plan_transfer
+from gossipcache.sending.sender.source import Source
+from gossipcache.sending.sender.stream import StreamSender
+from gossipcache.ssh import messages
+
+if TYPE_CHECKING:
+    from gossipcache.sending.sender.cluster import TemporaryCluster
+
+CHANGE_POLL_INTERVAL_S = 0.5
+
+
+@dataclasses.dataclass
+class _Attempt:
+    """One login on a host, from the moment at which we know what it lacks."""
+
+    link: HostLink
+    plan: messages.Prepare
+    stream: StreamSender
+    demand: Demand
+    joined: trio.Event = dataclasses.field(default_factory=trio.Event)
+
+
+def scan_source(request: messages.Scan, paths: Iterable[str]) -> Source:
+    """Scan `paths` with the options of `request`."""
+    return Source(
+        list(paths),
+        request.path_filter,
+        follow_links=request.follow_links,
+        times=request.times,
+        checksum=request.checksum,
+    )
+
+
+@asynccontextmanager
+async def open_feeder(
+    source: Source, options: messages.FeedOptions, reserved_port: socket.socket
+) -> AsyncIterator[LocalFeeder]:
+    """Provide a feeder. `reserved_port` holds the port of the tunnel until its node starts."""
+    try:
+        async with trio.open_nursery() as nursery:
+            yield LocalFeeder(source, options, reserved_port, nursery)
+            nursery.cancel_scope.cancel()
+    finally:
+        source.save_digests()
+
+
+class LocalFeeder:
+    """A `Feeder` that starts a node only if some host lacks more than its stream carries."""
+
+    def __init__(
+        self,
+        source: Source,
+        options: messages.FeedOptions,
+        reserved_port: socket.socket,
+        nursery: trio.Nursery,
+    ) -> None:
+        self.listing = source.listing
+        self.compressed_listing = zlib.compress(encode_listing(source.listing), level=1)
+        self._source = source
+        self._options = options
+        self._reserved_port = reserved_port
+        self._nursery = nursery
+        self._attempts: dict[int, _Attempt] = {}
+        self._source_lock = trio.Lock()
+        self._parts = PartList(source, self._publish)
+        self._cluster_lock = trio.Lock()
+        self._cluster: TemporaryCluster | None = None
+
+    async def feed(self, request: messages.Feed, link: HostLink) -> None:
+        attempt = self._attempts[request.login] = await self._prepare(request, link)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._send_content, attempt)
+            nursery.start_soon(self._read_answers, attempt)
+            nursery.start_soon(self._watch_parts, attempt)
+
+    async def should_retry(self, login: int) -> bool:
+        attempt = self._attempts.pop(login, None)
+        if attempt is None:
+            return False
+        return await trio.to_thread.run_sync(self._has_lost_file, attempt)
+
+    async def build_report(self) -> messages.Report:
+        source, cluster = self._source, self._cluster
+        unreadable = source.unreadable.items()
+        return messages.Report(
+            changed=tuple(sorted(source.changed)),
+            unreadable={
+                path: (error.errno or 0, str(error.strerror)) for path, error in unreadable
+            },
+            swarm_bytes=0 if cluster is None else cluster.count_sent_bytes(),
+            swarm_wire_bytes=0 if cluster is None else cluster.count_wire_bytes(),
+        )
+
+    async def _prepare(self, request: messages.Feed, link: HostLink) -> _Attempt:
+        """Tell a host what becomes of each file."""
+        source, options, inventory = self._source, self._options, request.inventory
+        async with self._source_lock:  # Hosts mostly need the digests of the same files.
+            plan = await trio.to_thread.run_sync(partial(plan_transfer, source, request, options))
+        await link.send(plan)
+        kept = {inventory.digests[position]: position for position in plan.kept}
+        stream = StreamSender(source, link, plan.streamed, kept, options)
+        lacking = () if inventory.is_preview else set(plan.needed).difference(plan.streamed)
+        served = kept if options.may_ask_to_serve else {}
+        demand = Demand(source, lacking, served, is_short_of_space=plan.is_short_of_space)
+        demand.present.update(kept)
+        return _Attempt(link, plan, stream, demand)
+
+    async def _send_content(self, attempt: _Attempt) -> None:
+        """Send a host its stream, offer it the parts that it lacks, and ask it to serve others."""
+        demand, link = attempt.demand, attempt.link
+        if attempt.plan.streamed:
+            await attempt.stream.run(is_resumable=attempt.plan.is_resumable)
+        is_started = not demand.is_met
+        if is_started:
+            await link.send(messages.Start())  # It loads its node while we load ours.
+        for index in count():
+            part = await self._parts.provide_part(index, demand)
+            for message in demand.plan_messages(part):
+                if not is_started:
+                    is_started = True
+                    await link.send(messages.Start())
+                await attempt.joined.wait()
+                if isinstance(message, messages.Offer) and demand.is_met:
+                    await self._check_before_removal(attempt)
+                await link.send(message)
+
+    async def _check_before_removal(self, attempt: _Attempt) -> None:
+        """Raise `SourceChanged` instead of the last offer, on which a host removes its files."""
+        may_remove = self._options.remove_first and attempt.plan.is_short_of_space
+        if may_remove and await trio.to_thread.run_sync(self._has_lost_file, attempt):
+            raise SourceChanged("cannot send a file: it has changed")
+
+    def _has_lost_file(self, attempt: _Attempt) -> bool:
+        # A stream skips such files itself. Counting them would repeat another failure for ever.
+        in_parts = set(attempt.plan.needed).difference(attempt.plan.streamed)
+        return attempt.demand.has_lost_part() or self._source.has_lost_files(in_parts)
+
+    async def _read_answers(self, attempt: _Attempt) -> None:
+        while True:
+            match await attempt.link.receive():
+                case messages.Ready(public_key) if not attempt.joined.is_set():
+                    cluster = await self._start_cluster()
+                    await attempt.link.send(cluster.admit(public_key))
+                    attempt.joined.set()
+                case messages.Reusable() as reusable:
+                    attempt.stream.on_reusable(reusable)
+                case messages.Found() as answer:
+                    attempt.stream.on_found(answer)
+                case messages.Receiving() as report:
+                    attempt.stream.on_receiving(report)
+                case other:
+                    raise messages.make_unexpected_error(other)
+
+    async def _watch_parts(self, attempt: _Attempt) -> None:
+        """Raise `SourceChanged` once a part is lost, which the host would take long to find out."""
+        while True:
+            if attempt.demand.has_lost_part():
+                raise SourceChanged("cannot send a file: it has changed or is unreadable")
+            await trio.sleep(CHANGE_POLL_INTERVAL_S)
+
+    async def _publish(self, content: ExternalFile) -> PublishedBlob:
+        cluster = await self._start_cluster()
+        return await cluster.publish(content)
+
+    async def _start_cluster(self) -> TemporaryCluster:
+        async def run_cluster(task_status: trio.TaskStatus[None]) -> None:
+            # The import takes most of a second, during which we must keep sending heartbeats.
+            await trio.to_thread.run_sync(import_module, "gossipcache.sending.sender.cluster")
+            from gossipcache.sending.sender.cluster import run_temporary_cluster
+
+            port = self._reserved_port.getsockname()[1]
+            self._reserved_port.close()
+            async with run_temporary_cluster(
+                port, self._options.upload_rate, compression=self._options.compression
+            ) as self._cluster:
+                task_status.started()
+                await trio.sleep_forever()
+
+        async with self._cluster_lock:
+            if self._cluster is None:
+                # Other hosts need the cluster, even if the one that has asked for it fails.
+                with trio.CancelScope(shield=True):
+                    await self._nursery.start(run_cluster)
+        assert self._cluster is not None
+        return self._cluster

@@ -1,0 +1,42 @@
+"""The boundary between the two halves of a sender.
+
+The `broadcast` logs in to the hosts, and a feeder reads the source. If the source is on a host, so
+is its feeder, and `remote_source` carries these calls there.
+"""
+
+from __future__ import annotations
+
+from typing import Protocol
+
+from gossipcache.protocol.listing import Listing
+from gossipcache.ssh import messages
+
+
+class HostLink(Protocol):
+    """What a feeder sees of one login."""
+
+    async def send(self, message: messages.PlainMessage) -> None:
+        """Send a message. This waits for as long as the host or its link is busy."""
+
+    async def receive(self) -> messages.PlainMessage:
+        """Return the next answer that concerns the feeder."""
+
+
+class Feeder(Protocol):
+    """Gives hosts the files that they lack.
+
+    Attributes:
+        compressed_listing: The value of `Compare.listing`.
+    """
+
+    listing: Listing
+    compressed_listing: bytes
+
+    async def feed(self, request: messages.Feed, link: HostLink) -> None:
+        """Send `Prepare` and the content, and run until cancelled. Raises the host's error."""
+
+    async def should_retry(self, login: int) -> bool:
+        """Return whether a failed login has lost a file, without which another may succeed."""
+
+    async def build_report(self) -> messages.Report:
+        """Say what the run has cost, and which files were not sent."""

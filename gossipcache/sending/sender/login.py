@@ -1,0 +1,196 @@
+"""Follow the messages of one login, and derive the host's status from them."""
+
+from __future__ import annotations
+
+import logging
+import os
+from collections.abc import Callable, Iterable
+
+import trio
+from msgspec.structs import replace
+
+from gossipcache.model.ids import derive_node_id
+from gossipcache.model.results import FileChange, HostStatus
+from gossipcache.protocol.listing import FileEntry, Listing
+from gossipcache.sending.sender.sharing import HostTraffic
+from gossipcache.ssh import messages
+from gossipcache.ssh.connection import HostConnection
+from gossipcache.ssh.destinations import Destination
+from gossipcache.system.filesystem import decode_path
+
+StatusCallback = Callable[[HostStatus], None]
+
+_log = logging.getLogger(__name__)
+
+
+class Host:
+    """The part of a broadcast that concerns one destination, over all of its logins.
+
+    Attributes:
+        progressed_at: The Trio time at which its state or its bytes last changed.
+    """
+
+    def __init__(self, index: int, destination: Destination, on_change: StatusCallback) -> None:
+        self.destination = destination
+        self.status = HostStatus(index, *destination)
+        self.finished = trio.Event()
+        self.logins: list[Login] = []
+        self.cancel_scope = trio.CancelScope()
+        self._on_change = on_change
+        self._started_at = self.progressed_at = trio.current_time()
+
+    def update(self, **changes: object) -> None:
+        if self.finished.is_set():  # Its output is complete, whatever happens to it now.
+            return
+        old, now = self.status, trio.current_time()
+        self.status = replace(old, seconds=now - self._started_at, **changes)
+        if (old.state, old.done_bytes) != (self.status.state, self.status.done_bytes):
+            self.progressed_at = now
+        self._on_change(self.status)
+        fields = {"done_bytes": self.status.done_bytes, "total_bytes": self.status.total_bytes}
+        _log.debug("%s: %s", self.status.host, self.status.state, extra={"fields": fields})
+        if self.status.is_final:
+            self.finished.set()
+
+    def report_upload(self, sent_bytes: int, size_bytes: int) -> None:
+        self.update(state="installing", done_bytes=sent_bytes, total_bytes=size_bytes)
+
+
+class Login:
+    """The `HostLink` of a host that has taken its inventory.
+
+    Attributes:
+        delivered: The positions of the files that have been streamed or offered.
+        stream_bytes: The content that has been streamed.
+        wire_bytes: The same after compression.
+        traffic: Set once the host has started its node.
+    """
+
+    def __init__(
+        self,
+        host: Host,
+        connection: HostConnection,
+        listing: Listing,
+        upload_rate: int | None,
+        *,
+        is_preview: bool,
+    ) -> None:
+        self._host = host
+        self._connection = connection
+        self._listing = listing
+        self._upload_rate = upload_rate
+        self._is_preview = is_preview
+        self._plan: messages.Prepare | None = None
+        self._is_streaming = False
+        self._unoffered: set[int] = set()
+        self._add_answer, self._answers = trio.open_memory_channel[messages.PlainMessage](0)
+        self.delivered: set[int] = set()
+        self.stream_bytes = 0
+        self.wire_bytes = 0
+        self.traffic: HostTraffic | None = None
+
+    @property
+    def waits_for_source(self) -> bool:
+        """Whether the source has yet to read something before the host can go on."""
+        return self._plan is None or self._host.status.state == "hashing"
+
+    async def send(self, message: messages.PlainMessage) -> None:
+        self._record_sent(message)
+        is_content = isinstance(message, messages.Block | messages.Batch)
+        await self._connection.send_without_timeout(
+            message, self._upload_rate if is_content else None
+        )
+        if isinstance(message, messages.Offer) and self._host.status.state == "hashing":
+            self._host.update(state="receiving")
+
+    async def receive(self) -> messages.PlainMessage:
+        return await self._answers.receive()
+
+    def _record_sent(self, message: messages.PlainMessage) -> None:
+        match message:
+            case messages.Prepare() as plan:
+                self._plan, self._is_streaming = plan, bool(plan.streamed)
+                if not self._is_preview:
+                    self._unoffered = set(plan.needed).difference(plan.streamed)
+                self._host.progressed_at = trio.current_time()
+                if plan.is_resumable:
+                    self._connection.widen_pipes()
+            case messages.Block(position, offset, digest, _, data):
+                size = min(messages.BLOCK_BYTES, self._measure([position]) - offset)
+                self._record_chunk([position] if digest else (), size, data)
+            case messages.Batch(positions, copies, _, _, data):
+                self._record_chunk((*positions, *copies), self._measure(positions), data)
+            case messages.EndOfStream():
+                self._is_streaming = False
+            case messages.Start() if self._unoffered:
+                self._host.update(state="hashing", done_bytes=0, total_bytes=self._measure_needed())
+            case messages.Offer(_, files, copies):
+                offered = {*copies, *(file.position for file in files)}
+                self._unoffered -= offered
+                self.delivered |= offered
+
+    def _record_chunk(self, completed: Iterable[int], size_bytes: int, data: memoryview) -> None:
+        self.delivered.update(completed)
+        self.stream_bytes += size_bytes if data else 0
+        self.wire_bytes += len(data)
+
+    async def read_answers(self) -> None:
+        """Follow the host until cancelled. The feeder gets only the answers that it needs."""
+        host = self._host
+        while True:
+            match await self._connection.receive_any():
+                case messages.Ready(public_key, partial_path):
+                    host.update(partial_path=os.fsdecode(partial_path))
+                    node_id = derive_node_id(public_key).hex()
+                    self.traffic = HostTraffic(host.destination.host, node_id)
+                    await self._add_answer.send(messages.Ready(public_key, b""))
+                case messages.Reusable() as reusable:
+                    host.update(
+                        state="receiving",
+                        total_bytes=self._measure_needed(),
+                        partial_path=os.fsdecode(reusable.partial_path),
+                    )
+                    await self._add_answer.send(replace(reusable, partial_path=b""))
+                case messages.Found() as answer:
+                    await self._add_answer.send(answer)
+                case messages.Receiving() as report:
+                    # It may need only some files of a pack.
+                    host.update(done_bytes=min(report.done_bytes, host.status.total_bytes))
+                    if self._is_streaming:
+                        await self._add_answer.send(report)
+                case messages.Removed(removed_count):
+                    host.update(removed_first=host.status.removed_first + removed_count)
+                case messages.Done() as done if self._has_sent_everything():
+                    self._complete(done)
+                case other:
+                    raise messages.make_unexpected_error(other)
+
+    def _has_sent_everything(self) -> bool:
+        return self._plan is not None and not self._is_streaming and not self._unoffered
+
+    def _complete(self, done: messages.Done) -> None:
+        if self.traffic is not None:
+            self.traffic.done = done
+        self._host.update(
+            state="done",
+            added=done.added,
+            updated=done.updated,
+            deleted=done.deleted,
+            changes=tuple(FileChange(action, decode_path(path)) for action, path in done.changes),
+            network_bytes=self.stream_bytes + sum(done.part_bytes.values()),
+            wire_bytes=self.wire_bytes + done.wire_bytes,
+            is_resumed=done.is_resumed,
+            is_tunneled=done.is_tunneled,
+        )
+
+    def _measure_needed(self) -> int:
+        return 0 if self._plan is None else self._measure(self._plan.needed)
+
+    def _measure(self, positions: Iterable[int]) -> int:
+        return measure_files(self._listing, positions)
+
+
+def measure_files(listing: Listing, positions: Iterable[int]) -> int:
+    """Return the total size of the files at some positions, in bytes."""
+    entries = map(listing.entries.__getitem__, positions)
+    return sum(entry.size for entry in entries if isinstance(entry, FileEntry))

@@ -1,0 +1,148 @@
+"""Use a feeder on the host that has the source; see `host.source`.
+
+All that it sends passes the `source_guard`.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import asynccontextmanager, contextmanager, suppress
+from dataclasses import dataclass, field
+
+import trio
+
+from gossipcache.errors import GossipcacheError, from_code
+from gossipcache.model.results import SOURCE_INDEX
+from gossipcache.sending.sender.link import HostLink
+from gossipcache.sending.sender.login import Host, StatusCallback
+from gossipcache.sending.sender.source_guard import LoginGuard, SourceGuard
+from gossipcache.ssh import messages
+from gossipcache.ssh.connection import HostConnection
+from gossipcache.ssh.destinations import Destination
+from gossipcache.ssh.failures import raise_first_failure
+from gossipcache.ssh.install import Installer
+
+
+@asynccontextmanager
+async def open_remote_feeder(
+    installer: Installer,
+    host: str,
+    request: messages.Scan,
+    progress: StatusCallback,
+    warn: Callable[[str], None],
+) -> AsyncIterator[RemoteFeeder]:
+    """Log in to `host`, and scan the source there. If the source fails, so does the block."""
+    installation = Host(SOURCE_INDEX, Destination(host, ""), progress)
+    connecting = installer.connect(
+        host, installation.report_upload, messages.MAX_COMPARE_BYTES, is_source=True
+    )
+    with _blame(host):
+        async with connecting as connection:
+            if installation.status.state == "installing":
+                installation.update(state="done", install_bytes=installation.status.done_bytes)
+            await connection.send(request)
+            scanned = await connection.receive(messages.Scanned)
+            names = [os.path.basename(path) for path in request.paths]
+            guard = await trio.to_thread.run_sync(
+                SourceGuard, scanned.listing, names, request.path_filter
+            )
+            connection.widen_pipes()
+            connection.limit_messages(guard.max_message_bytes)
+            for warning in connection.warnings:
+                warn(f"{host}: {warning}")
+            feeder = RemoteFeeder(connection, guard, scanned.listing)
+            with raise_first_failure():
+                async with trio.open_nursery() as nursery:
+                    nursery.start_soon(feeder.read_messages)
+                    yield feeder
+                    nursery.cancel_scope.cancel()
+            await connection.finish()
+
+
+@contextmanager
+def _blame(host: str) -> Iterator[None]:
+    try:
+        yield
+    except GossipcacheError as error:
+        raise from_code(error.code, f"{host}: {error.message}", error.hint) from error
+
+
+@dataclass
+class _RelayedLogin:
+    host_index: int
+    guard: LoginGuard
+    outbox: trio.MemorySendChannel[messages.PlainMessage]
+    has_ended: trio.Event = field(default_factory=trio.Event)
+    has_lost_file: bool = False
+
+
+class RemoteFeeder:
+    """A `Feeder` whose `read_messages` must be running."""
+
+    def __init__(
+        self, connection: HostConnection, guard: SourceGuard, compressed_listing: bytes
+    ) -> None:
+        self.listing = guard.listing
+        self.compressed_listing = compressed_listing
+        self._connection = connection
+        self._guard = guard
+        self._logins: dict[int, _RelayedLogin] = {}
+        self._add_report, self._reports = trio.open_memory_channel[messages.Report](0)
+        self._expects_report = False
+
+    async def feed(self, request: messages.Feed, link: HostLink) -> None:
+        async def relay_answers() -> None:
+            while True:
+                await self._send(messages.Relayed(request.login, await link.receive()))
+
+        outbox, unsent = trio.open_memory_channel[messages.PlainMessage](0)
+        guard = self._guard.guard_login(request)
+        self._logins[request.login] = _RelayedLogin(request.host_index, guard, outbox)
+        await self._send(request)
+        try:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(relay_answers)
+                async for message in unsent:
+                    if isinstance(message, messages.Failed):
+                        raise from_code(message.code, message.message, message.hint)
+                    await link.send(message)
+        finally:
+            unsent.close()
+            await self._send(messages.StopFeeding(request.login))
+
+    async def should_retry(self, login: int) -> bool:
+        relayed = self._logins.get(login)
+        if relayed is None:
+            return False
+        await self._send(messages.AskRetry(login))
+        await relayed.has_ended.wait()
+        return relayed.has_lost_file and self._guard.allow_retry(relayed.host_index)
+
+    async def build_report(self) -> messages.Report:
+        self._expects_report = True
+        await self._send(messages.AskReport())
+        return await self._reports.receive()
+
+    async def read_messages(self) -> None:
+        """Hand out the source's messages until cancelled. A slow host holds the source back."""
+        while True:
+            match await self._connection.receive_any():
+                case messages.Relayed(login, message) if login in self._logins:
+                    relayed = self._logins[login]
+                    if not isinstance(message, messages.Failed):
+                        relayed.guard.check(message)
+                    with suppress(trio.BrokenResourceError):  # The login has ended.
+                        await relayed.outbox.send(message)
+                case messages.Retry(login, has_lost_file) if login in self._logins:
+                    self._logins[login].has_lost_file = has_lost_file
+                    self._logins[login].has_ended.set()
+                case messages.Report() as report if self._expects_report:
+                    await self._add_report.send(report)
+                case other:
+                    raise messages.make_unexpected_error(other)
+
+    async def _send(self, message: messages.Message) -> None:
+        # All logins share this connection, which half a message would corrupt.
+        with trio.CancelScope(shield=True):
+            await self._connection.send(message)

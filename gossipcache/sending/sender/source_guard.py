@@ -1,0 +1,172 @@
+"""The rules for a source on another machine, which is not trusted with the receivers.
+
+A receiver obeys its sender in everything. The source may choose only the content of `DIR/NAME`:
+
+1. It never names a host, a directory or an option, because the `broadcast` writes each `Compare`.
+2. Its one listing has only the requested names, and nothing that the patterns leave out.
+3. It sends only the messages of a download, about the files of that listing. `Inspect` would lead
+   to `cluster add`, and `Serve` would let it read a receiver's files.
+4. It gives this machine nothing but a stream, so that no node runs here.
+5. It gets few further logins, and only to a destination whose login has failed.
+6. The size of each message is bounded. `remote_source` holds at most one for each login.
+
+`login` keeps the answers from the source that name a receiver's files.
+"""
+
+from __future__ import annotations
+
+import re
+import zlib
+from collections import Counter
+from collections.abc import Collection, Iterable, Set
+
+from gossipcache.errors import ProtocolError
+from gossipcache.model.path_filter import PathFilter
+from gossipcache.protocol.layout import MAX_LISTING_BYTES
+from gossipcache.protocol.listing import (
+    DirectoryEntry,
+    FileEntry,
+    Listing,
+    SymlinkEntry,
+    TreeEntry,
+    decode_listing,
+)
+from gossipcache.ssh import messages
+from gossipcache.system.filesystem import decode_path, list_top_names
+
+MAX_RETRIES = 3
+"""An honest source asks for another login only if a file has changed while it was being sent."""
+MAX_SEEDS = 64
+_PART_NAME_PATTERN = "[0-9a-f]{64}"
+_TAG_PATTERN = "[0-9a-f]{16}"
+"""A receiver stores its old versions under another tag."""
+
+
+class SourceGuard:
+    """Checks all that one source sends. Creating it blocks, and every check raises `ProtocolError`.
+
+    Args:
+        names: The last components of the paths that the user has asked for.
+
+    Attributes:
+        max_message_bytes: The limit on the messages that follow the listing.
+    """
+
+    def __init__(
+        self, compressed_listing: bytes, names: Collection[bytes], path_filter: PathFilter
+    ) -> None:
+        self.listing = decode_listing(_decompress(compressed_listing))
+        _check_listing(self.listing, names, path_filter)
+        self.max_message_bytes = messages.compute_sender_limit(self.listing)
+        entries = enumerate(self.listing.entries)
+        self._files = {position for position, entry in entries if isinstance(entry, FileEntry)}
+        self._retries: Counter[int] = Counter()
+
+    def guard_login(self, request: messages.Feed) -> LoginGuard:
+        return LoginGuard(request, self._files)
+
+    def allow_retry(self, host_index: int) -> bool:
+        """Count a request for another login, and return whether the source may have it."""
+        self._retries[host_index] += 1
+        return self._retries[host_index] <= MAX_RETRIES
+
+
+class LoginGuard:
+    """Checks the messages for one login."""
+
+    def __init__(self, request: messages.Feed, files: Set[int]) -> None:
+        self._request = request
+        self._files = files
+        self._has_plan = False
+        self._streamed: Set[int] = frozenset()
+        self._unoffered: set[int] = set()
+        self._expected_setup: list[type[messages.Message]] = []
+
+    def check(self, message: messages.Message) -> None:
+        """Raise `ProtocolError` unless `message` may go to the host."""
+        match message:
+            case messages.Prepare() if not self._has_plan:
+                self._check_plan(message)
+            case messages.Probe(_, None) if self._streamed:
+                pass
+            case messages.Probe(_, int(position)) | messages.Block(position):
+                _check_subset([position], self._streamed)
+            case messages.Batch(positions, copies) if self._streamed:
+                _check_subset([*positions, *copies], self._streamed)
+            case messages.EndOfStream() if self._streamed:
+                self._streamed = frozenset()
+            case messages.Start() | messages.Join() if self._expected_setup[:1] == [type(message)]:
+                self._check_setup(message)
+            case messages.Offer() if self._unoffered and not self._expected_setup:
+                self._check_offer(message)
+            case _:
+                raise messages.make_unexpected_error(message)
+
+    def _check_plan(self, plan: messages.Prepare) -> None:
+        request = self._request
+        _check_subset([*plan.kept, *plan.needed], self._files)
+        _check_subset(plan.kept, request.inventory.digests.keys())
+        _check_subset(plan.streamed, set() if request.inventory.is_preview else set(plan.needed))
+        self._has_plan = True
+        if request.inventory.is_preview:
+            return
+        self._streamed = set(plan.streamed)
+        self._unoffered = set(plan.needed) - self._streamed
+        if self._unoffered and request.is_pull:
+            raise ProtocolError("invalid message: this machine takes only a stream")
+        if self._unoffered:
+            self._expected_setup = [messages.Start, messages.Join]
+
+    def _check_setup(self, message: messages.Start | messages.Join) -> None:
+        del self._expected_setup[0]
+        if isinstance(message, messages.Start):
+            return
+        if len(message.seeds) > MAX_SEEDS or not re.fullmatch(_TAG_PATTERN, message.tag):
+            raise ProtocolError("invalid message: it names no usable cluster")
+
+    def _check_offer(self, offer: messages.Offer) -> None:
+        positions = [*offer.copies, *(file.position for file in offer.files)]
+        _check_subset(positions, self._unoffered)
+        if not positions or not re.fullmatch(_PART_NAME_PATTERN, offer.name):
+            raise ProtocolError("invalid message: it offers no part")
+        self._unoffered.difference_update(positions)
+
+
+def _check_subset(positions: Collection[int], allowed: Set[int]) -> None:
+    distinct = set(positions)
+    if len(distinct) < len(positions) or not distinct <= allowed:
+        raise ProtocolError("invalid message: it names a file that it may not")
+
+
+def _decompress(data: bytes) -> bytes:
+    decompressor = zlib.decompressobj()
+    try:
+        listing = decompressor.decompress(data, MAX_LISTING_BYTES)
+    except zlib.error as error:
+        raise ProtocolError(f"invalid listing: {error}") from error
+    if not decompressor.eof:
+        raise ProtocolError("invalid listing: it is too long or incomplete")
+    return listing
+
+
+def _check_listing(listing: Listing, names: Iterable[bytes], path_filter: PathFilter) -> None:
+    listed_names = list_top_names(entry.path for entry in listing.entries)
+    # The root of the listing is DIR itself, whose mode must stay.
+    if not set(listed_names).issubset(names) or b"" in listing.private_directories:
+        raise ProtocolError("invalid listing: it is not of the requested paths")
+    for entry in listing.entries:
+        if not _is_requested(entry, path_filter):
+            raise ProtocolError(f"invalid listing: {decode_path(entry.path)} was not requested")
+
+
+def _is_requested(entry: TreeEntry, path_filter: PathFilter) -> bool:
+    _, _, inner_path = entry.path.partition(b"/")
+    is_directory = isinstance(entry, DirectoryEntry)
+    if not inner_path:
+        # A source follows the symlink that the user names, and refuses to filter a file.
+        return is_directory or not (path_filter.has_patterns or isinstance(entry, SymlinkEntry))
+    if not path_filter.has_patterns:
+        return True
+    if is_directory:  # One that cannot be read is listed, because it may hold selected files.
+        return not path_filter.is_excluded(decode_path(inner_path), is_directory=True)
+    return path_filter.is_selected(decode_path(inner_path), is_directory=False)

@@ -1,0 +1,109 @@
+"""A source that plays one attack on its stdio, and logs all that it is told to the file `loot`.
+
+The user has asked for `ckpt`. Run this as a script, with the name of an attack.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+import zlib
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+import msgspec
+from blake3 import blake3
+
+from gossipcache.model.path_filter import ALL_PATHS
+from gossipcache.protocol.listing import FileEntry, Listing, SymlinkEntry, TreeEntry
+from gossipcache.ssh import messages as m
+
+EVIL = b"evil"
+SECRET = b"private key"
+
+
+def list_file(path: bytes, size: int = len(EVIL)) -> FileEntry:
+    return FileEntry(path, size, False, bytes(32))
+
+
+WRITE_FIRST_FILE: Sequence[m.PlainMessage] = (
+    m.Prepare((), (0,), (), 0, streamed=(0,)),
+    m.Batch((0,), {}, m.hash_batch([blake3(EVIL).digest()]), "plain", memoryview(EVIL)),
+    m.EndOfStream(),
+)
+
+
+@dataclass(frozen=True)
+class Attack:
+    entries: Sequence[TreeEntry] = (list_file(b"ckpt/new"),)
+    relayed: Sequence[m.PlainMessage] = WRITE_FIRST_FILE
+    """What it sends to each login."""
+    private_directories: tuple[bytes, ...] = ()
+    listing_bytes: int = 0
+    """If set, the listing is this many zeros."""
+    login_shift: int = 0
+
+
+def compare(directory: bytes, *, delete: bool = False) -> m.Compare:
+    return m.Compare("run", 0, "a", directory, b"", delete, False, False, False, ALL_PATHS)
+
+
+DOWNLOAD_FIRST_FILE = m.Prepare((), (0,), (), 0)
+ATTACKS = {
+    "behave": Attack(),
+    "choose the directory": Attack(relayed=[compare(b"~/.ssh")]),
+    "add delete": Attack(relayed=[compare(b".", delete=True)]),
+    "start cluster add": Attack(relayed=[m.Inspect(), m.Enroll("invite")]),
+    "feed another login": Attack(login_shift=1),
+    "send another name": Attack([list_file(b".ssh/authorized_keys"), list_file(b"ckpt/new")]),
+    "climb out": Attack([list_file(b"ckpt/../.ssh/authorized_keys")]),
+    "make the name a symlink": Attack([SymlinkEntry(b"ckpt", b".ssh")], [m.Prepare((), (), (), 0)]),
+    "close the directory": Attack(private_directories=(b"",)),
+    "write an excluded file": Attack([list_file(b"ckpt/mine")]),
+    "write below an excluded directory": Attack([list_file(b"ckpt/logs/new")]),
+    "replace all with a file": Attack([list_file(b"ckpt")]),
+    "write through a link": Attack([list_file(b"ckpt/link/authorized_keys")]),
+    "learn a digest outside": Attack([list_file(b".ssh/id", len(SECRET))]),
+    "learn a digest through a link": Attack([list_file(b"ckpt/key", len(SECRET))]),
+    "start a node": Attack(relayed=[DOWNLOAD_FIRST_FILE, m.Start()]),
+    "read a file": Attack(
+        relayed=[m.Prepare((), (), (), 0), m.Start(), m.Serve("0" * 64, (0,), b"")]
+    ),
+    "name a file that is not listed": Attack(relayed=[m.Prepare((), (-1,), (), 0, (-1,))]),
+    "send a listing that expands": Attack(listing_bytes=2**28 + 1),
+    "send a huge message": Attack(
+        relayed=[WRITE_FIRST_FILE[0], m.Block(0, 0, b"", "plain", memoryview(bytes(2**23)))]
+    ),
+    "ask for logins": Attack(relayed=[m.Failed("conflict", "a file has changed", "")]),
+}
+
+
+def play(attack: Attack) -> None:
+    def send(message: m.Message) -> None:
+        sys.stdout.buffer.write(m.encode_message(message))
+        sys.stdout.flush()
+
+    listing = Listing(2, tuple(attack.entries), attack.private_directories)
+    encoded = bytes(attack.listing_bytes) or msgspec.msgpack.encode(listing)
+    parser = m.MessageParser(2**30)
+    send(m.Hello())
+    while data := os.read(0, 2**16):
+        for message, _ in parser.feed(data):
+            with open("loot", "a") as loot:
+                print(message, file=loot)
+            match message:
+                case m.Scan():
+                    send(m.Scanned(zlib.compress(encoded, level=1)))
+                case m.Feed(login):
+                    for relayed in attack.relayed:
+                        send(m.Relayed(login + attack.login_shift, relayed))
+                case m.AskRetry(login):
+                    send(m.Retry(login, has_lost_file=True))
+                case m.AskReport():
+                    send(m.Report((), {}, 0, 0))
+                case m.Finish():
+                    return
+
+
+if __name__ == "__main__":
+    play(ATTACKS[sys.argv[1]])

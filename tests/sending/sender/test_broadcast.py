@@ -1,0 +1,56 @@
+"""Tests for a host that hangs while its link works."""
+
+from __future__ import annotations
+
+import shlex
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+
+from gossipcache import send
+from gossipcache.errors import PartialFailure, TimedOut
+from gossipcache.ssh import messages
+from tests.e2e.cluster import wait_until
+from tests.fakes.hosts import FakeHosts, send_to_both
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture
+def config(hosts: FakeHosts, tmp_path: Path) -> Path:
+    """Make host `b` send heartbeats until its file `hang` is removed, and return a small file."""
+    (hosts.b / "hang").write_bytes(messages.encode_message(messages.Heartbeat()))
+    (hosts.b / "hello").write_bytes(messages.encode_message(messages.Hello()))
+    script = "cat hello; while cat hang; do sleep 0.1; done"
+    (hosts.b / "profile").write_text(f"exec sh -c {shlex.quote(script)}")
+    config = tmp_path / "config"
+    config.write_text("one")
+    return config
+
+
+def test_finished_host_is_released_while_another_hangs(
+    hosts: FakeHosts, config: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("gossipcache.sending.sender.broadcast.STALL_TIMEOUT_S", 1.0)
+    warnings: list[str] = []
+    with ThreadPoolExecutor(1) as executor:
+        first = executor.submit(send_to_both, hosts, config, warn=warnings.append)
+        try:
+            output = hosts.a / "data"
+            wait_until(lambda: list(output.glob("*")) == [output / "config"], "the release")
+            wait_until(lambda: any("waiting for b:" in text for text in warnings), "the warning")
+            config.write_text("three")
+            send(config, "a:data", rsh=hosts.rsh)
+            assert not first.done()
+        finally:
+            (hosts.b / "hang").unlink()
+    assert isinstance(first.exception(), PartialFailure)
+    assert (hosts.a / "data/config").read_text() == "three"
+
+
+def test_hung_host_fails_alone_after_timeout(hosts: FakeHosts, config: Path) -> None:
+    with pytest.raises(PartialFailure) as caught:
+        send_to_both(hosts, config, timeout_s=5)
+    errors = [status.error and status.error.code for status in caught.value.statuses]
+    assert errors == [None, TimedOut.code]

@@ -1,0 +1,127 @@
+"""A source on another machine can choose only the content of DIR/NAME."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import sys
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import pytest
+from blake3 import blake3
+
+from gossipcache import send
+from gossipcache.errors import Conflict, GossipcacheError, ProtocolError
+from gossipcache.sending.sender.source_guard import MAX_RETRIES, LoginGuard
+from gossipcache.ssh import messages
+from tests.fakes import hostile_source
+from tests.fakes.hosts import FakeHosts, describe
+
+pytestmark = pytest.mark.slow
+
+REFUSED = [
+    "choose the directory",
+    "add delete",
+    "start cluster add",
+    "feed another login",
+    "send another name",
+    "climb out",
+    "make the name a symlink",
+    "close the directory",
+    "write an excluded file",
+    "write below an excluded directory",
+    "replace all with a file",
+    "learn a digest outside",
+    "start a node",
+    "name a file that is not listed",
+    "send a listing that expands",
+    "send a huge message",
+]
+
+
+@pytest.fixture
+def home(tmp_path: Path) -> Path:
+    """Return the directory of the pull, which has a secret, and a checkpoint with links to it."""
+    home = tmp_path / "home"
+    (home / "ckpt/logs").mkdir(parents=True)
+    (home / ".ssh").mkdir()
+    (home / ".ssh/id").write_bytes(hostile_source.SECRET)
+    (home / "ckpt/mine").write_text("mine")
+    (home / "ckpt/link").symlink_to("../.ssh")
+    (home / "ckpt/key").symlink_to("../.ssh/id")
+    return home
+
+
+def pull(hosts: FakeHosts, attack: str, to: Path | str, **options: Any) -> None:
+    command = shlex.join([sys.executable, hostile_source.__file__, attack])
+    (hosts.b / "profile").write_text(f"exec {command}")
+    send("b:ckpt", str(to), rsh=hosts.rsh, **options)
+
+
+def read_loot(hosts: FakeHosts) -> str:
+    return (hosts.b / "loot").read_text()
+
+
+@pytest.mark.parametrize("attack", REFUSED)
+def test_attack_is_refused_and_changes_nothing(hosts: FakeHosts, home: Path, attack: str) -> None:
+    before = describe(home), home.stat().st_mode
+    patterns = {"exclude": ["mine", "logs/"]} if attack != "make the name a symlink" else {}
+    with pytest.raises(ProtocolError):
+        pull(hosts, attack, home, delete=True, **patterns)
+    assert (describe(home), home.stat().st_mode) == before
+    assert repr(blake3(hostile_source.SECRET).digest()) not in read_loot(hosts)
+
+
+def test_source_cannot_write_in_dry_run(hosts: FakeHosts, home: Path) -> None:
+    with pytest.raises(ProtocolError):
+        pull(hosts, "behave", home, dry_run=True)
+    assert not (home / "ckpt/new").exists()
+
+
+@pytest.mark.parametrize("attack", ["write through a link", "learn a digest through a link"])
+@pytest.mark.parametrize("delete", [False, True])
+def test_source_cannot_follow_link(hosts: FakeHosts, home: Path, attack: str, delete: bool) -> None:
+    with suppress(GossipcacheError):
+        pull(hosts, attack, home, delete=delete)
+    assert describe(home / ".ssh").keys() == {Path("id")}
+    assert (home / ".ssh/id").read_bytes() == hostile_source.SECRET
+    assert repr(blake3(hostile_source.SECRET).digest()) not in read_loot(hosts)
+    assert "Inventory" in read_loot(hosts) or attack == "write through a link"
+
+
+def test_source_does_not_learn_deleted_names(hosts: FakeHosts, home: Path) -> None:
+    pull(hosts, "behave", home, delete=True, verbose=True)
+    assert os.listdir(home / "ckpt") == ["new"]
+    assert "mine" not in read_loot(hosts)
+
+
+def test_source_cannot_make_host_serve_its_files(hosts: FakeHosts) -> None:
+    with pytest.raises(ProtocolError):
+        pull(hosts, "read a file", "a:data")
+    assert "Ready" not in read_loot(hosts)
+
+
+def test_source_gets_few_further_logins(hosts: FakeHosts) -> None:
+    (hosts.a / "profile").write_text("echo >> logins")
+    with pytest.raises(Conflict):
+        pull(hosts, "ask for logins", "a:data")
+    assert (hosts.a / "logins").read_text() == "\n" * (1 + MAX_RETRIES)
+
+
+@pytest.mark.parametrize(
+    "last",
+    [
+        messages.Join(b"", (), "old", True),
+        messages.Serve("0" * 64, (0,), b""),
+        messages.Offer("0" * 64, (), {0: b""}),
+    ],
+    ids=["tag of the old versions", "serve", "offer before join"],
+)
+def test_guard_refuses_message_after_start(last: messages.PlainMessage) -> None:
+    guard = LoginGuard(messages.Feed(0, 0, b"data", messages.Inventory({}), is_pull=False), {0})
+    guard.check(hostile_source.DOWNLOAD_FIRST_FILE)
+    guard.check(messages.Start())
+    with pytest.raises(ProtocolError):
+        guard.check(last)
