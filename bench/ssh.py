@@ -263,6 +263,33 @@ def _measure_against_rsync(
     return [*_summarize_times(case, samples), figure]
 
 
+def _measure_pull(job: BenchmarkParams) -> list[Figure]:
+    """Time a pull beside rsync's, and beside the same `send` in the other direction."""
+    size_bytes, push = _scale(job, 128 * MIB), "the other direction"
+    with create_ssh_network(job.directory / "machines", 1) as (_, laptop, (host,)):
+        for machine in (laptop, host):
+            write_random_file(machine.directory / _NAME, size_bytes)
+        send = [*GOSSIPCACHE_COMMAND, "send", "-q"]
+        commands = {
+            SEND: [*send, f"{host.name}:{_NAME}", "--to", "output"],
+            push: [*send, _NAME, "--to", f"{host.name}:output"],
+            RSYNC: ["rsync", "-a", f"{host.name}:{_NAME}", "output/"],
+        }
+
+        def run(tool: str) -> Sample:
+            source, target = (laptop, host) if tool == push else (host, laptop)
+            sample = time_concurrent_commands([[*laptop.enter, *commands[tool]]])
+            data.verify_copy(source.directory / _NAME, target.directory / "output" / _NAME)
+            data.remove(target.directory / "output")
+            return sample
+
+        samples = _time_tools(job, run, list(commands))
+    data.remove(job.directory / "machines")
+    case, ratio = f"a pull of {size_bytes / MIB:g} MiB", 1 / compute_speedup(samples, SEND, push)
+    figure = Figure(f"{case}: duration against {push}", ratio, "times", at_most=1.1)
+    return [*_summarize_times(case, samples), figure]
+
+
 def _create_tiny_files(job: BenchmarkParams, source: Path) -> None:
     data.create_dataset(source, max(1, _scale(job, 50_000)), 2000)
 
@@ -484,6 +511,7 @@ _MEASURE_PART: Mapping[str, Callable[[BenchmarkParams], list[Figure]]] = {
         create=lambda job, source: write_random_file(source, _scale(job, 128 * MIB)),
         max_ratio=1.4,
     ),
+    "pull": _measure_pull,
     "many-shards": partial(
         _measure_many_files, nominal_count=60, file_bytes=16 * MIB, mbit_per_s=500
     ),
