@@ -309,14 +309,9 @@ def test_command_says_what_to_do_without_a_flag_of_rsync(
     assert "hint: omit it" in capsys.readouterr().err
 
 
-@pytest.mark.parametrize("destination", [["--to", "b[1-2]:d"], ["b[1-2]:d"]])
-def test_command_prints_ssh_command_when_source_is_remote(
-    destination: list[str], capsys: pytest.CaptureFixture[str]
-) -> None:
-    assert main(["send", "a:~/my model", *destination]) == UsageError.exit_code
-    *_, host, command = shlex.split(capsys.readouterr().err.splitlines()[-1])
-    assert host == "a"
-    assert shlex.split(command)[1:] == ["send", "my model", "--to", "b[1-2]:d"]
+def test_command_suggests_to_for_destination_of_rsync(capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["send", "a:model", "b[1-2]:d"]) == UsageError.exit_code
+    assert "--to b[1-2]:d" in capsys.readouterr().err
 
 
 @pytest.mark.slow
