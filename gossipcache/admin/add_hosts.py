@@ -35,6 +35,7 @@ from gossipcache.model.results import BootMethod, ErrorReport, MemberInfo
 from gossipcache.requests import InviteRequest, MembersRequest, PolicyRequest, StatusRequest
 from gossipcache.ssh import messages
 from gossipcache.ssh.connection import HostConnection
+from gossipcache.ssh.destinations import split_port
 from gossipcache.ssh.failures import describe_failure
 from gossipcache.ssh.install import Installer
 from gossipcache.ssh.launcher import MAX_CONCURRENT_LOGINS, Launcher
@@ -299,7 +300,8 @@ def _check_not_untrusted(host: str, members: Iterable[MemberInfo]) -> None:
     Such a machine could become trusted by claiming that it has no cluster. We go by the name that
     our user has typed, because the host can report any.
     """
-    full_name = host.rpartition("@")[2].lower()
+    login, _ = split_port(host)
+    full_name = login.rpartition("@")[2].lower()
     names = {full_name, full_name.partition(".")[0]}
     for member in members:
         aliases = {member.name.lower(), *(parse_address(text).host for text in member.addresses)}

@@ -16,6 +16,9 @@ _HOST_PATTERN = r"(\w[\w.@-]*@)?[\w:][\w.:%-]*"
 """ssh passes a host to a shell for `ProxyCommand`, and would take a leading dash for an option."""
 _DESTINATION_PATTERN = r"(?P<host>([^:/\[]|\[[^\]]*\])*):(?P<directory>.*)"
 """As for rsync, a colon after a slash belongs to a path, and an IPv6 address needs brackets."""
+_URI_PREFIX = "ssh://"
+_URI_PATTERN = r"ssh://(?P<user>[^/]*@)?(?P<name>\[[^\]]*\]|[^:]*)(:(?P<port>[1-9][0-9]{0,4}))?"
+_MAX_PORT = 65_535
 _RANGE_PATTERN = r"\[(\d{1,9}(-\d{1,9})?(,\d{1,9}(-\d{1,9})?)*)\]"
 """The hostlist syntax of Slurm and pdsh, as in `gpu[01-04,7]`."""
 MAX_HOSTS_PER_RANGE = 10_000
@@ -94,9 +97,24 @@ def parse_destinations(
 
 
 def parse_remote_path(text: str) -> Destination | None:
-    """Split `HOST:PATH`, or return None for a path alone. The host is not validated."""
+    """Split `HOST:PATH` or `ssh://HOST/PATH`, or return None for a path alone.
+
+    As for git, the path of a URI is absolute unless it starts with `/~`. The host is not validated.
+    """
+    if text.startswith(_URI_PREFIX):
+        authority, slash, path = text.removeprefix(_URI_PREFIX).partition("/")
+        return Destination(_URI_PREFIX + authority, path if path.startswith("~") else slash + path)
     match = re.fullmatch(_DESTINATION_PATTERN, text, re.DOTALL)
     return None if match is None else Destination(match["host"], match["directory"])
+
+
+def split_port(host: str) -> tuple[str, int | None]:
+    """Return the `[USER@]HOST` that ssh takes, and the port if `host` is a URI that has one."""
+    uri = re.fullmatch(_URI_PATTERN, host)
+    if uri is None:
+        return host, None
+    login = (uri["user"] or "") + uri["name"].removeprefix("[").removesuffix("]")
+    return login, int(uri["port"]) if uri["port"] else None
 
 
 def split_host_list(text: str) -> list[str]:
@@ -111,9 +129,7 @@ def expand_hosts(patterns: Iterable[str]) -> list[str]:
         names = list(islice(_expand_ranges(pattern), MAX_HOSTS_PER_RANGE + 1))
         if len(names) > MAX_HOSTS_PER_RANGE:
             raise UsageError(f"invalid host range: {pattern} has over {MAX_HOSTS_PER_RANGE} hosts")
-        hosts += (re.sub(r"\[(.*:.*)\]$", r"\1", name) for name in names)  # An IPv6 address.
-    for host in hosts:
-        _check_host_name(host)
+        hosts += map(_normalize_host, names)
     return list(dict.fromkeys(hosts))
 
 
@@ -132,12 +148,19 @@ def _expand_ranges(pattern: str) -> Iterator[str]:
             yield from _expand_ranges(prefix + str(number).zfill(len(first)) + suffix)
 
 
-def _check_host_name(host: str) -> None:
-    if not re.fullmatch(_HOST_PATTERN, host, re.ASCII):
+def _normalize_host(text: str) -> str:
+    """Validate a host. It remains a URI only if it has a port."""
+    login, port = split_port(text)
+    login = re.sub(r"\[(.*:.*)\]$", r"\1", login)  # An IPv6 address.
+    has_bare_port = login.count(":") == 1  # An IPv6 address has at least two colons.
+    is_valid = re.fullmatch(_HOST_PATTERN, login, re.ASCII) and not has_bare_port
+    if not is_valid or (port or 0) > _MAX_PORT:
         raise UsageError(
-            f"invalid host name: {host!r}",
-            "use [USER@]HOST, a range such as gpu[1-4], or an alias from ~/.ssh/config",
+            f"invalid host name: {text!r}",
+            "use [USER@]HOST, ssh://[USER@]HOST:PORT, a range such as gpu[1-4],"
+            " or an alias from ~/.ssh/config",
         )
+    return login if port is None else text
 
 
 def read_hostfile(path: str) -> list[str]:

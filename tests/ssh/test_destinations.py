@@ -57,6 +57,37 @@ def test_host_list_expands_ranges(text: str, hosts: str) -> None:
     assert expand_hosts(split_host_list(text)) == hosts.split()
 
 
+@pytest.mark.parametrize(
+    ("target", "host", "directory"),
+    [
+        ("ssh://me@a:2222/x:y", "ssh://me@a:2222", "/x:y"),
+        ("ssh://[fe80::1]:2222/~/x", "ssh://[fe80::1]:2222", "~/x"),
+        ("ssh://a[1-1]:2222", "ssh://a1:2222", ""),
+        ("ssh://me@[fe80::1]/", "me@fe80::1", "/"),
+        ("a:2222", "a", "2222"),
+    ],
+)
+def test_only_a_uri_has_a_port(target: str, host: str, directory: str) -> None:
+    assert parse_destinations([target], []) == [(host, directory)]
+
+
+@pytest.mark.parametrize(
+    "host",
+    [
+        "a:22",
+        "ssh://",
+        "ssh://-oX:22",
+        "ssh://$(id)@a:22",
+        "ssh://a:x",
+        "ssh://a:65536",
+        "ssh://a/x",
+    ],
+)
+def test_expand_hosts_rejects_invalid_port_or_uri(host: str) -> None:
+    with pytest.raises(UsageError):
+        expand_hosts([host])
+
+
 def test_parse_destinations_expands_range_before_the_colon() -> None:
     assert parse_destinations(["gpu[1-2]:/[3]"], []) == [("gpu1", "/[3]"), ("gpu2", "/[3]")]
 
