@@ -26,6 +26,8 @@ HOME = "/run/home"
 """Where the user sees `Machine.directory`, whose parents may be private."""
 TEMPORARY_DIRECTORY = "/run/tmp"
 """The user's `TMPDIR`. Unlike `/tmp`, it is not shared between the machines."""
+PASSWORD = "open-sesame"
+_PASSWORD_HASH = "$5$tests$DsOSuSZyZAmOIO1TwNxEMh99ClS89N2oh2FgC6NltD/"
 _SSHD = "/usr/sbin/sshd"
 
 _SET_UP_SCRIPT = f"""
@@ -96,6 +98,14 @@ def hide_installation(network: Network, host: Machine) -> None:
     for directory in (Path(sys.prefix), Path(sys.base_prefix), Path(__file__).resolve().parents[1]):
         if not directory.is_relative_to("/usr"):
             as_root.run("mount", "-t", "tmpfs", "-o", "mode=755", "none", directory)
+
+
+def require_password(host: Machine) -> None:
+    """Make `host` refuse the user's key, and accept `PASSWORD`."""
+    (host.directory / ".ssh/id_ed25519.pub").write_text("")
+    accounts = Path(f"/proc/{host.holder_pid}/root/run/passwd")
+    entries = accounts.read_text()
+    accounts.write_text(entries.replace(f"{USER_NAME}:*:", f"{USER_NAME}:{_PASSWORD_HASH}:"))
 
 
 def _write_client_files(directory: Path, network: Network) -> None:

@@ -169,10 +169,15 @@ class Enrollment:
     async def run(self) -> None:
         """Add or upgrade each host, and keep its status current."""
         pending = [status for status in self.statuses if status.state != "skipped"]
-        if self._is_upgrade:
-            # An earlier upgrade may have taken these down. They show whether this build starts.
-            await self._add_hosts([status for status in pending if self._is_offline(status.host)])
-        await self._add_hosts([status for status in pending if status.state == "connecting"])
+        try:
+            if self._is_upgrade:
+                # An earlier upgrade may have taken these down. They show whether this build starts.
+                offline = [status for status in pending if self._is_offline(status.host)]
+                await self._add_hosts(offline)
+            await self._add_hosts([status for status in pending if status.state == "connecting"])
+        finally:
+            for launcher in self._launchers.values():
+                launcher.close()
 
     def _find_member(self, host: str) -> MemberInfo | None:
         known = self._known_hosts.get(host)

@@ -55,6 +55,22 @@ _LAUNCH_FAILURES: dict[int | None, str] = {
     _OTHER_BUILD_STATUS: "another build of gossipcache is installed",
     _NOT_FOUND_STATUS: "gossipcache is not installed",
 }
+SSH_FAILURE_STATUS = 255
+_REFUSAL_PATTERN = (
+    r"Permission denied \(|Host key verification failed|Too many authentication failures"
+    # With ControlPersist, ssh discards the messages of a jump host, and only this remains.
+    r"|\A(kex_exchange_identification: .*\n)?Connection closed by UNKNOWN"
+)
+"""ssh has one exit status for all of its errors, and only its words tell that a prompt may help."""
+_BYPASSED_MASTER_TEXT = "master forward request failed"
+
+
+class LoginRefused(NodeUnreachable):
+    """The host, or our ssh, wants an answer from the user."""
+
+
+class MasterBypassed(NodeUnreachable):
+    """The user's `ControlMaster` could not open our tunnel, and a new login has failed."""
 
 
 @asynccontextmanager
@@ -76,6 +92,8 @@ async def open_connection(
         async with trio.open_nursery() as nursery:
             nursery.start_soon(connection.send_heartbeats)
             nursery.start_soon(connection.collect_stderr)
+            if not script:  # `cancel_tunnel` needs this, and would otherwise delay our exit.
+                nursery.start_soon(trio.to_thread.run_sync, launcher.find_user_socket, host)
             yield connection
             nursery.cancel_scope.cancel()
     except BaseExceptionGroup as group:
@@ -83,9 +101,9 @@ async def open_connection(
     finally:
         with trio.CancelScope(shield=True):
             await connection.aclose()
-            await trio.to_thread.run_sync(
-                partial(launcher.cancel_tunnel, host, is_source=is_source)
-            )
+            if not script:
+                cancel_tunnel = partial(launcher.cancel_tunnel, host, is_source=is_source)
+                await trio.to_thread.run_sync(cancel_tunnel)
 
 
 def _adopt_pipe(pipe: IO[bytes] | None) -> trio.lowlevel.FdStream:
@@ -248,7 +266,17 @@ class HostConnection:
                 _LAUNCH_FAILURES[status].format(cause=cause),
                 "omit --no-install and `remote_command`, and this build is copied there",
             )
-        return NodeUnreachable(cause, f"check that 'ssh {self._host}' works without a prompt")
+        stderr = "\n".join(lines)
+        hint = f"check that 'ssh {self._host}' works"
+        if status == SSH_FAILURE_STATUS and _BYPASSED_MASTER_TEXT in stderr:
+            return MasterBypassed(cause, hint)
+        if status == SSH_FAILURE_STATUS and re.search(_REFUSAL_PATTERN, stderr):
+            return LoginRefused(
+                cause,
+                "run the command in the foreground of a terminal,"
+                f" or make 'ssh {self._host}' work without a prompt",
+            )
+        return NodeUnreachable(cause, hint)
 
     async def finish(self) -> None:
         """Let the host clean up, and wait until it has."""

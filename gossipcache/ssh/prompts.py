@@ -1,0 +1,104 @@
+"""Let the user answer the prompts of ssh, for one host at a time, and once for each host.
+
+Every host is tried without prompts first. If it refuses, ssh gets the terminal, and leaves a
+`ControlMaster` through which our other logins pass. We never see an answer.
+"""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import threading
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import (
+    AbstractContextManager,
+    ExitStack,
+    asynccontextmanager,
+    contextmanager,
+    nullcontext,
+)
+from typing import BinaryIO
+
+import trio
+
+from gossipcache.errors import NodeUnreachable
+from gossipcache.ssh.launcher import Launcher
+
+DisplayFactory = Callable[[], AbstractContextManager[object]]
+"""Returns a context manager that draws on the terminal, and erases its drawing at the end."""
+
+_POLL_INTERVAL_S = 0.05
+
+
+class Terminal:
+    """The terminal of this process, which shows either one prompt or the progress display."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()  # Several threads may each run a `send`.
+        self._create_display: DisplayFactory = nullcontext
+        self._display = ExitStack()
+
+    @contextmanager
+    def show(self, create_display: DisplayFactory) -> Iterator[None]:
+        """Show a display during the block. Each prompt ends it, and a new one follows."""
+        self._create_display = create_display
+        try:
+            if not self._lock.locked():
+                self._display.enter_context(create_display())
+            yield
+        finally:
+            self._create_display = nullcontext
+            self._display.close()
+
+    @asynccontextmanager
+    async def reserve(self) -> AsyncIterator[None]:
+        """Wait for the other prompts, and hide the display during the block."""
+        while not self._lock.acquire(blocking=False):  # noqa: ASYNC110 - It spans Trio loops.
+            await trio.sleep(_POLL_INTERVAL_S)
+        try:
+            self._display.close()
+            yield
+        finally:
+            self._lock.release()
+            self._display.enter_context(self._create_display())
+
+
+TERMINAL = Terminal()
+
+
+def _open_terminal() -> BinaryIO:
+    return open("/dev/tty", "r+b", buffering=0)
+
+
+def is_in_foreground() -> bool:
+    """Return whether we own a terminal. A prompt would stop a background job."""
+    try:
+        with _open_terminal() as terminal:
+            return os.tcgetpgrp(terminal.fileno()) == os.getpgrp()
+    except OSError:
+        return False
+
+
+async def log_in_with_prompts(launcher: Launcher, host: str) -> None:
+    """Give `launcher` a master for `host`, unless the user has been asked for that one before.
+
+    Raises `NodeUnreachable` if the login has failed.
+    """
+    async with TERMINAL.reserve():
+        # The job may have moved to the background while it waited.
+        if host not in launcher.masters and is_in_foreground():
+            launcher.masters[host] = await _start_master(launcher, host)
+    if launcher.masters.get(host) is None:
+        raise NodeUnreachable("the login has failed", f"check that 'ssh {host}' works")
+
+
+async def _start_master(launcher: Launcher, host: str) -> str | None:
+    command, socket = launcher.prepare_master(host)
+    with _open_terminal() as terminal:
+        # Some prompts do not name the host, and others have only its address.
+        terminal.write(f"logging in to {host}\n".encode())
+        # The instructions for a second factor go to stderr, even if ours is redirected.
+        ssh = await trio.run_process(
+            command, stdout=subprocess.DEVNULL, stderr=terminal, check=False
+        )
+    return socket if ssh.returncode == 0 else None
