@@ -120,7 +120,8 @@ def test_add_refuses_untrusted_member_when_it_reports_no_cluster(lab: Lab) -> No
     stop_node(lab.homes["a"])
     lab.homes["a"].credentials_path.unlink()
     lab.homes["a"].key_path.unlink()
-    assert lab.add("a", exit_code=NotPermitted.exit_code) == [NotPermitted.code]
+    for host in ("a", "ssh://a:22"):
+        assert lab.add(host, exit_code=NotPermitted.exit_code) == [NotPermitted.code]
     assert lab.homes["a"].read_credentials() is None
 
     # This is what the hint says.
