@@ -38,12 +38,17 @@ class Terminal:
         self._create_display: DisplayFactory = nullcontext
         self._display = ExitStack()
 
+    @property
+    def is_prompting(self) -> bool:
+        """Whether a prompt may be waiting, so that nothing else should be printed."""
+        return self._lock.locked()
+
     @contextmanager
     def show(self, create_display: DisplayFactory) -> Iterator[None]:
         """Show a display during the block. Each prompt ends it, and a new one follows."""
         self._create_display = create_display
         try:
-            if not self._lock.locked():
+            if not self.is_prompting:
                 self._display.enter_context(create_display())
             yield
         finally:

@@ -151,6 +151,21 @@ def test_host_with_two_directories_asks_once_and_is_reached_by_uri(lab: Lab) -> 
     assert (host.directory / "other" / NAME).exists()
 
 
+def test_source_asks_once_and_typing_does_not_count_as_a_stall(lab: Lab) -> None:
+    source, host = lab.hosts
+    for machine in lab.hosts:
+        require_password(machine)
+    source.run("sh", "-c", "echo text >notes")
+    arguments = ["send", f"ssh://{source.name}:22/~/notes", "--to", f"{host.name}:", "--timeout=3"]
+
+    with run_in_terminal(lab.sender, *GOSSIPCACHE_COMMAND, *arguments) as session:
+        session.answer()
+        session.answer(delay_s=4.0)
+        session.expect_exit()
+
+    assert (host.directory / "notes").read_text() == "text\n"
+
+
 def test_master_ends_when_the_command_is_killed(lab: Lab) -> None:
     host = lab.hosts[0]
     require_password(host)
