@@ -74,6 +74,23 @@ ATTACKS = {
     "send a huge message": Attack(
         relayed=[WRITE_FIRST_FILE[0], m.Block(0, 0, b"", "plain", memoryview(bytes(2**23)))]
     ),
+    "guess single bytes": Attack(
+        [list_file(b"ckpt/large", 2**24 + 1)],
+        [
+            WRITE_FIRST_FILE[0],
+            m.Probe(blake3(SECRET[:1]).digest(), 0, 2**24),
+            m.Probe(blake3(bytes(1) + SECRET[:1]).digest(), 0, 2**24 - 1),
+            m.EndOfStream(),
+        ],
+    ),
+    "copy the first byte": Attack(
+        [list_file(b"ckpt/mine", len(b"mine")), list_file(b"ckpt/prefix", 1)],
+        [
+            m.Prepare((0,), (1,), (), 0, streamed=(1,)),
+            m.Batch((), {1: blake3(b"mine").digest()}, m.hash_batch([]), "plain"),
+            m.EndOfStream(),
+        ],
+    ),
     "ask for logins": Attack(relayed=[m.Failed("conflict", "a file has changed", "")]),
 }
 

@@ -66,6 +66,7 @@ class PartialDirectory:
         self.home = Path(f"/proc/self/fd/{descriptor}")
         self._lock_path = self.home / "lock"
         self._owner_path = self.home / "owner"
+        self._source_path = self.home / "source"
         self._store_path = self.home / "store"
         self.stream_path = self.home / "stream"
 
@@ -90,6 +91,19 @@ class PartialDirectory:
             "wait until it has finished",
         )
 
+    def record_source(self, source_host: str | None) -> None:
+        """Note whose download this is. A source on a host could read what another has left."""
+        if source_host is None:
+            self._source_path.unlink(missing_ok=True)
+            return
+        name = os.fsencode(source_host)
+        if self._source_path.exists() and self._source_path.read_bytes() == name:
+            return
+        for path in (self._store_path, self.stream_path):
+            with suppress(FileNotFoundError):
+                shutil.rmtree(path)
+        self._source_path.write_bytes(name)
+
     def measure_room(self) -> int | None:
         """Return the space for a download, counting what we have of it, or None if unknown."""
         disk = shutil.disk_usage(self.home)
@@ -112,7 +126,7 @@ class PartialDirectory:
 
     def prepare(self) -> None:
         """Remove what earlier runs have left, except for the downloads of their nodes."""
-        kept = {self._lock_path, self._owner_path, self._store_path}
+        kept = {self._lock_path, self._owner_path, self._source_path, self._store_path}
         for path in set(self.home.iterdir()) - kept:
             if path.is_dir():
                 shutil.rmtree(path)

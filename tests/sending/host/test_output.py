@@ -63,7 +63,7 @@ def open_output(model: Path, encoded: bytes = LISTING, **fields: Any) -> closing
 
 def test_output_refuses_false_digest_of_remote_source(old_model: Path) -> None:
     file = PartFile(0, 0, blake3(DATA).digest())
-    with open_output(old_model, has_remote_source=True) as output:
+    with open_output(old_model, source_host="b") as output:
         output.verify_digests(BytesFile(DATA), [file])
         with pytest.raises(IntegrityError):
             output.verify_digests(BytesFile(b"bad"), [file])

@@ -14,10 +14,12 @@ from blake3 import blake3
 
 from gossipcache import send
 from gossipcache.errors import Conflict, GossipcacheError, ProtocolError
+from gossipcache.model.results import HostStatus
 from gossipcache.sending.sender.source_guard import MAX_RETRIES, LoginGuard
 from gossipcache.ssh import messages
-from tests.fakes import hostile_source
-from tests.fakes.hosts import FakeHosts, describe
+from gossipcache.system.build import compute_build_id
+from tests.fakes import hostile_source, spying_source
+from tests.fakes.hosts import MIB, FakeHosts, create_files, describe
 
 pytestmark = pytest.mark.slow
 
@@ -101,6 +103,50 @@ def test_source_cannot_make_host_serve_its_files(hosts: FakeHosts) -> None:
     with pytest.raises(ProtocolError):
         pull(hosts, "read a file", "a:data")
     assert "Ready" not in read_loot(hosts)
+
+
+def copy_from_spy(hosts: FakeHosts) -> HostStatus:
+    command = shlex.join([sys.executable, spying_source.__file__, "remote", compute_build_id()])
+    (hosts.b / "profile").write_text(f"exec {command}")
+    (hosts.b / "loot").touch()
+    (status,) = send("b:ckpt", "a:.", rsh=hosts.rsh)
+    assert (hosts.b / "spied").exists()
+    return status
+
+
+def test_source_cannot_fetch_old_version_from_node(hosts: FakeHosts) -> None:
+    old = create_files(hosts.a / "ckpt", 1, 16 * MIB) / "00"
+    (hosts.b / "ckpt").mkdir()
+    (hosts.b / "ckpt/00").write_bytes(old.read_bytes()[: 15 * MIB] + os.urandom(2 * MIB))
+    status = copy_from_spy(hosts)
+    assert read_loot(hosts) == ""
+    assert status.network_bytes == 2 * MIB
+
+
+def test_source_cannot_fetch_what_another_has_left(hosts: FakeHosts, tmp_path: Path) -> None:
+    def interrupt(status: HostStatus) -> None:
+        if status.index == 0 and status.done_bytes >= 4 * MIB:
+            raise KeyboardInterrupt
+
+    secret = create_files(tmp_path / "ckpt", 1, 16 * MIB)
+    with pytest.raises((KeyboardInterrupt, BaseExceptionGroup)):
+        send(secret, ["a:.", "a:other"], rsh=hosts.rsh, bwlimit="8MiB/s", progress=interrupt)
+    assert list(hosts.a.glob(".ckpt*/store/content/*"))
+    create_files(hosts.b / "ckpt", 1, 16 * MIB)
+    copy_from_spy(hosts)
+    assert read_loot(hosts) == ""
+
+
+def test_source_cannot_guess_old_version_byte_by_byte(hosts: FakeHosts, home: Path) -> None:
+    (home / "ckpt/large").write_bytes(bytes(16 * MIB) + hostile_source.SECRET)
+    pull(hosts, "guess single bytes", home)
+    assert read_loot(hosts).count("Found(origin=None)") == 2
+
+
+def test_source_cannot_copy_start_of_file(hosts: FakeHosts, home: Path) -> None:
+    with pytest.raises(ProtocolError):
+        pull(hosts, "copy the first byte", home)
+    assert not (home / "ckpt/prefix").exists()
 
 
 def test_source_gets_few_further_logins(hosts: FakeHosts) -> None:
