@@ -147,11 +147,13 @@ class StreamReceiver:
         self._report(count)
 
     def _read_own_block(self, origin: messages.Origin, position: int, offset: int) -> bytes:
-        count = max(0, min(BLOCK_BYTES, self._get_size(position) - offset))
+        """Return a whole block. A source that chose its ends could guess it byte by byte."""
+        if offset % BLOCK_BYTES:
+            return b""
         if origin == "old":
-            return self._open_old_version(position).read_at(offset, count)
+            return self._open_old_version(position).read_at(offset, BLOCK_BYTES)
         with closing(OsDisk().open(self._locate(position), "read")) as file:
-            return file.read_at(offset, count)
+            return file.read_at(offset, BLOCK_BYTES)
 
     def _open_old_version(self, position: int) -> DiskFile:
         return self._output.find_old_versions([PartFile(position, 0, b"")])
