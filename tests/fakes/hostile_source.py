@@ -42,6 +42,7 @@ class Attack:
     listing_bytes: int = 0
     """If set, the listing is this many zeros."""
     login_shift: int = 0
+    ignored: tuple[type[m.Message], ...] = ()
 
 
 def compare(directory: bytes, *, delete: bool = False) -> m.Compare:
@@ -91,6 +92,8 @@ ATTACKS = {
             m.EndOfStream(),
         ],
     ),
+    "never finish the scan": Attack(ignored=(m.Scan,)),
+    "never report": Attack(ignored=(m.AskReport,)),
     "ask for logins": Attack(relayed=[m.Failed("conflict", "a file has changed", "")]),
 }
 
@@ -108,6 +111,8 @@ def play(attack: Attack) -> None:
         for message, _ in parser.feed(data):
             with open("loot", "a") as loot:
                 print(message, file=loot)
+            if isinstance(message, attack.ignored):
+                continue
             match message:
                 case m.Scan():
                     send(m.Scanned(zlib.compress(encoded, level=1)))

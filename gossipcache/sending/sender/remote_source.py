@@ -5,6 +5,7 @@ All that it sends passes the `source_guard`.
 
 from __future__ import annotations
 
+import math
 import os
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress
@@ -12,7 +13,7 @@ from dataclasses import dataclass, field
 
 import trio
 
-from gossipcache.errors import GossipcacheError, from_code
+from gossipcache.errors import GossipcacheError, TimedOut, from_code
 from gossipcache.model.results import SOURCE_INDEX
 from gossipcache.sending.sender.link import HostLink
 from gossipcache.sending.sender.login import Host, StatusCallback
@@ -29,6 +30,7 @@ async def open_remote_feeder(
     installer: Installer,
     host: str,
     request: messages.Scan,
+    timeout_s: float | None,
     progress: StatusCallback,
     warn: Callable[[str], None],
 ) -> AsyncIterator[RemoteFeeder]:
@@ -42,7 +44,8 @@ async def open_remote_feeder(
             if installation.status.state == "installing":
                 installation.update(state="done", install_bytes=installation.status.done_bytes)
             await connection.send(request)
-            scanned = await connection.receive(messages.Scanned)
+            with _limit_wait(timeout_s):
+                scanned = await connection.receive(messages.Scanned)
             names = [os.path.basename(path) for path in request.paths]
             guard = await trio.to_thread.run_sync(
                 SourceGuard, scanned.listing, names, request.path_filter
@@ -51,10 +54,11 @@ async def open_remote_feeder(
             connection.limit_messages(guard.max_message_bytes)
             for warning in connection.warnings:
                 warn(f"{host}: {warning}")
-            feeder = RemoteFeeder(connection, guard, scanned.listing)
+            feeder = RemoteFeeder(connection, guard, scanned.listing, timeout_s)
             with raise_first_failure():
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(feeder.read_messages)
+                    nursery.start_soon(feeder.write_messages)
                     yield feeder
                     nursery.cancel_scope.cancel()
             await connection.finish()
@@ -68,6 +72,17 @@ def _blame(host: str) -> Iterator[None]:
         raise from_code(error.code, f"{host}: {error.message}", error.hint) from error
 
 
+@contextmanager
+def _limit_wait(timeout_s: float | None) -> Iterator[None]:
+    with trio.move_on_after(timeout_s or math.inf) as scope:
+        yield
+    if scope.cancelled_caught:
+        raise TimedOut(
+            f"the source has made no progress for {timeout_s:g} s",
+            "check its disk, or allow more time with `timeout_s`",
+        )
+
+
 @dataclass
 class _RelayedLogin:
     host_index: int
@@ -78,15 +93,21 @@ class _RelayedLogin:
 
 
 class RemoteFeeder:
-    """A `Feeder` whose `read_messages` must be running."""
+    """A `Feeder` whose `read_messages` and `write_messages` must be running."""
 
     def __init__(
-        self, connection: HostConnection, guard: SourceGuard, compressed_listing: bytes
+        self,
+        connection: HostConnection,
+        guard: SourceGuard,
+        compressed_listing: bytes,
+        timeout_s: float | None,
     ) -> None:
         self.listing = guard.listing
         self.compressed_listing = compressed_listing
         self._connection = connection
         self._guard = guard
+        self._timeout_s = timeout_s
+        self._add_outgoing, self._outgoing = trio.open_memory_channel[messages.Message](0)
         self._logins: dict[int, _RelayedLogin] = {}
         self._add_report, self._reports = trio.open_memory_channel[messages.Report](0)
         self._expects_report = False
@@ -109,7 +130,8 @@ class RemoteFeeder:
                     await link.send(message)
         finally:
             unsent.close()
-            await self._send(messages.StopFeeding(request.login))
+            with trio.CancelScope(shield=True):  # The end of `write_messages` ends this wait.
+                await self._send(messages.StopFeeding(request.login))
 
     async def should_retry(self, login: int) -> bool:
         relayed = self._logins.get(login)
@@ -121,8 +143,9 @@ class RemoteFeeder:
 
     async def build_report(self) -> messages.Report:
         self._expects_report = True
-        await self._send(messages.AskReport())
-        return await self._reports.receive()
+        with _limit_wait(self._timeout_s):
+            await self._send(messages.AskReport())
+            return await self._reports.receive()
 
     async def read_messages(self) -> None:
         """Hand out the source's messages until cancelled. A slow host holds the source back."""
@@ -142,7 +165,12 @@ class RemoteFeeder:
                 case other:
                     raise messages.make_unexpected_error(other)
 
+    async def write_messages(self) -> None:
+        """Write for all logins until cancelled, so that none can leave half a message behind."""
+        with self._outgoing:
+            async for message in self._outgoing:
+                await self._connection.send(message)
+
     async def _send(self, message: messages.Message) -> None:
-        # All logins share this connection, which half a message would corrupt.
-        with trio.CancelScope(shield=True):
-            await self._connection.send(message)
+        with suppress(trio.BrokenResourceError):  # The whole run is being cancelled.
+            await self._add_outgoing.send(message)

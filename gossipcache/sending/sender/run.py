@@ -65,7 +65,9 @@ class SendRun:
         from gossipcache.sending.sender.remote_source import open_remote_feeder
 
         async def run() -> SendOutcome:
-            opening = open_remote_feeder(self._installer, host, self.scan, self.progress, self.warn)
+            opening = open_remote_feeder(
+                self._installer, host, self.scan, self.timeout_s, self.progress, self.warn
+            )
             async with opening as feeder:
                 return await self._broadcast(feeder)
 

@@ -13,7 +13,7 @@ import pytest
 from blake3 import blake3
 
 from gossipcache import send
-from gossipcache.errors import Conflict, GossipcacheError, ProtocolError
+from gossipcache.errors import Conflict, GossipcacheError, ProtocolError, TimedOut
 from gossipcache.model.results import HostStatus
 from gossipcache.sending.sender.source_guard import MAX_RETRIES, LoginGuard
 from gossipcache.ssh import messages
@@ -147,6 +147,13 @@ def test_source_cannot_copy_start_of_file(hosts: FakeHosts, home: Path) -> None:
     with pytest.raises(ProtocolError):
         pull(hosts, "copy the first byte", home)
     assert not (home / "ckpt/prefix").exists()
+
+
+@pytest.mark.parametrize("attack", ["never finish the scan", "never report"])
+def test_timeout_ends_wait_for_source(hosts: FakeHosts, home: Path, attack: str) -> None:
+    with pytest.raises(TimedOut) as caught:
+        pull(hosts, attack, home, timeout_s=2)
+    assert "timeout_s" in caught.value.hint  # A silent link has another.
 
 
 def test_source_gets_few_further_logins(hosts: FakeHosts) -> None:
