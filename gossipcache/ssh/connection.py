@@ -124,7 +124,7 @@ class HostConnection:
         self._send_lock = trio.Lock()
         self._paced_until = -math.inf
         self._read_bytes = _SEND_CHUNK_BYTES
-        self._parser = messages.MessageParser(max_message_bytes)
+        self._parser = messages.MessageParser(max_message_bytes, is_from_host=True)
         self._inbox: deque[Message] = deque()
         self._has_answered = trio.Event()
         self._stderr_tail = b""

@@ -10,6 +10,7 @@ import sys
 import zlib
 from collections.abc import Sequence
 from dataclasses import dataclass
+from typing import Any
 
 import msgspec
 from blake3 import blake3
@@ -36,7 +37,7 @@ WRITE_FIRST_FILE: Sequence[m.PlainMessage] = (
 @dataclass(frozen=True)
 class Attack:
     entries: Sequence[TreeEntry] = (list_file(b"ckpt/new"),)
-    relayed: Sequence[m.PlainMessage] = WRITE_FIRST_FILE
+    relayed: Sequence[Any] = WRITE_FIRST_FILE
     """What it sends to each login."""
     private_directories: tuple[bytes, ...] = ()
     listing_bytes: int = 0

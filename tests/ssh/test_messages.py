@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import msgspec
 import pytest
 from msgspec import msgpack
 
@@ -39,3 +40,18 @@ def test_parser_rejects_malformed_message(payload: bytes) -> None:
 def test_parser_rejects_endless_data(data: bytes) -> None:
     with pytest.raises(ProtocolError):
         MessageParser(100).feed(data)
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        {"type": "Serve", "name": "", "positions": [0] * (2**22 + 1), "leaf_digests": b""},
+        {"type": "AskReport"},
+    ],
+    ids=["too many items", "only the sender's"],
+)
+def test_parser_refuses_message_that_no_host_sends(fields: dict[str, object]) -> None:
+    payload = msgspec.msgpack.encode(fields)
+    frame = b"gossipcache-message:" + len(payload).to_bytes(4) + payload
+    with pytest.raises(ProtocolError):
+        messages.MessageParser(2**28, is_from_host=True).feed(frame)
