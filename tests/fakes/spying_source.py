@@ -20,7 +20,6 @@ from gossipcache.sending.host.download import OLD_VERSION_TAG
 from gossipcache.sending.sender.feeder import LocalFeeder
 from gossipcache.transfer.upload.server import PieceServer
 
-POLL_INTERVAL_S = 0.05
 ANNOUNCE_WAIT_S = 2.0
 
 
@@ -42,8 +41,9 @@ class Spy:
 
         async def hold_offer(feeder: LocalFeeder, _attempt: object) -> None:
             self._cluster = feeder._cluster
-            while len(self._cluster._node.services.membership.members()) < 2:
-                await trio.sleep(POLL_INTERVAL_S)
+            membership = self._cluster._node.services.membership
+            while len(membership.members()) < 2:
+                await membership.wait_for_change(membership.version)
             await trio.sleep(ANNOUNCE_WAIT_S)
             await self._steal()
 
@@ -52,7 +52,7 @@ class Spy:
                 self._has_planted = True
                 await self._plant_decoy(channel.peer.node_id)
                 await self._steal()
-                open("spied", "w").close()
+                await trio.Path("spied").touch()
             await serve(server, channel)
 
         for owner, name, replacement in (
@@ -85,8 +85,8 @@ class Spy:
             if isinstance(answer, transfer.OpenBlobResponse):
                 await channel.send(transfer.DigestPageRequest(level=0, first=0, count=1))
                 answer = await channel.receive()
-            with open("loot", "a") as loot:
-                print(blob_id.hex(), answer, file=loot)
+            async with await trio.open_file("loot", "a") as loot:
+                await loot.write(f"{blob_id.hex()} {answer}\n")
             await channel.aclose()
 
 

@@ -147,7 +147,8 @@ def start_host(directory: Path) -> Iterator[subprocess.Popen[bytes]]:
     command = [sys.executable, "-m", "gossipcache", "remote", compute_build_id()]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as host:
         listing = zlib.compress(encode_listing(LISTING))
-        flags = dict.fromkeys(("delete", "dry_run", "lists_changes", "checksum"), False)
+        names = "delete", "dry_run", "lists_changes", "checksum"
+        flags: dict[str, Any] = dict.fromkeys(names, False)
         compare = messages.Compare(
             "run", 0, "a", bytes(directory), listing, path_filter=ALL_PATHS, **flags
         )
