@@ -82,6 +82,8 @@ class Login:
         self._is_preview = is_preview
         self._plan: messages.Prepare | None = None
         self._is_streaming = False
+        self._pending_count = 0
+        """The messages that the host has yet to read or to answer."""
         self._unoffered: set[int] = set()
         self._add_answer, self._answers = trio.open_memory_channel[messages.PlainMessage](0)
         self.delivered: set[int] = set()
@@ -92,14 +94,19 @@ class Login:
     @property
     def waits_for_source(self) -> bool:
         """Whether the source has yet to read something before the host can go on."""
+        if self._is_streaming:
+            return not self._pending_count
         return self._plan is None or self._host.status.state == "hashing"
 
     async def send(self, message: messages.PlainMessage) -> None:
         self._record_sent(message)
         is_content = isinstance(message, messages.Block | messages.Batch)
+        self._pending_count += 1
         await self._connection.send_without_timeout(
             message, self._upload_rate if is_content else None
         )
+        if not _needs_answer(message):
+            self._pending_count -= 1
         if isinstance(message, messages.Offer) and self._host.status.state == "hashing":
             self._host.update(state="receiving")
 
@@ -145,6 +152,7 @@ class Login:
                     self.traffic = HostTraffic(host.destination.host, node_id)
                     await self._add_answer.send(messages.Ready(public_key, b""))
                 case messages.Reusable() as reusable:
+                    self._pending_count -= 1
                     host.update(
                         state="receiving",
                         total_bytes=self._measure_needed(),
@@ -152,6 +160,7 @@ class Login:
                     )
                     await self._add_answer.send(replace(reusable, partial_path=b""))
                 case messages.Found() as answer:
+                    self._pending_count -= 1
                     await self._add_answer.send(answer)
                 case messages.Receiving() as report:
                     # It may need only some files of a pack.
@@ -188,6 +197,12 @@ class Login:
 
     def _measure(self, positions: Iterable[int]) -> int:
         return measure_files(self._listing, positions)
+
+
+def _needs_answer(message: messages.PlainMessage) -> bool:
+    if isinstance(message, messages.Prepare):
+        return message.is_resumable
+    return isinstance(message, messages.Probe)
 
 
 def measure_files(listing: Listing, positions: Iterable[int]) -> int:

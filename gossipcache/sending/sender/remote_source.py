@@ -37,7 +37,7 @@ async def open_remote_feeder(
     """Log in to `host`, and scan the source there. If the source fails, so does the block."""
     installation = Host(SOURCE_INDEX, Destination(host, ""), progress)
     connecting = installer.connect(
-        host, installation.report_upload, messages.MAX_COMPARE_BYTES, is_source=True
+        host, installation.report_upload, messages.MAX_SOURCE_MESSAGE_BYTES, is_source=True
     )
     with _blame(host):
         async with connecting as connection:
