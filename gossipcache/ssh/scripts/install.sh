@@ -8,6 +8,7 @@ set -e
 kind=$1
 architecture=$2
 builds=${build%/*}
+watcher='' setup=''
 
 # This exit status tells install.py that another kind of archive may work.
 unusable=102
@@ -47,6 +48,27 @@ add_numpy() {
     false
 }
 
+# Runs the draft's `setup` until it ends, or until the end of stdin says that the sender is gone.
+run_setup() {
+    # Our process group may hold the SSH server, or programs of the user's profile. `timeout` starts
+    # a group of its own, and passes a signal on to all of it.
+    timeout 3600 sh setup >&2 &
+    setup=$!
+    { read -r _ || kill $setup; } <&3 >/dev/null 2>&1 &
+    watcher=$!
+    result=0
+    wait $setup || result=$?
+    setup=
+    stop_setup
+    return $result
+}
+
+stop_setup() {
+    # shellcheck disable=SC2086
+    kill $watcher $setup 2>/dev/null || true
+    watcher='' setup=''
+}
+
 if [ "$architecture" ] && [ "$architecture" != "$(uname -m)" ]; then
     echo "it is $(uname -m)" >&2
     exit $unusable
@@ -62,7 +84,7 @@ read -r size
 draft=$(mktemp -d "$builds/draft-XXXXXX")
 # A copy is private, because Python later adds bytecode to it under the user's umask.
 mkdir -m 700 "$draft/new"
-trap 'cd /; rm -rf "$draft"' EXIT
+trap 'stop_setup; cd /; rm -rf "$draft"' EXIT
 trap 'exit 1' HUP PIPE TERM
 cd "$draft/new"
 # A link that dies during the upload does not close stdin.
@@ -72,15 +94,13 @@ if ! errors=$(timeout 3600 head -c "$size" | tar xzmof - 2>&1); then
     exit 1
 fi
 
-# The end of stdin now means that the sender is gone.
 exec 3<&0 </dev/null
-{ cat; kill 0; } <&3 >/dev/null 2>&1 &
 if [ "$kind" = numpy ]; then
     add_numpy || exit $unusable
     exit
 fi
 if [ "$kind" = source ]; then
-    sh setup >&2 || exit $unusable
+    run_setup || exit $unusable
 fi
 can_start "$draft/new" || exit $unusable
 
