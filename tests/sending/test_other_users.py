@@ -195,3 +195,30 @@ def test_send_runs_command_only_when_no_other_user_can_replace_it(
     os.chown(venv, 0, group)
     venv.chmod(mode)
     assert is_run_by_send(hosts, model, venv) == is_run
+
+
+@pytest.mark.parametrize(
+    ("home", "command", "open_directory", "is_run"),
+    [
+        ("team/lab/alice", "~/run", "team/lab", True),
+        ("team/lab/alice/", "~/run", "team/lab", True),
+        ("link", "~/run", "team/lab", True),
+        ("link", "team/lab/alice/run", "team/lab", True),
+        ("link", "~/run", "team/lab/alice", False),
+        ("team/lab/alice", "~/../run", "team", False),
+        ("team/lab/alice", "team/lab/run", "team", False),
+    ],
+)
+def test_check_of_a_path_ends_at_the_home(
+    hosts: FakeHosts, model: Path, home: str, command: str, open_directory: str, is_run: bool
+) -> None:
+    (hosts.a / "team/lab/alice").mkdir(parents=True)
+    (hosts.a / "link").symlink_to("team/lab/alice")
+    for name in ("team/lab/run", "team/lab/alice/run"):
+        (hosts.a / name).write_text("#!/bin/sh\ntouch ran; exit 2")
+        (hosts.a / name).chmod(0o755)
+    (hosts.a / open_directory).chmod(0o777)
+    (hosts.a / "profile").write_text(f'HOME=$PWD/{home} exec sh -c "$3"')
+    with pytest.raises((UnsupportedVersion, NotPermitted)):
+        send(model, "a:data", rsh=hosts.rsh, remote_command=command)
+    assert (hosts.a / "ran").exists() == is_run

@@ -41,16 +41,25 @@ are_safe_entries() {
 }
 
 # Argument: an absolute path. Adds its components to the lines of $entries, and those of the targets
-# of its symlinks. Fails for a name that no line can hold.
+# of its symlinks. Fails for a name that no line can hold. This changes the working directory.
 collect_entries() {
     case $1 in
         *"$newline"*) echo "$1" >&2 && return 1 ;;
     esac
     while [ "$1" ]; do
+        # As in sshd, the check ends at the home. Whoever can replace that can also log in as us.
+        if [ "$1" = "$home" ] || [ "$1" = "$real_home" ]; then
+            entries=$entries$real_home$newline
+            return
+        fi
         case $entries in
             *"$newline$1$newline"*) return 0 ;;
         esac
         entries=$entries$1$newline
+        case $1 in
+            # This may lead out of the home.
+            */..) cd -P "$1" && collect_entries "$PWD" || return ;;
+        esac
         if [ -L "$1" ] && [ -e "$1" ]; then
             target=$(readlink "$1")
             case $target in
@@ -66,10 +75,12 @@ collect_entries() {
 is_safe_path() (
     PATH=/usr/bin:/bin:$PATH
     entries=$newline
+    start=$PWD home='' real_home=''
+    cd -P "$HOME" 2>/dev/null && home=${HOME%/} real_home=$PWD
     for path; do
         case $path in
             /*) collect_entries "$path" || exit ;;
-            *) collect_entries "$PWD/$path" || exit ;;
+            *) collect_entries "$start/$path" || exit ;;
         esac
     done
     lines=$entries
