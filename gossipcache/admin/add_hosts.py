@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cache, partial
 from pathlib import Path
 from typing import Literal
@@ -65,6 +65,8 @@ class MemberStatus(Struct):
     """The progress of the installation."""
     install_bytes: int = 0
     """The size of the copy of gossipcache that the host has installed."""
+    install_path: str = ""
+    """The directory in which it has put that copy."""
     profile: str = ""
     """The file in which the host has extended the `PATH` of login shells."""
     skip_reason: str = ""
@@ -108,13 +110,24 @@ def check_has_cluster(home: Home) -> None:
 
 
 def recall_launchers(
-    home: Home, rsh: str | None, remote_command: str | None
+    home: Home, rsh: str | None, remote_command: str | None, install_dir: str | None
 ) -> dict[str, Launcher]:
     """Return how to reach each host that this machine has added. Arguments take precedence."""
     return {
-        name: Launcher(rsh or host.rsh, remote_command or host.remote_command)
+        name: Launcher(
+            rsh or host.rsh, remote_command or host.remote_command, install_dir or host.install_dir
+        )
         for name, host in read_known_hosts(home).items()
     }
+
+
+def choose_launchers(home: Home, hosts: Iterable[str], launcher: Launcher) -> dict[str, Launcher]:
+    """Return `launcher` for each host. A member's copies stay in their place, unless it has one."""
+    launchers = dict.fromkeys(hosts, launcher)
+    for name, host in read_known_hosts(home).items():
+        if name in launchers and not launcher.install_dir:
+            launchers[name] = replace(launcher, install_dir=host.install_dir)
+    return launchers
 
 
 def find_differing_members(client: ControlClient) -> list[MemberInfo]:
@@ -197,7 +210,9 @@ class Enrollment:
             installer = self._provide_installer(self._launchers[status.host])
             connecting = installer.connect(status.host, status.report_upload)
             async with self._logins, connecting as connection:
-                status.install_bytes = status.sent_bytes
+                if connection.install_path:
+                    status.install_bytes = status.sent_bytes
+                    status.install_path = connection.install_path
                 try:
                     await self._update_host(status, connection)
                 finally:
@@ -287,7 +302,9 @@ class Enrollment:
             key: value for key, value in self._settings.items() if key in enrolled.copied_keys
         }
         launcher = self._launchers[status.host]
-        known = KnownHost(enrolled.node_id_hex, launcher.rsh, launcher.remote_command)
+        known = KnownHost(
+            enrolled.node_id_hex, launcher.rsh, launcher.remote_command, launcher.install_dir
+        )
         remember_host(self._client.home, status.host, known)
 
     def _make_isolation_error(self, host: str) -> NodeUnreachable:

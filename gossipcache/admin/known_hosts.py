@@ -14,6 +14,7 @@ class KnownHost(msgspec.Struct, frozen=True):
     node_id_hex: str
     rsh: str
     remote_command: str | None
+    install_dir: str | None
 
 
 def read_known_hosts(home: Home) -> dict[str, KnownHost]:

@@ -10,7 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from gossipcache.admin.local_home import WarningCallback
-from gossipcache.system.build import BUILDS_DIRECTORY, compute_build_id, is_copy, protect_copy
+from gossipcache.system.build import compute_build_id, is_copy, locate_copies, protect_copy
 
 LOGIN_TIMEOUT_S = 15.0
 _COMMAND_HEADER = b"#!/bin/sh\n# Written by 'gossipcache cluster add'.\n"
@@ -39,6 +39,9 @@ def provide_command(warn: WarningCallback) -> str:
             return ""
     elif is_copy() or is_ours or not _is_on_login_path(shell):
         _write_command(path)
+        if not os.access(path, os.X_OK):
+            warn(f"{path.parent} does not allow programs to run; use {sys.prefix}/bin/gossipcache")
+            return ""
     if _is_on_login_path(shell):
         return ""
     profile = _find_profile(shell)
@@ -69,8 +72,10 @@ def _write_command(path: Path) -> None:
     command = shlex.join([sys.executable, "-P", "-m", "gossipcache"])
     if is_copy():
         protect_copy("member")
+        root, _, directory = locate_copies().partition("/")  # A quoted tilde would not expand.
+        copy = f"{root}/{shlex.quote(directory)}/{compute_build_id()}"
         # Hosts of different architectures may share the script.
-        command = f'"$HOME/{BUILDS_DIRECTORY}/{compute_build_id()}-$(uname -m)"/bin/gossipcache'
+        command = f'{copy}-"$(uname -m)"/bin/gossipcache'
     path.parent.mkdir(0o755, parents=True, exist_ok=True)
     # Hosts that share the directory may write at the same time.
     draft = path.with_name(f".gossipcache-{os.urandom(8).hex()}")

@@ -20,6 +20,7 @@ from typing import TypeVar
 from gossipcache.errors import Interrupted, ProtocolError
 from gossipcache.ssh import messages
 from gossipcache.ssh.messages import Message
+from gossipcache.system.build import is_copy, locate_copies
 
 M = TypeVar("M", bound=Message)
 
@@ -43,7 +44,8 @@ class SenderChannel:
         self._inbox_changed = threading.Condition()
         self._send_lock = threading.Lock()
         self._exit_lock = threading.Lock()
-        self.send(messages.Hello(has_numpy=find_spec("numpy") is not None))
+        install_path = messages.fit_text(locate_copies()) if is_copy() else ""
+        self.send(messages.Hello(find_spec("numpy") is not None, install_path))
         threading.Thread(target=self._read_messages, daemon=True).start()
         threading.Thread(target=self._send_heartbeats, daemon=True).start()
 

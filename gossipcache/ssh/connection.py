@@ -131,6 +131,8 @@ class HostConnection:
         self._stderr_closed = trio.Event()
         self.warnings: deque[str] = deque(maxlen=MAX_WARNINGS)
         """The warnings that `receive` has passed so far."""
+        self.install_path = ""
+        """The directory in which the host has just installed a copy, if it has."""
 
     async def send(self, message: Message) -> None:
         """Send a message. If the host is gone, the next `receive` explains why."""
@@ -259,7 +261,8 @@ class HostConnection:
         if status == _UNSAFE_BUILDS_STATUS:
             return NotPermitted(
                 _LAUNCH_FAILURES[_UNSAFE_STATUS].format(cause=cause),
-                f"on {self._host}, make sure that you own it, and remove others' write access",
+                f"on {self._host}, make sure that you own it, and remove others' write access;"
+                " or choose another place with `install_dir`",
             )
         if status in _LAUNCH_FAILURES:
             return UnsupportedVersion(

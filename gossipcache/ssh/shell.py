@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import cache
 from pathlib import Path
 
-from gossipcache.system.build import BUILDS_DIRECTORY, compute_build_id
+from gossipcache.system.build import BUILDS_NAME, compute_build_id
 
 _SCRIPTS = Path(__file__).with_name("scripts")
 _INCLUDE_PREFIX = ". ./"
@@ -19,14 +19,14 @@ def read_script(name: str) -> str:
     return (_SCRIPTS / name).read_text()
 
 
-def build_script_command(name: str, *arguments: str) -> list[str]:
+def build_script_command(name: str, *arguments: str, install_dir: str | None = None) -> list[str]:
     """Return a command that runs a script. It is a single line, if the arguments are.
 
-    The script's first argument is the place of this build's copy, which `environment.sh` takes.
+    The script's first arguments are the place of this build's copy, which `environment.sh` takes.
     """
     script = "\n".join(_collect_code(name)).translate(_ESCAPES)
-    copy = f"{BUILDS_DIRECTORY}/{compute_build_id()}"
-    return ["/bin/sh", "-c", _RUN_ESCAPED, name, script, copy, *arguments]
+    copy = f"{BUILDS_NAME}/{compute_build_id()}"
+    return ["/bin/sh", "-c", _RUN_ESCAPED, name, script, install_dir or "", copy, *arguments]
 
 
 @cache

@@ -11,8 +11,10 @@ from blake3 import blake3
 
 from gossipcache.model.version import __version__
 
-BUILDS_DIRECTORY = ".local/share/gossipcache-builds"
-"""Where `send` and `cluster add` put their copies, below a host's home directory."""
+BUILDS_NAME = "gossipcache-builds"
+"""The directory in which `send` and `cluster add` put their copies. It holds nothing else."""
+BUILDS_DIRECTORY = f".local/share/{BUILDS_NAME}"
+"""Its default place, below a host's home directory."""
 _SOURCE_SUFFIXES = (".py", ".sh")
 
 
@@ -58,8 +60,15 @@ def format_build() -> str:
 
 def is_copy() -> bool:
     """Return whether another machine has installed the running build here."""
-    prefix = Path(sys.prefix)
-    return prefix.parent.name == Path(BUILDS_DIRECTORY).name
+    return Path(sys.prefix).parent.name == BUILDS_NAME
+
+
+def locate_copies() -> str:
+    """Return the directory that holds the running copy, with `~` for the user's home."""
+    directory, home = Path(sys.prefix).parent, os.path.expanduser("~")
+    if directory.is_relative_to(home):
+        return f"~/{directory.relative_to(home)}"
+    return str(directory)
 
 
 def protect_copy(user: str) -> None:

@@ -188,6 +188,20 @@ def test_add_upgrades_members_and_keeps_their_files(lab: Lab) -> None:
     subprocess.run([ours, "--version"], env=os.environ | {"HOME": str(lab.root / "a")}, check=True)
 
 
+def test_upgrade_keeps_the_copies_where_they_were_asked_for(lab: Lab) -> None:
+    disk = lab.root / "large disk"
+    assert lab.add("a", "--install-dir", str(disk)) == ["joined"]
+    assert lab.add("a") == ["up to date"]
+    lab.change_build("errors.py", "# Changed.\n")
+
+    result = lab.run("here", "cluster", "add", "--upgrade")
+
+    assert f"in {disk}/gossipcache-builds on a" in result.stderr
+    assert not (lab.root / "a" / BUILDS_DIRECTORY).exists()
+    assert str(disk) in (lab.root / "a/crontab").read_text()
+    subprocess.run([lab.root / "a/.local/bin/gossipcache", "--version"], check=True)
+
+
 def test_upgrade_without_names_visits_added_members_and_then_this_machine(lab: Lab) -> None:
     lab.add("a", "b")
     assert lab.run("b", "cluster", "leave").returncode == 0

@@ -21,6 +21,7 @@ case "$*" in "-G "*) exit 255 ;; esac
 while [ "$1" != -- ]; do shift; done
 cd "$(dirname "$0")/$2" || exit 255
 PATH=$PWD/../bin:$PATH
+unset XDG_DATA_HOME
 if [ -e profile ]; then . ./profile; fi
 HOME=$PWD XDG_CACHE_HOME=$PWD/.cache exec sh -c "$3"
 """

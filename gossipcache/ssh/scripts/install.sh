@@ -20,6 +20,11 @@ if [ "$kind" != runtime ]; then
     modules=$modules,numpy,gossipcache.daemon.process
 fi
 
+fail() {
+    echo "$1" >&2
+    exit 1
+}
+
 # Argument: a copy.
 can_start() {
     "$1/bin/python" -I -c "import $modules"
@@ -73,6 +78,10 @@ if [ "$architecture" ] && [ "$architecture" != "$(uname -m)" ]; then
     echo "it is $(uname -m)" >&2
     exit $unusable
 fi
+case $builds in
+    # It may be a mount point, or on a disk that is not mounted.
+    "${HOME%/}"/*) [ -d "$HOME" ] || fail "the home directory $HOME does not exist" ;;
+esac
 umask go-w
 mkdir -p "$builds"
 # A host that shares the directory may have been faster.
@@ -82,16 +91,18 @@ fi
 
 read -r size
 draft=$(mktemp -d "$builds/draft-XXXXXX")
-# A copy is private, because Python later adds bytecode to it under the user's umask.
-mkdir -m 700 "$draft/new"
 trap 'stop_setup; cd /; rm -rf "$draft"' EXIT
 trap 'exit 1' HUP PIPE TERM
+# A copy is private, because Python later adds bytecode to it under the user's umask.
+mkdir -m 700 "$draft/new"
 cd "$draft/new"
+: >../probe
+chmod u+x ../probe
+../probe 2>/dev/null || fail "$builds does not allow programs to run"
 # A link that dies during the upload does not close stdin.
 if ! errors=$(timeout 3600 head -c "$size" | tar xzmof - 2>&1); then
     # The last complaint of tar is only a summary.
-    echo "$errors" | grep . | head -n 1 >&2
-    exit 1
+    fail "$(echo "$errors" | grep . | head -n 1)"
 fi
 
 exec 3<&0 </dev/null
