@@ -36,6 +36,7 @@ from types import ModuleType
 from gossipcache.errors import UnsupportedVersion
 from gossipcache.model.version import __version__
 from gossipcache.ssh.shell import read_script
+from gossipcache.system.build import NUMPY_SIZES, RUNTIME_SIZES
 
 _HOST_MODULES = (
     "gossipcache.cli.remote",
@@ -126,13 +127,13 @@ def pack_numpy() -> bytes:
     if not paths:
         raise UnsupportedVersion("this machine's gossipcache has no NumPy")
     if _is_runtime_copy():
-        return _pack(_read_files(paths))
+        return _pack(_read_files(paths), NUMPY_SIZES)
     runtime_libraries, _ = _find_libraries(runtime_paths)
     libraries, search_path = _find_libraries(paths)
     lacking = {name: path for name, path in libraries.items() if name not in runtime_libraries}
     files = _read_files(paths | lacking)
     _disable_prefixes(files, _list_prefixes(libraries, search_path))
-    return _pack(files)
+    return _pack(files, NUMPY_SIZES)
 
 
 def pack_source() -> bytes:
@@ -334,7 +335,10 @@ def _strip(data: bytes) -> bytes:
     return bytes(header) + data[_ELF_HEADER.size : end]
 
 
-def _pack(files: Mapping[str, bytes]) -> bytes:
+def _pack(files: Mapping[str, bytes], sizes_name: str = RUNTIME_SIZES) -> bytes:
+    # A copy that packs itself has such a list already.
+    sizes = [f"{len(data)} {name}\n" for name, data in files.items() if name != sizes_name]
+    files = {**files, sizes_name: os.fsencode("".join(sizes))}
     buffer = io.BytesIO()
     with tarfile.open(fileobj=buffer, mode="w", format=tarfile.GNU_FORMAT) as archive:
         for name, data in files.items():

@@ -15,6 +15,9 @@ BUILDS_NAME = "gossipcache-builds"
 """The directory in which `send` and `cluster add` put their copies. It holds nothing else."""
 BUILDS_DIRECTORY = f".local/share/{BUILDS_NAME}"
 """Its default place, below a host's home directory."""
+RUNTIME_SIZES = "packages/gossipcache-sizes"
+NUMPY_SIZES = "packages/numpy/gossipcache-sizes"
+"""Each archive of a copy lists its files, in lines of the form `SIZE PATH`."""
 _SOURCE_SUFFIXES = (".py", ".sh")
 
 
@@ -69,6 +72,25 @@ def locate_copies() -> str:
     if directory.is_relative_to(home):
         return f"~/{directory.relative_to(home)}"
     return str(directory)
+
+
+def find_damaged_file() -> str | None:
+    """If the running build is a copy, return a file that it has lost, or whose size has changed."""
+    packages = Path(__file__).parents[2]
+    if packages.name != "packages":
+        return None
+    root = str(packages.parent)
+    for listing in (Path(root, RUNTIME_SIZES), Path(root, NUMPY_SIZES)):
+        lines = listing.read_bytes().splitlines() if listing.exists() else []
+        for line in lines:
+            size, _, name = os.fsdecode(line).partition(" ")
+            path = f"{root}/{name}"
+            try:
+                if str(os.stat(path).st_size) != size:
+                    return path
+            except OSError:
+                return path
+    return None
 
 
 def protect_copy(user: str) -> None:

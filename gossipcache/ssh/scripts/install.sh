@@ -30,8 +30,31 @@ can_start() {
     "$1/bin/python" -I -c "import $modules"
 }
 
+# Argument: a copy. `remote` answers only if its files have their sizes.
 is_intact() {
-    "$build/bin/gossipcache" --version | grep -q . && can_start "$build"
+    "$1/bin/gossipcache" remote "$build_id" </dev/null | grep -q Hello && can_start "$1"
+}
+
+# Unlike `is_intact`, this gives the same answer on all hosts that share the copy.
+has_its_sizes() (
+    cd "$build" || exit
+    sizes=$(cat packages/gossipcache-sizes packages/numpy/gossipcache-sizes)
+    found=$(echo "$sizes" | cut -d ' ' -f 2- | tr '\n' '\0' | xargs -0 stat -c '%s %n')
+    [ "$found" = "$sizes" ]
+)
+
+# After a power cut, a file may otherwise be there but empty. An old `sync` has no options.
+sync_disk() {
+    sync -f "$builds" 2>/dev/null || sync
+}
+
+# A node may start from the copy that the draft replaces, and `send` brings no NumPy.
+keep_numpy() {
+    for entry in "$build"/lib/* "$build"/libc/* "$build"/packages/numpy*; do
+        target=$draft/new${entry#"$build"}
+        [ -e "$target" ] || cp -R "$entry" "$target" || true
+    done
+    is_intact "$draft/new" || rm -rf "$draft"/new/packages/numpy*
 }
 
 # Argument: a copy. Lists the symlinks that protect it; see `system.build.protect_copy`.
@@ -85,7 +108,7 @@ esac
 umask go-w
 mkdir -p "$builds"
 # A host that shares the directory may have been faster.
-if is_intact 2>/dev/null; then
+if is_intact "$build" 2>/dev/null; then
     exit
 fi
 
@@ -107,24 +130,31 @@ fi
 
 exec 3<&0 </dev/null
 if [ "$kind" = numpy ]; then
+    sync_disk
     add_numpy || exit $unusable
+    sync "$build"/lib "$build"/packages || true
     exit
 fi
 if [ "$kind" = source ]; then
     run_setup || exit $unusable
 fi
 can_start "$draft/new" || exit $unusable
+if [ "$kind" = runtime ] && [ -d "$build/packages/numpy" ]; then
+    keep_numpy
+fi
+sync_disk
 
 # Copies appear and disappear by a rename, so each is complete or absent.
 cd "$builds"
-if [ -e "$build" ] && ! is_intact; then
-    if list_users "$build" | grep -qvF -- "-$(uname -n) ->"; then
+if [ -e "$build" ] && ! is_intact "$build"; then
+    if list_users "$build" | grep -qvF -- "-$(uname -n) ->" && has_its_sizes 2>/dev/null; then
         echo "$build does not start here, but another host uses it" >&2
         exit $unusable
     fi
     mv "$build" "$draft/broken"
 fi
 mv -T "$draft/new" "$build" || [ -d "$build" ]
+sync "$builds" || true
 
 # launch.sh touches the copy that it starts.
 find . -mindepth 1 -maxdepth 1 -type d -mtime +7 | while read -r old; do
