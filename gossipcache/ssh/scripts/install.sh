@@ -12,6 +12,8 @@ watcher='' setup=''
 
 # This exit status tells install.py that another kind of archive may work.
 unusable=102
+# An exit status of setup.sh.
+no_space=103
 
 # These load the native libraries, which are what may fail on another machine.
 modules=gossipcache.sending.host.receiver,gossipcache.system.zstandard
@@ -136,7 +138,10 @@ if [ "$kind" = numpy ]; then
     exit
 fi
 if [ "$kind" = source ]; then
-    run_setup || exit $unusable
+    run_setup || case $? in
+        "$no_space") exit 1 ;;
+        *) exit $unusable ;;
+    esac
 fi
 can_start "$draft/new" || exit $unusable
 if [ "$kind" = runtime ] && [ -d "$build/packages/numpy" ]; then

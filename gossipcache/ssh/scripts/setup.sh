@@ -1,13 +1,17 @@
 #!/bin/sh
 # Turn the working directory, a copy that has only our package, into a virtualenv.
 set -e
-export PATH="$PATH:$HOME/.local/bin" UV_NO_WRAP=1
+# The caches would be in the home, which may be full.
+export PATH="$PATH:$HOME/.local/bin" UV_NO_WRAP=1 UV_NO_CACHE=1 PIP_NO_CACHE_DIR=1
 set -- --quiet --only-binary :all: --requirement requirements.txt --constraint constraints.txt
+
+# install.sh reads this exit status.
+no_space=103
 
 is_usable='import sys, ensurepip; sys.exit(sys.version_info < (3, 11))'
 if command -v uv; then
     uv venv --no-project --allow-existing --python '>=3.11' .
-    uv pip install --python bin/python "$@"
+    install_packages() { uv pip install --python bin/python "$@"; }
 else
     # RHEL and Ubuntu keep `python3` old, and install later versions beside it. The newest is the
     # most likely to have wheels for our versions.
@@ -19,10 +23,20 @@ else
         "$python" -I -c "$is_usable" 2>/dev/null && break
     done
     "$python" -I -m venv .
-    if ! log=$(bin/python -I -m pip install --disable-pip-version-check --no-compile "$@" 2>&1); then
+    install_packages() {
+        bin/python -I -m pip install --disable-pip-version-check --no-compile "$@"
+    }
+fi
+if ! log=$(install_packages "$@" 2>&1); then
+    echo "$log" | grep -m 1 -e 'No space left' -e 'quota exceeded' && exit $no_space
+    # If pip finds no version at all, it blames a conflict with our constraints.
+    if PIP_RETRIES=0 install_packages --dry-run --no-deps trio >/dev/null 2>&1; then
         # The last line of pip is only a link to its manual.
-        echo "$(bin/python --version): $(echo "$log" | grep -m 1 ^ERROR)"
-        exit 1
+        cause=$(echo "$log" | grep -m 1 ^ERROR || echo "$log" | tail -n 1)
+        echo "$(bin/python --version): $cause"
+    else
+        echo 'it cannot reach a package index'
     fi
+    exit 1
 fi
 echo ../../../packages >"$(echo lib/python*/site-packages)/gossipcache.pth"
