@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cache, partial
 from pathlib import Path
@@ -17,12 +17,12 @@ from gossipcache.admin.known_hosts import KnownHost, read_known_hosts, remember_
 from gossipcache.admin.lifecycle import try_enable_node
 from gossipcache.admin.local_home import LocalHome
 from gossipcache.admin.membership import create_cluster
+from gossipcache.admin.reachability import listen_like_node, make_isolation_error
 from gossipcache.client.api import ControlClient
 from gossipcache.errors import (
     Conflict,
     GossipcacheError,
     HomeInUse,
-    NodeUnreachable,
     NotPermitted,
     TimedOut,
     UnsupportedVersion,
@@ -36,7 +36,7 @@ from gossipcache.requests import InviteRequest, MembersRequest, PolicyRequest, S
 from gossipcache.ssh import messages
 from gossipcache.ssh.connection import HostConnection
 from gossipcache.ssh.destinations import split_port
-from gossipcache.ssh.failures import describe_failure
+from gossipcache.ssh.failures import describe_failure, raise_first_failure
 from gossipcache.ssh.install import Installer
 from gossipcache.ssh.launcher import MAX_CONCURRENT_LOGINS, Launcher
 from gossipcache.system.build import compute_build_id
@@ -80,6 +80,9 @@ class MemberStatus(Struct):
         self.state, self.sent_bytes, self.total_bytes = "installing", sent_bytes, size_bytes
 
 
+HostAction = Callable[[MemberStatus, HostConnection, messages.Membership], Awaitable[None]]
+
+
 @dataclass(frozen=True)
 class Founder:
     """This machine, after `cluster add` has created a cluster on it."""
@@ -88,21 +91,20 @@ class Founder:
     boot_method: BootMethod | None
 
 
-def _has_cluster(home: Home) -> bool:
+def has_cluster(home: Home) -> bool:
+    """Return whether this machine is a member, or uses the system-wide node."""
     return home.is_member() or has_system_node(home)
 
 
-def ensure_cluster(local: LocalHome) -> Founder | None:
-    """Create a cluster that starts at boot. Return None if this machine has one already."""
-    if _has_cluster(local.home):
-        return None
+def found_cluster(local: LocalHome) -> Founder:
+    """Create a cluster that starts at boot."""
     created = create_cluster(local, {})
     return Founder(created.recovery_path, try_enable_node(local))
 
 
 def check_has_cluster(home: Home) -> None:
     """Raise `UsageError` if this machine has no cluster to upgrade."""
-    if not _has_cluster(home):
+    if not has_cluster(home):
         raise UsageError(
             "cannot upgrade the cluster: this machine is not a member of one",
             "omit --upgrade, and name the hosts, to create one",
@@ -141,36 +143,88 @@ def find_differing_members(client: ControlClient) -> list[MemberInfo]:
         time.sleep(0.2)
 
 
-class Enrollment:
-    """One run of `cluster add`. Hosts join in parallel, but restart one at a time.
+class HostVisitor:
+    """Logs in to hosts in parallel, and keeps the status of each.
 
     Args:
         launchers: The hosts, and how each is reached.
         install: Whether to copy this build to the hosts that lack it.
+    """
+
+    def __init__(self, launchers: Mapping[str, Launcher], *, install: bool) -> None:
+        self.statuses = [MemberStatus(host) for host in launchers]
+        self.launchers = launchers
+        # Hosts that are reached in the same way share one archive.
+        self._provide_installer = cache(partial(Installer, may_install=install, needs_numpy=True))
+        self._logins = trio.CapacityLimiter(MAX_CONCURRENT_LOGINS)
+
+    async def visit(self, statuses: Sequence[MemberStatus], action: HostAction) -> None:
+        """Run `action` for each of these hosts. An error ends up in the host's status."""
+        async with trio.open_nursery() as nursery:
+            for status in statuses:
+                nursery.start_soon(self._visit_host, status, action)
+
+    def close(self) -> None:
+        """End the logins that have prompted. They outlast a visit, so that each host asks once."""
+        for launcher in self.launchers.values():
+            launcher.close()
+
+    async def _visit_host(self, status: MemberStatus, action: HostAction) -> None:
+        try:
+            installer = self._provide_installer(self.launchers[status.host])
+            connecting = installer.connect(status.host, status.report_upload)
+            async with self._logins, connecting as connection:
+                if connection.install_path:
+                    status.install_bytes = status.sent_bytes
+                    status.install_path = connection.install_path
+                try:
+                    await connection.send(messages.Inspect())
+                    await action(status, connection, await connection.receive(messages.Membership))
+                finally:
+                    status.warnings = tuple(connection.warnings)
+        except (GossipcacheError, OSError) as error:
+            status.state = "failed"
+            status.error = describe_failure(error)
+
+
+async def check_hosts(home: Home, visitor: HostVisitor) -> None:
+    """Fail the hosts that could not join the cluster that this machine is about to create."""
+
+    async def check(
+        status: MemberStatus, connection: HostConnection, membership: messages.Membership
+    ) -> None:
+        if membership.cluster_id is not None:
+            raise _make_other_cluster_error(status.host)
+        status.state = "connecting"
+        await connection.send(request)
+        with trio.move_on_after(ENROLL_TIMEOUT_S):
+            if isinstance(await connection.receive_any(), messages.Reached):
+                return
+        raise make_isolation_error(status.host, request.addresses[0])
+
+    with raise_first_failure():
+        async with listen_like_node(home) as request:
+            await visitor.visit(visitor.statuses, check)
+
+
+class Enrollment:
+    """One run of `cluster add`. Hosts join in parallel, but restart one at a time.
+
+    Args:
         upgrade: Whether to have members run this build, instead of admitting hosts.
     """
 
-    def __init__(
-        self,
-        client: ControlClient,
-        launchers: Mapping[str, Launcher],
-        *,
-        install: bool,
-        upgrade: bool,
-    ) -> None:
-        self.statuses = [MemberStatus(host) for host in launchers]
+    def __init__(self, client: ControlClient, visitor: HostVisitor, *, upgrade: bool) -> None:
+        self.statuses = visitor.statuses
         self.failed_upgrade: str | None = None
         """The host whose node has been stopped, and has not started again."""
         self._client = client
-        self._launchers = launchers
-        # Hosts that are reached in the same way share one archive.
-        self._provide_installer = cache(partial(Installer, may_install=install, needs_numpy=True))
+        self._visitor = visitor
         self._is_upgrade = upgrade
         self._cluster_id = client.send(PolicyRequest()).cluster_id
         self._members = {member.id: member for member in client.send(MembersRequest()).members}
         self._settings = select_settings(client.home)
         self._known_hosts = read_known_hosts(client.home)
-        self._logins = trio.CapacityLimiter(MAX_CONCURRENT_LOGINS)
         self._upgrade_lock = trio.Lock()
 
     def skip_former_members(self) -> None:
@@ -182,15 +236,10 @@ class Enrollment:
     async def run(self) -> None:
         """Add or upgrade each host, and keep its status current."""
         pending = [status for status in self.statuses if status.state != "skipped"]
-        try:
-            if self._is_upgrade:
-                # An earlier upgrade may have taken these down. They show whether this build starts.
-                offline = [status for status in pending if self._is_offline(status.host)]
-                await self._add_hosts(offline)
-            await self._add_hosts([status for status in pending if status.state == "connecting"])
-        finally:
-            for launcher in self._launchers.values():
-                launcher.close()
+        if self._is_upgrade:
+            # An earlier upgrade may have taken these down. They show whether this build starts.
+            await self._add_hosts([status for status in pending if self._is_offline(status.host)])
+        await self._add_hosts([status for status in pending if status.state == "connecting"])
 
     def _find_member(self, host: str) -> MemberInfo | None:
         known = self._known_hosts.get(host)
@@ -201,29 +250,11 @@ class Enrollment:
         return member is not None and not member.reachable
 
     async def _add_hosts(self, statuses: Sequence[MemberStatus]) -> None:
-        async with trio.open_nursery() as nursery:
-            for status in statuses:
-                nursery.start_soon(self._add_host, status)
+        await self._visitor.visit(statuses, self._update_host)
 
-    async def _add_host(self, status: MemberStatus) -> None:
-        try:
-            installer = self._provide_installer(self._launchers[status.host])
-            connecting = installer.connect(status.host, status.report_upload)
-            async with self._logins, connecting as connection:
-                if connection.install_path:
-                    status.install_bytes = status.sent_bytes
-                    status.install_path = connection.install_path
-                try:
-                    await self._update_host(status, connection)
-                finally:
-                    status.warnings = tuple(connection.warnings)
-        except (GossipcacheError, OSError) as error:
-            status.state = "failed"
-            status.error = describe_failure(error)
-
-    async def _update_host(self, status: MemberStatus, connection: HostConnection) -> None:
-        await connection.send(messages.Inspect())
-        membership = await connection.receive(messages.Membership)
+    async def _update_host(
+        self, status: MemberStatus, connection: HostConnection, membership: messages.Membership
+    ) -> None:
         if self._is_upgrade:
             await self._upgrade(status, connection, membership)
         elif membership.cluster_id is None:
@@ -235,10 +266,7 @@ class Enrollment:
             await self._enroll(status, connection, enroll)
             status.state = "joined"
         elif membership.cluster_id != self._cluster_id:
-            raise Conflict(
-                "it is a member of another cluster",
-                f"run 'gossipcache cluster leave' on {status.host} first",
-            )
+            raise _make_other_cluster_error(status.host)
         elif membership.is_outdated:
             raise UnsupportedVersion("its node runs another build", "add --upgrade to restart it")
         else:
@@ -289,7 +317,8 @@ class Enrollment:
                     self._record_enrollment(status, enrolled)
                     return
                 case messages.Isolated():
-                    raise self._make_isolation_error(status.host)
+                    listen = self._client.send(StatusRequest()).listen
+                    raise make_isolation_error(status.host, str(listen))
                 case other:
                     raise messages.make_unexpected_error(other)
         raise TimedOut(
@@ -301,19 +330,17 @@ class Enrollment:
         status.copied_settings = {
             key: value for key, value in self._settings.items() if key in enrolled.copied_keys
         }
-        launcher = self._launchers[status.host]
+        launcher = self._visitor.launchers[status.host]
         known = KnownHost(
             enrolled.node_id_hex, launcher.rsh, launcher.remote_command, launcher.install_dir
         )
         remember_host(self._client.home, status.host, known)
 
-    def _make_isolation_error(self, host: str) -> NodeUnreachable:
-        address = parse_address(str(self._client.send(StatusRequest()).listen))
-        return NodeUnreachable(
-            f"{host} cannot reach this machine on port {address.port}",
-            f"open port {address.port} for TCP and UDP in the firewalls of both,"
-            " and run the same command again",
-        )
+
+def _make_other_cluster_error(host: str) -> Conflict:
+    return Conflict(
+        "it is a member of another cluster", f"run 'gossipcache cluster leave' on {host} first"
+    )
 
 
 def _check_not_untrusted(host: str, members: Iterable[MemberInfo]) -> None:

@@ -284,3 +284,15 @@ def test_add_creates_nothing_when_host_name_is_invalid(lab: Lab) -> None:
     assert lab.run("here", "cluster", "add", "a;b").returncode == UsageError.exit_code
     assert lab.run("here", "cluster", "add", "--upgrade").returncode == UsageError.exit_code
     assert not lab.homes["here"].is_member()
+
+
+def test_add_creates_nothing_when_no_host_could_join(lab: Lab) -> None:
+    lab.run("b", "cluster", "init")
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        update_config(lab.homes["here"], {"advertise": f"127.0.0.1:{closed.getsockname()[1]}"})
+        states = lab.add("a", "b", "missing", exit_code=None)
+    assert states == ["unreachable", "conflict", "unreachable"]
+    for name in ("here", "a"):
+        assert not lab.homes[name].is_member()
+        assert not (lab.root / name / "crontab").exists()
