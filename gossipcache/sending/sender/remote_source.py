@@ -42,7 +42,11 @@ async def open_remote_feeder(
     with _blame(host):
         async with connecting as connection:
             if installation.status.state == "installing":
-                installation.update(state="done", install_bytes=installation.status.done_bytes)
+                installation.update(
+                    state="done",
+                    install_bytes=installation.status.done_bytes,
+                    install_path=connection.install_path,
+                )
             await connection.send(request)
             with _limit_wait(timeout_s):
                 scanned = await connection.receive(messages.Scanned)
