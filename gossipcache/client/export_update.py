@@ -207,13 +207,16 @@ class OutputUpdate:
             if step is None:
                 writer.write(content)
         if stat_cache is not None:
-            if step is None:
-                stat_cache.record_export()
-            elif self._changes_before_removal is not None:
-                # What is left may look unrelated to a rerun with `delete`.
-                stat_cache.record_export(map(os.fsencode, os.listdir(self._path)))
-            stat_cache.save()
+            self._save_stat_cache(stat_cache, is_written=step is None)
         return step or describe_export(request, result, writer.changes, writer.list_warnings())
+
+    def _save_stat_cache(self, stat_cache: OutputStatCache, *, is_written: bool) -> None:
+        if is_written:
+            stat_cache.record_export()
+        elif self._changes_before_removal is not None:
+            # What is left may look unrelated to a rerun with `delete`.
+            stat_cache.record_export(map(os.fsencode, os.listdir(self._path)))
+        stat_cache.save()
 
     # Space
 

@@ -82,18 +82,20 @@ def parse_destinations(
         destinations += (remote._replace(host=host) for host in expand_hosts([remote.host]))
     if hosts and not directories:
         raise UsageError("cannot send: the hosts need a directory", "add `to` DIR")
-    if not targets and is_pull:
-        raise UsageError("cannot send: no destination is named", "add `to` . to fetch it to here")
     if not targets:
-        raise UsageError("cannot send: no host is named", "add `to` HOST:DIR")
-    if is_pull:
-        paths = (Path(os.path.expanduser(directory)).absolute() for directory in directories)
-        destinations += (Destination(THIS_MACHINE, str(path)) for path in paths)
-    elif directories and not hosts:
-        raise UsageError("cannot send: no host is named", "add `hosts` A,B, or use `to` HOST:DIR")
+        hint = "add `to` . to fetch it to here" if is_pull else "add `to` HOST:DIR"
+        raise UsageError("cannot send: no destination is named", hint)
     for directory in directories:
-        destinations += (Destination(host, directory) for host in expand_hosts(hosts))
+        destinations += _place_directory(directory, hosts, is_pull=is_pull)
     return list(dict.fromkeys(destinations))
+
+
+def _place_directory(directory: str, hosts: Sequence[str], *, is_pull: bool) -> list[Destination]:
+    if is_pull:
+        return [Destination(THIS_MACHINE, str(Path(os.path.expanduser(directory)).absolute()))]
+    if not hosts:
+        raise UsageError("cannot send: no host is named", "add `hosts` A,B, or use `to` HOST:DIR")
+    return [Destination(host, directory) for host in expand_hosts(hosts)]
 
 
 def parse_remote_path(text: str) -> Destination | None:

@@ -41,11 +41,8 @@ def plan_transfer(source: Source, request: Feed, options: FeedOptions) -> Prepar
         extra_bytes = STORE_BYTES + min(pack_bytes, MAX_SMALL_PACK_BYTES) if needs_node else 0
         if needs_node:
             streamed = ()  # The host may make room only once it has all offers.
-    if is_short and options.remove_first and not needs_node:
-        lost = [position for position in differing if source.find_digest(position) is None]
-    else:  # The stream finds out by itself, which saves opening each small file twice.
-        unchecked = {at for at in streamed if source.get_size(at) < MEDIUM_FILE_BYTES}
-        lost = [at for at in differing if at not in unchecked and not source.can_open(at)]
+    will_remove = is_short and options.remove_first and not needs_node
+    lost = _find_lost(source, differing, streamed, must_read=will_remove)
     if lost:
         file_bytes -= source.measure_disk_bytes(lost)[0]
     streamed = _omit(streamed, lost)
@@ -58,6 +55,17 @@ def plan_transfer(source: Source, request: Feed, options: FeedOptions) -> Prepar
         is_resumable=source.measure(streamed) > MAX_SHORT_STREAM_BYTES,
         is_short_of_space=is_short,
     )
+
+
+def _find_lost(
+    source: Source, needed: Sequence[int], streamed: Sequence[int], *, must_read: bool
+) -> list[int]:
+    """Return those of the `needed` files that we know to be changed or unreadable."""
+    if must_read:
+        return [position for position in needed if source.find_digest(position) is None]
+    # The stream finds out by itself, which saves opening each small file twice.
+    unchecked = {at for at in streamed if source.get_size(at) < MEDIUM_FILE_BYTES}
+    return [at for at in needed if at not in unchecked and not source.can_open(at)]
 
 
 def _select_streamed(
