@@ -128,6 +128,7 @@ class ConnectionManager:
         enrollment_handler: Serves joining nodes, which have no certificate yet.
         interface: The network interface to prefer for piece channels, instead of the fastest.
         may_compress: Whether to compress the pieces that we send over a slow link.
+        has_tunnels: Whether a loopback address may be an SSH tunnel, which data should take last.
     """
 
     members: NodeResolver
@@ -145,7 +146,9 @@ class ConnectionManager:
         interface: str | None = None,
         *,
         may_compress: bool = True,
+        has_tunnels: bool = False,
     ) -> None:
+        self._has_tunnels = has_tunnels
         self._signature_limiter = signature_limiter or PerSourceRateLimiter()
         self._env, self._metrics = env, metrics
         self._trust = trust
@@ -444,8 +447,8 @@ class ConnectionManager:
             # A tunnel connects at once, so it could win while a busy machine is still
             # connecting to a better address.
             await _wait_for_attempts(attempts, LOOPBACK_DIAL_DELAY_S)
-            is_tunnel = not all(address.is_loopback for address in addresses)
-            # A tunnel may pass through a laptop, so data takes it last.
+            is_tunnel = self._has_tunnels and not all(item.is_loopback for item in addresses)
+            # It may pass through a laptop.
             if by_speed and is_tunnel and reverse_dial is not None:
                 with trio.move_on_after(TUNNEL_DIAL_DELAY_S), suppress(GossipcacheError):
                     results.append(await reverse_dial())
