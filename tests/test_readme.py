@@ -61,7 +61,7 @@ def read_recording(svg: str) -> list[str]:
 
 
 def test_recording_shows_the_example_of_send() -> None:
-    (send,) = SEND
+    send, _fetch = SEND
     assert read_recording(RECORDING)[:2] == ["$", send.command]
 
 
@@ -101,6 +101,7 @@ def test_examples_work_in_order_on_machines_that_have_only_sshd(tmp_path: Path) 
 
         verify_copy(sender.directory / "model", hosts[0].directory / "model")
         verify_copy(sender.directory / "model", hosts[1].directory / "data/model")
+        verify_copy(sender.directory / "model", sender.directory / "fetched/model")
 
         (sender.directory / "model/config.json").write_text("retrained")
         replace, overwrite = re.findall(r"`(\w+ model --\w+)`", README)
