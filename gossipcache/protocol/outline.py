@@ -25,7 +25,7 @@ class Outline(Struct, frozen=True, kw_only=True):
     top_names: tuple[bytes, ...]
     """The names at the top level of a directory, whatever the patterns select."""
     is_whole: bool
-    """Whether all of the blob is selected, so that the blob starts with `listing`."""
+    """Whether all of the blob is selected. If this release wrote it, it starts with `listing`."""
     required_digest: str | None
     """Set for a single file whose name or query pins its digest."""
 

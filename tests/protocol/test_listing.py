@@ -2,6 +2,7 @@ from __future__ import annotations
 
 import tracemalloc
 
+import msgspec
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -161,7 +162,7 @@ def test_malicious_listing_cannot_amplify_memory_use() -> None:
     empty_arrays = b"\x90" * 2**20
     for hostile in (
         b"\x92\x02\x91\x92\x01\xdd\x00\x10\x00\x00" + empty_arrays,
-        b"\x92\x02\x91\x93\x01\xc4\x01a\xdd\x00\x10\x00\x00" + empty_arrays,
+        b"\x92\x02\x91\x93\x01\xc4\x01.\xdd\x00\x10\x00\x00" + empty_arrays,
         b"\x92\x02\xdd" + (MAX_ENTRIES + 1).to_bytes(4, "big") + empty_arrays * 3,
         b"\x92\x02\x91\x92\x01\xc6" + b"\xff" * 4,
     ):
@@ -184,20 +185,19 @@ def test_implied_directory_count_is_limited(limit: int, monkeypatch: pytest.Monk
         build_listing(files)
 
 
-def test_non_canonical_encoding_is_rejected() -> None:
-    entry, no_private = b"\x92\x01\xc4\x01a", b"\x90"
-    assert decode_listing(b"\x93\x02\x91" + entry + no_private)
-    for wrong in (
-        b"\x93\x02\x91\x93\x01\xc4\x01a\x00",  # An extra field.
-        b"\x93\x02\x91\x93\x01\xc4\x01a" + b"\x91" * 2**20,  # One that is deeply nested.
-        b"\x93\x02\x91\x95\x00\xc4\x01a\x00\xc2\xc4\x20" + ZERO,  # An omitted time.
-        b"\x93\x02\xdc\x00\x01" + entry,
-        b"\x93\xcc\x02\x91" + entry,
-        b"\x93\x02\x91\x92\x01\xc5\x00\x01a",
-        b"\x93\x02\x91\x92\x01\xa1a",
-    ):
-        with pytest.raises(ProtocolError):
-            decode_listing(wrong + no_private)
+def test_decode_ignores_appended_fields_and_fills_in_missing_ones() -> None:
+    listing = build_listing([file_entry(b"a"), DirectoryEntry(b"b"), SymlinkEntry(b"c", b"a")])
+    version, entries, private = msgspec.msgpack.decode(encode_listing(listing))
+
+    newer = [version, [[*entry, "new"] for entry in entries], private, {"new": 1}]
+    assert decode_listing(msgspec.msgpack.encode(newer)) == listing
+    older = [version, [entry[:5] for entry in entries]]
+    assert decode_listing(msgspec.msgpack.encode(older)) == listing
+
+
+def test_decode_rejects_appended_field_that_is_deeply_nested() -> None:
+    with pytest.raises(ProtocolError):
+        decode_listing(b"\x93\x02\x91\x93\x01\xc4\x01a" + b"\x91" * 2**20 + b"\x00\x90")
 
 
 @pytest.mark.parametrize(
