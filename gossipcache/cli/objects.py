@@ -119,7 +119,6 @@ def import_command(
     """Add a file or directory to the cache.
 
     The name is the last component of PATH, unless you pass -i. Use - as PATH to read from stdin.
-    For the details, see docs/reference/import-export.md.
     """
     request = ImportRequest(**flags)
     paths = path if source is None else (source, *path)
@@ -186,8 +185,7 @@ def export_command(
     """Download a file or directory from the cache.
 
     NAME may continue with a path inside a directory. PATH defaults to the last component of NAME.
-    If PATH ends with a slash, the output is saved inside it. For the details, see
-    docs/reference/import-export.md.
+    If PATH ends with a slash, the output is saved inside it.
     """
     if target == "":
         raise click.UsageError("invalid output path: ''")

@@ -63,8 +63,8 @@ def once_command(
     The temporary path replaces {} in an argument such as {} or --output={}. A script finds it in
     $GOSSIPCACHE_OUTPUT.
 
-    If COMMAND fails, nothing is imported, and the next caller runs its own. For other failures, see
-    docs/reference/failures.md.
+    If COMMAND fails, nothing is imported, and the next caller runs its own. It also takes over if
+    the first caller is killed or its machine dies.
     """
     if not target:
         raise click.UsageError("invalid output path: ''")

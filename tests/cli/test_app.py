@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 import json
 import re
 import subprocess
@@ -20,6 +21,7 @@ from tests.cli.conftest import RunCli
 from tests.embedded import EmbeddedDaemon, found_cluster
 
 ROOT = Path(__file__).parents[2]
+UNINSTALLED_FILE_PATTERN = re.compile(r"\b(docs|deploy|bench)/|\w\.md\b")
 REFERENCE = (ROOT / "docs/reference/cli.md").read_text()
 
 
@@ -87,7 +89,7 @@ def iter_commands(
 
 
 @pytest.mark.parametrize("path", [path for path, _ in iter_commands(cli)], ids=" ".join)
-def test_help_fits_one_screen_and_names_existing_pages(
+def test_help_fits_one_screen(
     run: RunCli, monkeypatch: pytest.MonkeyPatch, path: tuple[str, ...]
 ) -> None:
     monkeypatch.setenv("COLUMNS", "80")
@@ -95,8 +97,22 @@ def test_help_fits_one_screen_and_names_existing_pages(
     lines = text.splitlines()
     assert 0 < len(lines) <= 40
     assert max(map(len, lines)) <= 80
-    for page in re.findall(r"docs/\S*\w", text):
-        assert (ROOT / page).is_file()
+    assert not UNINSTALLED_FILE_PATTERN.search(text)
+
+
+def test_messages_cite_no_file_that_is_not_installed() -> None:
+    citations = []
+    for path in (ROOT / "gossipcache").rglob("*.py"):
+        source = path.read_text()
+        if not UNINSTALLED_FILE_PATTERN.search(source):
+            continue  # Parsing every module would take seconds.
+        nodes = list(ast.walk(ast.parse(source)))
+        docstrings = {node.value for node in nodes if isinstance(node, ast.Expr)}
+        for node in nodes:
+            is_literal = isinstance(node, ast.Constant) and node not in docstrings
+            if is_literal and UNINSTALLED_FILE_PATTERN.search(ast.unparse(node)):
+                citations.append(f"{path.name}: {ast.unparse(node)}")
+    assert citations == []
 
 
 @pytest.mark.parametrize("spellings", [{"-i", "--cid", "--name"}, {"-n", "--dry-run"}])
