@@ -258,13 +258,8 @@ class ControlClient:
             # Imported here because only directories need the slow hashing and encoding modules.
             from gossipcache.client.tree_import import import_tree
 
-            def upload(
-                attempt: ImportRequest, parts: Iterable[Part], fds: Sequence[int]
-            ) -> ImportResult:
-                return self.upload(attempt, parts, on_progress, fds)
-
             with self._suggest_link(request):
-                return import_tree(self.home, upload, request, path_filter)
+                return import_tree(self.home, self.upload, request, path_filter, on_progress)
         small_file = None if request.link else read_small_file(request, MAX_SMALL_IMPORT_BYTES)
         if small_file is not None:
             return self.import_small(*small_file, on_progress)
