@@ -13,7 +13,7 @@ LOCKED := --constraint constraints.txt
 FAIL_HANGS := -o faulthandler_timeout=300 -o faulthandler_exit_on_timeout=true
 
 .PHONY: audit check clean clients console demo deploy determinism docs lint lock mutants \
-	scale soak soak-faults test test-lowest test-slow types weights
+	scale soak soak-faults test test-lowest test-processes test-simulated test-slow types weights
 
 # Start three nodes, import a file, kill the importer, and export the file from another node.
 demo: $(VENV)/.installed
@@ -23,9 +23,18 @@ demo: $(VENV)/.installed
 test: $(VENV)/.compiled-tests
 	$(BIN)/python -m pytest -n $(JOBS) --dist worksteal $(FAIL_HANGS)
 
-# Run the slow tests and every simulator scenario.
+# Run the slow tests and every simulator scenario. The next two targets each run a part of them.
+SLOW := $(BIN)/python -m pytest -m 'slow and not soak' -n $(JOBS) --dist worksteal $(FAIL_HANGS)
 test-slow: $(VENV)/.compiled-tests
-	$(BIN)/python -m pytest -m 'slow and not soak' -n $(JOBS) --dist worksteal $(FAIL_HANGS)
+	$(SLOW)
+
+# These directories have the tests that run in virtual time.
+SIMULATED := $(addprefix tests/,dht node schedule security sim transfer)
+test-simulated: $(VENV)/.compiled-tests
+	$(SLOW) $(SIMULATED)
+
+test-processes: $(VENV)/.compiled-tests
+	$(SLOW) $(SIMULATED:%=--ignore=%)
 
 # Run the fast and slow tests against the lowest allowed dependency versions, in a separate
 # environment. To run a subset: make test-lowest PYTEST_ARGS=tests/net

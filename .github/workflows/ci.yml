@@ -11,14 +11,24 @@ permissions:
 
 jobs:
   check:
+    name: ${{ matrix.name }}
     runs-on: ubuntu-24.04
     timeout-minutes: 60
+    strategy:
+      fail-fast: false
+      matrix:
+        include:
+          - { name: Fast tests, targets: lint types test }
+          - { name: Simulated tests, targets: determinism test-simulated }
+          - { name: Real-process tests, targets: test-processes }
     steps:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
+          # The upgrade test takes the previous release from the history.
+          fetch-depth: 0
       - uses: actions/setup-python@v6
         with:
           python-version: "3.11"
       # Without root, the tests that use network namespaces would be skipped.
-      - run: sudo env "PATH=$PATH" "LD_LIBRARY_PATH=$LD_LIBRARY_PATH" .ci/run
+      - run: sudo env "PATH=$PATH" "LD_LIBRARY_PATH=$LD_LIBRARY_PATH" .ci/run ${{ matrix.targets }}
