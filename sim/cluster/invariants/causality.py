@@ -1,6 +1,6 @@
 """Check the replay invariants of one name against what its clients did and saw.
 
-The invariants are numbered in `docs/how-to/simulator.md`. Nothing here reads a version vector. A
+The invariants are numbered in `docs/reference/simulator.md`. Nothing here reads a version vector. A
 client is not told which version its write replaces, so each write has two bounds:
 
 - `Write.past` holds the writes that it has certainly replaced. They must not return.

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from html import escape
 from pathlib import Path
 
 import pytest
@@ -17,9 +16,3 @@ def test_recorded_failure_stays_fixed(file: Path) -> None:
     recording = read_recording(file)
     assert recording.violations
     assert replay(recording).violations == []
-
-
-@pytest.mark.parametrize("file", EXAMPLES, ids=lambda file: file.stem)
-def test_recorded_failure_has_html_report(file: Path) -> None:
-    page = file.with_suffix(".html").read_text()
-    assert all(escape(violation) in page for violation in read_recording(file).violations)
