@@ -156,6 +156,9 @@ paths, and optional pairs are generated if they are missing.
     help="A link rate for the time part of delta, or 0 for unlimited. Repeatable; rsync runs only "
     "at the first.  [default: 100, 1000, 0]",
 )
+@click.option(
+    "--hosts", "host_count", default=3, show_default=True, help="Hosts for compression's broadcast."
+)
 @click.option("--json", "as_json", is_flag=True, help="Print the results as JSON.")
 def main(
     name: str,
@@ -167,6 +170,7 @@ def main(
     data: Path | None,
     parts: tuple[str, ...],
     rates_mbit: tuple[int, ...],
+    host_count: int,
     as_json: bool,
 ) -> None:
     """Run the benchmark NAME and print its results, or `list` the benchmarks."""
@@ -205,6 +209,7 @@ def main(
             data,
             parts,
             rates_mbit,
+            host_count,
         )
         report = BENCHMARKS[name](params)
     click.echo(

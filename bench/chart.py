@@ -1,6 +1,7 @@
-"""Draw the README's bar chart from the table that `python -m bench ssh` prints.
+"""Draw the README's bar chart from the table that the benchmark of a broadcast prints.
 
-python -m bench ssh --part eight-hosts | python -m bench.chart - > docs/images/broadcast.svg
+python -m bench compression --part broadcast --data MODEL >broadcast.md
+python -m bench.chart --model NAME broadcast.md >docs/images/broadcast.svg
 """
 
 from __future__ import annotations
@@ -12,12 +13,10 @@ from typing import TextIO
 
 import click
 
-from bench.ssh import SEND
-
 _TIME_ROW = re.compile(r"^\| (?P<case>.+? Mbit/s): (?P<tool>.+?) \| (?P<seconds>[\d.]+) s\b", re.M)
 _WIDTH, _MARGIN, _TITLE_HEIGHT = 720, 20, 52
 _ROW_HEIGHT, _BAR_HEIGHT = 38, 26
-_BAR_LEFT, _MAX_BAR_WIDTH = 190, 450
+_BAR_LEFT, _MAX_BAR_WIDTH = 240, 400
 _LABEL_GAP = 10
 _OUR_COLOR, _RIVAL_COLOR, _TEXT_COLOR = "#0969da", "#afb8c1", "#1f2328"
 
@@ -28,7 +27,7 @@ def parse_broadcast(results: str) -> tuple[str, dict[str, float]]:
     if not rows:
         raise click.ClickException(
             "cannot draw the chart: the results contain no broadcast\n"
-            "run `python -m bench ssh --part eight-hosts`"
+            "run `python -m bench compression --part broadcast`"
         )
     title = rows[0][0]
     return title, {tool: float(seconds) for case, tool, seconds in rows if case == title}
@@ -49,7 +48,7 @@ def draw_chart(title: str, times_s: Mapping[str, float]) -> str:
     for row, tool in enumerate(sorted(times_s, key=times_s.__getitem__)):
         top = _TITLE_HEIGHT + row * _ROW_HEIGHT
         width = round(_MAX_BAR_WIDTH * times_s[tool] / max(times_s.values()))
-        color = _OUR_COLOR if tool == SEND else _RIVAL_COLOR
+        color = _OUR_COLOR if tool.startswith("gossipcache") else _RIVAL_COLOR
         baseline = f'y="{top + _BAR_HEIGHT // 2}" dominant-baseline="central"'
         lines += [
             f'<text x="{_MARGIN}" {baseline}>{escape(tool)}</text>',
@@ -62,9 +61,11 @@ def draw_chart(title: str, times_s: Mapping[str, float]) -> str:
 
 @click.command()
 @click.argument("results", type=click.File())
-def main(results: TextIO) -> None:
-    """Print an SVG chart of the first broadcast in RESULTS, the output of `python -m bench ssh`."""
-    click.echo(draw_chart(*parse_broadcast(results.read())))
+@click.option("--model", required=True, help="The name of the model, for the title.")
+def main(results: TextIO, model: str) -> None:
+    """Print an SVG chart of the first broadcast in RESULTS, the output of `python -m bench`."""
+    case, times_s = parse_broadcast(results.read())
+    click.echo(draw_chart(f"{model}, {case}", times_s))
 
 
 if __name__ == "__main__":

@@ -6,6 +6,7 @@ the model is `--size-mib` of normally distributed bf16 numbers, which compress a
 
 from __future__ import annotations
 
+import os
 import shlex
 import shutil
 from collections import defaultdict
@@ -28,13 +29,14 @@ from bench.measure import (
     write_random_file,
 )
 from bench.netns import GOSSIPCACHE_COMMAND, Machine, Network, create_network
-from bench.nodes import run_cluster, time_commands, wait_until_idle
+from bench.nodes import NodeProcess, run_cluster, time_commands, wait_until_idle
 from bench.report import BenchmarkParams, Figure, Report
 from bench.ssh_hosts import HOME, SshNetwork, create_ssh_network
 
-SEND, EXPORT = "gossipcache send", "gossipcache export"
-TAR, TAR_ZSTD = "chained tar over SSH", "chained tar and zstd over SSH"
-HOST_COUNT, LINK_MBIT_PER_S = 3, 100
+SEND, CLUSTER = "gossipcache send", "gossipcache import + export"
+TAR, TAR_ZSTD = "chained tar over SSH", "chained tar + zstd over SSH"
+RSYNC = "parallel rsync loop"
+LINK_MBIT_PER_S = 100
 MAX_UPLOAD_SHARE, MAX_TAR_RATIO, MAX_CPU_RATIO = 0.75, 0.95, 1.03
 _NAME = "model"
 _OUTPUT = f"{HOME}/output"
@@ -53,69 +55,102 @@ def measure_compression(job: BenchmarkParams) -> Report:
 
 def _measure_broadcast(job: BenchmarkParams, directory: Path) -> list[Figure]:
     uploads: dict[str, list[int]] = defaultdict(list)
-    with create_ssh_network(directory, HOST_COUNT) as machines, ExitStack() as stack:
+    cpu_loads: dict[str, list[float]] = defaultdict(list)
+    with create_ssh_network(directory, job.host_count) as machines, ExitStack() as stack:
         network, sender, _ = machines
         source = sender.directory / _NAME
         _create_model(job, source)
         _, size_bytes = data.measure_files(source)
-        tools: dict[str, Contender] = {
-            tool: partial(_time_copy, machines, tool) for tool in (SEND, TAR, TAR_ZSTD)
-        }
-        tools[EXPORT] = stack.enter_context(
-            _start_exports(network.machines, directory / "nodes", source, compression=True)
-        )
-        tools[SEND]()  # A first run without limits warms up as well as a slow round.
-        _limit_links(network, LINK_MBIT_PER_S)
+        nodes = stack.enter_context(run_cluster(network.machines, directory / "nodes", NODE_PORT))
 
-        def count_upload(tool: str) -> Sample:
-            before = sender.read_traffic().sent_bytes
-            sample = tools[tool]()
-            uploads[tool].append(sender.read_traffic().sent_bytes - before)
+        def run(tool: str) -> Sample:
+            sent_before = sender.read_traffic().sent_bytes
+            if tool == CLUSTER:
+                sample, cpu_load = _time_import_and_export(nodes, source)
+            else:
+                sample, cpu_load = _time_copy(machines, tool)
+            uploads[tool].append(sender.read_traffic().sent_bytes - sent_before)
+            cpu_loads[tool].append(cpu_load)
             return sample
 
-        contenders = {tool: partial(count_upload, tool) for tool in tools}
-        warm_bytes = 2 * HOST_COUNT * size_bytes
+        _time_copy(machines, SEND)  # A first run without limits warms up as well as a slow round.
+        _limit_links(network, LINK_MBIT_PER_S)
+        contenders = {tool: partial(run, tool) for tool in (SEND, CLUSTER, TAR, TAR_ZSTD, RSYNC)}
+        warm_bytes = 2 * job.host_count * size_bytes
         samples = run_interleaved(
             contenders, job.runs, job.log, warm_bytes=warm_bytes, warm_up=False
         )
+    case = f"{size_bytes / MIB:.0f} MiB to {job.host_count} hosts at {LINK_MBIT_PER_S} Mbit/s"
     figures = []
     for tool, runs in samples.items():
-        case = f"{size_bytes / MIB:.0f} MiB to {HOST_COUNT} hosts at {LINK_MBIT_PER_S} Mbit/s"
-        case += f", {tool}"
-        is_ours = tool in (SEND, EXPORT)
+        is_ours = tool in (SEND, CLUSTER)
         max_ratio, max_share = (MAX_TAR_RATIO, MAX_UPLOAD_SHARE) if is_ours else (None, None)
         ratio, share = 1 / compute_speedup(samples, tool, TAR), median(uploads[tool]) / size_bytes
         figures += [
-            Figure(f"{case}: duration", median(run.seconds for run in runs), "s"),
-            Figure(f"{case}: duration against tar", ratio, "times", at_most=max_ratio),
-            Figure(f"{case}: source's upload", share, "of the size", at_most=max_share),
+            Figure(f"{case}: {tool}", median(run.seconds for run in runs), "s"),
+            Figure(f"{tool}: duration against tar", ratio, "times", at_most=max_ratio),
+            Figure(f"{tool}: source's upload", share, "of the size", at_most=max_share),
+            Figure(f"{tool}: load of the CPUs", 100 * median(cpu_loads[tool]), "%"),
         ]
     return figures
 
 
-def _time_copy(machines: SshNetwork, tool: str) -> Sample:
+def _time_with_cpu_load(*steps: Sequence[list[str]]) -> tuple[Sample, float]:
+    """Time steps of concurrent commands, and measure the share of the CPUs that was busy."""
+    idle_before_s = _read_idle_time_s()
+    seconds = sum(time_concurrent_commands(commands).seconds for commands in steps)
+    idle_s = _read_idle_time_s() - idle_before_s
+    return Sample(seconds, 0.0), 1 - idle_s / seconds
+
+
+def _read_idle_time_s() -> float:
+    """Return how long the average CPU has been idle or waiting for the disk; see proc_stat(5)."""
+    _, _user, _nice, _system, idle, iowait, *_ = Path("/proc/stat").read_text().split()
+    return (int(idle) + int(iowait)) / os.sysconf("SC_CLK_TCK") / (os.cpu_count() or 1)
+
+
+def _time_import_and_export(nodes: Sequence[NodeProcess], source: Path) -> tuple[Sample, float]:
+    """Time an import on the first node and exports on the others, and verify and remove those."""
+    sender, *receivers = nodes
+    outputs = [node.home.with_suffix(".output") for node in receivers]
+    imports = [sender.build_command("import", "-i", _NAME, str(source), "-q")]
+    exports = []
+    for node, output in zip(receivers, outputs, strict=True):
+        exports.append(node.build_command("export", _NAME, str(output), "-q"))
+    timing = _time_with_cpu_load(imports, exports)
+    for output in outputs:
+        data.verify_copy(source, output)
+        data.remove(output)
+    sender.run_command("delete", _NAME)
+    wait_until_idle(nodes)
+    return timing
+
+
+def _time_copy(machines: SshNetwork, tool: str) -> tuple[Sample, float]:
     """Time one run of a tool that works over SSH, and verify and remove its outputs."""
     _, sender, hosts = machines
     for host in hosts:
         host.run("mkdir", "-p", _OUTPUT)
-    command = _build_command(tool, [host.name for host in hosts])
-    sample = time_concurrent_commands([[*sender.enter, *command]])
+    commands = _build_commands(tool, [host.name for host in hosts])
+    timing = _time_with_cpu_load([[*sender.enter, *command] for command in commands])
     for host in hosts:
         output = host.directory / Path(_OUTPUT).name
         data.verify_copy(sender.directory / _NAME, output / _NAME)
         data.remove(output)
-    return sample
+    return timing
 
 
-def _build_command(tool: str, hosts: Sequence[str]) -> list[str]:
+def _build_commands(tool: str, hosts: Sequence[str]) -> list[list[str]]:
     if tool == SEND:
         arguments = ["send", "-q", _NAME, "--hosts", ",".join(hosts), "--to", _OUTPUT]
-        return [*GOSSIPCACHE_COMMAND, *arguments]
+        return [[*GOSSIPCACHE_COMMAND, *arguments]]
+    if tool == RSYNC:
+        return [["rsync", "-a", _NAME, f"{host}:{_OUTPUT}"] for host in hosts]
     pack, unpack = f"tar -c {_NAME}", shlex.join(["tar", "-xC", _OUTPUT])
     if tool == TAR_ZSTD:
         pack, unpack = f"{pack} | zstd -1", f"zstd -d | {unpack}"
     chain = build_ssh_chain([(["ssh", host], unpack) for host in hosts])
-    return ["sh", "-c", f"{pack} | {chain}"]
+    return [["sh", "-c", f"{pack} | {chain}"]]
 
 
 @contextmanager

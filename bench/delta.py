@@ -61,6 +61,7 @@ _PATCHES, _NO_PATCHES = "with patches", "without patches"
 _PAIR_GOALS = {
     "shards": ("a bf16 step, as a directory of shards", 1.3),
     "header": ("a bf16 step, with a longer header", 1.3),
+    "fine-tune": ("20 steps in fp32", 50.0),
     "site-tar": ("a tar of site-packages", 4.0),
     "sqlite": ("a SQLite database", 4.0),
 }
@@ -288,9 +289,9 @@ def _measure_weight_bytes(
 
 def _measure_pair_bytes(job: BenchmarkParams, testbed: _Testbed, data: Dataset) -> list[Figure]:
     figures = []
-    for name, (title, goal_percent) in _PAIR_GOALS.items():
+    for name, (old, new) in data.pairs.items():
+        title, goal_percent = _PAIR_GOALS[name]
         job.log(f"bytes: {title}")
-        old, new = data.pairs[name]
         with testbed.patched.follow(old, BYTES_RATE_MBIT):
             patched = testbed.patched.publish(new).received_bytes
         with testbed.plain.follow(old, UNLIMITED):

@@ -34,6 +34,7 @@ DATA_LAYOUT = """\
 DIR/data/v0.safetensors to v7.safetensors   consecutive training steps
 DIR/pairs/shards/{a,b}/                     one step, as a directory of shards
 DIR/pairs/header/{a,b}                      one step, where b has a longer header
+DIR/pairs/fine-tune/{a,b}                   fp32 weights, 20 steps apart (skipped if missing)
 DIR/pairs/site-tar/{a,b}                    a tar of site-packages (optional)
 DIR/pairs/sqlite/{a,b}                      a SQLite database (optional)"""
 
@@ -69,6 +70,9 @@ def prepare_dataset(
     for path in (*versions, *pairs["shards"], *pairs["header"]):
         if not path.exists():
             raise FileNotFoundError(f"cannot load the data: {path} does not exist")
+    fine_tune = _get_pair_paths(root, "fine-tune")
+    if all(path.exists() for path in fine_tune):
+        pairs["fine-tune"] = fine_tune
     for name, write_pair in (("site-tar", write_tar_pair), ("sqlite", write_sqlite_pair)):
         pairs[name] = _get_pair_paths(root, name)
         if not all(path.exists() for path in pairs[name]):

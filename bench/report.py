@@ -33,6 +33,8 @@ class BenchmarkParams:
     """The parts of the benchmark to run; empty for all."""
     rates_mbit: Sequence[int] = ()
     """The link rates to measure, where 0 is unlimited; empty for the benchmark's defaults."""
+    host_count: int = 3
+    """The number of hosts that receive a model."""
 
 
 @dataclass(frozen=True)

@@ -2,8 +2,9 @@
 
     train_weights.py DIRECTORY [--steps N] [--warm-up-steps N]
 
-This fine-tunes SmolLM2-135M on Python's documentation, and saves it as bf16 after each step. It
-requires torch, transformers and safetensors, and 4 GB of memory.
+This fine-tunes SmolLM2-135M on Python's documentation. It saves the model as bf16 after each of the
+first steps, and as fp32 before and after 20 steps. It requires torch, transformers and
+safetensors, and 4 GB of memory.
 """
 
 import argparse
@@ -18,6 +19,7 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 LEARNING_RATE, WARM_UP_LEARNING_RATE = 1e-5, 1e-6
 BATCH_TOKENS = 96
+FINE_TUNE_STEPS = 20
 SHARDS, LAYERS_PER_SHARD = 5, 2
 
 
@@ -47,10 +49,17 @@ def write_pairs(directory, side, tensors, step_label):
     save_file(merged, directory / "header" / side, metadata)
 
 
+def write_fine_tune(directory, side, model):
+    """Write one side of the `fine-tune` pair, in the precision of the training."""
+    path = directory / "fine-tune" / side
+    path.parent.mkdir(parents=True, exist_ok=True)
+    save_file({name: weights.detach() for name, weights in model.named_parameters()}, path)
+
+
 def main():
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("directory", type=Path)
-    parser.add_argument("--steps", type=int, default=7)
+    parser.add_argument("--steps", type=int, choices=range(FINE_TUNE_STEPS + 1), default=7)
     parser.add_argument("--warm-up-steps", type=int, default=13)
     arguments = parser.parse_args()
 
@@ -72,6 +81,7 @@ def main():
     # Adam's first steps are atypical, because they move every weight by the full learning rate.
     for _ in range(arguments.warm_up_steps):
         train_step(WARM_UP_LEARNING_RATE)
+    write_fine_tune(arguments.directory / "pairs", "a", model)
     (arguments.directory / "data").mkdir(parents=True, exist_ok=True)
     for version in range(1 + arguments.steps):
         if version:
@@ -84,6 +94,9 @@ def main():
             side, label = (("a", "1"), ("b", "1000000000000"))[version]
             write_pairs(arguments.directory / "pairs", side, tensors, label)
         print(path, flush=True)
+    for _ in range(FINE_TUNE_STEPS - arguments.steps):
+        train_step(LEARNING_RATE)
+    write_fine_tune(arguments.directory / "pairs", "b", model)
 
 
 if __name__ == "__main__":
