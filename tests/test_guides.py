@@ -109,3 +109,33 @@ def test_send_guide_prints_documented_output(tmp_path: Path) -> None:
     for host in ("gpu1", "gpu2"):
         assert sorted(os.listdir(tmp_path / host / "mnt/model")) == sorted(os.listdir(model))
         assert (tmp_path / host / "mnt/model/model.safetensors").read_bytes() == b"new weights"
+
+
+@pytest.mark.slow
+def test_dfcache_commands_work_and_differ_as_documented(tmp_path: Path) -> None:
+    page = (ROOT / "docs/explanation/comparison.md").read_text()
+    *steps, delete = list_steps(page)
+    env = create_environment(tmp_path)
+    (tmp_path / "weights.bin").write_text("weights")
+    (tmp_path / "other.bin").write_text("other")
+    exit_codes = {
+        "stat -i missing": 3,
+        "export -i missing -O output": 3,
+        "delete -i missing": 3,
+        f"import -i sha256:{'0' * 64} weights.bin": 6,
+        "import -i model -t v1 other.bin": 8,
+        "export -i model -t v1 -O new/output": 2,
+        "export -i model -t v1 -O new/": 0,
+        "-i model stat": 2,
+        "stat -i model -t v1 --local=true": 2,
+    }
+    try:
+        for step in steps:
+            run_shell(step.command, tmp_path, env)
+        assert (tmp_path / "copy.bin").read_text() == "weights"
+        for arguments, code in exit_codes.items():
+            output = run_shell(f"gossipcache {arguments}; echo $?", tmp_path, env)
+            assert output[-1] == str(code), (arguments, output)
+        run_shell(delete.command, tmp_path, env)
+    finally:
+        run_shell("gossipcache node stop", tmp_path, env)
