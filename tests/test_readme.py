@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import html
 import os
 import re
 import shutil
@@ -10,13 +9,15 @@ import subprocess
 import sys
 from contextlib import ExitStack, closing
 from pathlib import Path
+from xml.etree import ElementTree
 
 import pytest
 
 from bench.directory_data import verify_copy
+from bench.measure import MIB
 from bench.netns import NamespacesUnavailable
 from bench.ssh_hosts import create_ssh_network, hide_installation, rename_machines
-from docs.record_send import create_model, record_send
+from docs.record import record
 from tests.e2e.test_bare_hosts import provide_cron, run_in_login_shell
 from tests.fakes.origin import FakeHub
 from tests.transcripts import (
@@ -32,10 +33,11 @@ from tests.transcripts import (
 ROOT = Path(__file__).resolve().parent.parent
 README = (ROOT / "README.md").read_text()
 PYTHON_GUIDE = (ROOT / "docs/how-to/python.md").read_text()
-RECORDING = (ROOT / "docs/images/send.svg").read_text()
+RECORDING = (ROOT / "docs/images/recording.svg").read_text()
+RESULTS = (ROOT / "bench/RESULTS.md").read_text()
 
 
-CACHE, SEND, INSTALL, MIRROR = (
+CACHE, SEND, INSTALL, SIMULATION, MIRROR = (
     list(parse_steps(block)) for block in find_blocks(README, "console")
 )
 
@@ -55,24 +57,45 @@ def test_install_puts_command_on_path(tmp_path: Path) -> None:
     assert output[-1] == f"{tmp_path}/.venvs/gossipcache/bin/gossipcache"
 
 
-def read_recording(svg: str) -> list[str]:
-    texts = re.findall(r"<text [^>]*clip-path[^>]*>([^<]+)</text>", svg)
-    return [html.unescape(text).replace("\xa0", " ") for text in texts if text.strip()]
+def test_readme_fits_its_limit() -> None:
+    assert len(README.splitlines()) <= 130
 
 
-def test_recording_shows_the_example_of_send() -> None:
-    send, _fetch = SEND
-    assert read_recording(RECORDING)[:2] == ["$", send.command]
+def create_model(directory: Path) -> Path:
+    directory.mkdir()
+    (directory / "config.json").write_text("{}")
+    (directory / "model.safetensors").write_bytes(os.urandom(128 * MIB))
+    return directory
+
+
+def read_recording(svg: str, visibility: str) -> list[str]:
+    """Return the lines that stay "visible" at the end, or those that are "hidden" by then."""
+    texts = ElementTree.fromstring(svg).iterfind(f"{{*}}text[@visibility='{visibility}']")
+    lines = ["".join(text.itertext()) for text in texts]
+    # Only real weights compress, and a slow machine may report what it is waiting for.
+    return [line.partition(" (compressed")[0] for line in lines if "waiting for" not in line]
 
 
 @pytest.mark.slow
 def test_recording_matches_real_run(tmp_path: Path) -> None:
     try:
-        svg = record_send(tmp_path)
+        svg = record(create_model(tmp_path / "SmolLM2-135M"), tmp_path / "machines")
     except NamespacesUnavailable as error:
         pytest.skip(str(error))
-    hint = "run python -m docs.record_send > docs/images/send.svg"
-    assert normalize(read_recording(svg)) == normalize(read_recording(RECORDING)), hint
+    lines, recorded = read_recording(svg, "visible"), read_recording(RECORDING, "visible")
+    assert normalize(lines) == normalize(recorded), "record it again; see docs/record.py"
+    assert lines[-1].endswith("from gpu2")
+    assert {line.split()[0] for line in read_recording(svg, "hidden")} >= {"import", "export"}
+
+
+@pytest.mark.slow
+def test_simulation_prints_documented_output() -> None:
+    (step,) = SIMULATION
+    output = run_shell(
+        step.command.replace(".venv/bin/python", sys.executable), ROOT, {**os.environ}
+    )
+    assert normalize(output) == normalize(step.output)
+    assert "  fault    kill: 1 injected, 1 took effect" in output
 
 
 @pytest.mark.slow
@@ -93,7 +116,9 @@ def test_examples_work_in_order_on_machines_that_have_only_sshd(tmp_path: Path) 
         create_model(sender.directory / "model")
 
         for step in (*CACHE, *SEND):
-            output = run_in_login_shell(machines[step.machine], f"{step.command} 2>&1").splitlines()
+            output = run_in_login_shell(
+                machines[step.machine], f"exec 2>&1; {step.command}"
+            ).splitlines()
             assert not step.output or normalize(output) == normalize(step.output), output
         (example,) = find_blocks(README, "python")
         script = f"{example}print((path / 'config.json').read_text())"
@@ -141,10 +166,18 @@ def test_python_example_returns_imported_file(tmp_path: Path, env: dict[str, str
 
 
 def test_comparison_quotes_recorded_benchmarks() -> None:
-    results = (ROOT / "bench/RESULTS.md").read_text()
     rows = re.findall(r"\| ([\d.]+ [s%]) \| ([\d.]+ [s%]) \|", README)
     assert rows
-    assert [(rsync, ours) for rsync, ours in rows if f"| {ours} | {rsync} |" not in results] == []
+    assert [(rsync, ours) for rsync, ours in rows if f"| {ours} | {rsync} |" not in RESULTS] == []
+
+
+def test_chart_shows_recorded_benchmarks() -> None:
+    chart = ElementTree.parse(ROOT / "docs/images/broadcast.svg")
+    _title, *labels = (text.text for text in chart.iterfind("{*}text"))
+    assert labels
+    for tool, duration in zip(labels[::2], labels[1::2], strict=True):
+        assert f"| {tool} | {duration} |" in RESULTS
+        assert f" {duration} with " in README
 
 
 def test_explanations_name_existing_modules() -> None:
