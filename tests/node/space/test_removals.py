@@ -50,6 +50,7 @@ def test_only_known_callers_remove_tasks() -> None:
         "node.names.deleter:drop_local_copies",  # The user has deleted a mirrored name.
         "node.commands.mirrored:retain",  # It only ends an expiry.
         "node.space.manager:evict_older_versions",
+        "node.space.evictor:evict_exported_versions",  # The user has passed --remove-first.
         "node.space.evictor:_remove_blobs",
         "node.space.evictor:_remove_expired_degraded",
         "node.fetch.fetcher:verify_digest",
