@@ -101,10 +101,14 @@ def test_remove_first_mixes_no_versions_and_is_completed_by_a_rerun(
     assert describe(old) == describe(new)
 
 
+@pytest.mark.parametrize("has_saved_digests", [False, True])
 def test_remove_first_spares_the_old_file_when_its_source_vanishes(
-    hosts: FakeHosts, versions: tuple[Path, Path], route: str
+    hosts: FakeHosts, versions: tuple[Path, Path], route: str, has_saved_digests: bool
 ) -> None:
     old, new = versions
+    if has_saved_digests:
+        with pytest.raises(NoSpace):
+            send(new, "a:data", rsh=hosts.rsh)
     spared = (old / "00").read_bytes()
     last_state_before_removal = "receiving" if route == "swarm" else "comparing"
     vanish = once_in_state(last_state_before_removal, (new / "00").unlink)
