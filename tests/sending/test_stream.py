@@ -88,6 +88,20 @@ def test_stream_never_resumes_into_file_with_another_name(hosts: FakeHosts, mode
     assert (hosts.a / "output").read_bytes() == content
 
 
+def test_stream_resumes_where_all_files_have_one_mode(hosts: FakeHosts, model: Path) -> None:
+    interrupt_stream(hosts, model, 4 * MIB)
+    for path in hosts.a.glob("data/.*partial/**/*"):
+        path.chmod(0o777)  # As on exFAT.
+    assert send_once(hosts, model).is_resumed
+
+
+def test_short_stream_reports_progress(hosts: FakeHosts, tmp_path: Path) -> None:
+    model = create_files(tmp_path / "model", 1, 3 * MIB)
+    statuses: list[HostStatus] = []
+    send_once(hosts, model, progress=statuses.append)
+    assert any(0 < status.done_bytes < status.total_bytes for status in statuses)
+
+
 def test_stream_skips_holes_copies_and_unchanged_blocks(hosts: FakeHosts, model: Path) -> None:
     (model / "twin").write_bytes((model / "weights").read_bytes())
     with (model / "sparse").open("wb") as file:

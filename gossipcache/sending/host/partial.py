@@ -11,6 +11,7 @@ import time
 from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
+from stat import S_IMODE
 from zlib import crc32
 
 from gossipcache.errors import Conflict, NotPermitted
@@ -103,6 +104,10 @@ class PartialDirectory:
             with suppress(FileNotFoundError):
                 shutil.rmtree(path)
         self._source_path.write_bytes(name)
+
+    def read_private_mode(self) -> int:
+        """Return the mode of a file that we have created. exFAT and CIFS impose their own."""
+        return S_IMODE(self._lock_path.lstat().st_mode)
 
     def measure_room(self) -> int | None:
         """Return the space for a download, counting what we have of it, or None if unknown."""

@@ -21,7 +21,7 @@ from gossipcache.ssh import messages
 from gossipcache.ssh.channel import SenderChannel
 from gossipcache.ssh.messages import BLOCK_BYTES, Batch, Block, EndOfStream, PartFile, Probe
 from gossipcache.system.compression import expand_block
-from gossipcache.system.disk import FILE_MODE, OsDisk
+from gossipcache.system.disk import OsDisk
 from gossipcache.system.filesystem import Buffer, BytesFile, DiskFile
 
 REPORT_INTERVAL_S = 0.05
@@ -90,10 +90,11 @@ class StreamReceiver:
             self._remove_batches()
         sizes = {at: self._open_old_version(at).size() for at in large.values()}
         has_batches = False
+        private_mode = self._partial.read_private_mode()
         for path in self._directory.iterdir():
             found = path.lstat()
             # A file with another name may be the output of a run that was killed at its end.
-            is_private = found.st_nlink == 1 and S_IMODE(found.st_mode) == FILE_MODE
+            is_private = found.st_nlink == 1 and S_IMODE(found.st_mode) == private_mode
             if path in large and is_private:
                 sizes[large[path]] = max(sizes[large[path]], found.st_size)
             elif path.name.startswith(_BATCH_PREFIX):

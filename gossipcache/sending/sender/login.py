@@ -120,6 +120,8 @@ class Login:
                 if not self._is_preview:
                     self._unoffered = set(plan.needed).difference(plan.streamed)
                 self._host.progressed_at = trio.current_time()
+                if plan.streamed:
+                    self._host.update(total_bytes=self._measure_needed())
                 if plan.is_resumable:
                     self._connection.widen_pipes()
             case messages.Block(position, offset, digest, _, data):
@@ -153,11 +155,7 @@ class Login:
                     await self._add_answer.send(messages.Ready(public_key, b""))
                 case messages.Reusable() as reusable:
                     self._pending_count -= 1
-                    host.update(
-                        state="receiving",
-                        total_bytes=self._measure_needed(),
-                        partial_path=os.fsdecode(reusable.partial_path),
-                    )
+                    host.update(state="receiving", partial_path=os.fsdecode(reusable.partial_path))
                     await self._add_answer.send(replace(reusable, partial_path=b""))
                 case messages.Found() as answer:
                     self._pending_count -= 1
