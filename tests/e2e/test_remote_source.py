@@ -112,3 +112,15 @@ def test_copy_through_the_laptop_names_the_port(machines: SshNetwork) -> None:
     assert received_bytes > SIZE
     assert "passed through this machine" in output
     assert f"port {HOST_PORT}" in output
+
+
+def test_tunnel_works_when_the_source_is_also_a_destination(machines: SshNetwork) -> None:
+    network, laptop, (source, other, _) = machines
+    network.block_traffic(other, source)
+    network.block_traffic(source, other)
+    names = f"{source.name},{other.name}"
+
+    laptop.gossipcache("send", f"{source.name}:model", "--hosts", names, "--to", "copy")
+
+    for host in (source, other):
+        assert describe(host.directory / "copy/model") == describe(source.directory / "model")
