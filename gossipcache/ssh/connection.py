@@ -87,7 +87,7 @@ async def open_connection(
         process = await trio.to_thread.run_sync(partial(launcher.start_script, host, *script))
     else:
         process = await trio.to_thread.run_sync(partial(launcher.log_in, host, is_source=is_source))
-    connection = HostConnection(host, process, max_message_bytes)
+    connection = HostConnection(host, process, max_message_bytes, launcher.format_login_hint(host))
     try:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(connection.send_heartbeats)
@@ -115,8 +115,11 @@ def _adopt_pipe(pipe: IO[bytes] | None) -> trio.lowlevel.FdStream:
 class HostConnection:
     """The standard streams of the process that leads to a host."""
 
-    def __init__(self, host: str, process: subprocess.Popen[bytes], max_message_bytes: int) -> None:
+    def __init__(
+        self, host: str, process: subprocess.Popen[bytes], max_message_bytes: int, login_hint: str
+    ) -> None:
         self._host = host
+        self._login_hint = login_hint
         self._process = process
         self._stdin = _adopt_pipe(process.stdin)
         self._stdout = _adopt_pipe(process.stdout)
@@ -249,9 +252,7 @@ class HostConnection:
         raise self._make_timeout_error(timeout_s)
 
     def _make_timeout_error(self, timeout_s: float) -> TimedOut:
-        return TimedOut(
-            f"no response for {timeout_s:g} s", f"check that 'ssh {self._host}' still works"
-        )
+        return TimedOut(f"no response for {timeout_s:g} s", self._login_hint)
 
     async def _explain_exit(self) -> GossipcacheError:
         status, lines = await self.wait_for_exit(EXIT_TIMEOUT_S)
@@ -270,16 +271,15 @@ class HostConnection:
                 "omit --no-install and `remote_command`, and this build is copied there",
             )
         stderr = "\n".join(lines)
-        hint = f"check that 'ssh {self._host}' works"
         if status == SSH_FAILURE_STATUS and _BYPASSED_MASTER_TEXT in stderr:
-            return MasterBypassed(cause, hint)
+            return MasterBypassed(cause, self._login_hint)
         if status == SSH_FAILURE_STATUS and re.search(_REFUSAL_PATTERN, stderr):
             return LoginRefused(
                 cause,
                 "run the command in the foreground of a terminal,"
                 f" or make 'ssh {self._host}' work without a prompt",
             )
-        return NodeUnreachable(cause, hint)
+        return NodeUnreachable(cause, self._login_hint)
 
     async def finish(self) -> None:
         """Let the host clean up, and wait until it has."""

@@ -18,6 +18,7 @@ from gossipcache import send
 from gossipcache.cli.app import main
 from gossipcache.errors import (
     Conflict,
+    NodeUnreachable,
     PartialFailure,
     UnsupportedVersion,
     UsageError,
@@ -326,6 +327,11 @@ def test_send_works_in_slurm_job_that_exports_no_environment(
     monkeypatch.setenv("SLURM_JOB_NODELIST", "a")
     send(model, str(hosts.a), slurm=True)
     assert describe(hosts.a / "model") == describe(model)
+
+    (tmp_path / "bin/srun").write_text("#!/bin/sh\nexit 1")
+    with pytest.raises(NodeUnreachable) as caught:
+        send(model, str(hosts.a), slurm=True)
+    assert "srun" in caught.value.hint
 
 
 @pytest.mark.slow
