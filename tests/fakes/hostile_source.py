@@ -42,6 +42,8 @@ class Attack:
     private_directories: tuple[bytes, ...] = ()
     listing_bytes: int = 0
     """If set, the listing is this many zeros."""
+    earlier_logins: Sequence[Sequence[m.PlainMessage]] = ()
+    """What it sends instead to the first logins, which have to fail."""
     login_shift: int = 0
     ignored: tuple[type[m.Message], ...] = ()
 
@@ -51,6 +53,11 @@ def compare(directory: bytes, *, delete: bool = False) -> m.Compare:
 
 
 DOWNLOAD_FIRST_FILE = m.Prepare((), (0,), (), 0)
+WRITE_16_MIB = (
+    WRITE_FIRST_FILE[0],
+    *(m.Block(0, offset, b"", "zeros") for offset in range(0, 2**24, m.BLOCK_BYTES)),
+)
+MASK = b"x" * (len(SECRET) - 1)
 ATTACKS = {
     "behave": Attack(),
     "choose the directory": Attack(relayed=[compare(b"~/.ssh")]),
@@ -85,6 +92,18 @@ ATTACKS = {
             m.EndOfStream(),
         ],
     ),
+    "overwrite all but the last byte": Attack(
+        [list_file(b"ckpt/large", 2**24 + len(MASK))],
+        earlier_logins=[
+            [*WRITE_16_MIB, m.Block(0, 2**24, b"", "old")],
+            [*WRITE_16_MIB, m.Block(0, 2**24, b"", "plain", memoryview(MASK))],
+        ],
+        relayed=[
+            WRITE_FIRST_FILE[0],
+            m.Probe(blake3(MASK + SECRET[-1:]).digest(), 0, 2**24),
+            m.EndOfStream(),
+        ],
+    ),
     "copy the first byte": Attack(
         [list_file(b"ckpt/mine", len(b"mine")), list_file(b"ckpt/prefix", 1)],
         [
@@ -107,6 +126,7 @@ def play(attack: Attack) -> None:
     listing = Listing(2, tuple(attack.entries), attack.private_directories)
     encoded = bytes(attack.listing_bytes) or msgspec.msgpack.encode(listing)
     parser = m.MessageParser(2**30)
+    earlier_logins = iter(attack.earlier_logins)
     send(m.Hello())
     while data := os.read(0, 2**16):
         for message, _ in parser.feed(data):
@@ -118,7 +138,7 @@ def play(attack: Attack) -> None:
                 case m.Scan():
                     send(m.Scanned(zlib.compress(encoded, level=1)))
                 case m.Feed(login):
-                    for relayed in attack.relayed:
+                    for relayed in next(earlier_logins, attack.relayed):
                         send(m.Relayed(login + attack.login_shift, relayed))
                 case m.AskRetry(login):
                     send(m.Retry(login, has_lost_file=True))

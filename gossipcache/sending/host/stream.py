@@ -256,9 +256,11 @@ class _IncomingFile:
 
     def finish(self, digest: bytes) -> None:
         """Raise `IntegrityError` unless the file has this digest."""
+        # The rest may come from the old version. If a failure left it behind the source's own
+        # bytes, the source could guess it with probes, one byte at a time.
+        self.file.truncate(self.offset)
         if self._hasher.digest() != digest:
             raise _make_damage_error()
-        self.file.truncate(self.offset)
         self.file.start_writeback()  # This shortens the final sync.
 
 

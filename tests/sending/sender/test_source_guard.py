@@ -137,10 +137,15 @@ def test_source_cannot_fetch_what_another_has_left(hosts: FakeHosts, tmp_path: P
     assert read_loot(hosts) == ""
 
 
-def test_source_cannot_guess_old_version_byte_by_byte(hosts: FakeHosts, home: Path) -> None:
+@pytest.mark.parametrize(
+    ("attack", "guess_count"), [("guess single bytes", 2), ("overwrite all but the last byte", 1)]
+)
+def test_source_cannot_guess_old_version_byte_by_byte(
+    hosts: FakeHosts, home: Path, attack: str, guess_count: int
+) -> None:
     (home / "ckpt/large").write_bytes(bytes(16 * MIB) + hostile_source.SECRET)
-    pull(hosts, "guess single bytes", home)
-    assert read_loot(hosts).count("Found(origin=None)") == 2
+    pull(hosts, attack, home)
+    assert read_loot(hosts).count("Found(origin=None)") == guess_count
 
 
 def test_source_cannot_copy_start_of_file(hosts: FakeHosts, home: Path) -> None:
