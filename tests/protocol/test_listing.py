@@ -185,6 +185,13 @@ def test_implied_directory_count_is_limited(limit: int, monkeypatch: pytest.Monk
         build_listing(files)
 
 
+def test_listing_is_refused_when_many_paths_are_very_deep() -> None:
+    files = [file_entry(b"%d/" % number + b"a/" * 2000 + b"file") for number in range(20)]
+    build_listing(files[:10])
+    with pytest.raises(ProtocolError):
+        build_listing(files)
+
+
 def test_decode_ignores_appended_fields_and_fills_in_missing_ones() -> None:
     listing = build_listing([file_entry(b"a"), DirectoryEntry(b"b"), SymlinkEntry(b"c", b"a")])
     version, entries, private = msgspec.msgpack.decode(encode_listing(listing))
