@@ -44,6 +44,8 @@ class Attack:
     """If set, the listing is this many zeros."""
     earlier_logins: Sequence[Sequence[m.PlainMessage]] = ()
     """What it sends instead to the first logins, which have to fail."""
+    changed: tuple[bytes, ...] = ()
+    """The paths in its report."""
     login_shift: int = 0
     ignored: tuple[type[m.Message], ...] = ()
 
@@ -74,6 +76,10 @@ ATTACKS = {
     "write through a link": Attack([list_file(b"ckpt/link/authorized_keys")]),
     "learn a digest outside": Attack([list_file(b".ssh/id", len(SECRET))]),
     "learn a digest through a link": Attack([list_file(b"ckpt/key", len(SECRET))]),
+    "set a time": Attack([FileEntry(b"ckpt/new", len(EVIL), False, bytes(32), mtime_ns=1)]),
+    "send a symlink": Attack([SymlinkEntry(b"ckpt/new", b"../.ssh")], [m.Prepare((), (), (), 0)]),
+    "skip countless paths": Attack(relayed=[m.Prepare((), (), (b"path",) * 2**17, 0)]),
+    "report countless paths": Attack(changed=(b"path",) * 2**17),
     "start a node": Attack(relayed=[DOWNLOAD_FIRST_FILE, m.Start()]),
     "read a file": Attack(
         relayed=[m.Prepare((), (), (), 0), m.Start(), m.Serve("0" * 64, (0,), b"")]
@@ -143,7 +149,7 @@ def play(attack: Attack) -> None:
                 case m.AskRetry(login):
                     send(m.Retry(login, has_lost_file=True))
                 case m.AskReport():
-                    send(m.Report((), {}, 0, 0))
+                    send(m.Report(attack.changed, {}, 0, 0))
                 case m.Finish():
                     return
 

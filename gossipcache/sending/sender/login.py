@@ -28,13 +28,18 @@ class Host:
 
     Attributes:
         progressed_at: The Trio time at which its state or its bytes last changed.
+        login: The latest one.
+        stream_bytes: The content that has been streamed.
+        wire_bytes: The same after compression.
     """
 
     def __init__(self, index: int, destination: Destination, on_change: StatusCallback) -> None:
         self.destination = destination
         self.status = HostStatus(index, *destination)
         self.finished = trio.Event()
-        self.logins: list[Login] = []
+        self.login: Login | None = None
+        self.stream_bytes = 0
+        self.wire_bytes = 0
         self.cancel_scope = trio.CancelScope()
         self._on_change = on_change
         self._started_at = self.progressed_at = trio.current_time()
@@ -52,6 +57,10 @@ class Host:
         if self.status.is_final:
             self.finished.set()
 
+    def count_streamed(self, size_bytes: int, wire_bytes: int) -> None:
+        self.stream_bytes += size_bytes
+        self.wire_bytes += wire_bytes
+
     def report_upload(self, sent_bytes: int, size_bytes: int) -> None:
         self.update(state="installing", done_bytes=sent_bytes, total_bytes=size_bytes)
 
@@ -61,8 +70,6 @@ class Login:
 
     Attributes:
         delivered: The positions of the files that have been streamed or offered.
-        stream_bytes: The content that has been streamed.
-        wire_bytes: The same after compression.
         traffic: Set once the host has started its node.
     """
 
@@ -80,15 +87,14 @@ class Login:
         self._listing = listing
         self._upload_rate = upload_rate
         self._is_preview = is_preview
-        self._plan: messages.Prepare | None = None
+        self._has_plan = False
+        self._needed_bytes = 0
         self._is_streaming = False
         self._pending_count = 0
         """The messages that the host has yet to read or to answer."""
         self._unoffered: set[int] = set()
         self._add_answer, self._answers = trio.open_memory_channel[messages.PlainMessage](0)
         self.delivered: set[int] = set()
-        self.stream_bytes = 0
-        self.wire_bytes = 0
         self.traffic: HostTraffic | None = None
 
     @property
@@ -96,7 +102,7 @@ class Login:
         """Whether the source has yet to read something before the host can go on."""
         if self._is_streaming:
             return not self._pending_count
-        return self._plan is None or self._host.status.state == "hashing"
+        return not self._has_plan or self._host.status.state == "hashing"
 
     async def send(self, message: messages.PlainMessage) -> None:
         self._record_sent(message)
@@ -116,12 +122,13 @@ class Login:
     def _record_sent(self, message: messages.PlainMessage) -> None:
         match message:
             case messages.Prepare() as plan:
-                self._plan, self._is_streaming = plan, bool(plan.streamed)
+                self._has_plan, self._is_streaming = True, bool(plan.streamed)
+                self._needed_bytes = self._measure(plan.needed)
                 if not self._is_preview:
                     self._unoffered = set(plan.needed).difference(plan.streamed)
                 self._host.progressed_at = trio.current_time()
                 if plan.streamed:
-                    self._host.update(total_bytes=self._measure_needed())
+                    self._host.update(total_bytes=self._needed_bytes)
                 if plan.is_resumable:
                     self._connection.widen_pipes()
             case messages.Block(position, offset, digest, _, data):
@@ -132,7 +139,7 @@ class Login:
             case messages.EndOfStream():
                 self._is_streaming = False
             case messages.Start() if self._unoffered:
-                self._host.update(state="hashing", done_bytes=0, total_bytes=self._measure_needed())
+                self._host.update(state="hashing", done_bytes=0, total_bytes=self._needed_bytes)
             case messages.Offer(_, files, copies):
                 offered = {*copies, *(file.position for file in files)}
                 self._unoffered -= offered
@@ -140,8 +147,8 @@ class Login:
 
     def _record_chunk(self, completed: Iterable[int], size_bytes: int, data: memoryview) -> None:
         self.delivered.update(completed)
-        self.stream_bytes += size_bytes if data else 0
-        self.wire_bytes += len(data)
+        if data:
+            self._host.count_streamed(size_bytes, len(data))
 
     async def read_answers(self) -> None:
         """Follow the host until cancelled. The feeder gets only the answers that it needs."""
@@ -173,7 +180,7 @@ class Login:
                     raise messages.make_unexpected_error(other)
 
     def _has_sent_everything(self) -> bool:
-        return self._plan is not None and not self._is_streaming and not self._unoffered
+        return self._has_plan and not self._is_streaming and not self._unoffered
 
     def _complete(self, done: messages.Done) -> None:
         if self.traffic is not None:
@@ -184,14 +191,11 @@ class Login:
             updated=done.updated,
             deleted=done.deleted,
             changes=tuple(FileChange(action, decode_path(path)) for action, path in done.changes),
-            network_bytes=self.stream_bytes + sum(done.part_bytes.values()),
-            wire_bytes=self.wire_bytes + done.wire_bytes,
+            network_bytes=self._host.stream_bytes + sum(done.part_bytes.values()),
+            wire_bytes=self._host.wire_bytes + done.wire_bytes,
             is_resumed=done.is_resumed,
             is_tunneled=done.is_tunneled,
         )
-
-    def _measure_needed(self) -> int:
-        return 0 if self._plan is None else self._measure(self._plan.needed)
 
     def _measure(self, positions: Iterable[int]) -> int:
         return measure_files(self._listing, positions)

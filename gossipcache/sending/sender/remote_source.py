@@ -6,7 +6,6 @@ All that it sends passes the `source_guard`.
 from __future__ import annotations
 
 import math
-import os
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass, field
@@ -50,10 +49,7 @@ async def open_remote_feeder(
             await connection.send(request)
             with _limit_wait(timeout_s):
                 scanned = await connection.receive(messages.Scanned)
-            names = [os.path.basename(path) for path in request.paths]
-            guard = await trio.to_thread.run_sync(
-                SourceGuard, scanned.listing, names, request.path_filter
-            )
+            guard = await trio.to_thread.run_sync(SourceGuard, scanned.listing, request)
             connection.widen_pipes()
             connection.limit_messages(guard.max_message_bytes)
             for warning in connection.warnings:
@@ -90,7 +86,6 @@ def _limit_wait(timeout_s: float | None) -> Iterator[None]:
 @dataclass
 class _RelayedLogin:
     host_index: int
-    guard: LoginGuard
     outbox: trio.MemorySendChannel[messages.PlainMessage]
     has_ended: trio.Event = field(default_factory=trio.Event)
     has_lost_file: bool = False
@@ -113,6 +108,8 @@ class RemoteFeeder:
         self._timeout_s = timeout_s
         self._add_outgoing, self._outgoing = trio.open_memory_channel[messages.Message](0)
         self._logins: dict[int, _RelayedLogin] = {}
+        self._login_guards: dict[int, LoginGuard] = {}
+        """Only for the logins that have not ended, because each grows with the listing."""
         self._add_report, self._reports = trio.open_memory_channel[messages.Report](0)
         self._expects_report = False
 
@@ -122,8 +119,8 @@ class RemoteFeeder:
                 await self._send(messages.Relayed(request.login, await link.receive()))
 
         outbox, unsent = trio.open_memory_channel[messages.PlainMessage](0)
-        guard = self._guard.guard_login(request)
-        self._logins[request.login] = _RelayedLogin(request.host_index, guard, outbox)
+        self._login_guards[request.login] = self._guard.guard_login(request)
+        self._logins[request.login] = _RelayedLogin(request.host_index, outbox)
         await self._send(request)
         try:
             async with trio.open_nursery() as nursery:
@@ -134,6 +131,7 @@ class RemoteFeeder:
                     await link.send(message)
         finally:
             unsent.close()
+            del self._login_guards[request.login]
             with trio.CancelScope(shield=True):  # The end of `write_messages` ends this wait.
                 await self._send(messages.StopFeeding(request.login))
 
@@ -155,16 +153,18 @@ class RemoteFeeder:
         """Hand out the source's messages until cancelled. A slow host holds the source back."""
         while True:
             match await self._connection.receive_any():
-                case messages.Relayed(login, message) if login in self._logins:
-                    relayed = self._logins[login]
+                case messages.Relayed(login, message) if login in self._login_guards:
                     if not isinstance(message, messages.Failed):
-                        relayed.guard.check(message)
+                        self._login_guards[login].check(message)
                     with suppress(trio.BrokenResourceError):  # The login has ended.
-                        await relayed.outbox.send(message)
+                        await self._logins[login].outbox.send(message)
+                case messages.Relayed(login) if login in self._logins:
+                    pass  # The source has yet to learn that this login has ended.
                 case messages.Retry(login, has_lost_file) if login in self._logins:
                     self._logins[login].has_lost_file = has_lost_file
                     self._logins[login].has_ended.set()
                 case messages.Report() as report if self._expects_report:
+                    self._guard.check_report(report)
                     await self._add_report.send(report)
                 case other:
                     raise messages.make_unexpected_error(other)

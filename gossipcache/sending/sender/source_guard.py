@@ -3,22 +3,24 @@
 A receiver obeys its sender in everything. The source may choose only the content of `DIR/NAME`:
 
 1. It never names a host, a directory or an option, because the `broadcast` writes each `Compare`.
-2. Its one listing has only the requested names, and nothing that the patterns leave out.
+2. Its one listing has only the requested names, and nothing that the options leave out.
 3. It sends only the messages of a download, about the files of that listing. `Inspect` would lead
    to `cluster add`, and `Serve` would let it read a receiver's files.
 4. It gives this machine nothing but a stream, so that no node runs here.
 5. It gets few further logins, and only to a destination whose login has failed.
-6. The size of each message is bounded. `remote_source` holds at most one for each login.
+6. The size of each message is bounded, and so is the number of paths in it. `remote_source` holds
+   at most one message for each login.
 
 `login` keeps the answers from the source that name a receiver's files.
 """
 
 from __future__ import annotations
 
+import os
 import re
 import zlib
 from collections import Counter
-from collections.abc import Collection, Iterable, Set
+from collections.abc import Collection, Set
 
 from gossipcache.errors import ProtocolError
 from gossipcache.model.path_filter import PathFilter
@@ -37,6 +39,8 @@ from gossipcache.system.filesystem import decode_path, list_top_names
 MAX_RETRIES = 3
 """An honest source asks for another login only if a file has changed while it was being sent."""
 MAX_SEEDS = 64
+MAX_UNLISTED_PATHS = 2**16
+"""The paths that fail are those of the listing, apart from symlinks that cannot be followed."""
 _PART_NAME_PATTERN = "[0-9a-f]{64}"
 _TAG_PATTERN = "[0-9a-f]{16}"
 """A receiver stores its old versions under another tag."""
@@ -45,25 +49,24 @@ _TAG_PATTERN = "[0-9a-f]{16}"
 class SourceGuard:
     """Checks all that one source sends. Creating it blocks, and every check raises `ProtocolError`.
 
-    Args:
-        names: The last components of the paths that the user has asked for.
-
     Attributes:
         max_message_bytes: The limit on the messages that follow the listing.
     """
 
-    def __init__(
-        self, compressed_listing: bytes, names: Collection[bytes], path_filter: PathFilter
-    ) -> None:
+    def __init__(self, compressed_listing: bytes, request: messages.Scan) -> None:
         self.listing = decode_listing(_decompress(compressed_listing))
-        _check_listing(self.listing, names, path_filter)
+        _check_listing(self.listing, request)
+        self._max_failures = len(self.listing.entries) + MAX_UNLISTED_PATHS
         self.max_message_bytes = messages.compute_sender_limit(self.listing)
         entries = enumerate(self.listing.entries)
         self._files = {position for position, entry in entries if isinstance(entry, FileEntry)}
         self._retries: Counter[int] = Counter()
 
     def guard_login(self, request: messages.Feed) -> LoginGuard:
-        return LoginGuard(request, self._files)
+        return LoginGuard(request, self._files, self._max_failures)
+
+    def check_report(self, report: messages.Report) -> None:
+        _check_failure_count(len(report.changed) + len(report.unreadable), self._max_failures)
 
     def allow_retry(self, host_index: int) -> bool:
         """Count a request for another login, and return whether the source may have it."""
@@ -74,9 +77,10 @@ class SourceGuard:
 class LoginGuard:
     """Checks the messages for one login."""
 
-    def __init__(self, request: messages.Feed, files: Set[int]) -> None:
+    def __init__(self, request: messages.Feed, files: Set[int], max_failures: int) -> None:
         self._request = request
         self._files = files
+        self._max_failures = max_failures
         self._has_plan = False
         self._streamed: Set[int] = frozenset()
         self._unoffered: set[int] = set()
@@ -104,6 +108,7 @@ class LoginGuard:
 
     def _check_plan(self, plan: messages.Prepare) -> None:
         request = self._request
+        _check_failure_count(len(plan.skipped), self._max_failures)
         _check_subset([*plan.kept, *plan.needed], self._files)
         _check_subset(plan.kept, request.inventory.digests.keys())
         _check_subset(plan.streamed, set() if request.inventory.is_preview else set(plan.needed))
@@ -138,6 +143,11 @@ def _check_subset(positions: Collection[int], allowed: Set[int]) -> None:
         raise ProtocolError("invalid message: it names a file that it may not")
 
 
+def _check_failure_count(count: int, limit: int) -> None:
+    if count > limit:
+        raise ProtocolError(f"invalid message: it names {count} failed paths (limit {limit})")
+
+
 def _decompress(data: bytes) -> bytes:
     decompressor = zlib.decompressobj()
     try:
@@ -149,14 +159,23 @@ def _decompress(data: bytes) -> bytes:
     return listing
 
 
-def _check_listing(listing: Listing, names: Iterable[bytes], path_filter: PathFilter) -> None:
+def _check_listing(listing: Listing, request: messages.Scan) -> None:
+    names = map(os.path.basename, request.paths)
     listed_names = list_top_names(entry.path for entry in listing.entries)
     # The root of the listing is DIR itself, whose mode must stay.
     if not set(listed_names).issubset(names) or b"" in listing.private_directories:
         raise ProtocolError("invalid listing: it is not of the requested paths")
     for entry in listing.entries:
-        if not _is_requested(entry, path_filter):
+        if not _is_requested(entry, request.path_filter):
             raise ProtocolError(f"invalid listing: {decode_path(entry.path)} was not requested")
+        if not _follows_options(entry, request):
+            raise ProtocolError(f"invalid listing: {decode_path(entry.path)} ignores an option")
+
+
+def _follows_options(entry: TreeEntry, request: messages.Scan) -> bool:
+    if isinstance(entry, FileEntry):
+        return request.times == (entry.mtime_ns is not None)
+    return not (request.follow_links and isinstance(entry, SymlinkEntry))
 
 
 def _is_requested(entry: TreeEntry, path_filter: PathFilter) -> bool:

@@ -43,6 +43,15 @@ def test_pull_fetches_only_what_differs_and_starts_no_node(
     assert describe(tmp_path / "model") == describe(source)
 
 
+def test_pull_keeps_times_and_follows_links_on_request(
+    hosts: FakeHosts, source: Path, tmp_path: Path
+) -> None:
+    os.utime(source / "weights", (0, 0))
+    send("b:model", str(tmp_path), rsh=hosts.rsh, times=True, follow_links=True)
+    assert (tmp_path / "model/weights").stat().st_mtime == 0
+    assert not (tmp_path / "model/link").is_symlink()
+
+
 def test_pull_honours_bwlimit_and_resumes(hosts: FakeHosts, source: Path, tmp_path: Path) -> None:
     def interrupt(status: HostStatus) -> None:
         if status.done_bytes >= 12 * MIB:

@@ -36,6 +36,8 @@ REFUSED = [
     "write below an excluded directory",
     "replace all with a file",
     "learn a digest outside",
+    "set a time",
+    "skip countless paths",
     "start a node",
     "name a file that is not listed",
     "send a listing that expands",
@@ -76,10 +78,18 @@ def test_attack_is_refused_and_changes_nothing(hosts: FakeHosts, home: Path, att
     assert repr(blake3(hostile_source.SECRET).digest()) not in read_loot(hosts)
 
 
-def test_source_cannot_write_in_dry_run(hosts: FakeHosts, home: Path) -> None:
+@pytest.mark.parametrize(
+    ("attack", "option"), [("behave", "dry_run"), ("send a symlink", "follow_links")]
+)
+def test_source_cannot_drop_option(hosts: FakeHosts, home: Path, attack: str, option: str) -> None:
     with pytest.raises(ProtocolError):
-        pull(hosts, "behave", home, dry_run=True)
+        pull(hosts, attack, home, **{option: True})
     assert not (home / "ckpt/new").exists()
+
+
+def test_source_cannot_report_countless_paths(hosts: FakeHosts, home: Path) -> None:
+    with pytest.raises(ProtocolError):
+        pull(hosts, "report countless paths", home)
 
 
 @pytest.mark.parametrize("attack", ["write through a link", "learn a digest through a link"])
@@ -178,7 +188,8 @@ def test_source_gets_few_further_logins(hosts: FakeHosts) -> None:
     ids=["tag of the old versions", "serve", "offer before join"],
 )
 def test_guard_refuses_message_after_start(last: messages.PlainMessage) -> None:
-    guard = LoginGuard(messages.Feed(0, 0, b"data", messages.Inventory({}), is_pull=False), {0})
+    request = messages.Feed(0, 0, b"data", messages.Inventory({}), is_pull=False)
+    guard = LoginGuard(request, {0}, max_failures=1)
     guard.check(hostile_source.DOWNLOAD_FIRST_FILE)
     guard.check(messages.Start())
     with pytest.raises(ProtocolError):
