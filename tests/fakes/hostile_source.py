@@ -118,6 +118,14 @@ ATTACKS = {
             m.EndOfStream(),
         ],
     ),
+    "copy through a Hub link": Attack(
+        [list_file(b"ckpt/models--x/link", len(SECRET)), list_file(b"ckpt/new", len(SECRET))],
+        [
+            m.Prepare((0,), (1,), (), 0, streamed=(1,)),
+            m.Batch((), {1: blake3(SECRET).digest()}, m.hash_batch([]), "plain"),
+            m.EndOfStream(),
+        ],
+    ),
     "never finish the scan": Attack(ignored=(m.Scan,)),
     "never report": Attack(ignored=(m.AskReport,)),
     "ask for logins": Attack(relayed=[m.Failed("conflict", "a file has changed", "")]),

@@ -66,6 +66,19 @@ def test_model_that_the_host_has_downloaded_is_up_to_date(
     assert (output / "twin").read_text() == "weights"
 
 
+@pytest.mark.slow
+def test_pull_keeps_hub_link_and_fetches_its_twin(hosts: FakeHosts, tmp_path: Path) -> None:
+    source, output = download_model(hosts.b / "hub"), download_model(tmp_path / "hub")
+    weights = os.urandom(2**16)
+    for model in (source, output):
+        (model / "blobs/34cd").chmod(0o644)
+        (model / "blobs/34cd").write_bytes(weights)
+    (source / "twin").write_bytes(weights)
+    send(f"b:{source}", str(output.parent), rsh=hosts.rsh)
+    assert (output / "blobs/34cd").is_symlink()
+    assert (output / "twin").read_bytes() == weights
+
+
 @pytest.mark.parametrize(
     "flaw",
     ["content", "dangling", "outside", "private", pytest.param("owner", marks=requires_root)],

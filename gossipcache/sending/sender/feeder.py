@@ -118,7 +118,8 @@ class LocalFeeder:
         async with self._source_lock:  # Hosts mostly need the digests of the same files.
             plan = await trio.to_thread.run_sync(partial(plan_transfer, source, request, options))
         await link.send(plan)
-        kept = {inventory.digests[position]: position for position in plan.kept}
+        originals = (position for position in plan.kept if position not in inventory.uncopyable)
+        kept = {inventory.digests[position]: position for position in originals}
         stream = StreamSender(source, link, plan.streamed, kept, options)
         lacking = () if inventory.is_preview else set(plan.needed).difference(plan.streamed)
         served = kept if options.may_ask_to_serve else {}

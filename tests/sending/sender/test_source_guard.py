@@ -164,6 +164,15 @@ def test_source_cannot_copy_start_of_file(hosts: FakeHosts, home: Path) -> None:
     assert not (home / "ckpt/prefix").exists()
 
 
+def test_source_cannot_copy_target_of_hub_link(hosts: FakeHosts, home: Path) -> None:
+    (home / ".ssh").rename(home / "ckpt/blobs")
+    (home / "ckpt/models--x").mkdir()
+    (home / "ckpt/models--x/link").symlink_to("../blobs/id")
+    with pytest.raises(ProtocolError):
+        pull(hosts, "copy through a Hub link", home, exclude="blobs/")
+    assert not (home / "ckpt/new").exists()
+
+
 @pytest.mark.parametrize("attack", ["never finish the scan", "never report"])
 def test_timeout_ends_wait_for_source(hosts: FakeHosts, home: Path, attack: str) -> None:
     with pytest.raises(TimedOut) as caught:
