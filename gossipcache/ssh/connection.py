@@ -87,7 +87,9 @@ async def open_connection(
         process = await trio.to_thread.run_sync(partial(launcher.start_script, host, *script))
     else:
         process = await trio.to_thread.run_sync(partial(launcher.log_in, host, is_source=is_source))
-    connection = HostConnection(host, process, max_message_bytes, launcher.format_login_hint(host))
+    start_timeout_s = min(START_TIMEOUT_S, launcher.timeout_s or math.inf)
+    login_hint = launcher.format_login_hint(host)
+    connection = HostConnection(host, process, max_message_bytes, start_timeout_s, login_hint)
     try:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(connection.send_heartbeats)
@@ -116,9 +118,15 @@ class HostConnection:
     """The standard streams of the process that leads to a host."""
 
     def __init__(
-        self, host: str, process: subprocess.Popen[bytes], max_message_bytes: int, login_hint: str
+        self,
+        host: str,
+        process: subprocess.Popen[bytes],
+        max_message_bytes: int,
+        start_timeout_s: float,
+        login_hint: str,
     ) -> None:
         self._host = host
+        self._start_timeout_s = start_timeout_s
         self._login_hint = login_hint
         self._process = process
         self._stdin = _adopt_pipe(process.stdin)
@@ -192,7 +200,7 @@ class HostConnection:
                 progress(start + len(chunk))
 
     def _get_timeout_s(self) -> float:
-        return SILENCE_TIMEOUT_S if self._has_answered.is_set() else START_TIMEOUT_S
+        return SILENCE_TIMEOUT_S if self._has_answered.is_set() else self._start_timeout_s
 
     async def _wait_for_process(self) -> None:
         # Hundreds of hosts may be installing, and must not use up the shared threads.

@@ -156,11 +156,11 @@ def test_source_asks_once_and_typing_does_not_count_as_a_stall(lab: Lab) -> None
     for machine in lab.hosts:
         require_password(machine)
     source.run("sh", "-c", "echo text >notes")
-    arguments = ["send", f"ssh://{source.name}:22/~/notes", "--to", f"{host.name}:", "--timeout=3"]
+    arguments = ["send", f"ssh://{source.name}:22/~/notes", "--to", f"{host.name}:", "--timeout=6"]
 
     with run_in_terminal(lab.sender, *GOSSIPCACHE_COMMAND, *arguments) as session:
         session.answer()
-        session.answer(delay_s=4.0)
+        session.answer(delay_s=7.0)
         session.expect_exit()
 
     assert (host.directory / "notes").read_text() == "text\n"

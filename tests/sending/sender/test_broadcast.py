@@ -49,6 +49,19 @@ def test_finished_host_is_released_while_another_hangs(
     assert (hosts.a / "data/config").read_text() == "three"
 
 
+def test_hung_login_is_named_and_fails_alone_after_timeout(
+    hosts: FakeHosts, config: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("gossipcache.sending.sender.broadcast.STALL_TIMEOUT_S", 1.0)
+    (hosts.b / "profile").write_text("exec sleep 30")
+    warnings: list[str] = []
+    with pytest.raises(PartialFailure) as caught:
+        send_to_both(hosts, config, timeout_s=10, warn=warnings.append)
+    errors = [status.error and status.error.code for status in caught.value.statuses]
+    assert errors == [None, TimedOut.code]
+    assert any("b: no progress" in text for text in warnings)
+
+
 def test_hung_host_fails_alone_after_timeout(hosts: FakeHosts, config: Path) -> None:
     with pytest.raises(PartialFailure) as caught:
         send_to_both(hosts, config, timeout_s=5)

@@ -176,7 +176,7 @@ def test_source_cannot_copy_target_of_hub_link(hosts: FakeHosts, home: Path) -> 
 @pytest.mark.parametrize("attack", ["never finish the scan", "never report"])
 def test_timeout_ends_wait_for_source(hosts: FakeHosts, home: Path, attack: str) -> None:
     with pytest.raises(TimedOut) as caught:
-        pull(hosts, attack, home, timeout_s=2)
+        pull(hosts, attack, home, timeout_s=6)
     assert "timeout_s" in caught.value.hint  # A silent link has another.
 
 
