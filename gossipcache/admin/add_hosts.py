@@ -17,7 +17,7 @@ from gossipcache.admin.known_hosts import KnownHost, read_known_hosts, remember_
 from gossipcache.admin.lifecycle import try_enable_node
 from gossipcache.admin.local_home import LocalHome
 from gossipcache.admin.membership import create_cluster
-from gossipcache.admin.reachability import listen_like_node, make_isolation_error
+from gossipcache.admin.reachability import can_reach, listen_like_node, make_isolation_error
 from gossipcache.client.api import ControlClient
 from gossipcache.errors import (
     Conflict,
@@ -196,15 +196,27 @@ async def check_hosts(home: Home, visitor: HostVisitor) -> None:
         if membership.cluster_id is not None:
             raise _make_other_cluster_error(status.host)
         status.state = "connecting"
+        await _check_reachable(status.host, connection, request.addresses)
         await connection.send(request)
         with trio.move_on_after(ENROLL_TIMEOUT_S):
             if isinstance(await connection.receive_any(), messages.Reached):
                 return
-        raise make_isolation_error(status.host, request.addresses[0])
+        raise make_isolation_error(status.host, "this machine", request.addresses[0])
 
     with raise_first_failure():
         async with listen_like_node(home) as request:
             await visitor.visit(visitor.statuses, check)
+
+
+async def _check_reachable(host: str, connection: HostConnection, seeds: tuple[str, ...]) -> None:
+    """Raise `NodeUnreachable` if a node on `host` could join, but would then seem offline."""
+    await connection.send(messages.Listen(seeds))
+    with trio.move_on_after(ENROLL_TIMEOUT_S):
+        request = await connection.receive(messages.Dial)
+        if not await can_reach(request):
+            raise make_isolation_error("this machine", host, request.addresses[0])
+        return
+    raise TimedOut("timed out waiting for it to listen", f"check the load on {host}")
 
 
 class Enrollment:
@@ -222,6 +234,7 @@ class Enrollment:
         self._visitor = visitor
         self._is_upgrade = upgrade
         self._cluster_id = client.send(PolicyRequest()).cluster_id
+        self._address = str(client.send(StatusRequest()).listen)
         self._members = {member.id: member for member in client.send(MembersRequest()).members}
         self._settings = select_settings(client.home)
         self._known_hosts = read_known_hosts(client.home)
@@ -262,6 +275,7 @@ class Enrollment:
             status.state = "joining"
             request = InviteRequest(ttl_s=INVITE_TTL_S, uses=1)
             invite = await trio.to_thread.run_sync(self._client.send, request)
+            await _check_reachable(status.host, connection, (self._address,))
             enroll = messages.Enroll(invite=invite.code, settings=self._settings)
             await self._enroll(status, connection, enroll)
             status.state = "joined"
@@ -317,8 +331,7 @@ class Enrollment:
                     self._record_enrollment(status, enrolled)
                     return
                 case messages.Isolated():
-                    listen = self._client.send(StatusRequest()).listen
-                    raise make_isolation_error(status.host, str(listen))
+                    raise make_isolation_error(status.host, "this machine", self._address)
                 case other:
                     raise messages.make_unexpected_error(other)
         raise TimedOut(

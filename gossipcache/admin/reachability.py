@@ -1,19 +1,18 @@
-"""Find out whether a host could join, before this machine has a node that it could try.
+"""Find out whether a machine can be reached, before it has a node that another could try.
 
-This machine listens where its node would, and sends a random token to whoever connects. The token
+The machine listens where its node would, and sends a random token to whoever connects. The token
 tells it apart from another machine with the same private address.
 """
 
 from __future__ import annotations
 
 import os
-import socket
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from contextlib import aclosing, asynccontextmanager, suppress
 
 import trio
 
-from gossipcache.admin.membership import DEFAULT_PORT, can_bind, choose_listen_host
+from gossipcache.admin.membership import DEFAULT_PORT, choose_listen_host
 from gossipcache.client.autostart import read_settings
 from gossipcache.errors import NodeUnreachable
 from gossipcache.home.directory import Home
@@ -26,17 +25,25 @@ _TOKEN_BYTES = 16
 
 
 @asynccontextmanager
-async def listen_like_node(home: Home) -> AsyncIterator[messages.Dial]:
-    """Listen for the block, and yield the request that makes a host connect."""
+async def listen_like_node(home: Home, seeds: Sequence[str] = ()) -> AsyncIterator[messages.Dial]:
+    """Listen for the block, and yield the request that makes another machine connect.
+
+    Args:
+        seeds: The addresses that the node would join. They decide on which ones it listens.
+    """
+    peers = list(map(parse_address, seeds))
     settings = read_settings(home, {})
     listen = settings["listen"]
     if settings.origin("listen") == "default":
-        listen = Address(choose_listen_host([]), DEFAULT_PORT)
-    if not can_bind(listen):
-        listen = Address(listen.host, 0)
+        listen = Address(choose_listen_host(peers), DEFAULT_PORT)
+    try:
+        port = await TrioNetwork().bind(listen)
+    except OSError:  # A node would move to a free port too.
+        port = await TrioNetwork().bind(Address(listen.host, 0))
     token = os.urandom(_TOKEN_BYTES)
-    async with aclosing(await TrioNetwork().bind(listen)) as port, trio.open_nursery() as nursery:
-        hosts = port.list_hosts((), port.address.host)[:MAX_MEMBER_ADDRESSES]
+    async with aclosing(port), trio.open_nursery() as nursery:
+        peer_hosts = [peer.host for peer in peers]
+        hosts = port.list_hosts(peer_hosts, port.address.host)[:MAX_MEMBER_ADDRESSES]
         addresses = [Address(host, port.address.port) for host in hosts]
         if settings["advertise"] is not None:
             addresses = [settings["advertise"]]
@@ -52,22 +59,38 @@ async def _send_tokens(port: TrioPort, token: bytes) -> None:
                 await stream.send_all(token)
 
 
-def can_reach_sender(request: messages.Dial) -> bool:
-    """On the host, return whether one of the addresses leads to the sender."""
-    for address in map(parse_address, request.addresses):
-        with suppress(OSError):
-            peer = socket.create_connection((address.host, address.port), DIAL_TIMEOUT_S)
-            with peer, peer.makefile("rb") as reader:
-                if reader.read(_TOKEN_BYTES) == request.token:
-                    return True
-    return False
+async def can_reach(request: messages.Dial) -> bool:
+    """Return whether one of the addresses leads to the machine that has sent `request`."""
+    reached = trio.Event()
+
+    async def dial(address: Address) -> None:
+        with suppress(OSError, UnicodeError, trio.BrokenResourceError):
+            if await _read_token(address) == request.token:
+                reached.set()
+
+    addresses = list(map(parse_address, request.addresses[:MAX_MEMBER_ADDRESSES]))
+    async with trio.open_nursery() as nursery:
+        for address in addresses:
+            nursery.start_soon(dial, address)
+        with trio.move_on_after(DIAL_TIMEOUT_S):
+            await reached.wait()
+        nursery.cancel_scope.cancel()
+    return reached.is_set()
 
 
-def make_isolation_error(host: str, address: str) -> NodeUnreachable:
-    """Return the error for a host that cannot connect to our `address`."""
+async def _read_token(address: Address) -> bytes:
+    token = b""
+    async with await trio.open_tcp_stream(address.host, address.port) as stream:
+        while len(token) < _TOKEN_BYTES and (data := await stream.receive_some(_TOKEN_BYTES)):
+            token += data
+    return token
+
+
+def make_isolation_error(caller: str, listener: str, address: str) -> NodeUnreachable:
+    """Return the error for a machine that cannot connect to the `address` of another."""
     port = parse_address(address).port
     return NodeUnreachable(
-        f"{host} cannot reach this machine on port {port}",
+        f"{caller} cannot reach {listener} on port {port}",
         f"open port {port} for TCP and UDP in the firewalls of both,"
         " and run the same command again",
     )

@@ -57,16 +57,25 @@ def test_member_that_got_a_copy_adds_another_and_returns_after_reboot(machines: 
     assert (second.directory / "weights").stat().st_uid == USER_ID
 
 
-def test_add_names_the_port_and_creates_nothing_when_it_is_blocked(machines: SshNetwork) -> None:
+@pytest.mark.parametrize("blocked", ["sender", "host"])
+def test_add_names_the_port_and_creates_nothing_when_it_is_blocked(
+    machines: SshNetwork, blocked: str
+) -> None:
     network, sender, (host, _) = machines
-    network.block_traffic(host, sender, port=7101)
+    if blocked == "sender":
+        network.block_traffic(host, sender, port=7101)
+        cause = f"{host.name} cannot reach this machine on port 7101"
+    else:
+        network.block_traffic(sender, host, port=7101)
+        cause = f"this machine cannot reach {host.name} on port 7101"
 
     result = sender.gossipcache("cluster", "add", host.name, exit_code=NodeUnreachable.exit_code)
 
-    assert f"{host.name} cannot reach this machine on port 7101" in result.stderr
+    assert cause in result.stderr
     assert "created a cluster" not in result.stderr
     sender.gossipcache("cluster", "init")  # A member would refuse.
 
     result = sender.gossipcache("cluster", "add", host.name, exit_code=NodeUnreachable.exit_code)
 
-    assert f"{host.name} cannot reach this machine on port 7101" in result.stderr
+    assert cause in result.stderr
+    assert not list(host.directory.rglob("node.log"))
