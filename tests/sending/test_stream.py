@@ -34,6 +34,7 @@ def send_once(hosts: FakeHosts, path: Path, **options: Any) -> HostStatus:
     (status,) = send(path, "a:data", rsh=hosts.rsh, **options)
     assert describe(hosts.a / "data" / path.name) == describe(path)
     assert os.listdir(hosts.a / "data") == [path.name]
+    assert status.done_bytes == status.total_bytes
     return status
 
 

@@ -187,6 +187,7 @@ class Login:
             self.traffic.done = done
         self._host.update(
             state="done",
+            done_bytes=self._host.status.total_bytes,
             added=done.added,
             updated=done.updated,
             deleted=done.deleted,
