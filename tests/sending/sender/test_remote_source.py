@@ -52,6 +52,14 @@ def test_pull_keeps_times_and_follows_links_on_request(
     assert not (tmp_path / "model/link").is_symlink()
 
 
+def test_hint_for_wildcard_works(hosts: FakeHosts, source: Path, tmp_path: Path) -> None:
+    with pytest.raises(UsageError) as caught:
+        send("b:model/w*", str(tmp_path), rsh=hosts.rsh)
+    assert "`include`" in caught.value.hint
+    send("b:model", str(tmp_path), rsh=hosts.rsh, include="w*")
+    assert os.listdir(tmp_path / "model") == ["weights"]
+
+
 def test_pull_honours_bwlimit_and_resumes(hosts: FakeHosts, source: Path, tmp_path: Path) -> None:
     def interrupt(status: HostStatus) -> None:
         if status.done_bytes >= 12 * MIB:
