@@ -32,6 +32,8 @@ def create_virtualenv(directory: Path, scale: float) -> None:
     # As with pip, a file that does not compile is no error.
     compile_all = [sys.executable, "-W", "ignore", "-m", "compileall", "-qq", "-j0"]
     subprocess.run([*compile_all, site_packages], check=False)
+    # Another user may send it, and the bytecode that a node has written is private.
+    subprocess.run(["chmod", "--recursive", "a+rX", directory], check=True)
 
 
 def _choose_packages(max_files: float, max_bytes: float) -> list[Path]:
