@@ -58,6 +58,10 @@ class SenderChannel:
         """Treat a longer message like the loss of the sender."""
         self._parser.max_message_bytes = max_bytes
 
+    def widen_output(self) -> None:
+        """Let a whole block leave in one call, so that the next is read while ssh sends it."""
+        _widen_pipe(_STDOUT)
+
     def send(self, message: Message) -> None:
         data = memoryview(messages.encode_message(message))
         with self._send_lock, suppress(OSError):  # The reader notices that the sender is gone.
@@ -96,8 +100,7 @@ class SenderChannel:
         raise messages.make_unexpected_error(message)
 
     def _read_messages(self) -> None:
-        with suppress(OSError):  # With the default size, we would wake up for every packet.
-            fcntl.fcntl(_STDIN, fcntl.F_SETPIPE_SZ, _READ_BYTES)
+        _widen_pipe(_STDIN)
         with suppress(OSError, ProtocolError):
             while self._wait_for_room() and (data := self._read_before_timeout()):
                 for message, size_bytes in self._parser.feed(data):
@@ -131,6 +134,11 @@ class SenderChannel:
         while True:
             time.sleep(messages.HEARTBEAT_INTERVAL_S)
             self.send(messages.Heartbeat())
+
+
+def _widen_pipe(descriptor: int) -> None:
+    with suppress(OSError):  # With the default size, we would wake up for every packet.
+        fcntl.fcntl(descriptor, fcntl.F_SETPIPE_SZ, _READ_BYTES)
 
 
 def _has_hung_up() -> bool:

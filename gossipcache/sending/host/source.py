@@ -24,6 +24,7 @@ def serve_source(channel: SenderChannel, request: messages.Scan) -> None:
     source = scan_source(request, (os.path.expanduser(os.fsdecode(path)) for path in request.paths))
     for warning in source.warnings:
         channel.warn(warning)
+    channel.widen_output()
 
     async def run() -> None:
         async with open_feeder(source, request.options, reserved_port) as feeder:
