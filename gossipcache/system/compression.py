@@ -25,8 +25,8 @@ INITIAL_DEBT_S = 0.003
 MAX_DEBT_S = 0.05
 """Otherwise one pause of the process would turn compression off for minutes."""
 MAX_CREDIT_S = 0.25
-RETRY_INTERVAL_BYTES = 512 * 1024
-"""Content that does not compress is sampled once in this many bytes, however small its blocks."""
+MIN_RETRY_INTERVAL_BYTES, MAX_RETRY_INTERVAL_BYTES = 512 * 1024, 4 * 2**20
+"""Content that does not compress is sampled at intervals that double, however small its blocks."""
 _RATE_SAMPLE_COUNT = 5
 _PLANE_COUNT = 4
 _SAMPLE_PART_COUNT, _SAMPLE_PART_BYTES = 4, 4096
@@ -98,6 +98,7 @@ class AdaptiveCompressor:
         self._credit_s = -INITIAL_DEBT_S
         self._last_block_at = time.monotonic()
         self._bytes_until_retry = 0
+        self._retry_interval_bytes = MIN_RETRY_INTERVAL_BYTES
 
     def compress(
         self, data: bytes | bytearray | memoryview, link_bytes_per_s: float | None
@@ -127,7 +128,12 @@ class AdaptiveCompressor:
         saved_s = link_s * (1 - len(body or data) / len(data))
         self._credit_s = max(-MAX_DEBT_S, self._credit_s + saved_s - spent_s)
         if body is None:
-            self._bytes_until_retry = RETRY_INTERVAL_BYTES
+            self._bytes_until_retry = self._retry_interval_bytes
+            self._retry_interval_bytes = min(
+                2 * self._retry_interval_bytes, MAX_RETRY_INTERVAL_BYTES
+            )
+        else:
+            self._retry_interval_bytes = MIN_RETRY_INTERVAL_BYTES
         return body
 
     def _estimate_rate(self, sample: float | None) -> float:

@@ -148,7 +148,14 @@ def test_compressor_rarely_tries_when_cpu_is_slower_than_link(
 
 def test_compressor_rarely_samples_small_random_blocks(monkeypatch: pytest.MonkeyPatch) -> None:
     rates = [SLOW_BYTES_PER_S] * 160
-    assert 0 < count_attempts(monkeypatch, rates, ratio=1, cost_s=0, block_bytes=MIB // 16) <= 20
+    assert 0 < count_attempts(monkeypatch, rates, ratio=1, cost_s=0, block_bytes=MIB // 16) <= 5
+
+
+def test_compressor_resumes_soon_after_random_content() -> None:
+    compressor = AdaptiveCompressor()
+    for _ in range(50):
+        compressor.compress(RANDOM, link_bytes_per_s=1e5)
+    assert any(compressor.compress(BF16, link_bytes_per_s=1e5) for _ in range(4))
 
 
 def test_import_loads_no_large_library() -> None:
