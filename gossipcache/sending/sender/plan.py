@@ -62,11 +62,17 @@ def _find_lost(
 ) -> list[int]:
     """Return those of the `needed` files that we know to be changed or unreadable."""
     if must_read:
-        # A saved digest does not prove that the file is still there.
-        return [at for at in needed if source.find_digest(at) is None or not source.can_open(at)]
+        return [position for position in needed if not _is_readable(source, position)]
     # The stream finds out by itself, which saves opening each small file twice.
     unchecked = {at for at in streamed if source.get_size(at) < MEDIUM_FILE_BYTES}
     return [at for at in needed if at not in unchecked and not source.can_open(at)]
+
+
+def _is_readable(source: Source, position: int) -> bool:
+    if source.find_digest(position) is None:
+        return False
+    # A saved digest does not prove that the file is still there.
+    return source.can_open(position)
 
 
 def _select_streamed(
