@@ -26,6 +26,8 @@ MAX_FALSE_DEATHS = 20
 """The limit for 16 nodes. Plain SWIM (2002), without local health awareness, had 1,190."""
 TRIAL_INTERVAL_S = 10.0
 """Time between trials, so that local health scores recover from the failed probes."""
+QUICK_RESTART_DELAYS_S = (0.2, 0.4, 0.6, 0.8, 1.0, 1.2)
+"""Together they span a probe interval, so that some restart falls within a probe."""
 
 
 @scenario("crash-noticed", nodes=50, limit_s=4 * HOUR_S, members_only=True)
@@ -41,6 +43,28 @@ async def power_loss_detection(ctx: ScenarioContext) -> None:
     times_s = await _measure_detection_times(ctx, lambda name: PowerLoss(node=name))
     within_s = 6.0 if ctx.nodes <= 10 else 9.0
     _check_detection_times(ctx.cluster, times_s, median_s=within_s, longest_s=10.0)
+
+
+@scenario("quick-restart", nodes=3, members_only=True)
+async def quick_restart(ctx: ScenarioContext) -> None:
+    """Restart a node while probes of its old process are pending; none may suspect the new one."""
+    cluster = ctx.cluster
+    await cluster.add_converged_nodes(ctx.nodes)
+    await trio.sleep(5)
+    victim = cluster.running_names()[-1]
+
+    def watch_view(viewer: str, subject: str, member: Member) -> None:
+        is_new_process = subject == victim and member.incarnation > killed_incarnation
+        if is_new_process and member.state != "alive":
+            cluster.report_violation(f"{viewer} marked the restarted {victim} as {member.state}")
+
+    cluster.view_listeners.append(watch_view)
+    for delay_s in QUICK_RESTART_DELAYS_S:
+        killed_incarnation = cluster.node(victim).services.membership.me.incarnation
+        await ctx.faults.inject(Kill(node=victim))
+        await trio.sleep(delay_s)
+        await ctx.faults.inject(Restart(node=victim))
+        await trio.sleep(TRIAL_INTERVAL_S)
 
 
 @scenario("heavy-loss", nodes=10, limit_s=4 * HOUR_S, members_only=True)

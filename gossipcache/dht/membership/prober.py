@@ -53,6 +53,7 @@ class LocalHealth:
 @dataclass(slots=True)
 class _PendingProbe:
     target: NodeId
+    incarnation: int
     deadline: float
     indirect_timeout_s: float
     """The minimum time allowed for the indirect phase."""
@@ -145,13 +146,16 @@ class Prober:
         self._emit(SendTcpPing(probe.target, sequence))
 
     def on_probe_timeout(self, sequence: int) -> NodeId | None:
-        """Mark a probe as failed, update the local health score, and return its target."""
+        """Mark a probe as failed, update the local health score, and return whom to suspect."""
         probe = self._finish_probe(sequence)
         if probe is None:
             return None
         if probe.was_alive:
             missing = len(probe.helpers) - len(probe.nacks)
             self._health.record_failure(missing if probe.helpers else 1)
+        current = self._table.get(probe.target)
+        if current is None or current.incarnation != probe.incarnation:
+            return None  # The ping may have gone to a process that has since been replaced.
         return probe.target
 
     def forward_ping(
@@ -213,6 +217,7 @@ class Prober:
         sequence, config, factor = self._allocate_sequence(), self._config, self._health.multiplier
         self._probes[sequence] = probe = _PendingProbe(
             target.node_id,
+            target.incarnation,
             deadline=now + config.probe_interval_s * factor,
             indirect_timeout_s=(config.probe_interval_s - self._direct_timeout_s) * factor,
             timer=("direct", sequence),

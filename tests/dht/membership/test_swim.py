@@ -440,6 +440,20 @@ def test_indirect_probes_mask_broken_link() -> None:
     assert changes == [], "helpers reach both, so nobody is even suspected"
 
 
+def test_failed_probe_accuses_nobody_when_target_has_restarted() -> None:
+    cluster = VirtualCluster()
+    cluster.start_converged(2)
+    cluster.crash(1)
+    cluster.run_until(lambda: cluster.get_state(0, 1) == "suspect", limit_s=5)
+    cluster.log.clear()
+
+    cluster.start(1, join=[0], port=7999)
+    cluster.run(10)
+
+    changes = [effect for _, _, effect in cluster.log if isinstance(effect, MemberChanged)]
+    assert {change.member.state for change in changes} == {"alive"}
+
+
 def test_restart_at_new_address_replaces_old_record() -> None:
     cluster = VirtualCluster()
     cluster.start_converged(4)
