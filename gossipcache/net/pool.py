@@ -93,6 +93,9 @@ class NodeResolver(Protocol):
     def list_addresses(self, node_id: NodeId, /) -> tuple[Address, ...]:
         """Return the node's known addresses, in the order in which to try them."""
 
+    async def wait_for_addresses(self, node_id: NodeId, /) -> None:
+        """If the node is unknown, wait for as long as the news of a join may take to arrive."""
+
     def lease_schedulers(self, node_id: NodeId, /) -> Sequence[NodeId]:
         """Return the schedulers that the node stays connected to, which can forward a dial."""
 
@@ -267,6 +270,8 @@ class ConnectionManager:
         await (await self._connect_to_node(node)).notify(message)
 
     async def open_channel(self, node: NodeId) -> PieceChannel:
+        # A scheduler may assign a new member before we hear of it, and bans a parent that fails.
+        await self.members.wait_for_addresses(node)
         addresses = self._require_addresses(node)
         if self._firewalled_until.get(node, 0.0) > trio.current_time():
             channel = await self._open_reverse_channel(node)

@@ -54,6 +54,7 @@ SHARD_PIECE_BYTES = 32 * 1024
 """Large enough that a shard is not sent inline."""
 SHARD_LINK = replace(FAST_ETHERNET_LINK, piece_weight=LEAF_BYTES // SHARD_PIECE_BYTES)
 MAX_SHARD_COPIES = 1.1
+JOIN_INTERVAL_S = 0.02
 OWNER_STALL_S = 0.7
 """Long enough for the first children to fail over, and too short for a suspicion."""
 OWNER_CUT_OFF_S = 3.0
@@ -240,6 +241,35 @@ async def broadcast_small_shards(ctx: ScenarioContext) -> None:
     bound_s = SHARD_COUNT * size * SHARD_LINK.piece_weight / SLOW_BYTES_PER_S
     ratio = (cluster.clock.now - started_at) / bound_s
     cluster.metrics |= {"seed copies": round(copies, 3), "ratio": round(ratio, 3)}
+    if copies > MAX_SHARD_COPIES:
+        cluster.report_violation(f"the seed uploaded {copies:.3f} copies")
+
+
+@scenario("broadcast-while-joining", nodes=3, light=True, profile=SHARD_LINK)
+async def broadcast_to_joining_peers(ctx: ScenarioContext) -> None:
+    """Have each peer fetch a file of 32 MiB as soon as it has joined, as the hosts of `send` do.
+
+    The scheduler then assigns parents that their children have not yet heard of.
+    """
+    cluster, size = ctx.cluster, 2 * SHARD_PIECES * SHARD_PIECE_BYTES
+    transfer = TransferConfig(leaf_size_bytes=SHARD_PIECE_BYTES)
+    await cluster.start_cluster(1, transfer=transfer)
+    await cluster.import_content(SEED_NODE, CID, size)
+    await trio.sleep(WARMUP_S)
+    # By default, a peer would also join through the earlier ones, and so introduce itself.
+    join = (cluster.machines[SEED_NODE].config.listen,)
+
+    async def join_and_export() -> None:
+        name = cluster.add_machine(roles=frozenset(("peer",)), transfer=transfer, join=join).name
+        await cluster.start(name)
+        await cluster.export(name, CID, timeout_s=EXPORT_TIMEOUT_S)
+
+    async with trio.open_nursery() as nursery:
+        for _ in range(1, ctx.nodes):
+            nursery.start_soon(join_and_export)
+            await trio.sleep(JOIN_INTERVAL_S)
+    copies = cluster.node(SEED_NODE).metrics.value("piece_sent_bytes") / size
+    cluster.metrics["seed copies"] = round(copies, 3)
     if copies > MAX_SHARD_COPIES:
         cluster.report_violation(f"the seed uploaded {copies:.3f} copies")
 

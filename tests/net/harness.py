@@ -65,6 +65,9 @@ class RpcNode:
     def list_addresses(self, node_id: NodeId) -> tuple[Address, ...]:
         return self.addresses.get(node_id, ())
 
+    async def wait_for_addresses(self, _node_id: NodeId) -> None:
+        pass
+
     def lease_schedulers(self, _node_id: NodeId) -> tuple[NodeId, ...]:
         return self.schedulers
 

@@ -68,6 +68,8 @@ from gossipcache.system.rate_limit import PerSourceRateLimiter
 
 REANNOUNCE_PERIOD_S = 10.0
 """How long a member that has returned may take to announce its copies."""
+JOIN_PROPAGATION_INTERVALS = 3
+"""Within this many probe intervals, a peer gets the news of each of its lease schedulers."""
 LEAVE_TIMEOUT_S = 1.5
 LEAVE_LINGER_S = 0.25
 """How long to keep responding after announcing a leave. To members that have not received the
@@ -524,6 +526,12 @@ class MembershipService:
             return ()
         host = self._rpc.get_remote_host(node_id)
         return tuple(sorted(member.addresses, key=lambda address: address.host != host))
+
+    async def wait_for_addresses(self, node_id: NodeId) -> None:
+        """Wait until a member's addresses are known, for at most `JOIN_PROPAGATION_INTERVALS`."""
+        with trio.move_on_after(JOIN_PROPAGATION_INTERVALS * self._config.swim.probe_interval_s):
+            while not self.list_addresses(node_id):
+                await self.wait_for_change(self.version)
 
     def resolve(self, node_id: NodeId) -> Address | None:
         """Return the address at which a member is most likely to be reachable from here."""

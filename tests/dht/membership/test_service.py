@@ -216,6 +216,30 @@ async def test_join_learns_members_over_tcp_when_udp_is_down(
         await wait_until(lambda: late.count_live() == 5, limit_s=1.0)
 
 
+async def test_wait_for_addresses_returns_when_peer_hears_of_a_join(
+    autojump_clock: trio.testing.MockClock,
+) -> None:
+    async with open_cluster(1) as (network, _nodes, nursery):
+        early, late = (Node(network, number, join=(0,), roles=PEER) for number in (1, 2))
+        for node in (early, late):
+            await nursery.start(node.run)
+            await node.service.joined.wait()
+        assert early.service.resolve(node_id(2)) is None
+
+        with trio.fail_after(1.5):
+            await early.service.wait_for_addresses(node_id(2))
+
+        assert early.service.resolve(node_id(2)) == address(2)
+
+
+async def test_wait_for_addresses_gives_up_when_node_never_joins(
+    autojump_clock: trio.testing.MockClock,
+) -> None:
+    async with open_cluster(2) as (_, nodes, _nursery):
+        with trio.fail_after(5):
+            await nodes[0].service.wait_for_addresses(node_id(9))
+
+
 async def test_zone_of_returns_advertised_zone(
     autojump_clock: trio.testing.MockClock, nursery: trio.Nursery
 ) -> None:
