@@ -24,6 +24,7 @@ SNAPSHOT_FILE_NAME = "members.json"
 WRITE_DEBOUNCE_S = 0.2
 """The delay between a change and the write, because changes tend to arrive in bursts."""
 MIN_WRITE_INTERVAL_S = 2.0
+"""Applies to a full list, which is only a sample. A shorter one must name every member."""
 WRITE_RETRY_INTERVAL_S = 30.0
 _FORMAT_VERSION = 1
 _MAX_FILE_BYTES = 64 * 1024
@@ -88,7 +89,8 @@ class MemberSnapshot:
                 await trio.sleep(WRITE_RETRY_INTERVAL_S)
             else:
                 has_failed = False
-                await trio.sleep(MIN_WRITE_INTERVAL_S)
+                if len(members) >= MAX_SAVED_MEMBERS:
+                    await trio.sleep(MIN_WRITE_INTERVAL_S)
 
     def _read(self) -> tuple[SavedMember, ...] | None:
         disk = self._env.disk

@@ -110,6 +110,20 @@ async def test_snapshot_loads_only_for_same_cluster(
     assert await make_snapshot(disk, b"another1").load() == ()
 
 
+async def test_new_member_is_saved_promptly_when_list_was_just_written(
+    autojump_clock: trio.testing.MockClock,
+) -> None:
+    disk = SimDisk()
+    disk.make_dirs(PATH.parent)
+    first, second = make_saved_member(1), make_saved_member(2)
+    async with run_save_loop(disk) as membership:
+        membership.set_members(first)
+        await trio.sleep(0.5)
+        membership.set_members(first, second)
+        await trio.sleep(0.5)
+    assert await make_snapshot(disk).load() == (first, second)
+
+
 async def test_snapshot_of_another_cluster_is_overwritten(
     autojump_clock: trio.testing.MockClock, nursery: trio.Nursery
 ) -> None:
