@@ -14,6 +14,7 @@ from sim.faults import (
     Delay,
     FlappingPartition,
     Kill,
+    Leave,
     Loss,
     PowerLoss,
     Restart,
@@ -65,6 +66,28 @@ async def quick_restart(ctx: ScenarioContext) -> None:
         await trio.sleep(delay_s)
         await ctx.faults.inject(Restart(node=victim))
         await trio.sleep(TRIAL_INTERVAL_S)
+
+
+@scenario("leave-while-joining", nodes=2)
+async def leave_while_joining(ctx: ScenarioContext) -> None:
+    """Stop a scheduler before it has synced its records; none may take that for a crash."""
+    cluster = ctx.cluster
+    await cluster.add_converged_nodes(ctx.nodes - 1)
+    await trio.sleep(5)
+
+    def watch_view(viewer: str, subject: str, member: Member) -> None:
+        if member.state in ("suspect", "dead"):
+            cluster.report_violation(f"{viewer} marked {subject} as {member.state}")
+
+    cluster.view_listeners.append(watch_view)
+    newcomer = cluster.add_machine().name
+    await cluster.start(newcomer)
+    membership = cluster.node(newcomer).services.membership
+    await membership.joined.wait()
+    if membership.me.phase != "joining":
+        cluster.report_violation(f"{newcomer} was ready before it could be stopped")
+    await ctx.faults.inject(Leave(node=newcomer))
+    await trio.sleep(TRIAL_INTERVAL_S)
 
 
 @scenario("heavy-loss", nodes=10, limit_s=4 * HOUR_S, members_only=True)

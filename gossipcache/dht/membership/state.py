@@ -307,7 +307,13 @@ class MembershipState:
         self.set_phase(phase)
 
     def set_phase(self, phase: MemberPhase) -> None:
-        """Publish a new record with the given phase and the next incarnation."""
+        """Publish a new record with the given phase and the next incarnation.
+
+        The phase "left" is final. Other tasks still run while a leave spreads, and a later record
+        would make our exit look like a crash.
+        """
+        if self.me.phase == "left":
+            return
         self._publish_own_record(self.me.incarnation + 1, phase)
 
     def _add_member(self, member: Member, now: float, rebroadcast: bool) -> None:

@@ -405,6 +405,19 @@ def test_leaving_node_is_marked_left_and_can_rejoin() -> None:
     cluster.run_until(lambda: cluster.is_converged(range(5)), limit_s=10)
 
 
+def test_leave_is_final_when_phase_or_roles_change_afterwards() -> None:
+    cluster = VirtualCluster()
+    cluster.start_converged(2)
+    core = cluster.cores[1]
+    cluster.apply_effects(1, core.set_phase("left", cluster.now))
+
+    cluster.apply_effects(1, core.set_phase("active", cluster.now))
+    cluster.apply_effects(1, core.update_roles(core.me.roles, cluster.now))
+    cluster.run(2)
+
+    assert cluster.get_state(0, 1) == "left"
+
+
 def test_node_sends_nothing_after_leaving() -> None:
     cluster = VirtualCluster()
     cluster.start_converged(3)
