@@ -10,7 +10,7 @@ import shlex
 from collections.abc import Iterable
 
 from gossipcache.errors import UsageError
-from gossipcache.files.atomic_write import is_staging_dir_name
+from gossipcache.files.reserved_names import is_reserved_name
 from gossipcache.files.stat_cache_files import StatCacheFile
 from gossipcache.home.directory import Home
 from gossipcache.requests import ExportRequest
@@ -43,7 +43,7 @@ def check_related(request: ExportRequest, top_names: Iterable[bytes]) -> None:
 
 def _list_names(request: ExportRequest) -> set[bytes]:
     names = os.listdir(request.path)
-    return {os.fsencode(name) for name in names if not is_staging_dir_name(name)}
+    return {os.fsencode(name) for name in names if not is_reserved_name(name)}
 
 
 def _select_distinctive(names: Iterable[bytes]) -> set[bytes]:

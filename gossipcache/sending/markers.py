@@ -16,7 +16,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 from gossipcache.errors import Conflict
-from gossipcache.files.atomic_write import staging_dir_name
+from gossipcache.files.reserved_names import staging_dir_name
 
 
 def _format_marker(token: str, number: int) -> str:

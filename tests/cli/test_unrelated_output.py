@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from gossipcache.errors import UsageError
-from gossipcache.files.atomic_write import staging_dir_name
+from gossipcache.files.reserved_names import staging_dir_name
 from tests.cli.conftest import RunCli
 from tests.embedded import EmbeddedDaemon
 

@@ -13,7 +13,8 @@ import pytest
 
 from gossipcache.errors import NoSpace, ProtocolError, SourceChanged, UsageError
 from gossipcache.files import scan as ingest_tree_module
-from gossipcache.files.atomic_write import OutputOptions, StagedOutput, staging_dir_name
+from gossipcache.files.atomic_write import OutputOptions, StagedOutput
+from gossipcache.files.reserved_names import staging_dir_name
 from gossipcache.files.scan import scan_tree, serialize_tree
 from gossipcache.model.config import StoreConfig
 from gossipcache.protocol.listing import SymlinkEntry, decode_listing
