@@ -122,7 +122,7 @@ class LocalFeeder:
         kept = {inventory.digests[position]: position for position in originals}
         stream = StreamSender(source, link, plan.streamed, kept, options)
         lacking = () if inventory.is_preview else set(plan.needed).difference(plan.streamed)
-        served = kept if options.may_ask_to_serve else {}
+        served = {} if options.is_relayed else kept  # Such a source may not read a host's files.
         demand = Demand(source, lacking, served, is_short_of_space=plan.is_short_of_space)
         demand.present.update(kept)
         return _Attempt(link, plan, stream, demand)

@@ -78,6 +78,8 @@ def _is_readable(source: Source, position: int) -> bool:
 def _select_streamed(
     source: Source, needed: Sequence[int], request: Feed, options: FeedOptions
 ) -> Sequence[int]:
+    if not options.is_encrypted:
+        return [position for position in needed if source.get_size(position) == 0]
     if request.is_pull or _prefers_stream(source, needed, request.inventory, options):
         return needed
     # Each stream has a limit of its own, so together they must take at most a second of it.
@@ -92,8 +94,9 @@ def _select_streamed(
 def _prefers_stream(
     source: Source, needed: Sequence[int], host: Inventory, options: FeedOptions
 ) -> bool:
-    # Neither way can resume what the other has left.
-    if host.has_parts or not options.may_stream_everything:
+    if options.is_relayed:  # The stream would take a detour through the user's machine.
+        return False
+    if host.has_parts:  # Neither way can resume what the other has left.
         return False
     size_bytes = source.measure(needed)
     if options.host_count == 1:
