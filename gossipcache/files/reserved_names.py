@@ -7,15 +7,25 @@ programs, such as tar, can still create one. So whoever opens it must not trust 
 from __future__ import annotations
 
 from collections.abc import Collection
+from zlib import crc32
 
-from gossipcache.system.filesystem import decode_path
+from gossipcache.system.filesystem import decode_path, encode_path
 
 PARTIAL_SUFFIX = ".gossipcache-partial"
 LOCK_SUFFIX = ".gossipcache-lock"
 STAGING_PREFIX = ".gossipcache-"
 STAGING_SUFFIX = ".part"
+_MAX_STEM_CHARS = 50
+"""Leaves room for a suffix within a file name's 255 bytes."""
 _HOME_ENTRIES = frozenset(("node.key", "node.lock"))
 _STORE_ENTRIES = frozenset(("format.json", "index", "content"))
+
+
+def derive_reserved_name(name: str, suffix: str) -> str:
+    """Return the name of the lock or the partial directory that belongs to the output `name`."""
+    if len(name) > _MAX_STEM_CHARS:  # Long names that start alike must not share it.
+        name = f"{name[:_MAX_STEM_CHARS]}-{crc32(encode_path(name)):08x}"
+    return f".{name}{suffix}"
 
 
 def staging_dir_name(token: str) -> str:

@@ -5,7 +5,6 @@ A hard link would fail on a read-only or foreign file system, and a copy would n
 
 from __future__ import annotations
 
-import dataclasses
 import errno
 from bisect import bisect_right
 from collections.abc import Iterable
@@ -16,7 +15,7 @@ from pathlib import PurePath
 from gossipcache.files.stat_cache import FileStamp
 from gossipcache.protocol.blob import LARGE_FILE_BYTES, LEAF_BYTES, MAX_SEGMENTS
 from gossipcache.system.disk import OsDisk, read_with_stat
-from gossipcache.system.filesystem import DiskFile, FileStat, OpenMode, ReadOnlyFile
+from gossipcache.system.filesystem import FileStat, ReadOnlyFile
 
 
 class ExternalFile(ReadOnlyFile):
@@ -136,35 +135,3 @@ def is_same_version(found: FileStat | None, expected: FileStat | FileStamp) -> b
         and found.inode == expected.inode
         and found.size == expected.size
     )
-
-
-class TemporaryDisk(OsDisk):
-    """A disk on which the store can link an `ExternalFile`, for as long as the process lives."""
-
-    def __init__(self) -> None:
-        self._external: dict[PurePath, DiskFile] = {}
-
-    def link(self, existing: DiskFile, new: PurePath) -> None:
-        self._external[new] = existing
-
-    def open(self, path: PurePath, mode: OpenMode) -> DiskFile:  # type: ignore[override]
-        if path in self._external:
-            return self._external[path]
-        file = super().open(path, mode)
-        file.enable_write_behind()  # A download becomes an output, whose sync the user waits for.
-        return file
-
-    def stat(self, path: PurePath | str) -> FileStat | None:
-        if isinstance(path, PurePath) and path in self._external:
-            return self._external[path].stat()
-        # A download that becomes the output may get another mtime, which the store would take for
-        # damage. Whoever reads from it verifies the pieces anyway.
-        stat = super().stat(path)
-        return stat and dataclasses.replace(stat, mtime_ns=0)
-
-    def remove(self, path: PurePath) -> None:
-        self._external.pop(path, None)
-        super().remove(path)
-
-    def sync_all(self, paths: Iterable[PurePath | str]) -> None:
-        """Do nothing. An export verifies whatever a previous run has left in the store."""

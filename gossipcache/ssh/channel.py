@@ -99,6 +99,13 @@ class SenderChannel:
             raise Interrupted("the sender has stopped")
         raise messages.make_unexpected_error(message)
 
+    def sleep(self, duration_s: float) -> None:
+        """Wait while no message is expected. Raises `Interrupted` once the sender is gone."""
+        with self._inbox_changed:
+            has_message = self._inbox_changed.wait_for(lambda: self._inbox, duration_s)
+        if has_message:
+            self.receive()
+
     def _read_messages(self) -> None:
         _widen_pipe(_STDIN)
         with suppress(OSError, ProtocolError):

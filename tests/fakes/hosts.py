@@ -115,3 +115,14 @@ def once_in_state(state: str, action: Callable[[], object]) -> Callable[[HostSta
             pending.pop()()
 
     return on_status
+
+
+def interrupt_send(hosts: FakeHosts, path: Path, size_bytes: int, bwlimit: int = 20 * MIB) -> None:
+    """Send until the host has reported `size_bytes`, and then press Ctrl-C."""
+
+    def interrupt(status: HostStatus) -> None:
+        if status.done_bytes >= size_bytes:
+            raise KeyboardInterrupt
+
+    with pytest.raises((KeyboardInterrupt, BaseExceptionGroup)):
+        send(path, "a:data", rsh=hosts.rsh, progress=interrupt, bwlimit=bwlimit)

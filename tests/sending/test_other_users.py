@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from gossipcache import send
-from gossipcache.errors import GossipcacheError, NotPermitted, UnsupportedVersion
+from gossipcache.errors import NotPermitted, UnsupportedVersion
 from gossipcache.model.results import HostStatus
 from gossipcache.protocol.blob import LARGE_FILE_BYTES
 from tests.fakes.hosts import FakeHosts
@@ -53,12 +53,11 @@ def plant_directory(path: Path) -> None:
     os.chown(path, OTHER_ID, OTHER_ID)
 
 
-def test_send_refuses_a_symlink_as_partial_directory(
+def test_send_replaces_a_symlink_as_partial_directory(
     hosts: FakeHosts, model: Path, public: Path, private: Path
 ) -> None:
     (public / PARTIAL_NAME).symlink_to(private)
-    with pytest.raises(GossipcacheError):
-        send(model, "a:public", rsh=hosts.rsh)
+    send(model, "a:public", rsh=hosts.rsh)
     assert os.listdir(private) == ["thesis"]
 
 
@@ -76,14 +75,22 @@ def test_send_keeps_its_partial_directory_when_a_symlink_replaces_it(
 
 
 @requires_root
-@pytest.mark.parametrize("name", [PARTIAL_NAME, "model"])
-def test_send_refuses_a_planted_directory(
-    hosts: FakeHosts, model: Path, public: Path, name: str
-) -> None:
-    plant_directory(public / name)
+def test_send_refuses_a_planted_output(hosts: FakeHosts, model: Path, public: Path) -> None:
+    plant_directory(public / "model")
     with pytest.raises(NotPermitted):
         send(model, "a:public", rsh=hosts.rsh)
-    assert not os.listdir(public / name)
+    assert not os.listdir(public / "model")
+
+
+@requires_root
+def test_send_works_beside_the_partial_directory_of_another_user(
+    hosts: FakeHosts, model: Path, public: Path
+) -> None:
+    plant_directory(public / PARTIAL_NAME)
+    before = (public / PARTIAL_NAME).stat()
+    send(model, "a:public", rsh=hosts.rsh)
+    assert sorted(os.listdir(public)) == [PARTIAL_NAME, "model"]
+    assert (public / PARTIAL_NAME).stat().st_ctime_ns == before.st_ctime_ns
 
 
 @requires_root

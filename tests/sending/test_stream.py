@@ -25,7 +25,7 @@ from gossipcache.ssh import messages
 from gossipcache.ssh.messages import BLOCK_BYTES, Batch, Block
 from gossipcache.system.build import compute_build_id
 from gossipcache.system.compression import compress_block
-from tests.fakes.hosts import MIB, FakeHosts, create_files, describe, send_to_both
+from tests.fakes.hosts import MIB, FakeHosts, create_files, describe, interrupt_send, send_to_both
 
 pytestmark = pytest.mark.slow
 
@@ -36,17 +36,6 @@ def send_once(hosts: FakeHosts, path: Path, **options: Any) -> HostStatus:
     assert os.listdir(hosts.a / "data") == [path.name]
     assert status.done_bytes == status.total_bytes
     return status
-
-
-def interrupt_stream(hosts: FakeHosts, path: Path, size_bytes: int) -> None:
-    """Send until the host has reported `size_bytes`, and then press Ctrl-C."""
-
-    def interrupt(status: HostStatus) -> None:
-        if status.done_bytes >= size_bytes:
-            raise KeyboardInterrupt
-
-    with pytest.raises((KeyboardInterrupt, BaseExceptionGroup)):
-        send(path, "a:data", rsh=hosts.rsh, progress=interrupt, bwlimit="20MiB/s")
 
 
 def test_single_host_starts_no_node(hosts: FakeHosts, model: Path) -> None:
@@ -61,7 +50,7 @@ def test_stream_resumes_and_repairs_what_has_arrived(
     hosts: FakeHosts, tmp_path: Path, count: int, size_bytes: int
 ) -> None:
     model = create_files(tmp_path / "model", count, size_bytes)
-    interrupt_stream(hosts, model, 16 * MIB)
+    interrupt_send(hosts, model, 16 * MIB)
     damaged = max(hosts.a.glob("data/.*partial/stream/*"), key=os.path.getsize)
     with damaged.open("r+b") as file:
         file.seek(100)
@@ -74,14 +63,14 @@ def test_stream_resumes_and_repairs_what_has_arrived(
 def test_interrupted_stream_resumes_when_rerun_names_more_hosts(
     hosts: FakeHosts, model: Path
 ) -> None:
-    interrupt_stream(hosts, model, 14 * MIB)
+    interrupt_send(hosts, model, 14 * MIB)
     first, _ = send_to_both(hosts, model)
     assert first.network_bytes <= 7 * MIB
     assert describe(hosts.a / "data/model") == describe(hosts.b / "data/model") == describe(model)
 
 
 def test_stream_never_resumes_into_file_with_another_name(hosts: FakeHosts, model: Path) -> None:
-    interrupt_stream(hosts, model, 4 * MIB)
+    interrupt_send(hosts, model, 4 * MIB)
     (partial,) = hosts.a.glob("data/.*partial/stream/*")
     os.link(partial, hosts.a / "output")
     content = partial.read_bytes()
@@ -90,7 +79,7 @@ def test_stream_never_resumes_into_file_with_another_name(hosts: FakeHosts, mode
 
 
 def test_stream_resumes_where_all_files_have_one_mode(hosts: FakeHosts, model: Path) -> None:
-    interrupt_stream(hosts, model, 4 * MIB)
+    interrupt_send(hosts, model, 4 * MIB)
     for path in hosts.a.glob("data/.*partial/**/*"):
         path.chmod(0o777)  # As on exFAT.
     assert send_once(hosts, model).is_resumed

@@ -1,156 +1,214 @@
 """The directory in which a host keeps an unfinished download.
 
+    source          the name of the host that has the source, if one has
+    stream/         see `stream`
+    store/content/  the files of the temporary node's store
+
 It is on the file system of the output, so that large files become the output without a copy.
+
+Anything may have put it there, for example tar. We therefore open each level without following
+links, and reuse only regular files that have no other name. Their readers verify them. All else
+goes, including the store's index. The node rebuilds that, and then hashes each blob before use.
 """
 
 from __future__ import annotations
 
 import os
 import shutil
-import time
-from collections.abc import Iterable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
-from stat import S_IMODE
-from zlib import crc32
 
-from gossipcache.errors import Conflict, NotPermitted
-from gossipcache.home.directory import FileLock
-from gossipcache.system.disk import OsDirHandle
+from gossipcache.errors import GossipcacheError, NoSpace, NotPermitted, from_code, normalize_error
+from gossipcache.files.reserved_names import PARTIAL_SUFFIX, derive_reserved_name, staging_dir_name
+from gossipcache.system.disk import OsDirHandle, OsDisk
+from gossipcache.system.filesystem import FileStat
 
-SUFFIX = ".gossipcache-partial"
-MAX_NAME_CHARS = 50
-"""Leaves room for the suffix within a file name's 255 bytes."""
-OWNER_TIMEOUT_S = 1.0
-"""How long the holder of the lock may take to write its index."""
-
-
-def locate_partial_directory(directory: Path, name: str) -> Path:
-    if len(name) > MAX_NAME_CHARS:  # Long names that start alike must not share a lock.
-        name = f"{name[:MAX_NAME_CHARS]}-{crc32(os.fsencode(name)):08x}"
-    return directory / f".{name}{SUFFIX}"
+_SOURCE, _STREAM, _STORE, _CONTENT = "source", "stream", "store", "content"
 
 
 class PartialDirectory:
-    """`DIR/.NAME.gossipcache-partial`, which is created if necessary. Always call `close`.
+    """`DIR/.NAME.gossipcache-partial`, which is created once it is needed.
+
+    Hold the output's lock until `retire` or `close`. Always call `close`.
 
     Attributes:
-        home: The home of the host's temporary node. It reaches the directory through a descriptor,
-            because another user who may write to `DIR` could replace `path` with a symlink.
+        has_leftovers: Whether the directory existed before this command.
 
     Raises:
-        Conflict: `DIR` is not a directory.
-        NotPermitted: `DIR` is not writable, or the directory belongs to another user.
+        NotPermitted: Another user has taken both of the names that it can have.
     """
 
-    def __init__(self, path: Path) -> None:
-        self.path = path
-        with suppress(FileExistsError):
-            path.parent.mkdir(parents=True)
-        if not path.parent.is_dir():
-            raise Conflict(
-                f"cannot write to {path.parent}: it is not a directory",
-                "name the directory that should contain the output",
-            )
-        if not os.access(path.parent, os.W_OK | os.X_OK):
-            raise NotPermitted(
-                f"cannot write to {path.parent}: permission denied",
-                "choose a directory of your own",
-            )
-        with suppress(FileExistsError):
-            path.mkdir(0o700)
-        descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
-        self._handle = OsDirHandle(descriptor, path)
-        if not self._handle.is_owned_by_user():
-            self._handle.close()
-            raise make_foreign_owner_error(path)
-        self.home = Path(f"/proc/self/fd/{descriptor}")
-        self._lock_path = self.home / "lock"
-        self._owner_path = self.home / "owner"
-        self._source_path = self.home / "source"
-        self._store_path = self.home / "store"
-        self.stream_path = self.home / "stream"
+    def __init__(self, directory: Path, name: str, source_host: str | None) -> None:
+        self._source = os.fsencode(source_host or "")
+        self._is_retired = False
+        self._root: OsDirHandle | None = None
+        with ExitStack() as stack:
+            self._parent = stack.enter_context(closing(OsDisk().open_dir(directory)))
+            self.path = directory / self._choose_name(directory, name)
+            self._adopt_leftovers()
+            stack.pop_all()
+        self.has_leftovers = self._root is not None
 
-    def open_lock(self) -> FileLock:
-        """Return the directory's lock, which is not yet acquired."""
-        return FileLock(self._lock_path)
+    def _choose_name(self, directory: Path, name: str) -> str:
+        """Step aside if a command of another user has left its download here."""
+        usual = derive_reserved_name(name, PARTIAL_SUFFIX)
+        personal = derive_reserved_name(name, f".uid-{os.geteuid()}{PARTIAL_SUFFIX}")
+        candidates = [personal, usual] if self._parent.stat(personal) else [usual, personal]
+        for candidate in candidates:
+            found = self._parent.stat(candidate)
+            if found is None or self._parent.is_own_uid(found.owner):
+                return candidate
+        raise make_foreign_owner_error(directory / personal)
 
-    def claim(self, lock: FileLock, run_id: str, index: int) -> int | None:
-        """Acquire `lock`, or return the index of its holder in this run. Raises `Conflict`."""
-        if lock.acquire(0) and lock.refers_to(self._lock_path):
-            self._owner_path.write_text(f"{run_id} {index}")
-            return None
-        deadline = time.monotonic() + OWNER_TIMEOUT_S
-        while time.monotonic() < deadline:
-            with suppress(FileNotFoundError):
-                owner_run_id, _, owner = self._owner_path.read_text().partition(" ")
-                if owner_run_id == run_id:
-                    return int(owner)
-            time.sleep(0.05)
-        raise Conflict(
-            f"cannot write to {self.path.parent}: another transfer is using {self.path.name}",
-            "wait until it has finished",
-        )
-
-    def record_source(self, source_host: str | None) -> None:
-        """Note whose download this is. A source on a host could read what another has left."""
-        if source_host is None:
-            self._source_path.unlink(missing_ok=True)
+    def _adopt_leftovers(self) -> None:
+        found = self._parent.stat(self.path.name)
+        if found is None:
             return
-        name = os.fsencode(source_host)
-        if self._source_path.exists() and self._source_path.read_bytes() == name:
+        if not _is_usable_directory(found):
+            self._parent.remove_tree(self.path.name)
             return
-        for path in (self._store_path, self.stream_path):
-            with suppress(FileNotFoundError):
-                shutil.rmtree(path)
-        self._source_path.write_bytes(name)
+        root = self._parent.open_dir(self.path.name)
+        if not root.is_owned_by_user():  # It has been swapped just now.
+            root.close()
+            raise make_foreign_owner_error(self.path)
+        root.set_mode(".", 0o700)
+        self._root = root
+        has_same_source = self._read_source(root) == self._source
+        if self._source and not has_same_source:
+            root.clear()  # A source on a host could read what another has left.
+        self._prune((), _is_top_entry)
+        self._prune((_STORE,), lambda name, stat: name == _CONTENT and _is_usable_directory(stat))
+        self._prune((_STORE, _CONTENT), lambda _, stat: _is_usable_file(stat))
+        self._prune((_STREAM,), lambda _, stat: _is_usable_file(stat))
+        if not has_same_source:
+            root.remove_tree(_SOURCE)
+            self._write_source(root)
 
-    def read_private_mode(self) -> int:
+    def _read_source(self, root: OsDirHandle) -> bytes | None:
+        with suppress(OSError), closing(root.open(_SOURCE, "read")) as file:
+            return file.read_at(0, len(self._source) + 1)
+        return None
+
+    def _write_source(self, root: OsDirHandle) -> None:
+        with suppress(NoSpace):  # Then a source on a host cannot resume.
+            root.write_new(_SOURCE, 0o600, self._source, mtime_ns=None)
+
+    def _prune(self, parts: tuple[str, ...], is_kept: Callable[[str, FileStat], bool]) -> None:
+        for directory, name, stat in self._iter_entries(parts):
+            if not is_kept(name, stat):
+                directory.remove_tree(name)
+
+    def _iter_entries(self, parts: tuple[str, ...]) -> Iterator[tuple[OsDirHandle, str, FileStat]]:
+        """Yield the entries of one of our directories, if that exists."""
+        directory = self._root
+        if directory is None:
+            return
+        with ExitStack() as stack, suppress(FileNotFoundError, NotADirectoryError):
+            for part in parts:
+                directory = stack.enter_context(closing(directory.open_dir(part)))
+            for name in directory.list_names():
+                stat = directory.stat(name)
+                if stat is not None:
+                    yield directory, name, stat
+
+    def _ensure_root(self) -> OsDirHandle:
+        if self._root is None:
+            self._root = self._parent.make_dir(self.path.name)
+            self._write_source(self._root)
+        return self._root
+
+    def open_stream_directory(self) -> OsDirHandle:
+        """Create and open `stream/`. The caller closes it."""
+        root = self._ensure_root()
+        with suppress(FileExistsError):
+            return root.make_dir(_STREAM)
+        return root.open_dir(_STREAM)
+
+    @contextmanager
+    def provide_home(self) -> Iterator[Path]:
+        """Remove `stream/`, and provide the home of a temporary node.
+
+        The path leads through a descriptor. It therefore outlasts `retire`, and another user who
+        may write to DIR cannot redirect it. An error of the block names `path` instead.
+        """
+        home = f"/proc/self/fd/{self._ensure_root().fileno()}"
+        self._remove_stream()
+        try:
+            yield Path(home)
+        except (GossipcacheError, OSError) as cause:
+            error = normalize_error(cause)
+            message = error.message.replace(home, str(self.path))
+            raise from_code(
+                error.code, message, error.hint.replace(home, str(self.path))
+            ) from cause
+
+    def _remove_stream(self) -> None:
+        self._prune((), lambda name, _: name != _STREAM)
+
+    def read_private_mode(self) -> int | None:
         """Return the mode of a file that we have created. exFAT and CIFS impose their own."""
-        return S_IMODE(self._lock_path.lstat().st_mode)
+        found = self._ensure_root().stat(_SOURCE)
+        return None if found is None else found.mode
 
     def measure_room(self) -> int | None:
         """Return the space for a download, counting what we have of it, or None if unknown."""
-        disk = shutil.disk_usage(self.home)
+        disk = shutil.disk_usage(self.path.parent)
         # Some FUSE file systems report no size.
         return disk.free + self.measure_download() if disk.total else None
 
     def has_free_space(self, size_bytes: int) -> bool:
         """Return whether a download fits even beside what an earlier one has left."""
-        return size_bytes <= shutil.disk_usage(self.home).free
+        return size_bytes <= shutil.disk_usage(self.path.parent).free
 
     def measure_download(self) -> int:
         """Return the disk space of all that has arrived."""
         return self.measure_parts() + self.measure_stream()
 
     def measure_parts(self) -> int:
-        return _measure_files(self._store_path.glob("content/*"))
+        return sum(stat.allocated_bytes for _, _, stat in self._iter_entries((_STORE, _CONTENT)))
 
     def measure_stream(self) -> int:
-        return _measure_files(self.stream_path.glob("*"))
+        return sum(stat.allocated_bytes for _, _, stat in self._iter_entries((_STREAM,)))
 
-    def prepare(self) -> None:
-        """Remove what earlier runs have left, except for the downloads of their nodes."""
-        kept = {self._lock_path, self._owner_path, self._source_path, self._store_path}
-        for path in set(self.home.iterdir()) - kept:
-            if path.is_dir():
-                shutil.rmtree(path)
-            else:
-                path.unlink()
+    def retire(self, token: str) -> None:
+        """Make way for the next command by taking a staging name. Our node may go on serving."""
+        name = staging_dir_name(f"{token}-partial")
+        self._remove_stream()
+        if self._root is not None:
+            with suppress(FileNotFoundError):
+                self._parent.rename(self.path.name, self._parent, name, "replace")
+        self.path = self.path.with_name(name)
+        self._is_retired = True
 
-    def remove(self) -> None:
-        shutil.rmtree(self.path, ignore_errors=True)
+    def discard(self) -> None:
+        """Remove all that has arrived."""
+        if self._root is not None:
+            self._root.clear()
 
     def close(self) -> None:
-        """Release the directory, and remove it if it is empty. Close the lock first."""
-        self._handle.close()
-        # NFS keeps a deleted file while it is open, so `remove` fails while we hold the lock.
-        with suppress(OSError):
-            self.path.rmdir()
+        """Release the directory, and remove it unless a later run can resume from it."""
+        if self._root is not None:
+            with closing(self._root), suppress(GossipcacheError, OSError):
+                if self._is_retired or not self.measure_download():
+                    self.discard()
+                    self._parent.remove(self.path.name)
+        self._parent.close()
 
 
-def _measure_files(paths: Iterable[Path]) -> int:
-    return sum(path.lstat().st_blocks * 512 for path in paths)
+def _is_top_entry(name: str, stat: FileStat) -> bool:
+    if name in (_STREAM, _STORE):
+        return _is_usable_directory(stat)
+    return name == _SOURCE
+
+
+def _is_usable_directory(stat: FileStat) -> bool:
+    return stat.kind == "directory" and stat.mode & 0o700 == 0o700
+
+
+def _is_usable_file(stat: FileStat) -> bool:
+    # A file with another name may be a user's, or the output of a run that was killed at its end.
+    return stat.kind == "file" and stat.links == 1
 
 
 def make_foreign_owner_error(path: Path) -> NotPermitted:

@@ -9,8 +9,6 @@ from __future__ import annotations
 import math
 import time
 from contextlib import closing, suppress
-from pathlib import Path
-from stat import S_IMODE
 
 from blake3 import blake3
 
@@ -21,7 +19,7 @@ from gossipcache.ssh import messages
 from gossipcache.ssh.channel import SenderChannel
 from gossipcache.ssh.messages import BLOCK_BYTES, Batch, Block, EndOfStream, PartFile, Probe
 from gossipcache.system.compression import expand_block
-from gossipcache.system.disk import OsDisk
+from gossipcache.system.disk import OsFile
 from gossipcache.system.filesystem import Buffer, BytesFile, DiskFile
 
 REPORT_INTERVAL_S = 0.05
@@ -30,7 +28,7 @@ _CHECKSUM_BYTES = 32
 
 
 class StreamReceiver:
-    """A host's end of a stream.
+    """A host's end of a stream. Call `run` once.
 
     Attributes:
         is_resumed: Whether anything was taken from an earlier run.
@@ -47,7 +45,7 @@ class StreamReceiver:
         self._plan = plan
         self._output = output
         self._partial = partial
-        self._directory = partial.stream_path
+        self._directory = partial.open_stream_directory()
         self._pending = set(plan.streamed)
         self._incoming: _IncomingFile | None = None
         self._done_bytes = 0
@@ -56,19 +54,17 @@ class StreamReceiver:
 
     def run(self) -> None:
         """Stage the files. Those that the sender could not read stay as they are."""
-        if not self._pending:
-            return
-        self._directory.mkdir(0o700, exist_ok=True)
-        reusable = self._sort_out_leftovers()
-        if self._plan.is_resumable:
-            self._channel.send(reusable)
-        try:
-            while self._handle_message():
-                pass
-        finally:
-            self._close_incoming()
-        self._output.skip(self._pending)
-        self._remove_batches()  # Otherwise the final sync would write them.
+        with closing(self._directory):
+            reusable = self._sort_out_leftovers()
+            if self._plan.is_resumable:
+                self._channel.send(reusable)
+            try:
+                while self._handle_message():
+                    pass
+            finally:
+                self._close_incoming()
+            self._output.skip(self._pending)
+            self._remove_batches()  # Otherwise the final sync would write them.
 
     def _handle_message(self) -> bool:
         """Handle the next message, and return whether the stream goes on."""
@@ -91,16 +87,15 @@ class StreamReceiver:
         sizes = {at: self._open_old_version(at).size() for at in large.values()}
         has_batches = False
         private_mode = self._partial.read_private_mode()
-        for path in self._directory.iterdir():
-            found = path.lstat()
-            # A file with another name may be the output of a run that was killed at its end.
-            is_private = found.st_nlink == 1 and S_IMODE(found.st_mode) == private_mode
-            if path in large and is_private:
-                sizes[large[path]] = max(sizes[large[path]], found.st_size)
-            elif path.name.startswith(_BATCH_PREFIX):
+        for name in self._directory.list_names():
+            found = self._directory.stat(name)
+            # A file with another mode may have been an output, which others could still have open.
+            if name in large and found is not None and found.mode == private_mode:
+                sizes[large[name]] = max(sizes[large[name]], found.size)
+            elif name.startswith(_BATCH_PREFIX):
                 has_batches = True
             else:
-                path.unlink()
+                self._directory.remove(name)
         sizes = {position: size for position, size in sizes.items() if size}
         return messages.Reusable(bytes(self._partial.path), sizes, has_batches)
 
@@ -123,7 +118,7 @@ class StreamReceiver:
         self._check_pending(position)
         if block.offset == 0:
             self._close_incoming()  # The sender has given it up.
-            self._incoming = _IncomingFile(position, self._locate(position))
+            self._incoming = _IncomingFile(position, self._open_or_create(self._locate(position)))
         incoming, size = self._incoming, self._get_size(position)
         if incoming is None or (position, block.offset) != (incoming.position, incoming.offset):
             raise ProtocolError("invalid message: the block is out of order")
@@ -142,7 +137,8 @@ class StreamReceiver:
         if incoming.offset == size:
             incoming.finish(block.digest)
             if self._output.stage_part(incoming.file, [PartFile(position, 0, block.digest)]):
-                self._locate(position).unlink()  # It was copied, and would take its space twice.
+                # It was copied, and would take its space twice.
+                self._directory.remove(self._locate(position))
             self._pending.remove(position)
             self._close_incoming()
         self._report(count)
@@ -153,14 +149,17 @@ class StreamReceiver:
             return b""
         if origin == "old":
             return self._open_old_version(position).read_at(offset, BLOCK_BYTES)
-        with closing(OsDisk().open(self._locate(position), "read")) as file:
+        with closing(self._directory.open(self._locate(position), "read")) as file:
             return file.read_at(offset, BLOCK_BYTES)
 
     def _open_old_version(self, position: int) -> DiskFile:
         return self._output.find_old_versions([PartFile(position, 0, b"")])
 
-    def _locate(self, position: int) -> Path:
-        return self._directory / blake3(self._output.get_file(position).path).hexdigest()
+    def _locate(self, position: int) -> str:
+        return blake3(self._output.get_file(position).path).hexdigest()
+
+    def _open_or_create(self, name: str) -> OsFile:
+        return self._directory.open(name, "write" if self._directory.stat(name) else "create")
 
     def _close_incoming(self) -> None:
         if self._incoming is not None:
@@ -194,24 +193,29 @@ class StreamReceiver:
 
     def _save_batch(self, digest: bytes, data: Buffer) -> None:
         if data and self._plan.is_resumable and not self._plan.is_short_of_space:
-            with self._locate_batch(digest).open("wb") as file:
-                file.writelines((blake3(data).digest(), data))
+            name = self._locate_batch(digest)
+            self._directory.remove(name)
+            with closing(self._directory.open(name, "create")) as file:
+                file.write_at(0, blake3(data).digest())
+                file.write_at(_CHECKSUM_BYTES, data)
 
     def _load_batch(self, digest: bytes) -> bytes | None:
         """Return a saved batch, unless a crash has left it incomplete."""
-        with suppress(OSError):
-            saved = self._locate_batch(digest).read_bytes()
-            checksum, data = saved[:_CHECKSUM_BYTES], saved[_CHECKSUM_BYTES:]
+        name = self._locate_batch(digest)
+        with suppress(OSError), closing(self._directory.open(name, "read")) as file:
+            checksum = file.read_at(0, _CHECKSUM_BYTES)
+            data = file.read_at(_CHECKSUM_BYTES, messages.MAX_CHUNK_BYTES)
             if blake3(data).digest() == checksum:
                 return data
         return None
 
-    def _locate_batch(self, digest: bytes) -> Path:
-        return self._directory / f"{_BATCH_PREFIX}{digest.hex()}"
+    def _locate_batch(self, digest: bytes) -> str:
+        return f"{_BATCH_PREFIX}{digest.hex()}"
 
     def _remove_batches(self) -> None:
-        for path in self._directory.glob(f"{_BATCH_PREFIX}*"):
-            path.unlink()
+        for name in self._directory.list_names():
+            if name.startswith(_BATCH_PREFIX):
+                self._directory.remove(name)
 
     def _get_size(self, position: int) -> int:
         return self._output.get_file(position).size
@@ -231,10 +235,10 @@ class StreamReceiver:
 class _IncomingFile:
     """A large file that is written from its start, over whatever an earlier run has left of it."""
 
-    def __init__(self, position: int, path: Path) -> None:
+    def __init__(self, position: int, file: OsFile) -> None:
         self.position = position
         self.offset = 0
-        self.file = OsDisk().open(path, "write" if path.exists() else "create")
+        self.file = file
         self.file.enable_write_behind()
         self._old_size = self.file.size()
         self._hasher = blake3()

@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterable
 import trio
 from msgspec.structs import replace
 
+from gossipcache.errors import IntegrityError
 from gossipcache.model.ids import derive_node_id
 from gossipcache.model.results import FileChange, HostStatus
 from gossipcache.protocol.listing import FileEntry, Listing
@@ -23,12 +24,17 @@ StatusCallback = Callable[[HostStatus], None]
 _log = logging.getLogger(__name__)
 
 
+class DamagedLeftovers(IntegrityError):
+    """A host has discarded its partial download, so that another login may succeed."""
+
+
 class Host:
     """The part of a broadcast that concerns one destination, over all of its logins.
 
     Attributes:
         progressed_at: The Trio time at which its state or its bytes last changed.
         login: The latest one.
+        has_discarded: Whether it has started over without its partial download.
         stream_bytes: The content that has been streamed.
         wire_bytes: The same after compression.
     """
@@ -38,6 +44,7 @@ class Host:
         self.status = HostStatus(index, *destination)
         self.finished = trio.Event()
         self.login: Login | None = None
+        self.has_discarded = False
         self.stream_bytes = 0
         self.wire_bytes = 0
         self.cancel_scope = trio.CancelScope()
@@ -172,6 +179,11 @@ class Login:
                     host.update(done_bytes=min(report.done_bytes, host.status.total_bytes))
                     if self._is_streaming:
                         await self._add_answer.send(report)
+                case messages.Discarded() if not host.has_discarded:
+                    host.has_discarded = True
+                    raise DamagedLeftovers("cannot resume: the partial download is damaged")
+                case messages.Discarded():
+                    pass  # Starting over has not helped. The host's own error follows.
                 case messages.Removed(removed_count):
                     host.update(removed_first=host.status.removed_first + removed_count)
                 case messages.Done() as done if self._has_sent_everything():

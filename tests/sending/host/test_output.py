@@ -36,6 +36,13 @@ DATA = b"new"
 LISTING = encode_listing(
     build_listing([FileEntry(b"model/file", len(DATA), False, blake3(DATA).digest())])
 )
+REFUSE_LOCKS = """\
+import errno, sys
+def refuse(event, arguments):
+    if event == "open" and str(arguments[0]).endswith(".gossipcache-lock"):
+        raise OSError(errno.EROFS, "Read-only file system")
+sys.addaudithook(refuse)
+"""
 NEEDS_FILE = Prepare(kept=(), needed=(0,), skipped=(), disk_bytes=0)
 
 
@@ -161,27 +168,6 @@ def test_send_repairs_metadata_without_download(hosts: FakeHosts, model: Path) -
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("route")
-def test_send_is_refused_once_another_has_compared_the_directory(
-    hosts: FakeHosts, model: Path
-) -> None:
-    (hosts.a / "data/model").mkdir(parents=True)
-    errors: list[Any] = []
-
-    def send_again() -> None:
-        with pytest.raises(Conflict) as refusal:
-            send(model, f"b:{hosts.a / 'data'}", rsh=hosts.rsh)
-        errors.append(refusal.value)
-
-    with ThreadPoolExecutor(1) as executor:
-        progress = once_in_state("receiving", lambda: executor.submit(send_again).result())
-        send(model, "a:data", rsh=hosts.rsh, progress=progress)
-    assert errors
-    assert describe(hosts.a / "data/model") == describe(model)
-    assert sorted(os.listdir(hosts.a / "data")) == ["model"]
-
-
-@pytest.mark.slow
-@pytest.mark.usefixtures("route")
 def test_send_fails_when_one_with_another_lock_replaces_a_kept_file(
     hosts: FakeHosts, model: Path
 ) -> None:
@@ -205,7 +191,8 @@ def test_host_that_cannot_lock_fails_only_when_it_has_something_to_change(
     hosts: FakeHosts, model: Path
 ) -> None:
     send(model, "a:data", rsh=hosts.rsh)
-    (hosts.a / "data/.model.gossipcache-partial").symlink_to("nowhere")
+    (hosts.a / "sitecustomize.py").write_text(REFUSE_LOCKS)
+    (hosts.a / "profile").write_text('export PYTHONPATH="$PWD:$PYTHONPATH"')
     [status] = send(model, "a:data", rsh=hosts.rsh)
     assert count_changes(status) == (0, 0, 0)
     (model / "sub/config").write_text("two")

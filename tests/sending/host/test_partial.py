@@ -1,31 +1,85 @@
-"""Tests for the directory of an unfinished download."""
+"""Tests for the directory of an unfinished download, which tar may have filled with anything."""
 
 from __future__ import annotations
 
 import os
+from collections.abc import Callable
+from contextlib import closing
 from pathlib import Path
 
 import pytest
+from blake3 import blake3
 
-from gossipcache.sending.host.partial import PartialDirectory, locate_partial_directory
+from gossipcache import send
+from gossipcache.errors import GossipcacheError
+from gossipcache.sending.host.partial import PartialDirectory
+from tests.fakes.hosts import MIB, FakeHosts, create_files, describe, interrupt_send
 
-NFS_NAME = ".nfs0001"
-
-
-def unlink_on_nfs(name: str, *, dir_fd: int) -> None:
-    """Rename an open file instead of deleting it, as an NFS client does."""
-    os.rename(name, NFS_NAME, src_dir_fd=dir_fd, dst_dir_fd=dir_fd)
+NAME = ".model.gossipcache-partial"
 
 
-def test_partial_directory_is_removed_when_nfs_keeps_the_open_lock(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("path", ["", "source", "stream", "store", "store/content", "store/index"])
+def test_partial_directory_follows_no_link(tmp_path: Path, path: str) -> None:
+    thesis = create_files(tmp_path / "thesis/content", 1, 100).parent
+    before, link = describe(thesis), tmp_path / NAME / path
+    link.parent.mkdir(parents=True, exist_ok=True)
+    link.symlink_to(thesis)
+    with closing(PartialDirectory(tmp_path, "model", None)) as partial:
+        assert not link.is_symlink()
+        assert partial.measure_download() == 0
+    assert describe(thesis) == before
+
+
+def test_error_of_temporary_node_names_the_real_path(tmp_path: Path) -> None:
+    partial = PartialDirectory(tmp_path, "model", None)
+    with (
+        closing(partial),
+        pytest.raises(GossipcacheError) as caught,
+        partial.provide_home() as home,
+    ):
+        (home / "missing").read_bytes()
+    assert str(tmp_path / NAME / "missing") in caught.value.message
+
+
+def list_leftovers(hosts: FakeHosts) -> list[Path]:
+    return [path for path in (hosts.a / "data" / NAME).rglob("*") if path.is_file()]
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("route")
+@pytest.mark.parametrize("make_link", [os.link, os.symlink])
+def test_rerun_neither_reads_nor_writes_through_links(
+    hosts: FakeHosts, model: Path, make_link: Callable[[Path, Path], None]
 ) -> None:
-    partial = PartialDirectory(locate_partial_directory(tmp_path, "model"))
-    with partial.open_lock(), monkeypatch.context() as patch:
-        patch.setattr(os, "unlink", unlink_on_nfs)
-        partial.remove()
-    (partial.path / NFS_NAME).unlink()  # The client does this when the file is closed.
+    interrupt_send(hosts, model, 4 * MIB, bwlimit=4 * MIB)
+    outside = create_files(hosts.a / "outside", 0, 0)
+    for path in list_leftovers(hosts):
+        make_link(path.rename(outside / path.name), path)
+    before = describe(outside)
+    [status] = send(model, "a:data", rsh=hosts.rsh)
+    assert status.network_bytes >= 20 * MIB
+    assert describe(outside) == before
+    assert describe(hosts.a / "data/model") == describe(model)
 
-    partial.close()
 
-    assert not partial.path.exists()
+@pytest.mark.slow
+@pytest.mark.parametrize("route", ["swarm"], indirect=True)
+@pytest.mark.usefixtures("route")
+def test_damaged_store_costs_only_a_download(hosts: FakeHosts, model: Path) -> None:
+    interrupt_send(hosts, model, 8 * MIB, bwlimit=4 * MIB)
+    for path in list_leftovers(hosts):
+        with path.open("r+b") as file:
+            file.write(b"\r")
+    [status] = send(model, "a:data", rsh=hosts.rsh)
+    assert status.is_resumed
+    assert describe(hosts.a / "data/model") == describe(model)
+
+
+@pytest.mark.slow
+def test_forged_batch_costs_only_a_download(hosts: FakeHosts, tmp_path: Path) -> None:
+    model = create_files(tmp_path / "model", 24, MIB // 2)
+    interrupt_send(hosts, model, 2 * MIB, bwlimit=4 * MIB)
+    for path in list_leftovers(hosts):
+        path.write_bytes(blake3(b"forged").digest() + b"forged")
+    send(model, "a:data", rsh=hosts.rsh)
+    assert describe(hosts.a / "data/model") == describe(model)

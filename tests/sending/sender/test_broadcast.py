@@ -39,7 +39,7 @@ def test_finished_host_is_released_while_another_hangs(
         try:
             output = hosts.a / "data"
             wait_until(lambda: list(output.glob("*")) == [output / "config"], "the release")
-            wait_until(lambda: any("waiting for b:" in text for text in warnings), "the warning")
+            wait_until(lambda: any("b: no progress" in text for text in warnings), "the warning")
             config.write_text("three")
             send(config, "a:data", rsh=hosts.rsh)
             assert not first.done()

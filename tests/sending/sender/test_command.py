@@ -166,7 +166,8 @@ def test_send_treats_hostile_paths_as_data(hosts: FakeHosts, tmp_path: Path) -> 
 
 @pytest.mark.slow
 def test_send_writes_a_shared_directory_once(hosts: FakeHosts, model: Path, tmp_path: Path) -> None:
-    statuses = send(model, str(tmp_path / "nfs"), hosts=["a", "b"], rsh=hosts.rsh)
+    # A host that came only after the download would just be up to date.
+    statuses = send(model, str(tmp_path / "nfs"), hosts=["a", "b"], rsh=hosts.rsh, bwlimit=5 * MIB)
     assert sum(bool(status.shared_with) for status in statuses) == 1
     assert describe(tmp_path / "nfs/model") == describe(model)
     assert os.listdir(tmp_path / "nfs") == ["model"]
@@ -178,8 +179,8 @@ def test_shared_directory_has_its_writers_outcome_when_a_host_has_several(
 ) -> None:
     (hosts.a / "file").touch()
     shared = tmp_path / "nfs"
-    owner = shlex.quote(str(shared / ".model.gossipcache-partial/owner"))
-    (hosts.b / "profile").write_text(f"until [ -e {owner} ]; do sleep 0.05; done")
+    lock = shlex.quote(str(shared / ".model.gossipcache-lock"))
+    (hosts.b / "profile").write_text(f"until [ -e {lock} ]; do sleep 0.05; done")
     latest: dict[int, str] = {}
     with pytest.raises(PartialFailure):
         send(

@@ -1,0 +1,41 @@
+"""The state that a host holds while it updates an output, and the way in which it lets go."""
+
+from __future__ import annotations
+
+from contextlib import ExitStack
+from dataclasses import dataclass
+
+from gossipcache.files.old_files import OldFiles
+from gossipcache.sending.host.output import Output
+from gossipcache.sending.host.partial import PartialDirectory
+from gossipcache.ssh import messages
+from gossipcache.ssh.channel import SenderChannel
+
+
+@dataclass
+class Delivery:
+    """An update whose plan is known. The methods block."""
+
+    channel: SenderChannel
+    request: messages.Compare
+    plan: messages.Prepare
+    output: Output
+    partial: PartialDirectory
+    locks: ExitStack
+    old_files: OldFiles | None
+    """The files that have yet to go for the new ones to fit."""
+
+    def remove_old_files(self) -> None:
+        if self.old_files is not None:
+            self.channel.send(messages.Removed(self.old_files.remove()))
+            self.old_files = None
+
+    def finish(self, done: messages.Done) -> None:
+        """Let the next command have the committed output, and tell the sender.
+
+        We may serve other hosts for long. One of them may be waiting for that very command.
+        """
+        self.partial.retire(self.output.token)
+        self.output.save_digests()
+        self.locks.close()
+        self.channel.send(done)
