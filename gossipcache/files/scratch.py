@@ -8,13 +8,13 @@ at. The command keeps it locked, so a note that can be locked belongs to a proce
 from __future__ import annotations
 
 import os
-import shutil
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path, PurePath
 
 from gossipcache.errors import GossipcacheError
 from gossipcache.home.directory import FileLock, Home, find_checkout_root
+from gossipcache.system.disk import OsDisk
 
 _NOTES_DIRECTORY = ".scratch"
 
@@ -58,6 +58,6 @@ def _remove_if_abandoned(note: Path, path: Path, *, dry_run: bool) -> int:
         size_bytes = sum(file.lstat().st_blocks * 512 for file in files)
         if not dry_run:
             for directory in directories:
-                shutil.rmtree(directory)
+                OsDisk().remove(directory)  # A marker of `send` is a file.
             note.unlink()
         return size_bytes

@@ -2,7 +2,8 @@
 
 The sender may be one of the hosts, or share a file system with them. Paths cannot tell, because
 mounts differ, and inode numbers cannot either, because machines are cloned from one image. A host
-that has something to change therefore creates empty directories, and the sender looks for them.
+that has something to change therefore creates empty files, and the sender looks for them. Unlike
+directories, they fit on a full disk.
 
 The marker with the number 0 is in DIR, and the others are in each DIR/NAME that is a directory.
 Scans and `--delete` ignore them, because they are named like staging directories.
@@ -30,8 +31,8 @@ def plant_markers(directory: Path, names: Sequence[str], token: str) -> Iterator
         for number, parent in enumerate([directory, *(directory / name for name in names)]):
             marker = parent / _format_marker(token, number)
             with suppress(FileNotFoundError, NotADirectoryError, PermissionError):
-                marker.mkdir(0o700)
-                stack.callback(marker.rmdir)
+                marker.touch(0o600, exist_ok=False)
+                stack.callback(marker.unlink)
         yield
 
 

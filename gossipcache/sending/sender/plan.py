@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import math
 import os
 from collections.abc import Sequence
 
 from gossipcache.protocol.blob import LARGE_FILE_BYTES
 from gossipcache.sending.sender.source import MEDIUM_FILE_BYTES, Source
-from gossipcache.ssh.messages import Feed, FeedOptions, Inventory, Prepare
+from gossipcache.ssh.messages import STORE_BYTES, Feed, FeedOptions, Inventory, Prepare
 
 MAX_STREAM_BYTES = 256 * 2**20
 """The limit on the stream to a single host.
@@ -20,8 +21,6 @@ MAX_SHORT_STREAM_BYTES = 4 * 2**20
 """The limit on the streams to several hosts together. A short stream is not worth resuming."""
 MAX_SMALL_PACK_BYTES = 2 * LARGE_FILE_BYTES
 """The limit on a pack for a host that is short of space."""
-STORE_BYTES = 2 * 2**20
-"""What a host's temporary node needs besides the parts, mostly for its index."""
 
 
 def plan_transfer(source: Source, request: Feed, options: FeedOptions) -> Prepare:
@@ -34,26 +33,32 @@ def plan_transfer(source: Source, request: Feed, options: FeedOptions) -> Prepar
     kept, differing = source.compare(host, own_names)
     streamed = () if host.is_preview else _select_streamed(source, differing, request, options)
     needs_node = len(streamed) < len(differing)
-    file_bytes, pack_bytes = source.measure_disk_bytes(differing)
+    pack_bytes = source.measure(at for at in differing if source.get_size(at) < LARGE_FILE_BYTES)
     extra_bytes = pack_bytes + (STORE_BYTES if needs_node else 0)
-    is_short = host.room_bytes is not None and file_bytes + extra_bytes > host.room_bytes
+    room_bytes = math.inf if host.room_bytes is None else host.room_bytes
+    file_bytes = source.measure_disk_bytes(differing, room_bytes - extra_bytes)
+    is_short = file_bytes + extra_bytes > room_bytes
     if is_short:
         extra_bytes = STORE_BYTES + min(pack_bytes, MAX_SMALL_PACK_BYTES) if needs_node else 0
         if needs_node:
             streamed = ()  # The host may make room only once it has all offers.
-    will_remove = is_short and options.remove_first and not needs_node
-    lost = _find_lost(source, differing, streamed, must_read=will_remove)
+    # A host keeps its old files until its node has reached ours, if that node can start at all.
+    can_wait = needs_node and host.has_room_for_node
+    may_remove_now = is_short and options.remove_first and not can_wait
+    lost = _find_lost(source, differing, streamed, must_read=may_remove_now)
+    needed = _omit(differing, lost)
     if lost:
-        file_bytes -= source.measure_disk_bytes(lost)[0]
+        file_bytes = source.measure_disk_bytes(needed, room_bytes - extra_bytes)
     streamed = _omit(streamed, lost)
     return Prepare(
         kept=tuple(kept),
-        needed=_omit(differing, lost),
+        needed=needed,
         skipped=(*own_names, *map(source.record_failure, lost), *source.unscanned),
         disk_bytes=file_bytes + extra_bytes,
         streamed=streamed,
         is_resumable=source.measure(streamed) > MAX_SHORT_STREAM_BYTES,
         is_short_of_space=is_short,
+        may_remove_now=may_remove_now,
     )
 
 

@@ -128,3 +128,35 @@ def test_remove_first_spares_a_source_that_is_a_symlink_to_the_output(
     (tmp_path / "weights").symlink_to(weights)
     send(tmp_path / "weights", "a:data", rsh=hosts.rsh, remove_first=True)
     assert weights.stat().st_size == SHARD_BYTES
+
+
+@pytest.mark.usefixtures("route")
+def test_remove_first_works_on_a_completely_full_disk(hosts: FakeHosts, tmp_path: Path) -> None:
+    disk, image = create_files(hosts.a / "data", 0, 0), tmp_path / "image"
+    # Unlike tmpfs, ext4 needs a block for each directory.
+    mount = f"mkfs.ext4 -q -m0 -b4096 {image} 40M && mount -o loop {image} {disk}"
+    if subprocess.run(mount, shell=True, capture_output=True, check=False).returncode:
+        pytest.skip("needs root and a loop device")
+    try:
+        old = create_files(disk / "model", 1, 24 * MIB)
+        new = create_files(tmp_path / "model", 1, SHARD_BYTES)
+        (new / "config").write_text("new")
+        fill = "for name in 1 2; do dd if=/dev/zero of=$name bs=4k; sync -f .; done; ! mkdir 3"
+        subprocess.run(fill, shell=True, cwd=disk, capture_output=True, check=True)
+        send(new, "a:data", rsh=hosts.rsh, remove_first=True)
+        assert describe(old) == describe(new)
+    finally:
+        subprocess.check_call(["umount", "--lazy", disk])
+
+
+def test_remove_first_counts_only_the_holes_that_the_host_keeps(
+    hosts: FakeHosts, versions: tuple[Path, Path]
+) -> None:
+    old, new = versions
+    for path in new.iterdir():
+        with path.open("wb") as file:
+            file.truncate(60 * MIB)
+            for offset in range(0, SHARD_BYTES, MIB):
+                os.pwrite(file.fileno(), os.urandom(8), offset + MIB // 2)
+    send(new, "a:data", rsh=hosts.rsh, remove_first=True)
+    assert describe(old) == describe(new)
