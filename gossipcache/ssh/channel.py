@@ -63,7 +63,11 @@ class SenderChannel:
         _widen_pipe(_STDOUT)
 
     def send(self, message: Message) -> None:
-        data = memoryview(messages.encode_message(message))
+        frame = messages.encode_message(message)
+        # srun holds back output until the end of a line, and the sender's parser skips this byte.
+        # With --unbuffered, srun would instead make our stdout a terminal.
+        frame += b"\n"
+        data = memoryview(frame)
         with self._send_lock, suppress(OSError):  # The reader notices that the sender is gone.
             while data:
                 data = data[os.write(_STDOUT, data) :]

@@ -39,7 +39,9 @@ from tests.fakes.weights import generate_bf16
 FAKE_SRUN = """\
 while [ "${1#--}" != "$1" ]; do shift; done
 [ "${1#/}" != "$1" ] || exit 2
-exec env -i LD_LIBRARY_PATH="$LD_LIBRARY_PATH" XDG_CACHE_HOME="$XDG_CACHE_HOME" "$@"
+set -o pipefail
+# Slurm holds back a task's output until the end of a line.
+env -i LD_LIBRARY_PATH="$LD_LIBRARY_PATH" XDG_CACHE_HOME="$XDG_CACHE_HOME" "$@" | LC_ALL=C sed -u ''
 """
 LOG_OPENED_FILES = """\
 import os, sys
@@ -322,7 +324,7 @@ def test_send_works_in_slurm_job_that_exports_no_environment(
 ) -> None:
     (tmp_path / "bin").mkdir()
     for name, script in {"scontrol": "echo a", "srun": FAKE_SRUN}.items():
-        (tmp_path / "bin" / name).write_text(f"#!/bin/sh\n{script}")
+        (tmp_path / "bin" / name).write_text(f"#!/bin/bash\n{script}")
         (tmp_path / "bin" / name).chmod(0o755)
     monkeypatch.setenv("PATH", f"{tmp_path}/bin:{os.environ['PATH']}")
     monkeypatch.setenv("SLURM_JOB_NODELIST", "a")
