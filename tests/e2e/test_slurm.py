@@ -22,7 +22,7 @@ from tests.transcripts import find_blocks
 pytestmark = pytest.mark.slow
 
 GUIDE = Path(__file__).parents[2] / "docs/how-to/send-to-hosts.md"
-ARRAY_TASK_COUNT = 1
+ARRAY_TASK_COUNT = 3
 JOB_TIMEOUT_S = 240.0
 # One node has no Python, so a shell script plays `python train.py --model DIR`.
 TRAIN_SCRIPT = '#!/bin/sh\necho "$(uname -n) read $(cat "$3"/* | sha256sum)"\n'

@@ -40,6 +40,7 @@ FAKE_SRUN = """\
 while [ "${1#--}" != "$1" ]; do shift; done
 [ "${1#/}" != "$1" ] || exit 2
 set -o pipefail
+exec < <(exec tee "$0.stdin" 2>/dev/null)
 # Slurm holds back a task's output until the end of a line.
 env -i LD_LIBRARY_PATH="$LD_LIBRARY_PATH" XDG_CACHE_HOME="$XDG_CACHE_HOME" "$@" | LC_ALL=C sed -u ''
 """
@@ -328,8 +329,11 @@ def test_send_works_in_slurm_job_that_exports_no_environment(
         (tmp_path / "bin" / name).chmod(0o755)
     monkeypatch.setenv("PATH", f"{tmp_path}/bin:{os.environ['PATH']}")
     monkeypatch.setenv("SLURM_JOB_NODELIST", "a")
+    secret = os.urandom(64)
+    (model / ".env").write_bytes(secret)
     send(model, str(hosts.a), slurm=True)
     assert describe(hosts.a / "model") == describe(model)
+    assert secret not in (tmp_path / "bin/srun.stdin").read_bytes()
 
     (tmp_path / "bin/srun").write_text("#!/bin/sh\nexit 1")
     with pytest.raises(NodeUnreachable) as caught:
