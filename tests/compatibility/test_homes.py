@@ -59,6 +59,10 @@ def list_reasons(node: Node) -> set[tuple[str, str]]:
     return {(row["name"], row["reason"]) for row in rows}
 
 
+def list_pins(node: Node) -> list[tuple[str, str]]:
+    return [(pin["name"], pin["state"]) for pin in node.client.call("GET", "/v1/pins")["entries"]]
+
+
 @pytest.mark.parametrize("release", RELEASES)
 def test_saved_cluster_resumes_where_it_stopped(release: str, tmp_path: Path) -> None:
     output = tmp_path / "output"
@@ -77,8 +81,8 @@ def test_saved_cluster_resumes_where_it_stopped(release: str, tmp_path: Path) ->
             wait_until(lambda: not cache.exists("obsolete"), "the deletion is replayed")
             with pytest.raises(NotFound):
                 cache.read("obsolete")
-            (pin,) = second.client.call("GET", "/v1/pins")["entries"]
-            assert (pin["name"], pin["state"]) == ("notes", "complete")
+            # A pin is "waiting" after a start, until its own loop has read the record.
+            wait_until(lambda: list_pins(second) == [("notes", "complete")], "the pin is complete")
 
             result = second.export("model", output)
             assert 0 < result["network_bytes"] < 2**20, "the patch is not used"
