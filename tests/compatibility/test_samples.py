@@ -1,8 +1,9 @@
-"""Read the saved samples of every message, statement and row, and derive the saved values again."""
+"""Read the saved samples of every struct and encoding, and derive the saved values again."""
 
 from __future__ import annotations
 
 import json
+from base64 import b64decode
 from typing import Any
 
 import cbor2
@@ -12,7 +13,11 @@ from msgspec import Struct
 from gossipcache import __version__
 from gossipcache.errors import ProtocolError
 from gossipcache.protocol import codec
+from tests.compatibility.declarations import describe_declarations
 from tests.compatibility.derivations import DERIVATIONS, find_labels
+from tests.compatibility.encodings import ENCODINGS, VALUES
+from tests.compatibility.encodings.sample import to_json
+from tests.compatibility.entries import describe_entries
 from tests.compatibility.releases import ADVICE, RELEASES, RELEASES_DIRECTORY
 from tests.compatibility.save import describe_structs
 from tests.compatibility.structs import find_structs, list_fields
@@ -84,3 +89,54 @@ def test_derivation_yields_saved_value(release: str, name: str) -> None:
 def test_saved_labels_are_still_in_use(release: str) -> None:
     missing = set(load_json(release, "derivations.json")["labels"]) - find_labels()
     assert not missing, ADVICE.format(release=release)
+
+
+def list_samples(file: str) -> list[Any]:
+    """Return a test case for each saved sample, so that none is dropped by renaming it."""
+    return [
+        pytest.param(release, name, saved, id=f"{release}-{name}")
+        for release in RELEASES
+        for name, saved in load_json(release, file).items()
+    ]
+
+
+def check_extends(release: str, file: str, found: dict[str, Any]) -> None:
+    breaks = [
+        f"{name}: was {saved}, is {found.get(name, 'gone')}"
+        for name, saved in load_json(release, file).items()
+        if not is_extension(found.get(name), saved)
+    ]
+    assert not breaks, "\n".join([*breaks, ADVICE.format(release=release)])
+
+
+def test_every_encoding_has_sample() -> None:
+    advice = "run python -m tests.compatibility.save, and commit the result"
+    assert ENCODINGS.keys() == load_json(__version__, "encodings.json").keys(), advice
+    assert VALUES.keys() == load_json(__version__, "values.json").keys(), advice
+
+
+@pytest.mark.parametrize(("release", "name", "saved"), list_samples("encodings.json"))
+def test_encoding_keeps_its_meaning(release: str, name: str, saved: dict[str, Any]) -> None:
+    encoding = ENCODINGS[name]
+    try:
+        assert is_extension(to_json(encoding.read(b64decode(saved["data"]))), saved["meaning"])
+        assert is_extension(to_json(encoding.read(encoding.write())), saved["meaning"])
+    except Exception as error:
+        error.add_note(ADVICE.format(release=release))
+        raise
+
+
+@pytest.mark.parametrize(("release", "name", "saved"), list_samples("values.json"))
+def test_value_equals_saved_one(release: str, name: str, saved: Any) -> None:
+    assert to_json(VALUES[name]()) == saved, ADVICE.format(release=release)
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_declarations_keep_saved_limits_and_names(release: str) -> None:
+    check_extends(release, "declarations.json", to_json(describe_declarations()))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("release", RELEASES)
+def test_node_stores_saved_entries(release: str) -> None:
+    check_extends(release, "entries.json", describe_entries())

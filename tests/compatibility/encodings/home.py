@@ -1,0 +1,201 @@
+"""The files of a home. A node ignores most of them if it cannot read them, and starts anyway."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from contextlib import closing
+from functools import partial
+from pathlib import Path
+from typing import Any
+from unittest.mock import Mock, patch
+
+import msgspec
+import trio
+
+from gossipcache.admin.known_hosts import KnownHost, read_known_hosts, remember_host
+from gossipcache.client.checkout_cache import CheckoutCache
+from gossipcache.client.user_service import UserService
+from gossipcache.daemon.token_file import parse_token_file
+from gossipcache.dht.membership.member import SavedMember
+from gossipcache.dht.membership.snapshot import MemberSnapshot
+from gossipcache.files.stat_cache import CachedFile, FileStamp, StatCache
+from gossipcache.files.stat_cache_files import StatCacheFile
+from gossipcache.home.config_file import read_config_text, update_config
+from gossipcache.home.directory import FileLock, Home, RunningNode
+from gossipcache.home.host import ProcessIdentity
+from gossipcache.home.settings import load_setting
+from gossipcache.model.results import StoreLookup
+from gossipcache.requests import TaskQuery
+from gossipcache.system.disk import OsDisk
+from gossipcache.system.journal import Journal
+from gossipcache.system.real_env import create_real_env
+from gossipcache.transfer.store.rows import LinkStamp, Segment
+from gossipcache.transfer.store.sidecars import SidecarEntry, Sidecars
+from tests.compatibility.encodings.sample import (
+    ADDRESSES,
+    ALICE,
+    CLUSTER_ID,
+    Encoding,
+    Values,
+    make_noise,
+    temporary_directory,
+)
+
+_SETTINGS = {
+    "listen": "[::1]:7",
+    "join": "192.0.2.1:7,dns:node.example:8",
+    "roles": "peer",
+    "idle_timeout_s": "2h",
+    "insecure_plaintext": "true",
+    "store.min_free": "3GB",
+    "transfer.download_rate": "10MiB/s",
+}
+_TOKENS = """\
+# A comment.
+read token-for-reading
+write token-for-writing label=ci prefix=builds/ expires=2030-01-02
+"""
+
+
+def _pack_files(write: Callable[[Home], object]) -> bytes:
+    with temporary_directory() as root:
+        write(Home(root))
+        paths = sorted(filter(Path.is_file, root.rglob("*")))
+        files = {str(path.relative_to(root)): path.read_bytes() for path in paths}
+    return msgspec.msgpack.encode(files)
+
+
+def _in_home(write: Callable[[Home], object], read: Callable[[Home], Any]) -> Encoding:
+    """Sample the names and the contents of the files that `write` creates in an empty home."""
+
+    def unpack(data: bytes) -> Any:
+        with temporary_directory() as root:
+            for name, content in msgspec.msgpack.decode(data).items():
+                path = root / name
+                path.parent.mkdir(parents=True, exist_ok=True)
+                path.touch(0o600)
+                path.write_bytes(content)
+            return read(Home(root))
+
+    return Encoding(partial(_pack_files, write), unpack)
+
+
+def _write_key(home: Home) -> None:
+    with patch("os.urandom", make_noise):
+        home.ensure_node_key_seed()
+
+
+def _write_running_node(home: Home) -> None:
+    process = ProcessIdentity(
+        pid=7,
+        host="host",
+        boot_id="boot",
+        uts_namespace="uts",
+        pid_namespace="pid",
+        start_ticks="9",
+    )
+    with patch("gossipcache.home.directory.identify_process", return_value=process):
+        home.write_running_node(RunningNode(7, "background", "ready", {"zone": "a"}, "build"))
+
+
+def _read_running_node(home: Home) -> list[Any]:
+    with FileLock(home.path / "node.lock") as lock:
+        lock.acquire(0)
+        return [home.find_running_node(), home.find_lock_holder()]
+
+
+def _write_hosts(home: Home) -> None:
+    for host in ("first", "second"):
+        with patch("gossipcache.home.directory.get_host_name", return_value=host), home.lock_node():
+            pass
+
+
+def _read_config(home: Home) -> dict[str, Any]:
+    return {key: load_setting(key, {}, read_config_text(home), "sample") for key in _SETTINGS}
+
+
+def _open_snapshot(home: Home) -> MemberSnapshot:
+    return MemberSnapshot(create_real_env(), home.members_path, CLUSTER_ID)
+
+
+def _write_members(home: Home) -> None:
+    trio.run(_open_snapshot(home).save, (SavedMember(ALICE.node_id, ADDRESSES, "dead", "alice"),))
+
+
+def _write_journal(home: Home) -> None:
+    with closing(Journal.open(OsDisk(), home.path / "journal")) as journal:
+        journal.put(b"compacted", b"value")
+        journal.compact()
+        journal.write([(b"replaced", b"old"), (b"deleted", b"old"), (b"empty", b"")])
+        journal.write([(b"replaced", b"new"), (b"deleted", None)])
+
+
+def _read_journal(home: Home) -> list[tuple[bytes, bytes]]:
+    with closing(Journal.open(OsDisk(), home.path / "journal")) as journal:
+        return sorted(journal.items())
+
+
+def _open_sidecars(home: Home) -> Sidecars:
+    return Sidecars(OsDisk(), Mock(get_sidecar_path=lambda _number: home.path / "sidecar"), Mock())
+
+
+def _write_sidecar(home: Home) -> None:
+    segment = Segment(1, 2, True, 3, b"key", 4, LinkStamp(5, 6, 7))
+    reference = SidecarEntry(b"", b"payload", b"key", b"signature", "previous", 8, is_imported=True)
+    _open_sidecars(home)._append(1, [SidecarEntry(make_noise(64), segments=(segment,)), reference])
+
+
+def _write_stat_cache(home: Home) -> None:
+    file = CachedFile(stamp=FileStamp(size=1, inode=2, mtime_ns=3, ctime_ns=4), content_id=b"id")
+    cache = StatCache(files={b"a/b": file}, base=b"base", cid="model", top_names=(b"a",))
+    StatCacheFile(home, "export", "/sample/output").save(cache)
+
+
+def _check_out(home: Home) -> None:
+    def write(path: Path) -> None:
+        path.write_text("content")
+        os.utime(path, ns=(10**18, 10**18))
+
+    query = TaskQuery("team/.my model.bin", "tag", "blake3:" + make_noise(32).hex())
+    store = StoreLookup({}, 100, (), {})
+    CheckoutCache(home.checkouts_path).get_or_create(query, 7, write, lambda _ids: store, None)
+
+
+ENCODINGS = {
+    "key file": _in_home(_write_key, Home.ensure_node_key_seed),
+    "added-hosts.json": _in_home(
+        lambda home: remember_host(home, "user@host", KnownHost("ab", "ssh", "command", "dir")),
+        read_known_hosts,
+    ),
+    "config.toml": _in_home(lambda home: update_config(home, _SETTINGS), _read_config),
+    "members.json": _in_home(
+        _write_members, lambda home: [trio.run(_open_snapshot(home).load), home.has_saved_members()]
+    ),
+    "node.hosts": _in_home(_write_hosts, Home._read_hosts),
+    "node.invite-hosts": _in_home(
+        lambda home: home.write_invite_hosts(CLUSTER_ID, ADDRESSES),
+        lambda home: home.read_invite_hosts(CLUSTER_ID),
+    ),
+    "node.json": _in_home(_write_running_node, _read_running_node),
+    "node.no-autostart": _in_home(
+        lambda home: home.block_autostart("reason"), Home.find_autostart_obstacle
+    ),
+    "node.port": _in_home(lambda home: home.write_port(258), Home.read_port),
+    "node.seeds": _in_home(
+        lambda home: home.write_seed_addresses(list(map(str, ADDRESSES))), Home.read_seed_addresses
+    ),
+    "journal": _in_home(_write_journal, _read_journal),
+    "sidecar": _in_home(_write_sidecar, lambda home: list(_open_sidecars(home).read(1))),
+    "stat cache": _in_home(
+        _write_stat_cache, lambda home: StatCacheFile(home, "export", "/sample/output").load()
+    ),
+    "gateway tokens": Encoding(
+        _TOKENS.encode, lambda data: parse_token_file(data.decode(), "sample")
+    ),
+}
+VALUES: Values = {
+    "bytes of a journal": partial(_pack_files, _write_journal),
+    "files of a checkout": partial(_pack_files, _check_out),
+    "name of a service": lambda: UserService(Home(Path("/sample/home"))).unit_path.name,
+}
