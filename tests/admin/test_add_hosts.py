@@ -28,6 +28,13 @@ from tests.fakes.hosts import FakeHosts
 
 pytestmark = pytest.mark.slow
 
+REPORT_RESTART = """
+StatusReporter.list_problems = lambda self: (
+    self.describe_degraded_records([self.members.node_id]),
+    ErrorReport(NoSpace.code, "another problem", ""),
+)
+"""
+
 
 class Lab:
     """The hosts `a` and `b`, and the machine `here`, which adds them."""
@@ -151,6 +158,20 @@ def test_add_shows_every_warning_of_every_host_even_if_it_fails(lab: Lab) -> Non
     assert f"warning: a: {lab.homes['a'].key_path}" in result.stderr
     for host in "ab":
         assert f"warning: {host}: cannot start the node at boot" in result.stderr
+
+
+def test_add_does_not_advise_forgetting_a_restarting_host(lab: Lab) -> None:
+    # Real restarts overlap only by chance, so every node of this build reports one.
+    lab.change_build("node/cluster/status.py", REPORT_RESTART)
+    assert "cluster forget" in lab.run("here", "node", "start").stderr
+
+    (joined,) = lab.add_and_report("a")
+    stop_node(lab.homes["a"])
+    (upgraded,) = lab.add_and_report("a", "--upgrade")
+
+    for row in (joined, upgraded):
+        assert "cluster forget" not in str(row["warnings"])
+        assert "another problem" in str(row["warnings"])
 
 
 def test_join_finishes_when_sender_is_lost(lab: Lab) -> None:
