@@ -31,6 +31,7 @@ class Write:
     version: int = 0
     epoch: int = 0
     """The epoch that confirmed it, or 0 if it is provisional or has an unknown outcome."""
+    is_repeat: bool = False
     past: set[Write] = field(default_factory=set)
     visible: set[Write] = field(default_factory=set)
 
@@ -135,9 +136,15 @@ class CausalHistory:
             return
         if write in seen:
             self._report_violation(1, f"{write} is current again after {seen[-1]}")
-        elif seen and not seen[-1].is_delete and not self._may_be_replaced(seen[-1], [write]):
+        elif seen and not seen[-1].is_delete and not self._may_displace(write, seen[-1]):
             self._report_violation(5, f"{write} displaced {seen[-1]}, which no writer had replaced")
         seen.append(write)
+
+    def _may_displace(self, write: Write, head: Write) -> bool:
+        # A wrong clock can make either look later. Invariant 2 demands the repeat's conflict copy.
+        if head.is_repeat and any(old.may_have(head.digest) for old in write.visible):
+            return True
+        return self._may_be_replaced(head, [write])
 
     # Checks
 

@@ -204,6 +204,7 @@ class RecordedClient:
         write.epoch = outcome.epoch if is_confirmed else 0
         if isinstance(result, ImportResult):
             write.digest, write.version = result.digest, result.version
+            write.is_repeat = result.already_present
         if result is not None and not is_confirmed:
             metrics = self._cluster.metrics
             metrics["provisional writes"] = metrics.get("provisional writes", 0) + 1

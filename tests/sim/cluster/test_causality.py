@@ -83,6 +83,16 @@ def test_confirmed_write_is_displaced_when_concurrent_write_takes_its_place() ->
     assert name.finish("provisional", "confirmed") == [5]
 
 
+def test_repeat_may_be_displaced_only_with_conflict_copy() -> None:
+    for copies, violations in ((["v1"], []), ([], [2])):
+        name = Name()
+        name.history.add_write(
+            Write(2, "a", "import", "v1", is_acknowledged=True, epoch=EPOCH, is_repeat=True)
+        )
+        name.write("b", "replace", "v2")
+        assert name.finish("v2", *copies) == violations
+
+
 def test_read_may_be_outdated_only_on_other_machines_than_writer() -> None:
     name = Name()
     name.write("a", "replace", "v2")
