@@ -10,6 +10,7 @@ from sim.harness.scenario import ScenarioContext, scenario
 
 COMMANDS = ("import", "replace", "cp")
 CHANGES = ("deleted", "replaced")
+LATER_CHANGES = (*CHANGES, "recreated")
 CONTENT = b"current"
 SETTLE_S = 40.0
 MAX_ABSENCE_S = 120.0
@@ -17,14 +18,21 @@ MAX_ABSENCE_S = 120.0
 
 @scenario("repeated-write", nodes=3)
 async def repeated_write(ctx: ScenarioContext) -> None:
-    """Repeat writes that an absent machine has deleted or replaced; the repeats must stay."""
+    """Repeat writes that an absent machine changes; only a later replace may take the name."""
     cluster, rng = ctx.cluster, ctx.cluster.streams.get("scenario")
     await cluster.start_cluster(ctx.nodes)
     cluster.oracle.is_linearizable = False
     absent, *others = rng.sample(cluster.running_names(), ctx.nodes)
+    await _repeat_after_changes(cluster, absent, others)
+    await _repeat_before_changes(cluster, "confirmed", others, [absent])
+    await _repeat_before_changes(cluster, "provisional", [absent], others)
+
+
+async def _repeat_after_changes(cluster: SimCluster, absent: str, others: list[str]) -> None:
+    rng = cluster.streams.get("scenario")
     cases = {f"{command}-{change}": (command, change) for command in COMMANDS for change in CHANGES}
     for cid in ("source", *cases):
-        await cluster.import_content(absent, cid, 0, content=CONTENT, copies=ctx.nodes)
+        await cluster.import_content(absent, cid, 0, content=CONTENT, copies=len(others) + 1)
 
     for name in others:
         await cluster.kill(name)
@@ -51,6 +59,52 @@ async def repeated_write(ctx: ScenarioContext) -> None:
             continue
         if found.digest != expected.digest:
             cluster.report_violation(f"{cid} was displaced by a write that had not seen it")
+
+
+async def _repeat_before_changes(
+    cluster: SimCluster, prefix: str, repeaters: list[str], changers: list[str]
+) -> None:
+    """Run the two groups in turn. The writes of the one with a quorum reach the record first."""
+    rng = cluster.streams.get("scenario")
+    changer, copies = rng.choice(changers), len(repeaters) + len(changers)
+    cases = {
+        f"{prefix}-{command}-{change}": (command, change)
+        for command in COMMANDS
+        for change in LATER_CHANGES
+    }
+    for cid in cases:
+        await cluster.import_content(rng.choice(repeaters), cid, 0, content=CONTENT, copies=copies)
+
+    for name in changers:
+        await cluster.kill(name)
+    for cid, (command, _) in cases.items():
+        for _ in range(rng.randint(1, 3)):
+            await _repeat(cluster, rng.choice(repeaters), cid, command)
+    for name in repeaters:
+        await cluster.kill(name)
+
+    await cluster.start_all(changers)
+    await trio.sleep(rng.uniform(SETTLE_S, MAX_ABSENCE_S))
+    repeated = (await cluster.stat(changer, "source")).digest
+    expected = dict.fromkeys(cases, repeated)
+    for cid, (_, change) in cases.items():
+        if change != "replaced":
+            await cluster.delete(changer, cid)
+        if change != "deleted":
+            result = await cluster.import_content(
+                changer, cid, 0, content=b"later", replace=change == "replaced"
+            )
+            expected[cid] = result.digest
+
+    await cluster.start_all(repeaters)
+    await trio.sleep(SETTLE_S)
+    listing = await cluster.run_on_node(changer, lambda node: node.list_cluster_tasks(prefix))
+    for cid, digest in expected.items():
+        digests = {entry.tag: entry.digest for entry in listing.entries if entry.name == cid}
+        if digests.get("") != digest:
+            cluster.report_violation(f"{cid} does not have the content that was written last")
+        if repeated not in digests.values():
+            cluster.report_violation(f"the repeat of {cid} is neither current nor a conflict copy")
 
 
 async def _repeat(cluster: SimCluster, name: str, cid: str, command: str) -> None:

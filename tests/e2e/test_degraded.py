@@ -151,3 +151,32 @@ def test_repeated_import_survives_changes_that_did_not_see_it(tmp_path: Path) ->
         wait_until(lambda: len(cache.list("replaced")) == 2, "the replace is a conflict copy")
         for cid in ("deleted", "replaced"):
             assert first.stat(cid)["digest"] == digest
+
+
+@pytest.mark.slow
+def test_later_replace_takes_name_from_repeated_import(tmp_path: Path) -> None:
+    old, new = (random_file(tmp_path / name, 1000) for name in ("old", "new"))
+    with create_cluster(tmp_path / "nodes") as cluster:
+        first, second = cluster.start(2)
+        wait_until(lambda: len(first.ring("one")["schedulers"]) == 2, "both keep records")
+        for cid in ("one", "two"):
+            first.import_file(old, cid, copies=2)
+        # Either machine may replay first, so they swap roles for the second name.
+        first.kill()
+        assert second.import_file(old, "one")["already_present"]
+        second.kill()
+        cluster.restart(first)
+        first.import_file(new, "one", replace=True)
+        assert first.import_file(old, "two")["already_present"]
+        first.kill()
+        cluster.restart(second)
+        second.import_file(new, "two", replace=True)
+        cluster.restart(first)
+
+        cache = Cache(first.home.path)
+        wait_until(lambda: len(cache.list()) == 4, "each name has a conflict copy")
+        wait_until(
+            lambda: cache.read("one") == cache.read("two") == new.read_bytes(), "the replaces win"
+        )
+        copies = [cache.read(entry.name, tag=entry.tag) for entry in cache.list() if entry.tag]
+        assert copies == [old.read_bytes()] * 2

@@ -642,6 +642,7 @@ class RecordClient:
         previous: SignedManifest | None = None,
         has_conflict_copy: bool = False,
         disproves: SignedManifest | None = None,
+        displaces: SignedManifest | None = None,
     ) -> TaskRecord:
         """Merge a manifest that this epoch has not confirmed, and return the record.
 
@@ -661,6 +662,7 @@ class RecordClient:
             previous=None if previous is None else previous.signed,
             has_conflict_copy=has_conflict_copy,
             disproves=None if disproves is None else disproves.hash,
+            displaces=None if displaces is None else displaces.hash,
         )
 
     async def replay_tombstone(self, tombstone: SignedTombstone, timeout_s: float) -> TaskRecord:

@@ -63,6 +63,31 @@ def may_replay(permissions: WritePermissions, signed: SignedManifest, sender: No
     return any(permissions.may_write(node, cid, None) for node in (signed.publisher, sender))
 
 
+def may_displace(
+    permissions: WritePermissions, signed: SignedManifest, head: SignedManifest
+) -> bool:
+    """Return whether `head` only repeats a version that `signed` has replaced at a later time.
+
+    This compares the clocks of two publishers, so `head` needs a conflict copy before it goes.
+    """
+    if signed.dot.counter <= head.dot.counter or signed.blob_id == head.blob_id:
+        return False
+    if head.manifest.is_content_addressed:
+        return False  # A digest names only one content, so one of the two is forged.
+    if not permissions.may_write(signed.publisher, head.manifest.cid, head.publisher):
+        return False
+    # A context has only the last write of each branch, and either side may have missed a repeat.
+    ours, theirs = get_replaced(permissions, signed), get_replaced(permissions, head)
+    shared = (dot for dot in (*ours, *theirs) if covers(ours, dot) and covers(theirs, dot))
+    return any(_is_repeat_of(head, dot) for dot in shared)
+
+
+def _is_repeat_of(signed: SignedManifest, dot: Dot) -> bool:
+    """Return whether `signed` has replaced `dot`, a write that is no older than its version."""
+    manifest = signed.manifest
+    return manifest.generation <= dot.counter < signed.dot.counter and covers(manifest.context, dot)
+
+
 def add_replaced(record: TaskRecord, context: Iterable[Dot], now_s: float) -> TaskRecord:
     """Return `record` with the writes in `context` marked as replaced."""
     replaced = join_contexts(record.replaced, context)
@@ -118,6 +143,17 @@ class Replay:
         if attached is not None and not self._may_restore(record, attached, context):
             attached = None
         return add_replaced(set_head(record, signed, attached), context, self.now_s)
+
+    def displace_repeat(
+        self, record: TaskRecord, head: SignedManifest, signed: SignedManifest
+    ) -> TaskRecord:
+        """Give the name to a merged manifest, if it may displace `head`, which has been copied."""
+        if record.has_seen(signed) or not may_displace(self.permissions, signed, head):
+            return record
+        previous_dot = signed.manifest.previous
+        is_previous = previous_dot is not None and _is_repeat_of(head, previous_dot)
+        displaced = replace(record, manifest=signed, previous=head if is_previous else None)
+        return add_replaced(displaced, [head.dot], self.now_s)
 
     def merge_tombstone(self, record: TaskRecord, tombstone: SignedTombstone) -> TaskRecord:
         """Remove the versions that a tombstone covers. Raises `NotPermitted`."""

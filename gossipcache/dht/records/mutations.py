@@ -201,6 +201,10 @@ class RecordMutation:
             if attached.task_id != signed.task_id:
                 raise NotPermitted("the previous manifest belongs to a different entry")
         merged = replay.merge_manifest(record, signed, attached)
+        if head is not None and change.displaces == head.hash:
+            if not self._may_change(self.sender, head):
+                raise NotPermitted("this node may not replace that publisher's writes")
+            return replay.displace_repeat(merged, head, signed)
         if merged.has_seen(signed) or not change.has_conflict_copy:
             return merged
         if not self._may_change(self.sender, signed):

@@ -166,6 +166,9 @@ class RecordChange(MapRecord, frozen=True, kw_only=True):
     after verifying that the cid is the digest of the content of `manifest`."""
     seen: Count | None = None
     """The record version that the sender knew before its first attempt."""
+    displaces: Digest | None = None
+    """The hash of a repeat that is kept under another tag now. If it is still the head, a replayed
+    `manifest` that is a later change takes its place."""
 
 
 class ReadRecordsRequest(Message, frozen=True, kw_only=True, tag="read_records"):

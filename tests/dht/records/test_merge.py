@@ -151,3 +151,44 @@ def test_replay_of_equal_content_needs_permission_and_prefers_trusted_publisher(
     with pytest.raises(NotPermitted):
         replay(FIRST, write(b"first", by=READER))
     assert replay(write(b"first", by=PEER, copies=2), FIRST).manifest == FIRST
+
+
+def repeat(signed: SignedManifest, at_ms: int) -> SignedManifest:
+    return write(b"old", signed, generation=signed.manifest.generation, counter=at_ms)
+
+
+def displace(head: SignedManifest, signed: SignedManifest) -> TaskRecord:
+    return REPLAY.displace_repeat(replay(head, signed), head, signed)
+
+
+OLD = write(b"old", FIRST, generation=100)
+REPEAT = repeat(OLD, at_ms=200)
+
+
+def test_later_change_displaces_repeat_which_becomes_previous_version() -> None:
+    change = write(b"new", OLD, generation=300)
+    record = displace(REPEAT, change)
+    assert (record.manifest, record.previous) == (change, REPEAT)
+    assert record.has_seen(REPEAT)
+    second = write(b"newer", change, generation=400)
+    record = displace(REPEAT, second)
+    assert (record.manifest, record.previous) == (second, None)
+
+
+@pytest.mark.parametrize(
+    ("head", "signed"),
+    [
+        pytest.param(REPEAT, write(b"new", OLD, generation=150), id="earlier"),
+        pytest.param(REPEAT, write(b"new", FIRST, generation=300), id="version not seen"),
+        pytest.param(REPEAT, write(b"new", OLD, by=PEER, generation=300), id="not permitted"),
+        pytest.param(write(b"new", OLD, generation=150), REPEAT, id="head is a change"),
+    ],
+)
+def test_head_is_not_displaced(head: SignedManifest, signed: SignedManifest) -> None:
+    assert displace(head, signed).manifest == head
+
+
+def test_deleted_change_does_not_displace_repeat() -> None:
+    change = write(b"new", OLD, generation=300)
+    record = replay(REPEAT, change, delete(change))
+    assert REPLAY.displace_repeat(record, REPEAT, change) == record

@@ -172,3 +172,37 @@ def test_delete_removes_all_copies_when_repeat_overtakes_it() -> None:
         assert not any(list_references(world, name) for name in world.machines)
 
     run_in_cluster(test)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("is_replace_later", "skew_s", "replace_wins"),
+    [(True, 0, True), (True, -7200, False), (False, 200, True), (False, 7200, False)],
+)
+def test_clock_chooses_between_repeat_and_replace_but_loses_neither(
+    is_replace_later: bool, skew_s: float, replace_wins: bool
+) -> None:
+    async def test(world: SimCluster) -> None:
+        await import_latest(world, "n0", CONTENT, copies=3)
+        for name in world.machines:
+            await world.kill(name)
+        world.machines["n2"].wall_clock.ahead_s = skew_s
+        turns = [(["n0", "n1"], CONTENT), (["n2"], make_content(1))]
+        digests = set()
+        for names, content in turns if is_replace_later else reversed(turns):
+            await world.start_all(names)
+            await trio.sleep(SETTLE_S)
+            digests.add((await import_latest(world, names[0], content)).digest)
+            for name in names:
+                await world.kill(name)
+        await world.start_all(world.machines)
+        await trio.sleep(SETTLE_S)
+
+        listing = await world.run_on_node("n0", lambda node: node.list_cluster_tasks("latest"))
+        assert {entry.digest for entry in listing.entries} == digests
+        if replace_wins:
+            assert await export_content(world, "n0") == make_content(1)
+            await world.run_on_node("n0", lambda node: node.rollback(query("latest")))
+        assert await export_content(world, "n0") == CONTENT
+
+    run_in_cluster(test)
