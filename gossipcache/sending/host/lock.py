@@ -10,7 +10,7 @@ import errno
 import fcntl
 from contextlib import ExitStack, closing, suppress
 from pathlib import Path
-from stat import S_IWGRP, S_IWOTH
+from stat import S_IRUSR, S_IWGRP, S_IWOTH
 
 import msgspec
 
@@ -59,7 +59,9 @@ class OutputLock:
     def _take_over(self) -> bool:
         """Remove the file of a dead command, or else hold it. Return False if it is in use."""
         found = self._directory.stat(self._name)
-        if found is not None and found.kind != "file":
+        if found is None:
+            return True
+        if found.kind != "file" or not found.mode & S_IRUSR:  # No command has made this.
             self._directory.remove_tree(self._name)
         with suppress(FileNotFoundError), ExitStack() as stack:
             file = stack.enter_context(closing(self._open_existing()))

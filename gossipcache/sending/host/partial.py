@@ -7,7 +7,7 @@
 It is on the file system of the output, so that large files become the output without a copy.
 
 Anything may have put it there, for example tar. We therefore open each level without following
-links, and reuse only regular files that have no other name. Their readers verify them. All else
+links, and reuse only our own regular files with no other name. Their readers verify them. All else
 goes, including the store's index. The node rebuilds that, and then hashes each blob before use.
 """
 
@@ -21,6 +21,8 @@ from pathlib import Path
 
 from gossipcache.errors import GossipcacheError, NoSpace, NotPermitted, from_code, normalize_error
 from gossipcache.files.reserved_names import PARTIAL_SUFFIX, derive_reserved_name, staging_dir_name
+from gossipcache.files.scratch import remove_abandoned_scratch
+from gossipcache.home.directory import find_checkout_root, resolve_home
 from gossipcache.system.disk import OsDirHandle, OsDisk
 from gossipcache.system.filesystem import FileStat
 
@@ -34,6 +36,7 @@ class PartialDirectory:
 
     Attributes:
         has_leftovers: Whether the directory existed before this command.
+        foreign_path: The directory of another user, if we have stepped aside for one.
 
     Raises:
         NotPermitted: Another user has taken both of the names that it can have.
@@ -41,6 +44,7 @@ class PartialDirectory:
 
     def __init__(self, directory: Path, name: str, source_host: str | None) -> None:
         self._source = os.fsencode(source_host or "")
+        self.foreign_path: Path | None = None
         self._is_retired = False
         self._root: OsDirHandle | None = None
         with ExitStack() as stack:
@@ -59,6 +63,7 @@ class PartialDirectory:
             found = self._parent.stat(candidate)
             if found is None or self._parent.is_own_uid(found.owner):
                 return candidate
+            self.foreign_path = directory / candidate
         raise make_foreign_owner_error(directory / personal)
 
     def _adopt_leftovers(self) -> None:
@@ -73,6 +78,9 @@ class PartialDirectory:
             root.close()
             raise make_foreign_owner_error(self.path)
         root.set_mode(".", 0o700)
+        # A killed run has staged links to its finished files, which would make them unusable.
+        with suppress(GossipcacheError, OSError):
+            remove_abandoned_scratch(find_checkout_root(resolve_home(None)))
         self._root = root
         has_same_source = self._read_source(root) == self._source
         if self._source and not has_same_source:
@@ -96,7 +104,7 @@ class PartialDirectory:
 
     def _prune(self, parts: tuple[str, ...], is_kept: Callable[[str, FileStat], bool]) -> None:
         for directory, name, stat in self._iter_entries(parts):
-            if not is_kept(name, stat):
+            if not (directory.is_own_uid(stat.owner) and is_kept(name, stat)):
                 directory.remove_tree(name)
 
     def _iter_entries(self, parts: tuple[str, ...]) -> Iterator[tuple[OsDirHandle, str, FileStat]]:

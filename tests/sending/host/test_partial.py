@@ -12,8 +12,13 @@ from blake3 import blake3
 
 from gossipcache import send
 from gossipcache.errors import GossipcacheError
+from gossipcache.files.reserved_names import staging_dir_name
+from gossipcache.files.scratch import register_scratch
+from gossipcache.home.directory import find_checkout_root, resolve_home
 from gossipcache.sending.host.partial import PartialDirectory
 from tests.fakes.hosts import MIB, FakeHosts, create_files, describe, interrupt_send
+
+pytestmark = pytest.mark.usefixtures("hosts")
 
 NAME = ".model.gossipcache-partial"
 
@@ -83,3 +88,21 @@ def test_forged_batch_costs_only_a_download(hosts: FakeHosts, tmp_path: Path) ->
         path.write_bytes(blake3(b"forged").digest() + b"forged")
     send(model, "a:data", rsh=hosts.rsh)
     assert describe(hosts.a / "data/model") == describe(model)
+
+
+def test_finished_file_of_a_killed_run_is_reused(hosts: FakeHosts, tmp_path: Path) -> None:
+    finished = create_files(tmp_path / NAME / "stream", 1, 100) / "00"
+    with register_scratch(resolve_home(None), tmp_path / "model") as token:
+        (note,) = find_checkout_root(resolve_home(None)).rglob(token)
+        text = note.read_bytes()
+    note.write_bytes(text)  # A kill leaves it behind, without its lock.
+    os.link(finished, create_files(tmp_path / staging_dir_name(token), 0, 0) / "staged-0")
+    with closing(PartialDirectory(tmp_path, "model", None)):
+        assert finished.exists()
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a file away")
+def test_file_of_another_user_is_not_reused(tmp_path: Path) -> None:
+    os.chown(create_files(tmp_path / NAME / "stream", 1, 100) / "00", 12345, 12345)
+    with closing(PartialDirectory(tmp_path, "model", None)) as partial:
+        assert partial.measure_download() == 0
