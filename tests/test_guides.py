@@ -99,6 +99,8 @@ def test_send_guide_prints_documented_output(tmp_path: Path) -> None:
     (model / "model.safetensors").write_bytes(b"weights")
     machines = Machines(tmp_path, create_environment(tmp_path))
     machines.add("gpu1", "gpu2")
+    (tmp_path / "gpu1/run").mkdir()
+    (tmp_path / "gpu1/run/train.log").write_text("step 1")
     for step in list_steps(SEND_GUIDE):
         if step.machine == "laptop":
             machines.check(step)

@@ -7,42 +7,30 @@ from __future__ import annotations
 
 import errno
 from bisect import bisect_right
-from collections.abc import Iterable
-from contextlib import closing, suppress
+from collections.abc import Callable, Iterable
 from itertools import accumulate
-from pathlib import PurePath
 
-from gossipcache.files.stat_cache import FileStamp
 from gossipcache.protocol.blob import LARGE_FILE_BYTES, LEAF_BYTES, MAX_SEGMENTS
-from gossipcache.system.disk import OsDisk, read_with_stat
+from gossipcache.sending.file_version import FileVersion
 from gossipcache.system.filesystem import FileStat, ReadOnlyFile
 
 
 class ExternalFile(ReadOnlyFile):
-    """The concatenation of some files, each of which must stay as its stat result describes it.
+    """The concatenation of some files.
 
-    It holds no descriptor, and several threads may read it. A read raises `OSError` if one of the
-    files has changed.
+    Several threads may read it. A read raises `OSError` if one of the versions is lost.
 
     Several large files are each padded to a leaf boundary. A host can then store each as a segment
     of its own, and find the leaves that it shares with its old version.
-
-    Args:
-        errors: Receives the error of each file that has not changed, but cannot be read.
 
     Attributes:
         offsets: The start of each file, followed by the total size.
         has_failed: Whether a read has failed, because a file has changed or is unreadable.
     """
 
-    def __init__(
-        self,
-        files: Iterable[tuple[str, FileStat | FileStamp]],
-        errors: dict[str, OSError] | None = None,
-    ) -> None:
+    def __init__(self, files: Iterable[FileVersion]) -> None:
         self._files = list(files)
-        self._errors = {} if errors is None else errors
-        self._sizes = [stat.size for _, stat in self._files]
+        self._sizes = [file.stamp.size for file in self._files]
         self._is_padded = len(self._sizes) > 1 and min(self._sizes) >= LARGE_FILE_BYTES
         alignment = LEAF_BYTES if self._is_padded else 1
         padded_sizes = (size + -size % alignment for size in self._sizes)
@@ -76,18 +64,23 @@ class ExternalFile(ReadOnlyFile):
     def find_data(self, start: int, end: int) -> tuple[int, int]:
         if len(self._files) > 1:  # Huge files are alone, and the others are quickly read.
             return start, end
-        with suppress(OSError), closing(OsDisk().open(PurePath(self._files[0][0]), "read")) as file:
-            start, end = file.find_data(start, end)
+        start, end = self._files[0].find_data(start, end)
         self._read(0, 0, 0)  # The holes of another version would mean nothing.
         return start, end
 
     def _read(self, index: int, offset: int, count: int) -> bytes:
-        path, expected = self._files[index]
-        data = read_version(path, expected, offset, count, self._errors)
+        file = self._files[index]
+        data = file.read(offset, count)
         if data is None:
             self.has_failed = True
-            raise self._errors.get(path) or OSError(errno.ESTALE, "it has changed", path)
+            raise file.error or OSError(errno.ESTALE, "it has changed", file.path)
         return data
+
+    def confirm(self, check_cancelled: Callable[[], None]) -> None:
+        """Set `has_failed` if a file whose stamp has changed no longer has its digest."""
+        for file in self._files:
+            if file.digest is not None and not file.confirm(file.digest, check_cancelled):
+                self.has_failed = True
 
     def size(self) -> int:
         return self.offsets[-1]
@@ -101,37 +94,3 @@ class ExternalFile(ReadOnlyFile):
 
     def close(self) -> None:
         pass
-
-
-def read_version(
-    path: str, expected: FileStat | FileStamp, offset: int, count: int, errors: dict[str, OSError]
-) -> bytes | None:
-    """Read a range of the file that `expected` describes, or return None if that is impossible.
-
-    Args:
-        errors: Receives the error if the file has not changed, but cannot be read.
-    """
-    try:
-        data, found = read_with_stat(path, offset, count)
-    except OSError as error:
-        if isinstance(error, PermissionError) or is_same_version(OsDisk().stat(path), expected):
-            error.filename = path
-            errors[path] = error
-        return None
-    if not is_same_version(found, expected):
-        return None
-    if len(data) < count:  # As with the files of sysfs.
-        errors[path] = OSError(errno.EIO, "it is shorter than its size", path)
-        return None
-    return data
-
-
-def is_same_version(found: FileStat | None, expected: FileStat | FileStamp) -> bool:
-    """Return whether a file has been neither written to nor replaced."""
-    return (
-        found is not None
-        and found.ctime_ns == expected.ctime_ns
-        and found.mtime_ns == expected.mtime_ns
-        and found.inode == expected.inode
-        and found.size == expected.size
-    )

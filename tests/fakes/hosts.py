@@ -12,7 +12,10 @@ import pytest
 
 from gossipcache import send
 from gossipcache.files.stat_cache import CLOCK_TICK_NS
+from gossipcache.model.path_filter import ALL_PATHS
 from gossipcache.model.results import HostStatus
+from gossipcache.sending.sender.source import Source
+from gossipcache.ssh.messages import FeedOptions, Scan
 
 MIB = 2**20
 FAKE_SSH = """\
@@ -126,3 +129,9 @@ def interrupt_send(hosts: FakeHosts, path: Path, size_bytes: int, bwlimit: int =
 
     with pytest.raises((KeyboardInterrupt, BaseExceptionGroup)):
         send(path, "a:data", rsh=hosts.rsh, progress=interrupt, bwlimit=bwlimit)
+
+
+def scan_source(path: Path) -> Source:
+    """Scan `path` as `send --checksum` does."""
+    options = FeedOptions(1, None, False, False, is_encrypted=True, is_relayed=False)
+    return Source([str(path)], Scan((), ALL_PATHS, False, False, True, options, 0))

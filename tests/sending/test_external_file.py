@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from gossipcache.sending.external_file import ExternalFile
+from gossipcache.sending.file_version import FileVersion
 from gossipcache.system.disk import OsDisk
 
 
@@ -21,7 +22,7 @@ def test_read_fails_when_file_is_shorter_than_its_size(
     assert stat is not None
     monkeypatch.setattr(os, "pread", lambda *_args: b"")
     with pytest.raises(OSError) as failure:
-        ExternalFile([(str(path), stat)]).read_at(0, stat.size)
+        ExternalFile([FileVersion(str(path), stat)]).read_at(0, stat.size)
     assert failure.value.errno == errno.EIO
 
 
@@ -40,7 +41,7 @@ def test_read_fails_when_file_is_edited_during_it(
         return pread(descriptor, count, offset)
 
     monkeypatch.setattr(os, "pread", edit_and_read)
-    file = ExternalFile([(str(path), stat)])
+    file = ExternalFile([FileVersion(str(path), stat)])
     with pytest.raises(OSError) as failure:
         file.read_at(0, stat.size)
     assert failure.value.errno == errno.ESTALE

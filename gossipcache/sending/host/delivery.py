@@ -5,7 +5,6 @@ from __future__ import annotations
 from contextlib import ExitStack
 from dataclasses import dataclass
 
-from gossipcache.files.old_files import OldFiles
 from gossipcache.sending.host.output import Output
 from gossipcache.sending.host.partial import PartialDirectory
 from gossipcache.ssh import messages
@@ -22,13 +21,13 @@ class Delivery:
     output: Output
     partial: PartialDirectory
     locks: ExitStack
-    old_files: OldFiles | None
-    """The files that have yet to go for the new ones to fit."""
+    needs_room: bool
+    """Whether the old files have yet to go for the new ones to fit."""
 
     def remove_old_files(self) -> None:
-        if self.old_files is not None:
-            self.channel.send(messages.Removed(self.old_files.remove()))
-            self.old_files = None
+        if self.needs_room:
+            self.channel.send(messages.Removed(self.output.find_old_files().remove()))
+            self.needs_room = False
 
     def finish(self, done: messages.Done) -> None:
         """Let the next command have the committed output, and tell the sender.

@@ -10,7 +10,8 @@ from functools import partial
 import trio
 
 from gossipcache.errors import GossipcacheError, normalize_error
-from gossipcache.sending.sender.feeder import LocalFeeder, open_feeder, scan_source
+from gossipcache.sending.sender.feeder import LocalFeeder, open_feeder
+from gossipcache.sending.sender.source import Source
 from gossipcache.ssh import messages
 from gossipcache.ssh.channel import SenderChannel
 from gossipcache.ssh.failures import raise_first_failure
@@ -21,8 +22,8 @@ MAX_WAITING_ANSWERS = 64
 
 def serve_source(channel: SenderChannel, request: messages.Scan) -> None:
     """Scan the source, and feed the logins that the user's command names."""
-    source = scan_source(request, (os.path.expanduser(os.fsdecode(path)) for path in request.paths))
-    for warning in source.warnings:
+    source = Source([os.path.expanduser(os.fsdecode(path)) for path in request.paths], request)
+    for warning in source.tree.list_warnings():
         channel.warn(warning)
     channel.widen_output()
 

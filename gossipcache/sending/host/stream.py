@@ -75,7 +75,8 @@ class StreamReceiver:
                 self._write_block(block)
             case Batch() as batch:
                 self._write_batch(batch)
-            case _:
+            case EndOfStream(shortfall):
+                self._output.shortfall.add(shortfall)
                 return False
         return True
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 import socket
 import zlib
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from functools import partial
 from importlib import import_module
@@ -13,6 +13,7 @@ from itertools import count
 from typing import TYPE_CHECKING
 
 import trio
+from msgspec.structs import replace
 
 from gossipcache.errors import SourceChanged
 from gossipcache.protocol.listing import encode_listing
@@ -34,22 +35,12 @@ CHANGE_POLL_INTERVAL_S = 0.5
 class _Attempt:
     """One login on a host, from the moment at which we know what it lacks."""
 
+    host_index: int
     link: HostLink
     plan: messages.Prepare
     stream: StreamSender
     demand: Demand
     joined: trio.Event = dataclasses.field(default_factory=trio.Event)
-
-
-def scan_source(request: messages.Scan, paths: Iterable[str]) -> Source:
-    """Scan `paths` with the options of `request`."""
-    return Source(
-        list(paths),
-        request.path_filter,
-        follow_links=request.follow_links,
-        times=request.times,
-        checksum=request.checksum,
-    )
 
 
 @asynccontextmanager
@@ -62,7 +53,7 @@ async def open_feeder(
             yield LocalFeeder(source, options, reserved_port, nursery)
             nursery.cancel_scope.cancel()
     finally:
-        source.save_digests()
+        source.close()
 
 
 class LocalFeeder:
@@ -98,7 +89,13 @@ class LocalFeeder:
         attempt = self._attempts.pop(login, None)
         if attempt is None:
             return False
-        return await trio.to_thread.run_sync(self._has_lost_file, attempt)
+        if await trio.to_thread.run_sync(self._has_lost_file, attempt):
+            return True
+        await self._release_files(attempt)
+        return False
+
+    async def _release_files(self, attempt: _Attempt) -> None:
+        await trio.to_thread.run_sync(self._source.open_files.release_host, attempt.host_index)
 
     async def build_report(self) -> messages.Report:
         source, cluster = self._source, self._cluster
@@ -120,18 +117,18 @@ class LocalFeeder:
         await link.send(plan)
         originals = (position for position in plan.kept if position not in inventory.uncopyable)
         kept = {inventory.digests[position]: position for position in originals}
-        stream = StreamSender(source, link, plan.streamed, kept, options)
+        stream = StreamSender(source, link, request.host_index, plan, kept, options)
         lacking = () if inventory.is_preview else set(plan.needed).difference(plan.streamed)
         served = {} if options.is_relayed else kept  # Such a source may not read a host's files.
         demand = Demand(source, lacking, served, is_short_of_space=plan.is_short_of_space)
         demand.present.update(kept)
-        return _Attempt(link, plan, stream, demand)
+        return _Attempt(request.host_index, link, plan, stream, demand)
 
     async def _send_content(self, attempt: _Attempt) -> None:
         """Send a host its stream, offer it the parts that it lacks, and ask it to serve others."""
         demand, link = attempt.demand, attempt.link
         if attempt.plan.streamed:
-            await attempt.stream.run(is_resumable=attempt.plan.is_resumable)
+            await attempt.stream.run()
         is_started = not demand.is_met
         if is_started:
             await link.send(messages.Start())  # It loads its node while we load ours.
@@ -143,19 +140,24 @@ class LocalFeeder:
                     await link.send(messages.Start())
                 await attempt.joined.wait()
                 if isinstance(message, messages.Offer) and demand.is_met:
-                    await self._check_before_removal(attempt)
-                await link.send(message)
+                    await self._send_last_offer(attempt, message)
+                else:
+                    await link.send(message)
 
-    async def _check_before_removal(self, attempt: _Attempt) -> None:
-        """Raise `SourceChanged` instead of the last offer, on which a host removes its files."""
+    async def _send_last_offer(self, attempt: _Attempt, offer: messages.Offer) -> None:
+        """Raise `SourceChanged` instead if the host would then remove its files in vain."""
         may_remove = self._options.remove_first and attempt.plan.is_short_of_space
         if may_remove and await trio.to_thread.run_sync(self._has_lost_file, attempt):
             raise SourceChanged("cannot send a file: it has changed")
+        shortfall = await trio.to_thread.run_sync(self._source.record_shortfall, ())
+        await attempt.link.send(replace(offer, shortfall=shortfall))
 
     def _has_lost_file(self, attempt: _Attempt) -> bool:
         # A stream skips such files itself. Counting them would repeat another failure for ever.
         in_parts = set(attempt.plan.needed).difference(attempt.plan.streamed)
-        return attempt.demand.has_lost_part() or self._source.has_lost_files(in_parts)
+        is_complete = all(map(self._source.is_available, in_parts))
+        attempt.demand.confirm_parts()
+        return attempt.demand.has_lost_part() or not is_complete
 
     async def _read_answers(self, attempt: _Attempt) -> None:
         while True:
@@ -170,6 +172,8 @@ class LocalFeeder:
                     attempt.stream.on_found(answer)
                 case messages.Receiving() as report:
                     attempt.stream.on_receiving(report)
+                case messages.Done():
+                    await self._release_files(attempt)
                 case other:
                     raise messages.make_unexpected_error(other)
 

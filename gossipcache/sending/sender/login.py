@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable
 import trio
 from msgspec.structs import replace
 
-from gossipcache.errors import IntegrityError
+from gossipcache.errors import IntegrityError, ProtocolError
 from gossipcache.model.ids import derive_node_id
 from gossipcache.model.results import FileChange, HostStatus
 from gossipcache.protocol.listing import FileEntry, Listing
@@ -78,6 +78,7 @@ class Login:
     Attributes:
         delivered: The positions of the files that have been streamed or offered.
         traffic: Set once the host has started its node.
+        done: Set once its output is complete.
     """
 
     def __init__(
@@ -103,6 +104,7 @@ class Login:
         self._add_answer, self._answers = trio.open_memory_channel[messages.PlainMessage](0)
         self.delivered: set[int] = set()
         self.traffic: HostTraffic | None = None
+        self.done: messages.Done | None = None
 
     @property
     def waits_for_source(self) -> bool:
@@ -188,6 +190,7 @@ class Login:
                     host.update(removed_first=host.status.removed_first + removed_count)
                 case messages.Done() as done if self._has_sent_everything():
                     self._complete(done)
+                    await self._add_answer.send(messages.Done())  # Without the names of files.
                 case other:
                     raise messages.make_unexpected_error(other)
 
@@ -195,6 +198,9 @@ class Login:
         return self._has_plan and not self._is_streaming and not self._unoffered
 
     def _complete(self, done: messages.Done) -> None:
+        if max(done.refused | done.growing, default=0) >= len(self._listing.entries):
+            raise ProtocolError("invalid message: it names a file that is not listed")
+        self.done = done
         if self.traffic is not None:
             self.traffic.done = done
         self._host.update(
@@ -203,6 +209,9 @@ class Login:
             added=done.added,
             updated=done.updated,
             deleted=done.deleted,
+            skipped=done.skipped,
+            growing=len(done.growing),
+            undeleted=done.undeleted,
             changes=tuple(FileChange(action, decode_path(path)) for action, path in done.changes),
             network_bytes=self._host.stream_bytes + sum(done.part_bytes.values()),
             wire_bytes=self._host.wire_bytes + done.wire_bytes,

@@ -16,6 +16,7 @@ from dataclasses import dataclass
 
 import trio
 
+from gossipcache.errors import SourceChanged
 from gossipcache.protocol.blob import LARGE_FILE_BYTES
 from gossipcache.protocol.layout import is_run_boundary
 from gossipcache.sending.external_file import ExternalFile
@@ -94,6 +95,11 @@ class Demand:
         """Return whether reading a part that was offered has ever failed."""
         self._has_lost_part |= any(part.blob.content.has_failed for part in self._downloads)
         return self._has_lost_part
+
+    def confirm_parts(self) -> None:
+        """Find out whether a file that seems to have grown was rewritten. Call this in a thread."""
+        for part in self._downloads:
+            part.blob.content.confirm(trio.from_thread.check_cancelled)
 
     def _rank_file(self, position: int) -> tuple[int, int]:
         return self._classify_size(position), position
@@ -215,11 +221,17 @@ class PartList:
         source = self._source
         if len(group) == 1:  # One read gives us both digests.
             blob = await self._publish(source.concatenate_files(group))
-            source.add_digest(group[0], blob.digest)
+            if not await trio.to_thread.run_sync(source.confirm_digest, group[0], blob.digest):
+                raise SourceChanged("cannot send a file: it has changed")
             return Part(blob, {group[0]: blob.digest}, {blob.digest: 0})
         digests = await trio.to_thread.run_sync(source.hash_files, group)
         members = {digest: at for at, digest in digests.items() if digest not in present}
         members = members or {digests[group[0]]: group[0]}  # A blob needs some content.
         content = source.concatenate_files(members.values())
         offsets = dict(zip(members, content.offsets, strict=False))
-        return Part(await self._publish(content), digests, offsets)
+        blob = await self._publish(content)
+        # Hosts rely on `digests`, which come from another pass than the blob.
+        await trio.to_thread.run_sync(content.confirm, trio.from_thread.check_cancelled)
+        if content.has_failed:
+            raise SourceChanged("cannot send a file: it has changed")
+        return Part(blob, digests, offsets)

@@ -29,8 +29,8 @@ def plan_transfer(source: Source, request: Feed, options: FeedOptions) -> Prepar
     Raises `Conflict` if the output overlaps the source.
     """
     host, directory = request.inventory, os.fsdecode(request.directory)
-    own_names = source.find_own_outputs(host, directory)
-    kept, differing = source.compare(host, own_names)
+    own_names = source.tree.find_own_outputs(host, directory)
+    kept, differing = source.compare(request, own_names)
     streamed = () if host.is_preview else _select_streamed(source, differing, request, options)
     needs_node = len(streamed) < len(differing)
     pack_bytes = source.measure(at for at in differing if source.get_size(at) < LARGE_FILE_BYTES)
@@ -53,12 +53,14 @@ def plan_transfer(source: Source, request: Feed, options: FeedOptions) -> Prepar
     return Prepare(
         kept=tuple(kept),
         needed=needed,
-        skipped=(*own_names, *map(source.record_failure, lost), *source.unscanned),
+        # Two file names make a directory look like a home. They must not get its copies deleted.
+        skipped=(*own_names, *source.tree.scanned.node_homes),
         disk_bytes=file_bytes + extra_bytes,
         streamed=streamed,
         is_resumable=source.measure(streamed) > MAX_SHORT_STREAM_BYTES,
         is_short_of_space=is_short,
         may_remove_now=may_remove_now,
+        shortfall=source.record_shortfall(lost),
     )
 
 
@@ -70,14 +72,14 @@ def _find_lost(
         return [position for position in needed if not _is_readable(source, position)]
     # The stream finds out by itself, which saves opening each small file twice.
     unchecked = {at for at in streamed if source.get_size(at) < MEDIUM_FILE_BYTES}
-    return [at for at in needed if at not in unchecked and not source.can_open(at)]
+    return [at for at in needed if at not in unchecked and not source.is_available(at)]
 
 
 def _is_readable(source: Source, position: int) -> bool:
     if source.find_digest(position) is None:
         return False
     # A saved digest does not prove that the file is still there.
-    return source.can_open(position)
+    return source.is_available(position)
 
 
 def _select_streamed(

@@ -26,6 +26,10 @@ class SendOutcome(NamedTuple):
     statuses: tuple[HostStatus, ...]
     summary: SendSummary
     report: messages.Report
+    refused: set[bytes]
+    """The paths that some host has received, but has not put in place."""
+    growing: set[bytes]
+    """The files of which some host has only the start."""
 
 
 @dataclass
@@ -48,10 +52,11 @@ class SendRun:
 
     def from_here(self, reserved_port: socket.socket) -> SendOutcome:
         """Send a source that is on this machine."""
-        from gossipcache.sending.sender.feeder import open_feeder, scan_source
+        from gossipcache.sending.sender.feeder import open_feeder
+        from gossipcache.sending.sender.source import Source
 
-        source = scan_source(self.scan, map(os.fsdecode, self.scan.paths))
-        for warning in source.warnings:
+        source = Source(list(map(os.fsdecode, self.scan.paths)), self.scan)
+        for warning in source.tree.list_warnings():
             self.warn(warning)
 
         async def run() -> SendOutcome:
@@ -91,6 +96,7 @@ class SendRun:
         )
         statuses = await broadcast.run(self.destinations if feeder.listing.entries else ())
         report = await feeder.build_report()
-        if not (statuses or report.unreadable):
+        if not (statuses or report.unreadable or report.changed):
             raise ProtocolError("invalid listing: it is empty")
-        return SendOutcome(statuses, broadcast.summarize(report), report)
+        refused, growing = broadcast.find_incomplete_paths()
+        return SendOutcome(statuses, broadcast.summarize(report), report, refused, growing)

@@ -40,7 +40,8 @@ MAX_RETRIES = 3
 """An honest source asks for another login only if a file has changed while it was being sent."""
 MAX_SEEDS = 64
 MAX_UNLISTED_PATHS = 2**16
-"""The paths that fail are those of the listing, apart from symlinks that cannot be followed."""
+"""The paths that fail are those of the listing, apart from those that the scan could not read."""
+MAX_PARENT_BYTES = 2**29
 _PART_NAME_PATTERN = "[0-9a-f]{64}"
 _TAG_PATTERN = "[0-9a-f]{16}"
 """A receiver stores its old versions under another tag."""
@@ -97,7 +98,8 @@ class LoginGuard:
                 _check_subset([position], self._streamed)
             case messages.Batch(positions, copies) if self._streamed:
                 _check_subset([*positions, *copies], self._streamed)
-            case messages.EndOfStream() if self._streamed:
+            case messages.EndOfStream(shortfall) if self._streamed:
+                self._check_shortfall(shortfall)
                 self._streamed = frozenset()
             case messages.Start() | messages.Join() if self._expected_setup[:1] == [type(message)]:
                 self._check_setup(message)
@@ -109,6 +111,7 @@ class LoginGuard:
     def _check_plan(self, plan: messages.Prepare) -> None:
         request = self._request
         _check_failure_count(len(plan.skipped), self._max_failures)
+        self._check_shortfall(plan.shortfall)
         _check_subset([*plan.kept, *plan.needed], self._files)
         _check_subset(plan.kept, request.inventory.digests.keys())
         _check_subset(plan.streamed, set() if request.inventory.is_preview else set(plan.needed))
@@ -121,6 +124,14 @@ class LoginGuard:
             raise ProtocolError("invalid message: this machine takes only a stream")
         if self._unoffered:
             self._expected_setup = [messages.Start, messages.Join]
+
+    def _check_shortfall(self, shortfall: messages.Shortfall) -> None:
+        paths = (*shortfall.changed, *shortfall.unreadable)
+        _check_failure_count(len(paths), self._max_failures)
+        # A host keeps each parent of such a path, which takes the square of its depth.
+        if sum(len(path) * path.count(b"/") for path in paths) > MAX_PARENT_BYTES:
+            raise ProtocolError("invalid message: its failed paths are nested too deeply")
+        _check_subset(shortfall.growing, self._files)
 
     def _check_setup(self, message: messages.Start | messages.Join) -> None:
         del self._expected_setup[0]
@@ -135,6 +146,7 @@ class LoginGuard:
         if not positions or not re.fullmatch(_PART_NAME_PATTERN, offer.name):
             raise ProtocolError("invalid message: it offers no part")
         self._unoffered.difference_update(positions)
+        self._check_shortfall(offer.shortfall)
 
 
 def _check_subset(positions: Collection[int], allowed: Set[int]) -> None:

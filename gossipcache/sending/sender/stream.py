@@ -52,13 +52,16 @@ class StreamSender:
         self,
         source: Source,
         link: HostLink,
-        positions: Sequence[int],
+        host_index: int,
+        plan: messages.Prepare,
         kept: Mapping[bytes, int],
         options: messages.FeedOptions,
     ) -> None:
         self._source = source
         self._link = link
-        self._positions = positions
+        self._host_index = host_index
+        self._plan = plan
+        self._unsent: list[int] = []
         self._present = dict(kept)
         self._upload_rate = options.upload_rate
         self._compressor = AdaptiveCompressor() if options.compression else None
@@ -69,12 +72,13 @@ class StreamSender:
             MAX_PROBES_AHEAD + 1
         )
 
-    async def run(self, *, is_resumable: bool) -> None:
+    async def run(self) -> None:
         """Send the files. Another task must pass the host's messages to the `on_` methods."""
-        if is_resumable:
+        if self._plan.is_resumable:
             await self._has_reusable.wait()
         await trio.to_thread.run_sync(self._send_chunks)
-        await self._link.send(messages.EndOfStream())
+        shortfall = await trio.to_thread.run_sync(self._source.record_shortfall, self._unsent)
+        await self._link.send(messages.EndOfStream(shortfall))
 
     def on_reusable(self, reusable: messages.Reusable) -> None:
         self._reusable = reusable
@@ -120,10 +124,11 @@ class StreamSender:
     def _read_chunks(self) -> Iterator[_Chunk]:
         # Large files go first, so that the disk writes them while the host creates the others.
         source = self._source
-        large = [at for at in self._positions if source.get_size(at) >= BLOCK_BYTES]
+        large = [at for at in self._plan.streamed if source.get_size(at) >= BLOCK_BYTES]
         present_sizes = set(map(source.get_size, self._present.values())) if large else set()
         for position in large:
             size = source.get_size(position)
+            source.open_files.hold(self._host_index, [source.get_version(position)], force=True)
             # Only a file that may be a copy is worth reading twice.
             digest = source.find_digest(position) if size in present_sizes else None
             present_sizes.add(size)
@@ -131,20 +136,31 @@ class StreamSender:
                 yield self._build_batch({}, [], {position: digest})
             else:
                 yield from self._read_blocks(position, size)
-        yield from map(self._read_batch, self._group_small_files())
+            self._release([position])
+        for group in self._group_small_files():
+            yield self._read_batch(group)
+            self._release(group)
+
+    def _release(self, positions: Sequence[int]) -> None:
+        # A host that loses a part logs in again, and then needs its stream once more.
+        if len(self._plan.streamed) == len(self._plan.needed):
+            versions = map(self._source.get_version, positions)
+            self._source.open_files.release(self._host_index, versions)
 
     def _read_blocks(self, position: int, size: int) -> Iterator[_Chunk]:
-        hasher = blake3()
+        hasher, version = blake3(), self._source.get_version(position)
         for offset in range(0, size, BLOCK_BYTES):
-            data = self._source.read(position, offset, min(BLOCK_BYTES, size - offset))
+            data = version.read(offset, min(BLOCK_BYTES, size - offset))
             if data is None:
-                self._source.record_failure(position)
+                self._unsent.append(position)
                 return
             hasher.update(data)
             digest = b""
             if offset + len(data) == size:
                 digest = hasher.digest()
-                self._source.add_digest(position, digest)
+                if not self._source.confirm_digest(position, digest):
+                    self._unsent.append(position)
+                    return
                 self._present[digest] = position
             if _ZEROS.startswith(data):
                 yield _Chunk(Block(position, offset, digest, "zeros"))
@@ -158,7 +174,7 @@ class StreamSender:
         """End each group where its paths say so. An edit between two runs then costs one batch."""
         group: list[int] = []
         size_bytes = 0
-        for position in self._positions:
+        for position in self._plan.streamed:
             entry = self._source.get_entry(position)
             if entry.size >= BLOCK_BYTES:
                 continue
@@ -177,12 +193,14 @@ class StreamSender:
         copies: dict[int, bytes] = {}
         contents = []
         for position in group:
-            content = source.read(position, 0, source.get_size(position))
+            content = source.get_version(position).read(0, source.get_size(position))
             if content is None:
-                self._source.record_failure(position)
+                self._unsent.append(position)
                 continue
             digest = blake3(content).digest()
-            source.add_digest(position, digest)
+            if not source.confirm_digest(position, digest):
+                self._unsent.append(position)
+                continue
             if digest in self._present and len(content) >= MIN_COPIED_BYTES:
                 copies[position] = digest
             else:

@@ -102,7 +102,7 @@ def test_remove_first_mixes_no_versions_and_is_completed_by_a_rerun(
 
 
 @pytest.mark.parametrize("has_saved_digests", [False, True])
-def test_remove_first_spares_the_old_file_when_its_source_vanishes(
+def test_remove_first_spares_the_old_file_when_its_source_changes(
     hosts: FakeHosts, versions: tuple[Path, Path], route: str, has_saved_digests: bool
 ) -> None:
     old, new = versions
@@ -111,9 +111,9 @@ def test_remove_first_spares_the_old_file_when_its_source_vanishes(
             send(new, "a:data", rsh=hosts.rsh)
     spared = (old / "00").read_bytes()
     last_state_before_removal = "receiving" if route == "swarm" else "comparing"
-    vanish = once_in_state(last_state_before_removal, (new / "00").unlink)
+    truncate = once_in_state(last_state_before_removal, lambda: os.truncate(new / "00", 1))
     with pytest.raises(PartialFailure) as caught:
-        send(new, "a:data", rsh=hosts.rsh, remove_first=True, progress=vanish)
+        send(new, "a:data", rsh=hosts.rsh, remove_first=True, progress=truncate)
     assert [status.removed_first for status in caught.value.statuses] == [1]
     assert (old / "00").read_bytes() == spared
     assert (old / "01").read_bytes() == (new / "01").read_bytes()

@@ -65,7 +65,7 @@ def test_send_leaves_only_the_output_and_reads_nothing_twice(
         assert os.listdir(host / "data") == ["model"]
         assert (host / "data/model/weights").stat().st_nlink == 1
     assert (model / "weights").stat().st_ctime_ns == before.st_ctime_ns
-    monkeypatch.delattr("gossipcache.sending.external_file.read_with_stat")
+    monkeypatch.delattr("gossipcache.sending.file_version.FileVersion.read")
     assert list(map(count_changes, send_to_both(hosts, model))) == [(0, 0, 0)] * 2
 
 

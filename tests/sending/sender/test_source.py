@@ -3,20 +3,19 @@
 from __future__ import annotations
 
 import os
+from contextlib import closing
 from pathlib import Path
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import create_autospec
 
 import pytest
 import trio
 
 from gossipcache import send
-from gossipcache.errors import Conflict, PartialFailure, SourceChanged, make_source_changed_error
-from gossipcache.files.scan import ScannedTree, scan_tree
-from gossipcache.model.path_filter import ALL_PATHS
-from gossipcache.sending import external_file
-from gossipcache.sending.sender import source
-from gossipcache.ssh.messages import Inventory
+from gossipcache.errors import Conflict, PartialFailure, SourceChanged
+from gossipcache.sending import file_version
+from gossipcache.sending.file_version import FileVersion
+from gossipcache.ssh.messages import Feed, Inventory
 from gossipcache.system.disk import read_with_stat
 from tests.fakes.hosts import (
     MIB,
@@ -25,6 +24,7 @@ from tests.fakes.hosts import (
     create_files,
     describe,
     once_in_state,
+    scan_source,
     send_to_both,
 )
 
@@ -42,21 +42,17 @@ from tests.fakes.hosts import (
     indirect=["route"],
 )
 @pytest.mark.usefixtures("route")
-@pytest.mark.parametrize("vanishes", [False, True])
 def test_file_that_changes_fails_alone_and_keeps_its_old_copy(
-    hosts: FakeHosts, model: Path, state: str, vanishes: bool
+    hosts: FakeHosts, model: Path, state: str
 ) -> None:
     output = hosts.a / "data/model"
     output.mkdir(parents=True)
     (output / "weights").write_text("old")
     (output / "extra").touch()
-    expected = describe(model) | {Path("weights"): describe(output)[Path("weights")]}
+    expected = describe(model) | describe(output)
 
     def change() -> None:
-        if vanishes:
-            (model / "weights").unlink()
-        else:
-            os.truncate(model / "weights", MIB)
+        os.truncate(model / "weights", MIB)
 
     with pytest.raises(PartialFailure, match="model/weights"):
         send(model, "a:data", rsh=hosts.rsh, delete=True, progress=once_in_state(state, change))
@@ -79,21 +75,6 @@ def test_file_that_changes_inside_a_pack_fails_alone(
 
     assert describe(hosts.a / "data/dataset") == expected
     assert describe(hosts.b / "data/dataset") == expected
-
-
-def test_source_scans_again_when_entry_vanishes(
-    hosts: FakeHosts, model: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    errors = [make_source_changed_error("checkpoint.tmp")]
-
-    def scan(*args: Any, **options: Any) -> ScannedTree:
-        if errors:
-            raise errors.pop()
-        return scan_tree(*args, **options)
-
-    monkeypatch.setattr(source, "scan_tree", scan)
-    found = source.Source([str(model)], ALL_PATHS, follow_links=False, times=False, checksum=False)
-    assert len(found.listing.entries) == 5
 
 
 @pytest.mark.slow
@@ -161,15 +142,15 @@ def test_sender_reads_unchanged_file_only_with_checksum(
     hosts: FakeHosts, model: Path, checksum: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     send(model, "a:data", rsh=hosts.rsh)
-    read = Mock(wraps=read_with_stat)
-    monkeypatch.setattr(external_file, "read_with_stat", read)
+    read = create_autospec(FileVersion.read, side_effect=FileVersion.read)
+    monkeypatch.setattr(FileVersion, "read", read)
     send(model, "a:data", rsh=hosts.rsh, checksum=checksum)
     assert len({call.args[0] for call in read.call_args_list}) == (3 if checksum else 0)
 
 
 def test_source_sends_file_for_which_host_has_no_digest(hosts: FakeHosts, model: Path) -> None:
-    found = source.Source([str(model)], ALL_PATHS, follow_links=False, times=False, checksum=False)
-    kept, differing = found.compare(Inventory({}), set())
+    with closing(scan_source(model)) as found:
+        kept, differing = found.compare(Feed(0, 0, b"", Inventory({}), is_pull=False), set())
     assert (kept, len(differing)) == ([], 3)
 
 
@@ -201,12 +182,12 @@ async def test_source_has_no_digest_for_file_that_is_edited_while_it_is_hashed(
     path = tmp_path / "file"
     path.write_bytes(b"old")
     os.utime(path, (1, 1))  # The edit may come within the same tick of the clock.
-    found = source.Source([str(path)], ALL_PATHS, follow_links=False, times=False, checksum=True)
+    found = scan_source(path)
 
     def edit_and_read(*args: Any) -> object:
         path.write_bytes(b"new")
         return read_with_stat(*args)
 
-    monkeypatch.setattr(external_file, "read_with_stat", edit_and_read)
+    monkeypatch.setattr(file_version, "read_with_stat", edit_and_read)
     with pytest.raises(SourceChanged):
         await trio.to_thread.run_sync(found.hash_files, [0])

@@ -1,0 +1,198 @@
+"""Tests for a source in which a job appends to logs, and rotates and rewrites checkpoints."""
+
+from __future__ import annotations
+
+import os
+import shutil
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from gossipcache import send
+from gossipcache.cli.app import main
+from gossipcache.errors import PartialFailure
+from gossipcache.model.results import HostStatus
+from gossipcache.sending.digest_cache import locate_digest_cache
+from gossipcache.sending.file_version import FileVersion
+from gossipcache.sending.sender import open_files
+from gossipcache.system.disk import OsDisk
+from tests.fakes.hosts import MIB, FakeHosts, create_files, describe, once_in_state
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture
+def run(hosts: FakeHosts) -> Path:
+    """Return a run on host `b`, whose link `last` leads to the two shards of `step-2`."""
+    run = create_files(hosts.b / "run/step-2", 2, 6 * MIB).parent
+    (run / "last").symlink_to("step-2")
+    return run
+
+
+@pytest.fixture
+def mirror(hosts: FakeHosts) -> Path:
+    """Return its mirror on host `a`, which is at `step-1`."""
+    mirror = create_files(hosts.a / "run/step-1", 2, 100).parent
+    (mirror / "last").symlink_to("step-1")
+    return mirror
+
+
+def append(path: Path, data: bytes = b"more") -> None:
+    with path.open("ab") as file:
+        file.write(data)
+
+
+def once_receiving(action: Callable[[], object]) -> Callable[[HostStatus], None]:
+    """Return a progress callback that runs `action` once the first bytes have arrived."""
+    run_once = once_in_state("receiving", action)
+    return lambda status: run_once(status) if status.done_bytes else None
+
+
+def mirror_in_part(hosts: FakeHosts, **options: Any) -> tuple[HostStatus, dict[Any, str]]:
+    """Mirror the run, and return the host's status and the error code of each file."""
+    with pytest.raises(PartialFailure) as caught:
+        send(hosts.b / "run", "a:", rsh=hosts.rsh, delete=True, **options)
+    (status,) = caught.value.statuses
+    assert status.error is None
+    return status, {path: error.code for path, error in caught.value.failures.items()}
+
+
+def list_open_names(directory: Path) -> set[str]:
+    paths = []
+    for link in Path("/proc/self/fd").iterdir():
+        with suppress(FileNotFoundError):
+            paths.append(link.readlink())
+    return {path.name for path in paths if path.parent == directory}
+
+
+@pytest.mark.parametrize("kind", ["push", "pull", "copy between hosts"])
+def test_checkpoint_survives_its_rotation(
+    hosts: FakeHosts, run: Path, mirror: Path, kind: str
+) -> None:
+    expected = describe(run)
+
+    def rotate() -> None:
+        os.link(run / "step-2/00", run / "best")
+        shutil.rmtree(run / "step-2")
+        create_files(run / "step-2", 2, 100)
+
+    source = str(run) if kind == "push" else "b:run"
+    target = str(hosts.a) if kind == "pull" else "a:"
+    send(source, target, rsh=hosts.rsh, delete=True, progress=once_in_state("receiving", rotate))
+    assert describe(mirror) == expected
+
+
+def test_most_recent_files_are_open_until_they_are_sent(
+    hosts: FakeHosts, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(open_files, "MAX_OPEN_FILES", 2)
+    shards = create_files(tmp_path / "shards", 4, 2 * MIB)
+    for name, mtime in {"00": 1, "01": 4, "02": 2, "03": 3}.items():
+        os.utime(shards / name, (mtime, mtime))
+    held: dict[str, set[str]] = {}
+
+    def record(status: HostStatus) -> None:
+        held.setdefault(status.state, list_open_names(shards))
+
+    send(shards, "a:", rsh=hosts.rsh, progress=record)
+    assert (held["receiving"], held["done"]) == ({"01", "03"}, set())
+
+
+@pytest.mark.usefixtures("route")
+def test_log_is_extended_by_its_end_and_lets_the_mirror_be_pruned(
+    hosts: FakeHosts, run: Path, mirror: Path
+) -> None:
+    shutil.copytree(run / "step-2", mirror / "step-2")
+    (mirror / "log").write_bytes(os.urandom(20 * MIB + 5))
+    (run / "log").write_bytes((mirror / "log").read_bytes() + b"a line")
+    expected = describe(run)
+    progress = once_in_state("comparing", lambda: append(run / "log"))
+
+    status, codes = mirror_in_part(hosts, progress=progress)
+
+    assert describe(mirror) == expected
+    assert (status.growing, status.skipped, codes) == (1, 0, {"run/log": "source_growing"})
+    assert status.network_bytes < MIB
+    assert b"run/log" not in locate_digest_cache("source", run).load().files
+
+
+@pytest.mark.usefixtures("route")
+@pytest.mark.parametrize("change", [append, Path.unlink])
+def test_incomplete_checkpoint_replaces_neither_the_old_one_nor_its_link(
+    hosts: FakeHosts, run: Path, mirror: Path, change: Callable[[Path], None]
+) -> None:
+    (run / "best").symlink_to("last/00")
+    before = describe(mirror)
+    progress = once_in_state("comparing", lambda: change(run / "step-2/01"))
+
+    status, codes = mirror_in_part(hosts, progress=progress)
+
+    assert before.items() <= describe(mirror).items()
+    assert (status.deleted, status.undeleted) == (0, 2)
+    assert codes.keys() == {"run/step-2/01", "run/last", "run/best"}
+
+
+@pytest.mark.usefixtures("route")
+def test_start_of_a_rewritten_file_does_not_replace_a_whole_one(
+    hosts: FakeHosts, run: Path, mirror: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The writer pauses, and goes on only after the sender has found that it has the file open."""
+    monkeypatch.setattr("gossipcache.sending.sender.source.MAX_WRITER_PAUSE_S", 600)
+    (mirror / "last.pt").write_text("whole")
+    may_have_writer = FileVersion.may_have_writer
+
+    def ask_and_resume(version: FileVersion) -> bool:
+        answer = may_have_writer(version)
+        if answer:
+            file.write(b"more")
+        return answer
+
+    monkeypatch.setattr(FileVersion, "may_have_writer", ask_and_resume)
+    with (run / "last.pt").open("wb", buffering=0) as file:
+        file.write(b"the start")
+        status, codes = mirror_in_part(hosts)
+
+    assert (mirror / "last.pt").read_text() == "whole"
+    assert (status.skipped, status.growing, status.deleted) == (1, 0, 0)
+    assert codes == {"run/last.pt": "source_changed"}
+
+
+@pytest.mark.usefixtures("route")
+@pytest.mark.parametrize("disguise", ["growth", "rename"])
+def test_rewrite_fails_alone_although_its_stamp_looks_harmless(
+    hosts: FakeHosts, mirror: Path, disguise: str
+) -> None:
+    path = create_files(hosts.b / "run", 1, 24 * MIB) / "00"
+
+    def rewrite() -> None:
+        before = path.stat()
+        with path.open("r+b") as file:
+            if disguise == "growth":
+                file.truncate(25 * MIB)
+            file.write(os.urandom(24 * MIB))
+        os.utime(path, ns=(before.st_atime_ns, before.st_mtime_ns))
+
+    _, codes = mirror_in_part(hosts, progress=once_receiving(rewrite), bwlimit=6 * MIB)
+    assert codes == {"run/00": "source_changed"}
+    assert sorted(os.listdir(mirror)) == ["last", "step-1"]
+
+
+def test_paths_that_vanish_in_the_scan_or_dangle_are_reported(
+    hosts: FakeHosts, run: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    (run / "dangling").symlink_to("nowhere")
+    list_dir = OsDisk.list_dir
+
+    def list_with_temporary_file(disk: OsDisk, path: Path) -> list[str]:
+        return list_dir(disk, path) + (["gone.tmp"] if path == run else [])
+
+    monkeypatch.setattr(OsDisk, "list_dir", list_with_temporary_file)
+    _, codes = mirror_in_part(hosts, follow_links=True)
+    assert codes.keys() == {"run/gone.tmp", "run/dangling"}
+    assert describe(hosts.a / "run/last") == describe(run / "step-2")
+
+    assert main(["send", str(run), "-L", "--to", "a:", "--rsh", hosts.rsh]) == 7
+    assert "2 skipped" in capsys.readouterr().out
