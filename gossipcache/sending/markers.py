@@ -59,7 +59,7 @@ class MarkerSearch:
         source = Path(os.path.realpath(path))
         if self._markers[name] in self._list_markers(source):
             return True
-        if self._directory_marker in self._list_markers(path.parent):
+        if path.name == name and self._directory_marker in self._list_markers(path.parent):
             return True
         if source.name == name and self._directory_marker in self._list_markers(source.parent):
             return True  # `path` is a symlink to the output.

@@ -110,6 +110,17 @@ def parse_remote_path(text: str) -> Destination | None:
     return None if match is None else Destination(match["host"], match["directory"])
 
 
+def format_destination(destination: Destination) -> str:
+    """Return the target that `parse_destinations` reads as an absolute `destination`."""
+    host, directory = destination
+    if host == THIS_MACHINE:
+        return directory
+    if host.startswith(_URI_PREFIX):
+        return host + directory
+    bracketed = re.sub(r"[^@]*:[^@]*$", r"[\g<0>]", host)  # An IPv6 address.
+    return f"{bracketed}:{directory}"
+
+
 def split_port(host: str) -> tuple[str, int | None]:
     """Return the `[USER@]HOST` that ssh takes, and the port if `host` is a URI that has one."""
     uri = re.fullmatch(_URI_PATTERN, host)

@@ -206,6 +206,7 @@ class Login:
         self._host.update(
             state="done",
             done_bytes=self._host.status.total_bytes,
+            path=os.fsdecode(done.path),
             added=done.added,
             updated=done.updated,
             deleted=done.deleted,

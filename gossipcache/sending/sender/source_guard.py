@@ -23,7 +23,6 @@ from collections import Counter
 from collections.abc import Collection, Set
 
 from gossipcache.errors import ProtocolError
-from gossipcache.model.path_filter import PathFilter
 from gossipcache.protocol.layout import MAX_LISTING_BYTES
 from gossipcache.protocol.listing import (
     DirectoryEntry,
@@ -33,6 +32,7 @@ from gossipcache.protocol.listing import (
     TreeEntry,
     decode_listing,
 )
+from gossipcache.sending.wildcards import is_match
 from gossipcache.ssh import messages
 from gossipcache.system.filesystem import decode_path, list_top_names
 
@@ -172,13 +172,18 @@ def _decompress(data: bytes) -> bytes:
 
 
 def _check_listing(listing: Listing, request: messages.Scan) -> None:
-    names = map(os.path.basename, request.paths)
-    listed_names = list_top_names(entry.path for entry in listing.entries)
-    # The root of the listing is DIR itself, whose mode must stay.
-    if not set(listed_names).issubset(names) or b"" in listing.private_directories:
-        raise ProtocolError("invalid listing: it is not of the requested paths")
+    patterns = [os.fsdecode(os.path.basename(path)) for path in request.paths]
+    for name in list_top_names(entry.path for entry in listing.entries):
+        if request.as_name is None:
+            is_requested = any(is_match(decode_path(name), pattern) for pattern in patterns)
+        else:
+            is_requested = name == request.as_name
+        if not is_requested:
+            raise ProtocolError("invalid listing: it is not of the requested paths")
+    if b"" in listing.private_directories:  # The root of the listing is DIR itself.
+        raise ProtocolError("invalid listing: it changes the mode of the destination")
     for entry in listing.entries:
-        if not _is_requested(entry, request.path_filter):
+        if not _is_requested(entry, request):
             raise ProtocolError(f"invalid listing: {decode_path(entry.path)} was not requested")
         if not _follows_options(entry, request):
             raise ProtocolError(f"invalid listing: {decode_path(entry.path)} ignores an option")
@@ -190,12 +195,14 @@ def _follows_options(entry: TreeEntry, request: messages.Scan) -> bool:
     return not (request.follow_links and isinstance(entry, SymlinkEntry))
 
 
-def _is_requested(entry: TreeEntry, path_filter: PathFilter) -> bool:
-    _, _, inner_path = entry.path.partition(b"/")
-    is_directory = isinstance(entry, DirectoryEntry)
+def _is_requested(entry: TreeEntry, request: messages.Scan) -> bool:
+    name, _, inner_path = entry.path.partition(b"/")
+    path_filter, is_directory = request.path_filter, isinstance(entry, DirectoryEntry)
     if not inner_path:
-        # A source follows the symlink that the user names, and refuses to filter a file.
-        return is_directory or not (path_filter.has_patterns or isinstance(entry, SymlinkEntry))
+        if not isinstance(entry, FileEntry):
+            return is_directory  # A source follows the symlink that the user names.
+        # The patterns apply to the name that a file has at the source.
+        inner_path = os.path.basename(request.paths[0]) if request.as_name else name
     if not path_filter.has_patterns:
         return True
     if is_directory:  # One that cannot be read is listed, because it may hold selected files.

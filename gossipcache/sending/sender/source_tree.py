@@ -22,6 +22,7 @@ from gossipcache.files.source_files import resolve_and_stat
 from gossipcache.model.units import MAX_NAMES_IN_MESSAGE, format_truncated_list
 from gossipcache.protocol.listing import DirectoryEntry
 from gossipcache.sending.markers import MarkerSearch
+from gossipcache.sending.wildcards import expand_wildcard
 from gossipcache.ssh.messages import Inventory, Scan
 from gossipcache.system.disk import OsDisk
 from gossipcache.system.filesystem import FileStat
@@ -46,9 +47,12 @@ class SourceTree:
         """For each name, the directories elsewhere from which `follow_links` takes files."""
         self._has_match = False
         for path in paths:
-            self._add_path(path)
+            # On the user's machine, the shell has expanded the wildcards.
+            matches = expand_wildcard(path) if request.options.is_relayed else [path]
+            for match in matches:
+                self._add_path(match, is_named=match == path)
         has_gaps = self.scanned.unreadable or self.scanned.vanished
-        if request.path_filter.has_patterns and not (self._has_match or has_gaps):
+        if not (self._has_match or has_gaps):
             raise make_no_match_error(format_truncated_list(paths, MAX_NAMES_IN_MESSAGE))
 
     def list_warnings(self) -> list[str]:
@@ -61,31 +65,46 @@ class SourceTree:
             )
         return [*warnings, *self.scanned.iter_warnings()]
 
-    def _add_path(self, path: str) -> None:
-        name = os.path.basename(os.path.abspath(path))
-        root = os.fsencode(name)
+    def _add_path(self, path: str, *, is_named: bool) -> None:
+        own_name = os.path.basename(os.path.abspath(path))
+        root = self._request.as_name or os.fsencode(own_name)
+        name, absolute = os.fsdecode(root), Path(os.path.abspath(path))
+        if not is_named and self._paths.get(name) == absolute:
+            return  # Another wildcard has matched it too.
         try:
             location, stat = resolve_and_stat(self._disk, Path(path).absolute())
         except PermissionError as error:
             self.scanned.unreadable[root] = error
             return
-        if stat is None or not path:
-            hint = "check the path, and separate several hosts with commas"
-            if "*" in path:  # rsync expands a wildcard on a host.
-                hint = "name the directory, and select its files with `include`"
-            raise UsageError(f"cannot send {path}: it does not exist", hint)
-        if not name or stat.kind == "other":
-            raise UsageError(f"cannot send {path}: it is not a file or a named directory")
+        if is_named:
+            _check_named_path(path, stat)
+        is_directory = stat is not None and stat.kind == "directory"
+        # Within a directory, the patterns apply to its contents.
+        if not (
+            is_directory or self._request.path_filter.is_selected(own_name, is_directory=False)
+        ):
+            return
+        if stat is None:
+            self._add_missing(root, path)
+            return
+        if stat.kind == "other":
+            self.scanned.skipped.append(path)
+            return
         if name in self._paths:
             raise UsageError(f"cannot send two paths named {name}", "send them separately")
-        self._request.path_filter.check_applicable(path, is_directory=stat.kind == "directory")
-        self._paths[name] = Path(os.path.abspath(path))
-        if stat.kind == "directory":
+        self._paths[name] = absolute
+        if is_directory:
             self._add_directory(root, location, stat)
             return
         entry = build_draft_entry(root, stat, times=self._request.times)
         self.scanned.entries[root] = ScannedEntry(entry, location, stat)
         self._has_match = True
+
+    def _add_missing(self, root: bytes, path: str) -> None:
+        if os.path.islink(path):
+            self.scanned.unreadable[root] = _make_dangling_error()
+        else:
+            self.scanned.vanished.append(root)
 
     def _add_directory(self, root: bytes, location: PurePath, stat: FileStat) -> None:
         def qualify(inner_path: bytes) -> bytes:
@@ -119,9 +138,9 @@ class SourceTree:
             # A link that is younger than the scan may lead to something that the scan has missed.
             if found.file_stat.kind == "link" and found.file_stat.ctime_ns in scan_times_ns:
                 scanned.vanished.append(entry.path)
-        if tree.entries:
+        if tree.entries or not request.path_filter.has_patterns:
             self._has_match = True
-        else:
+        if not tree.entries:
             scanned.entries[root] = ScannedEntry(DirectoryEntry(root), location, stat)
 
     def find_own_outputs(self, inventory: Inventory, directory: str) -> set[bytes]:
@@ -138,6 +157,16 @@ class SourceTree:
             for target in self._link_targets.get(name, ()):
                 search.check_outside_outputs(target)
         return own_names
+
+
+def _check_named_path(path: str, stat: FileStat | None) -> None:
+    if stat is None or not path:
+        raise UsageError(
+            f"cannot send {path}: it does not exist",
+            "check the path, and separate several hosts with commas",
+        )
+    if stat.kind == "other" or not os.path.basename(os.path.abspath(path)):
+        raise UsageError(f"cannot send {path}: it is not a file or a named directory")
 
 
 def _make_dangling_error() -> OSError:

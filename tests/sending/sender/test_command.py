@@ -465,3 +465,39 @@ def test_send_works_when_homes_are_unavailable(
     monkeypatch.setenv("GOSSIPCACHE_HOME", str(tmp_path / "home"))  # The hosts inherit it.
     send_to_both(hosts, model)
     assert describe(hosts.a / "data/model") == describe(model)
+
+
+@pytest.mark.slow
+def test_trailing_slash_gets_the_real_path_and_a_command_that_works(
+    hosts: FakeHosts, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    new, prod = create_files(hosts.a / "step-500", 1, 10), create_files(hosts.a / "prod", 1, 10)
+    assert main(["send", f"{new}/", "--to", "a:prod/", "--rsh", hosts.rsh]) == 0
+    printed = capsys.readouterr()
+    assert str(prod / "step-500") in printed.out
+
+    _, _, arguments = printed.err.rpartition(": gossipcache ")
+    assert main([*shlex.split(arguments), "--delete"]) == 0
+    assert describe(prod) == describe(new)
+
+
+@pytest.mark.slow
+def test_as_name_does_not_let_the_output_overlap_the_source(hosts: FakeHosts, model: Path) -> None:
+    with pytest.raises(Conflict):
+        send(model / "sub", f"a:{model.parent}", as_name="model", delete=True, rsh=hosts.rsh)
+
+
+@pytest.mark.parametrize(
+    "arguments", ["b:x --as ..", "b:x --as y/z", "b:x --as=", "b:x b:y --as z", "b:x* --as z"]
+)
+def test_command_rejects_unusable_as_name(arguments: str) -> None:
+    assert main(["send", *arguments.split(), "--to", "a:", "-e", "false"]) == UsageError.exit_code
+
+
+@pytest.mark.slow
+def test_patterns_apply_to_named_files_and_directories(hosts: FakeHosts, model: Path) -> None:
+    paths = [model / name for name in ("empty", "run", "sub", "weights")]
+    send(paths, "a:data", rsh=hosts.rsh, include=["run", "config"])
+    assert set(map(str, describe(hosts.a / "data"))) == {"empty", "run", "sub", "sub/config"}
+    with pytest.raises(UsageError):
+        send(paths, "a:data", rsh=hosts.rsh, include="nothing")

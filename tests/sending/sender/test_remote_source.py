@@ -52,12 +52,13 @@ def test_pull_keeps_times_and_follows_links_on_request(
     assert not (tmp_path / "model/link").is_symlink()
 
 
-def test_hint_for_wildcard_works(hosts: FakeHosts, source: Path, tmp_path: Path) -> None:
-    with pytest.raises(UsageError) as caught:
-        send("b:model/w*", str(tmp_path), rsh=hosts.rsh)
-    assert "`include`" in caught.value.hint
-    send("b:model", str(tmp_path), rsh=hosts.rsh, include="w*")
-    assert os.listdir(tmp_path / "model") == ["weights"]
+def test_wildcard_is_expanded_at_the_source(hosts: FakeHosts, source: Path) -> None:
+    for name in (".hidden", "$(touch pwned)", "run[1]", "run1"):
+        (source / name).touch()
+    send(["b:model/*n*", "b:model/ru?"], "a:all", rsh=hosts.rsh, exclude="link")
+    assert set(os.listdir(hosts.a / "all")) == {"$(touch pwned)", "run", "run1", "run[1]"}
+    send("b:model/run[1]", "a:literal", rsh=hosts.rsh)
+    assert os.listdir(hosts.a / "literal") == ["run[1]"]
 
 
 def test_pull_honours_bwlimit_and_resumes(hosts: FakeHosts, source: Path, tmp_path: Path) -> None:
@@ -105,6 +106,7 @@ def test_source_sends_one_copy_to_several_hosts(hosts: FakeHosts, source: Path) 
     [
         (["b:model"], []),
         (["b:missing"], None),
+        (["b:missing*"], None),
         (["b:"], None),
         (["b:~"], None),
         (["b:model/.."], None),

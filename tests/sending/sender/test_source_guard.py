@@ -34,7 +34,6 @@ REFUSED = [
     "close the directory",
     "write an excluded file",
     "write below an excluded directory",
-    "replace all with a file",
     "learn a digest outside",
     "set a time",
     "skip countless paths",
@@ -61,7 +60,7 @@ def home(tmp_path: Path) -> Path:
 def pull(hosts: FakeHosts, attack: str, to: Path | str, **options: Any) -> None:
     command = shlex.join([sys.executable, hostile_source.__file__, attack])
     (hosts.b / "profile").write_text(f"exec {command}")
-    send("b:ckpt", str(to), rsh=hosts.rsh, **options)
+    send(options.pop("path", "b:ckpt"), str(to), rsh=hosts.rsh, **options)
 
 
 def read_loot(hosts: FakeHosts) -> str:
@@ -85,6 +84,25 @@ def test_source_cannot_drop_option(hosts: FakeHosts, home: Path, attack: str, op
     with pytest.raises(ProtocolError):
         pull(hosts, attack, home, **{option: True})
     assert not (home / "ckpt/new").exists()
+
+
+@pytest.mark.parametrize(
+    ("attack", "options", "error"),
+    [
+        ("send another name", {"path": "b:*"}, ProtocolError),
+        ("behave", {"path": "b:*.out"}, ProtocolError),
+        ("behave", {"as_name": "prod"}, ProtocolError),
+        ("replace all with a file", {"exclude": "ckpt"}, ProtocolError),
+        ("replace all with a file", {"exclude": "mine"}, Conflict),
+    ],
+)
+def test_source_writes_only_the_requested_names(
+    hosts: FakeHosts, home: Path, attack: str, options: dict[str, Any], error: type[Exception]
+) -> None:
+    before = describe(home)
+    with pytest.raises(error):
+        pull(hosts, attack, home, delete=True, **options)
+    assert describe(home) == before
 
 
 def test_source_cannot_report_countless_paths(hosts: FakeHosts, home: Path) -> None:

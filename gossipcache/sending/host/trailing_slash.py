@@ -1,0 +1,41 @@
+"""Warn a user who expects `send SOURCE/ --to DIR` to fill DIR itself, as rsync does."""
+
+from __future__ import annotations
+
+import os
+import shlex
+from contextlib import suppress
+from pathlib import Path
+
+from gossipcache.protocol.listing import Listing
+from gossipcache.sending.host.output import Output
+from gossipcache.ssh.channel import SenderChannel
+from gossipcache.ssh.destinations import Destination, format_destination
+from gossipcache.ssh.messages import Compare
+
+
+def warn_about_trailing_slash(channel: SenderChannel, request: Compare, output: Output) -> None:
+    """Give the command that updates DIR, if DIR has files with the names of the source's."""
+    if request.slash_command is None or len(output.names) > 1:
+        return
+    directory = Path(os.path.realpath(output.directory))
+    if not directory.name or not _has_namesake(bytes(directory), output.listing):
+        return
+    target = format_destination(Destination(request.host, str(directory.parent)))
+    options = shlex.join(["--to", target, "--as", directory.name])
+    channel.warn(
+        f"the output is {directory / output.names[0]}, because a trailing slash has no effect",
+        f"to update {directory} itself, add your other options to:"
+        f" {os.fsdecode(request.slash_command)} {options}",
+    )
+
+
+def _has_namesake(directory: bytes, listing: Listing) -> bool:
+    with suppress(OSError):
+        present = set(os.listdir(directory))
+        for entry in listing.files():
+            _, _, inner_path = entry.path.partition(b"/")
+            may_exist = inner_path.partition(b"/")[0] in present  # This saves most lookups.
+            if may_exist and os.path.isfile(os.path.join(directory, inner_path)):
+                return True
+    return False
