@@ -15,12 +15,14 @@ from __future__ import annotations
 
 import errno
 import fcntl
+import os
 import signal
 import threading
 import time
 from collections.abc import Callable
 from contextlib import closing, suppress
-from pathlib import PurePath
+from functools import cache
+from pathlib import Path, PurePath
 
 from blake3 import blake3
 
@@ -153,13 +155,15 @@ class FileVersion:
             start, end = file.find_data(start, end)
         return start, end
 
-    def may_have_writer(self) -> bool:
-        """Return whether the kernel refuses a read lease, as for a file that is open for writing.
+    def has_writer(self) -> bool:
+        """Return whether the file is open for writing, in which case it gets no read lease.
 
-        NFS may also refuse without that reason. For the file of another user, we cannot ask.
+        We cannot tell on a network file system, or for the file of another user.
         """
         try:
             with closing(self._open()) as file:
+                if file.stat().device in _list_network_devices():
+                    return False
                 # A writer that came just now would send us SIGIO, which kills. SIGURG does not.
                 fcntl.fcntl(file.fileno(), fcntl.F_SETSIG, signal.SIGURG)
                 fcntl.fcntl(file.fileno(), fcntl.F_SETLEASE, fcntl.F_RDLCK)
@@ -167,6 +171,18 @@ class FileVersion:
         except OSError as error:
             return error.errno == errno.EAGAIN
         return False
+
+
+@cache
+def _list_network_devices() -> set[int]:
+    """Return the mounted file systems that refuse a lease unless their server has granted one."""
+    devices = set()
+    for line in Path("/proc/self/mountinfo").read_bytes().splitlines():
+        mount, _, file_system = line.partition(b" - ")
+        if file_system.startswith((b"nfs", b"cifs", b"smb")):
+            major, minor = mount.split()[2].split(b":")
+            devices.add(os.makedev(int(major), int(minor)))
+    return devices
 
 
 def is_same_version(found: FileStat | None, expected: FileStat | FileStamp) -> bool:

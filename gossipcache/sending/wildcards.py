@@ -22,7 +22,7 @@ def is_match(name: str, pattern: str) -> bool:
         return True
     if name.startswith(".") and not pattern.startswith("."):
         return False
-    return fnmatchcase(name, pattern)
+    return fnmatchcase(name, pattern.replace("[^", "[!"))
 
 
 def expand_wildcard(path: str) -> list[str]:

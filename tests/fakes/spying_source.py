@@ -33,19 +33,21 @@ class Spy:
 
     def install(self) -> None:
         on_announce, serve = Scheduler.on_announce, PieceServer.serve
+        send_last_offer = LocalFeeder._send_last_offer
 
         def record(scheduler: Scheduler, batch: Any, node: NodeId, now: float) -> Any:
             for task in batch.held:
                 self._announced.update((node, blob) for blob in (task.blob_id, *task.other_blobs))
             return on_announce(scheduler, batch, node, now)
 
-        async def hold_offer(feeder: LocalFeeder, _attempt: object) -> None:
+        async def hold_offer(feeder: LocalFeeder, attempt: Any, offer: Any) -> None:
             self._cluster = feeder._cluster
             membership = self._cluster._node.services.membership
             while len(membership.members()) < 2:
                 await membership.wait_for_change(membership.version)
             await trio.sleep(ANNOUNCE_WAIT_S)
             await self._steal()
+            await send_last_offer(feeder, attempt, offer)
 
         async def hold_part(server: PieceServer, channel: Any) -> None:
             if not self._has_planted:
@@ -57,7 +59,7 @@ class Spy:
 
         for owner, name, replacement in (
             (Scheduler, "on_announce", record),
-            (LocalFeeder, "_check_before_removal", hold_offer),
+            (LocalFeeder, "_send_last_offer", hold_offer),
             (PieceServer, "serve", hold_part),
         ):
             setattr(owner, name, replacement)

@@ -3,7 +3,8 @@
 A mirror must never trade a whole checkpoint for a broken one. So:
 
 1. The start of a growing file replaces only a copy that it extends. A log passes this test, but a
-   checkpoint that is being written over its predecessor does not.
+   checkpoint that is being written over its predecessor does not. Its writer may be pausing, so a
+   file also counts as growing if it is open for writing, and shorter than our copy.
 2. A symlink is not turned towards something that has not arrived whole.
 3. Nothing is deleted if a file has changed and not arrived, or if a new one has arrived in part.
 """
@@ -20,7 +21,7 @@ from msgspec.structs import replace
 from gossipcache.errors import IntegrityError
 from gossipcache.files.tree_update import TreeUpdate
 from gossipcache.model.results import ChangeAction
-from gossipcache.protocol.listing import Listing, SymlinkEntry
+from gossipcache.protocol.listing import FileEntry, Listing, SymlinkEntry
 from gossipcache.ssh.messages import Done, Prepare, Shortfall
 from gossipcache.system.chunks import has_same_bytes, ignore_progress
 from gossipcache.system.disk import MAX_FOLLOWED_SYMLINKS, OsDisk
@@ -49,10 +50,19 @@ class ShortfallTracker:
         self._unreadable.update(shortfall.unreadable)
         self._changed.update(set(shortfall.changed) - self._unreadable)
         planned = set(shortfall.growing).intersection((*self._plan.kept, *self._plan.needed))
+        planned.update(
+            filter(self._is_cut_short, set(shortfall.unfinished) & set(self._plan.needed))
+        )
         self.growing |= self._get_paths(planned)
         self.growing -= self._changed | self._unreadable
         self._update.skip(self._changed | self._unreadable)
         self._apply_rules()
+
+    def _is_cut_short(self, position: int) -> bool:
+        entry = self._update.listing.entries[position]
+        assert isinstance(entry, FileEntry)
+        old = self._update.output.stat_committed(self._update.locate(entry.path))
+        return old is not None and old.size > entry.size
 
     def compare_growing(self) -> None:
         """Apply the first rule. Call this once all files are staged."""

@@ -19,13 +19,15 @@ def warn_about_trailing_slash(channel: SenderChannel, request: Compare, output: 
     if request.slash_command is None or len(output.names) > 1:
         return
     directory = Path(os.path.realpath(output.directory))
-    if not directory.name or not _has_namesake(bytes(directory), output.listing):
+    if Path(os.path.realpath(Path.home())).is_relative_to(directory):
+        return  # With --delete, that command would empty the home.
+    if not _has_namesake(bytes(directory), output.listing):
         return
     target = format_destination(Destination(request.host, str(directory.parent)))
     options = shlex.join(["--to", target, "--as", directory.name])
     channel.warn(
         f"the output is {directory / output.names[0]}, because a trailing slash has no effect",
-        f"to update {directory} itself, add your other options to:"
+        f"to update {directory} itself (try --dry-run before you add --delete):"
         f" {os.fsdecode(request.slash_command)} {options}",
     )
 

@@ -132,6 +132,7 @@ class LoginGuard:
         if sum(len(path) * path.count(b"/") for path in paths) > MAX_PARENT_BYTES:
             raise ProtocolError("invalid message: its failed paths are nested too deeply")
         _check_subset(shortfall.growing, self._files)
+        _check_subset(shortfall.unfinished, self._files)
 
     def _check_setup(self, message: messages.Start | messages.Join) -> None:
         del self._expected_setup[0]

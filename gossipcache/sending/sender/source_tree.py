@@ -19,6 +19,7 @@ from gossipcache.files.scan import (
     scan_available,
 )
 from gossipcache.files.source_files import resolve_and_stat
+from gossipcache.files.stat_cache import is_settled
 from gossipcache.model.units import MAX_NAMES_IN_MESSAGE, format_truncated_list
 from gossipcache.protocol.listing import DirectoryEntry
 from gossipcache.sending.markers import MarkerSearch
@@ -45,6 +46,7 @@ class SourceTree:
         self._paths: dict[str, Path] = {}
         self._link_targets: dict[str, set[Path]] = {}
         """For each name, the directories elsewhere from which `follow_links` takes files."""
+        self._busy_directories: dict[bytes, PurePath] = {}
         self._has_match = False
         for path in paths:
             # On the user's machine, the shell has expanded the wildcards.
@@ -69,8 +71,8 @@ class SourceTree:
         own_name = os.path.basename(os.path.abspath(path))
         root = self._request.as_name or os.fsencode(own_name)
         name, absolute = os.fsdecode(root), Path(os.path.abspath(path))
-        if not is_named and self._paths.get(name) == absolute:
-            return  # Another wildcard has matched it too.
+        if self._request.options.is_relayed and self._paths.get(name) == absolute:
+            return  # A wildcard has matched it too.
         try:
             location, stat = resolve_and_stat(self._disk, Path(path).absolute())
         except PermissionError as error:
@@ -79,10 +81,7 @@ class SourceTree:
         if is_named:
             _check_named_path(path, stat)
         is_directory = stat is not None and stat.kind == "directory"
-        # Within a directory, the patterns apply to its contents.
-        if not (
-            is_directory or self._request.path_filter.is_selected(own_name, is_directory=False)
-        ):
+        if not self._is_selected(own_name, is_directory=is_directory, is_named=is_named):
             return
         if stat is None:
             self._add_missing(root, path)
@@ -99,6 +98,13 @@ class SourceTree:
         entry = build_draft_entry(root, stat, times=self._request.times)
         self.scanned.entries[root] = ScannedEntry(entry, location, stat)
         self._has_match = True
+
+    def _is_selected(self, name: str, *, is_directory: bool, is_named: bool) -> bool:
+        path_filter = self._request.path_filter
+        if not is_directory:
+            return path_filter.is_selected(name, is_directory=False)
+        # For a directory that the user has named, the patterns apply only to its contents.
+        return is_named or not path_filter.is_excluded(name, is_directory=True)
 
     def _add_missing(self, root: bytes, path: str) -> None:
         if os.path.islink(path):
@@ -138,10 +144,27 @@ class SourceTree:
             # A link that is younger than the scan may lead to something that the scan has missed.
             if found.file_stat.kind == "link" and found.file_stat.ctime_ns in scan_times_ns:
                 scanned.vanished.append(entry.path)
+        for path, directory in tree.directories.items():
+            if self._is_changed_since_start(directory):
+                self._busy_directories[qualify(path)] = directory
         if tree.entries or not request.path_filter.has_patterns:
             self._has_match = True
         if not tree.entries:
             scanned.entries[root] = ScannedEntry(DirectoryEntry(root), location, stat)
+
+    def _is_changed_since_start(self, directory: PurePath) -> bool:
+        found = self._disk.stat(directory)
+        return found is None or not is_settled(found, self.started_ns)
+
+    def note_removed_directories(self) -> None:
+        """Count a directory as vanished if it was changing during the scan, and is gone by now.
+
+        We may have listed half of a checkpoint that was being removed, and missed its successor.
+        """
+        while self._busy_directories:
+            path, directory = self._busy_directories.popitem()
+            if not os.path.lexists(directory):
+                self.scanned.vanished.append(path)
 
     def find_own_outputs(self, inventory: Inventory, directory: str) -> set[bytes]:
         """Return the names under which a host would write to the source itself."""

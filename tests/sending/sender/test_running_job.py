@@ -142,15 +142,15 @@ def test_start_of_a_rewritten_file_does_not_replace_a_whole_one(
     """The writer pauses, and goes on only after the sender has found that it has the file open."""
     monkeypatch.setattr("gossipcache.sending.sender.source.MAX_WRITER_PAUSE_S", 600)
     (mirror / "last.pt").write_text("whole")
-    may_have_writer = FileVersion.may_have_writer
+    has_writer = FileVersion.has_writer
 
     def ask_and_resume(version: FileVersion) -> bool:
-        answer = may_have_writer(version)
+        answer = has_writer(version)
         if answer:
             file.write(b"more")
         return answer
 
-    monkeypatch.setattr(FileVersion, "may_have_writer", ask_and_resume)
+    monkeypatch.setattr(FileVersion, "has_writer", ask_and_resume)
     with (run / "last.pt").open("wb", buffering=0) as file:
         file.write(b"the start")
         status, codes = mirror_in_part(hosts)
@@ -196,3 +196,29 @@ def test_paths_that_vanish_in_the_scan_or_dangle_are_reported(
 
     assert main(["send", str(run), "-L", "--to", "a:", "--rsh", hosts.rsh]) == 7
     assert "2 skipped" in capsys.readouterr().out
+
+
+def test_file_is_not_cut_short_while_its_writer_sleeps(
+    hosts: FakeHosts, run: Path, mirror: Path
+) -> None:
+    (mirror / "last.pt").write_text("whole")
+    with (run / "last.pt").open("wb"):
+        _, codes = mirror_in_part(hosts)
+    assert codes == {"run/last.pt": "source_changed"}
+    assert (mirror / "last.pt").read_text() == "whole"
+
+
+def test_checkpoint_that_is_being_removed_during_the_scan_stays_whole(
+    hosts: FakeHosts, mirror: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    step, before = shutil.copytree(mirror / "step-1", hosts.b / "run/step-1"), describe(mirror)
+    list_dir = OsDisk.list_dir
+
+    def remove_and_list(disk: OsDisk, path: Path) -> list[str]:
+        for file in step.glob("*"):
+            file.unlink()
+        return list_dir(disk, path)
+
+    monkeypatch.setattr(OsDisk, "list_dir", remove_and_list)
+    mirror_in_part(hosts, progress=once_in_state("comparing", step.rmdir))
+    assert describe(mirror) == before
