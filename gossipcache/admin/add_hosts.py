@@ -13,7 +13,6 @@ import trio
 from msgspec import Struct
 
 from gossipcache.admin.gateway_settings import select_settings
-from gossipcache.admin.known_hosts import KnownHost, read_known_hosts, remember_host
 from gossipcache.admin.lifecycle import try_enable_node
 from gossipcache.admin.local_home import LocalHome
 from gossipcache.admin.membership import create_cluster
@@ -38,7 +37,8 @@ from gossipcache.ssh.connection import HostConnection
 from gossipcache.ssh.destinations import split_port
 from gossipcache.ssh.failures import describe_failure, raise_first_failure
 from gossipcache.ssh.install import Installer
-from gossipcache.ssh.launcher import MAX_CONCURRENT_LOGINS, Launcher
+from gossipcache.ssh.known_hosts import KnownHost, read_known_hosts, remember_host
+from gossipcache.ssh.launcher import MAX_CONCURRENT_LOGINS, Launcher, SshOptions
 from gossipcache.system.build import compute_build_id
 
 INVITE_TTL_S = 600.0
@@ -111,25 +111,13 @@ def check_has_cluster(home: Home) -> None:
         )
 
 
-def recall_launchers(
-    home: Home, rsh: str | None, remote_command: str | None, install_dir: str | None
-) -> dict[str, Launcher]:
-    """Return how to reach each host that this machine has added. Arguments take precedence."""
-    return {
-        name: Launcher(
-            rsh or host.rsh, remote_command or host.remote_command, install_dir or host.install_dir
-        )
-        for name, host in read_known_hosts(home).items()
-    }
-
-
-def choose_launchers(home: Home, hosts: Iterable[str], launcher: Launcher) -> dict[str, Launcher]:
-    """Return `launcher` for each host. A member's copies stay in their place, unless it has one."""
-    launchers = dict.fromkeys(hosts, launcher)
+def choose_options(home: Home, hosts: Iterable[str], options: SshOptions) -> dict[str, SshOptions]:
+    """Return `options` for each host. A member's copies stay in their place by default."""
+    chosen = dict.fromkeys(hosts, options)
     for name, host in read_known_hosts(home).items():
-        if name in launchers and not launcher.install_dir:
-            launchers[name] = replace(launcher, install_dir=host.install_dir)
-    return launchers
+        if name in chosen and not options.install_dir:
+            chosen[name] = replace(options, install_dir=host.install_dir)
+    return chosen
 
 
 def find_differing_members(client: ControlClient) -> list[MemberInfo]:
@@ -147,13 +135,14 @@ class HostVisitor:
     """Logs in to hosts in parallel, and keeps the status of each.
 
     Args:
-        launchers: The hosts, and how each is reached.
+        hosts: The hosts, and how each is reached.
         install: Whether to copy this build to the hosts that lack it.
     """
 
-    def __init__(self, launchers: Mapping[str, Launcher], *, install: bool) -> None:
-        self.statuses = [MemberStatus(host) for host in launchers]
-        self.launchers = launchers
+    def __init__(self, hosts: Mapping[str, SshOptions], *, install: bool) -> None:
+        self.statuses = [MemberStatus(host) for host in hosts]
+        provide_launcher = cache(Launcher)
+        self.launchers = {host: provide_launcher(options) for host, options in hosts.items()}
         # Hosts that are reached in the same way share one archive.
         self._provide_installer = cache(partial(Installer, may_install=install, needs_numpy=True))
         self._logins = trio.CapacityLimiter(MAX_CONCURRENT_LOGINS)
@@ -343,9 +332,9 @@ class Enrollment:
         status.copied_settings = {
             key: value for key, value in self._settings.items() if key in enrolled.copied_keys
         }
-        launcher = self._visitor.launchers[status.host]
+        options = self._visitor.launchers[status.host].options
         known = KnownHost(
-            enrolled.node_id_hex, launcher.rsh, launcher.remote_command, launcher.install_dir
+            enrolled.node_id_hex, options.rsh, options.remote_command, options.install_dir
         )
         remember_host(self._client.home, status.host, known)
 

@@ -87,7 +87,7 @@ async def open_connection(
         process = await trio.to_thread.run_sync(partial(launcher.start_script, host, *script))
     else:
         process = await trio.to_thread.run_sync(partial(launcher.log_in, host, is_source=is_source))
-    start_timeout_s = min(START_TIMEOUT_S, launcher.timeout_s or math.inf)
+    start_timeout_s = min(START_TIMEOUT_S, launcher.options.timeout_s or math.inf)
     login_hint = launcher.format_login_hint(host)
     connection = HostConnection(host, process, max_message_bytes, start_timeout_s, login_hint)
     try:

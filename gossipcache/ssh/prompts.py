@@ -91,13 +91,13 @@ async def log_in_with_prompts(launcher: Launcher, host: str) -> None:
     """
     async with TERMINAL.reserve():
         # The job may have moved to the background while it waited.
-        if host not in launcher.masters and is_in_foreground():
-            launcher.masters[host] = await _start_master(launcher, host)
-    if launcher.masters.get(host) is None:
+        if not launcher.has_prompted(host) and is_in_foreground():
+            await _start_master(launcher, host)
+    if not launcher.has_master(host):
         raise NodeUnreachable("the login has failed", f"check that 'ssh {host}' works")
 
 
-async def _start_master(launcher: Launcher, host: str) -> str | None:
+async def _start_master(launcher: Launcher, host: str) -> None:
     command, socket = launcher.prepare_master(host)
     with _open_terminal() as terminal:
         # Some prompts do not name the host, and others have only its address.
@@ -106,4 +106,5 @@ async def _start_master(launcher: Launcher, host: str) -> str | None:
         ssh = await trio.run_process(
             command, stdout=subprocess.DEVNULL, stderr=terminal, check=False
         )
-    return socket if ssh.returncode == 0 else None
+    if ssh.returncode == 0:
+        launcher.use_master(host, socket)

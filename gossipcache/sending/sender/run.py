@@ -40,15 +40,15 @@ class SendRun:
     compare: messages.Compare
     destinations: Sequence[Destination]
     launcher: Launcher
-    install: bool
-    timeout_s: float | None
     progress: StatusCallback
     warn: Callable[[str], None]
+    install: bool
 
     def __post_init__(self) -> None:
+        self._timeout_s = self.launcher.options.timeout_s
         dry_run = self.compare.dry_run
         self._installer = Installer(self.launcher, may_install=self.install and not dry_run)
-        self._would_install = self.install and dry_run and not self.launcher.remote_command
+        self._would_install = self.install and dry_run and not self.launcher.options.remote_command
 
     def from_here(self, reserved_port: socket.socket) -> SendOutcome:
         """Send a source that is on this machine."""
@@ -71,7 +71,7 @@ class SendRun:
 
         async def run() -> SendOutcome:
             opening = open_remote_feeder(
-                self._installer, host, self.scan, self.timeout_s, self.progress, self.warn
+                self._installer, host, self.scan, self._timeout_s, self.progress, self.warn
             )
             async with opening as feeder:
                 return await self._broadcast(feeder)
@@ -89,7 +89,7 @@ class SendRun:
             self._installer,
             self.compare,
             upload_rate=self.scan.options.upload_rate,
-            timeout_s=self.timeout_s,
+            timeout_s=self._timeout_s,
             would_install=self._would_install,
             progress=self.progress,
             warn=self.warn,

@@ -13,7 +13,6 @@ from unittest.mock import Mock, patch
 import msgspec
 import trio
 
-from gossipcache.admin.known_hosts import KnownHost, read_known_hosts, remember_host
 from gossipcache.client.checkout_cache import CheckoutCache
 from gossipcache.client.user_service import UserService
 from gossipcache.daemon.token_file import parse_token_file
@@ -27,6 +26,7 @@ from gossipcache.home.host import ProcessIdentity
 from gossipcache.home.settings import load_setting
 from gossipcache.model.results import StoreLookup
 from gossipcache.requests import TaskQuery
+from gossipcache.ssh.known_hosts import KnownHost, read_known_hosts, remember_host
 from gossipcache.system.disk import OsDisk
 from gossipcache.system.journal import Journal
 from gossipcache.system.real_env import create_real_env

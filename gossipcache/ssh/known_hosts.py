@@ -1,4 +1,4 @@
-"""The hosts that this machine has added, which `cluster add --upgrade` visits again."""
+"""The hosts that this machine has added, which later commands reach in the same way."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import msgspec
 
 from gossipcache.errors import UsageError
 from gossipcache.home.directory import Home, write_private_file
+from gossipcache.ssh.launcher import SshOptions
 
 
 class KnownHost(msgspec.Struct, frozen=True):
@@ -34,3 +35,18 @@ def remember_host(home: Home, name: str, host: KnownHost) -> None:
     with home.lock_config():
         hosts = read_known_hosts(home) | {name: host}
         write_private_file(home.added_hosts_path, msgspec.json.encode(hosts))
+
+
+def recall_options(
+    home: Home,
+    rsh: str | None = None,
+    remote_command: str | None = None,
+    install_dir: str | None = None,
+) -> dict[str, SshOptions]:
+    """Return how to reach each host that this machine has added. Arguments take precedence."""
+    return {
+        name: SshOptions(
+            rsh or host.rsh, remote_command or host.remote_command, install_dir or host.install_dir
+        )
+        for name, host in read_known_hosts(home).items()
+    }
