@@ -169,18 +169,26 @@ def stat_command(options: GlobalOptions, /, **fields: Any) -> None:
         "export models/weights.bin",
         "export model /srv/ --delete --dry-run",
         "export model/config.json -",
-        "export model --include '*.json'",
+        "export model --hosts gpu2,gpu3 --include '*.json'",
         "export dataset - | tar x",
     ),
 )
 @task_argument("digest", "publisher", "version", "consistent", path_option="target")
 @click.option("-O", "--output", "target", metavar="PATH", help="Same as PATH; - for stdout.")
+@click.option(
+    "--hosts", multiple=True, metavar="A,B|all", help="Export on these members, over SSH."
+)
 @request_options(ExportRequest)
 @path_filter_options
 @no_start_option
 @global_options
 def export_command(
-    options: GlobalOptions, /, task: TaskQuery, target: str | None, **flags: Any
+    options: GlobalOptions,
+    /,
+    task: TaskQuery,
+    target: str | None,
+    hosts: tuple[str, ...],
+    **flags: Any,
 ) -> None:
     """Download a file or directory from the cache.
 
@@ -190,11 +198,30 @@ def export_command(
     if target == "":
         raise click.UsageError("invalid output path: ''")
     target = target or "./"
+    if hosts:
+        _export_to_hosts(options, task, target, hosts, flags)
+        return
     request = build_export_request(task, target, **flags)
     client = options.connect()
     with options.create_progress_bar("export", writes_stdout=is_stdout(target)) as bar:
         result = export(client, request, bar)
     print_export_result(options, result, target, dry_run=request.dry_run)
+
+
+def _export_to_hosts(
+    options: GlobalOptions,
+    task: TaskQuery,
+    target: str,
+    hosts: tuple[str, ...],
+    flags: dict[str, Any],
+) -> None:
+    from gossipcache.cli.send import list_hosts, show_hosts
+    from gossipcache.client.remote_export.command import RemoteExport
+
+    client, names = options.connect(), list_hosts(hosts, None)
+    remote = RemoteExport(client, task, target, names, may_start_node=options.autostart, **flags)
+    with show_hosts(options, "this machine", dry_run=flags["dry_run"]) as table:
+        remote.run(table.update, table.set_summary, options.warn)
 
 
 def print_export_result(

@@ -2,37 +2,30 @@
 
 from __future__ import annotations
 
-import logging
 import os
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 
 import trio
 from msgspec.structs import replace
 
 from gossipcache.errors import IntegrityError, ProtocolError
 from gossipcache.model.ids import derive_node_id
-from gossipcache.model.results import FileChange, HostStatus
 from gossipcache.protocol.listing import FileEntry, Listing
 from gossipcache.sending.sender.sharing import HostTraffic
 from gossipcache.ssh import messages
 from gossipcache.ssh.connection import HostConnection
 from gossipcache.ssh.destinations import Destination
-from gossipcache.system.filesystem import decode_path
-
-StatusCallback = Callable[[HostStatus], None]
-
-_log = logging.getLogger(__name__)
+from gossipcache.ssh.host_row import HostRow, StatusCallback
 
 
 class DamagedLeftovers(IntegrityError):
     """A host has discarded its partial download, so that another login may succeed."""
 
 
-class Host:
+class Host(HostRow):
     """The part of a broadcast that concerns one destination, over all of its logins.
 
     Attributes:
-        progressed_at: The Trio time at which its state or its bytes last changed.
         login: The latest one.
         has_discarded: Whether it has started over without its partial download.
         stream_bytes: The content that has been streamed.
@@ -40,36 +33,16 @@ class Host:
     """
 
     def __init__(self, index: int, destination: Destination, on_change: StatusCallback) -> None:
-        self.destination = destination
-        self.status = HostStatus(index, *destination)
-        self.finished = trio.Event()
+        super().__init__(index, destination, on_change)
         self.login: Login | None = None
         self.has_discarded = False
         self.stream_bytes = 0
         self.wire_bytes = 0
         self.cancel_scope = trio.CancelScope()
-        self._on_change = on_change
-        self._started_at = self.progressed_at = trio.current_time()
-
-    def update(self, **changes: object) -> None:
-        if self.finished.is_set():  # Its output is complete, whatever happens to it now.
-            return
-        old, now = self.status, trio.current_time()
-        self.status = replace(old, seconds=now - self._started_at, **changes)
-        if (old.state, old.done_bytes) != (self.status.state, self.status.done_bytes):
-            self.progressed_at = now
-        self._on_change(self.status)
-        fields = {"done_bytes": self.status.done_bytes, "total_bytes": self.status.total_bytes}
-        _log.debug("%s: %s", self.status.host, self.status.state, extra={"fields": fields})
-        if self.status.is_final:
-            self.finished.set()
 
     def count_streamed(self, size_bytes: int, wire_bytes: int) -> None:
         self.stream_bytes += size_bytes
         self.wire_bytes += wire_bytes
-
-    def report_upload(self, sent_bytes: int, size_bytes: int) -> None:
-        self.update(state="installing", done_bytes=sent_bytes, total_bytes=size_bytes)
 
 
 class Login:
@@ -203,21 +176,10 @@ class Login:
         self.done = done
         if self.traffic is not None:
             self.traffic.done = done
-        self._host.update(
-            state="done",
-            done_bytes=self._host.status.total_bytes,
-            path=os.fsdecode(done.path),
-            added=done.added,
-            updated=done.updated,
-            deleted=done.deleted,
-            skipped=done.skipped,
-            growing=len(done.growing),
-            undeleted=done.undeleted,
-            changes=tuple(FileChange(action, decode_path(path)) for action, path in done.changes),
+        self._host.complete(
+            done,
             network_bytes=self._host.stream_bytes + sum(done.part_bytes.values()),
             wire_bytes=self._host.wire_bytes + done.wire_bytes,
-            is_resumed=done.is_resumed,
-            is_tunneled=done.is_tunneled,
         )
 
     def _measure(self, positions: Iterable[int]) -> int:

@@ -15,12 +15,12 @@ import trio
 from gossipcache.errors import GossipcacheError, TimedOut, from_code
 from gossipcache.model.results import SOURCE_INDEX
 from gossipcache.sending.sender.link import HostLink
-from gossipcache.sending.sender.login import Host, StatusCallback
 from gossipcache.sending.sender.source_guard import LoginGuard, SourceGuard
 from gossipcache.ssh import messages
 from gossipcache.ssh.connection import HostConnection
 from gossipcache.ssh.destinations import Destination
 from gossipcache.ssh.failures import raise_first_failure
+from gossipcache.ssh.host_row import HostRow, StatusCallback
 from gossipcache.ssh.install import Installer
 
 
@@ -34,7 +34,7 @@ async def open_remote_feeder(
     warn: Callable[[str], None],
 ) -> AsyncIterator[RemoteFeeder]:
     """Log in to `host`, and scan the source there. If the source fails, so does the block."""
-    installation = Host(SOURCE_INDEX, Destination(host, ""), progress)
+    installation = HostRow(SOURCE_INDEX, Destination(host, ""), progress)
     connecting = installer.connect(
         host, installation.report_upload, messages.MAX_SOURCE_MESSAGE_BYTES, is_source=True
     )

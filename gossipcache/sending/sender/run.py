@@ -12,9 +12,9 @@ from gossipcache.errors import ProtocolError, UnsupportedVersion
 from gossipcache.model.results import HostStatus, SendSummary
 from gossipcache.sending.sender.broadcast import Broadcast
 from gossipcache.sending.sender.link import Feeder
-from gossipcache.sending.sender.login import StatusCallback
 from gossipcache.ssh import messages
 from gossipcache.ssh.destinations import Destination
+from gossipcache.ssh.host_row import StatusCallback
 from gossipcache.ssh.install import Installer
 from gossipcache.ssh.launcher import Launcher
 from gossipcache.system.signals import run_interruptibly

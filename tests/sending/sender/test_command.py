@@ -257,7 +257,7 @@ def test_debug_log_has_the_log_of_each_host(hosts: FakeHosts, model: Path) -> No
 
     for host in "ab":
         lines = [line for line in log.splitlines() if f" {host}: " in line]
-        assert any("sending.sender.login" in line for line in lines)
+        assert any("ssh.host_row" in line for line in lines)
         assert any("sending.host.download" in line for line in lines)
 
 

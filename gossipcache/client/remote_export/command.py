@@ -1,0 +1,250 @@
+"""Run one export on several members at the same time. A host fails alone."""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+import os
+import time
+from collections.abc import Callable, Iterable
+from concurrent.futures import ThreadPoolExecutor, wait
+from contextlib import AsyncExitStack
+from pathlib import PurePath
+from typing import Any
+
+import msgspec
+import trio
+from msgspec.structs import replace
+
+from gossipcache.client.api import ControlClient
+from gossipcache.client.export_streams import is_stdout
+from gossipcache.client.remote_export.member import ExportJob, make_stream_error
+from gossipcache.errors import (
+    GossipcacheError,
+    Interrupted,
+    TimedOut,
+    UnsupportedVersion,
+    UsageError,
+)
+from gossipcache.model.hints import format_command
+from gossipcache.model.path_filter import PathFilter
+from gossipcache.model.results import (
+    ExportResult,
+    HostStatus,
+    Progress,
+    ProgressCallback,
+    SendSummary,
+)
+from gossipcache.requests import (
+    ExportRequest,
+    MembersRequest,
+    PolicyRequest,
+    ResolveRequest,
+    StatusRequest,
+    TaskQuery,
+)
+from gossipcache.ssh import messages
+from gossipcache.ssh.connection import HostConnection
+from gossipcache.ssh.destinations import Destination, expand_hosts
+from gossipcache.ssh.failures import describe_failure, raise_failures
+from gossipcache.ssh.host_row import HostRow, StatusCallback
+from gossipcache.ssh.install import Installer
+from gossipcache.ssh.known_hosts import read_known_hosts, recall_options
+from gossipcache.ssh.launcher import MAX_CONCURRENT_LOGINS, Launcher, SshOptions
+from gossipcache.system.concurrency import run_with_background
+from gossipcache.system.signals import run_interruptibly
+
+ALL_HOSTS = "all"
+POLL_INTERVAL_S = 0.1
+TIMEOUT_GRACE_S = 10.0
+"""Lets a host report its own timeout, which has the cause."""
+
+
+class RemoteExport:
+    """One run of `export --hosts`. Creating it resolves the name, so that all get one version.
+
+    Args:
+        hosts: Names as ssh accepts them, ranges, or `ALL_HOSTS`.
+        flags: Further fields of `ExportRequest`.
+    """
+
+    def __init__(
+        self,
+        client: ControlClient,
+        task: TaskQuery,
+        target: str,
+        hosts: Iterable[str],
+        *,
+        may_start_node: bool,
+        path_filter: PathFilter,
+        **flags: Any,
+    ) -> None:
+        if is_stdout(target):
+            raise make_stream_error(target)
+        request = ExportRequest(task, PurePath("/", target), **flags)
+        request.validate()
+        self._started_at = time.monotonic()
+        self._client = client
+        self._target = target
+        self._timeout_s = request.timeout_s
+        self._hosts = _select_hosts(client, hosts)
+        self._known_options = recall_options(client.home)
+        self._resolved = client.send(ResolveRequest(task, timeout_s=request.timeout_s))
+        self._job = ExportJob(
+            task=replace(
+                task, blob_id=self._resolved.blob_id, version=self._resolved.version or None
+            ),
+            target=os.fsencode(target),
+            path_filter=path_filter,
+            flags=flags,
+            may_start_node=may_start_node,
+            cluster_id=client.send(PolicyRequest()).cluster_id,
+            sender_node=client.send(StatusRequest()).id,
+        )
+        self._logins = trio.CapacityLimiter(MAX_CONCURRENT_LOGINS)
+        self._rows: list[HostRow] = []
+        self._results: list[messages.Exported] = []
+        self._is_cancelled = False
+
+    def run(
+        self,
+        progress: StatusCallback,
+        report: Callable[[SendSummary], None],
+        warn: Callable[[str], None],
+    ) -> None:
+        """Export on all hosts. The callbacks and the errors are those of `send`."""
+
+        async def visit_hosts() -> None:
+            async with trio.open_nursery() as nursery:
+                for index, host in enumerate(self._hosts):
+                    row = HostRow(index, Destination(host, self._target), progress)
+                    row.update()
+                    self._rows.append(row)
+                    nursery.start_soon(self._visit_host, row, warn)
+
+        run_interruptibly(lambda: run_with_background(self._watch_cancellation, visit_hosts))
+        if not self._job.flags.get("dry_run"):
+            report(self._summarize())
+        raise_failures(f"export {self._job.task.cid} to", self._list_statuses())
+
+    def run_for_library(self, progress: ProgressCallback | None) -> ExportResult:
+        """Like `run`, but add up the hosts' progress and results."""
+        warnings: list[str] = []
+        # The caller's thread may have an event loop, or may hand `progress` over to one.
+        with ThreadPoolExecutor(1) as executor:
+            call = executor.submit(self.run, lambda _: None, lambda _: None, warnings.append)
+            try:
+                while wait([call], POLL_INTERVAL_S).not_done:
+                    if progress is not None:
+                        progress(self._sum_progress())
+            finally:
+                self._is_cancelled = True
+        call.result()
+        statuses = self._list_statuses()
+        return ExportResult(
+            path=self._target,
+            size=self._results[0].size,
+            seconds=time.monotonic() - self._started_at,
+            resumed_bytes=sum(max(0, item.size - item.network_bytes) for item in self._results),
+            digest=self._resolved.digest,
+            warnings=tuple(dict.fromkeys(warnings)),
+            network_bytes=sum(status.network_bytes for status in statuses),
+            wire_bytes=sum(status.wire_bytes for status in statuses),
+            version=self._resolved.version,
+            added=sum(status.added for status in statuses),
+            updated=sum(status.updated for status in statuses),
+            deleted=sum(status.deleted for status in statuses),
+            hosts=statuses,
+        )
+
+    def _list_statuses(self) -> tuple[HostStatus, ...]:
+        return tuple(row.status for row in self._rows)
+
+    def _sum_progress(self) -> Progress:
+        statuses = self._list_statuses()
+        done_bytes = sum(status.done_bytes for status in statuses)
+        return Progress("downloading", done_bytes, sum(status.total_bytes for status in statuses))
+
+    def _summarize(self) -> SendSummary:
+        written = [item for item in self._results if item.done.added or item.done.updated]
+        return SendSummary(
+            size_bytes=max((item.network_bytes for item in written), default=0),
+            source_bytes=sum(item.sender_bytes for item in self._results),
+            wire_bytes=sum(item.sender_wire_bytes for item in self._results),
+            seconds=time.monotonic() - self._started_at,
+            separated_hosts={},
+        )
+
+    async def _watch_cancellation(self) -> None:
+        while True:
+            if self._is_cancelled or self._client.is_aborted:
+                raise Interrupted("the export was cancelled")
+            await trio.sleep(POLL_INTERVAL_S)
+
+    async def _visit_host(self, row: HostRow, warn: Callable[[str], None]) -> None:
+        host = row.destination.host
+        options = self._known_options.get(host, SshOptions())
+        launcher = Launcher(dataclasses.replace(options, timeout_s=self._timeout_s))
+        installer = Installer(launcher, may_install=False)
+        connecting = installer.connect(host, row.report_upload, messages.MAX_SOURCE_MESSAGE_BYTES)
+        try:
+            async with AsyncExitStack() as stack:
+                stack.callback(launcher.close)
+                async with self._logins:
+                    connection = await stack.enter_async_context(connecting)
+                await self._follow_export(row, connection, warn)
+        except (GossipcacheError, OSError) as error:
+            if isinstance(error, UnsupportedVersion):
+                error.hint = self._suggest_upgrade(host)
+            row.update(state="failed", error=describe_failure(error))
+
+    def _suggest_upgrade(self, host: str) -> str:
+        if host in self._known_options:
+            return "run 'gossipcache cluster add --upgrade'"
+        return f"run {format_command('cluster add', host)}, with --upgrade if it is a member"
+
+    async def _follow_export(
+        self, row: HostRow, connection: HostConnection, warn: Callable[[str], None]
+    ) -> None:
+        host = row.destination.host
+        row.update(state="comparing")
+        await connection.send(
+            messages.Export(msgspec.msgpack.encode(replace(self._job, host=host)))
+        )
+        with trio.move_on_after((self._timeout_s or math.inf) + TIMEOUT_GRACE_S):
+            while True:
+                answer = await connection.receive_any()
+                while connection.warnings:
+                    warn(f"{host}: {connection.warnings.popleft()}")
+                match answer:
+                    case messages.Exporting(done_bytes, total_bytes):
+                        row.update(
+                            state="receiving", done_bytes=done_bytes, total_bytes=total_bytes
+                        )
+                    case messages.Exported(done, _, network_bytes):
+                        self._results.append(answer)
+                        row.complete(done, network_bytes=network_bytes, wire_bytes=done.wire_bytes)
+                        return
+                    case _:
+                        raise messages.make_unexpected_error(answer)
+        raise TimedOut(
+            f"it has not finished within {self._timeout_s:g} s",
+            "check its disk, or allow more time with `timeout_s`",
+        )
+
+
+def _select_hosts(client: ControlClient, patterns: Iterable[str]) -> list[str]:
+    hosts = expand_hosts([patterns] if isinstance(patterns, str) else patterns)
+    if ALL_HOSTS in hosts:
+        hosts.remove(ALL_HOSTS)
+        member_ids = {member.id for member in client.send(MembersRequest()).members}
+        for name, known in sorted(read_known_hosts(client.home).items()):
+            if known.node_id_hex in member_ids:
+                hosts.append(name)
+                member_ids.remove(known.node_id_hex)  # It may have been added under two names.
+    if not hosts:
+        raise UsageError(
+            "cannot export to hosts: none is named, or this machine has added none",
+            "name them, as in `hosts` gpu2,gpu3",
+        )
+    return list(dict.fromkeys(hosts))

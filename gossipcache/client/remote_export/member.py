@@ -1,0 +1,121 @@
+"""A host's side of `export --hosts`."""
+
+from __future__ import annotations
+
+import os
+import re
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from gossipcache.client.api import ControlClient
+from gossipcache.client.autostart import ensure_node_listening
+from gossipcache.client.export_streams import is_regular_destination
+from gossipcache.client.exports import build_export_request, export
+from gossipcache.client.warnings import warning_handler
+from gossipcache.errors import GossipcacheError, NotPermitted, UnsupportedVersion, UsageError
+from gossipcache.home.directory import resolve_home
+from gossipcache.home.system_node import has_system_node
+from gossipcache.model.hints import COMMAND_PATTERN, format_command
+from gossipcache.model.path_filter import PathFilter
+from gossipcache.model.results import ExportResult, Progress
+from gossipcache.requests import PolicyRequest, StatusRequest, TaskQuery
+from gossipcache.ssh import messages
+from gossipcache.ssh.channel import SenderChannel
+from gossipcache.system.build import compute_build_id
+from gossipcache.system.filesystem import encode_path
+
+
+class ExportJob(msgspec.Struct, frozen=True, kw_only=True):
+    """What a host has to export. `task` names one version."""
+
+    task: TaskQuery
+    target: bytes
+    path_filter: PathFilter
+    flags: dict[str, Any]
+    """The other fields of `ExportRequest`."""
+    may_start_node: bool
+    cluster_id: str
+    sender_node: str
+    host: str = ""
+    """The name by which the user knows this machine."""
+
+
+def serve_export(channel: SenderChannel, request: messages.Export) -> None:
+    """Run the export, if this machine is a member of the sender's cluster."""
+    job = msgspec.msgpack.decode(request.job, type=ExportJob)
+    warning_handler.set(channel.warn)
+    client = ControlClient(resolve_home(None))
+    _check_member(client, job)
+    try:
+        result = _export(channel, client, job)
+    except GossipcacheError as error:
+        # The user would otherwise run the hint's commands on the wrong machine.
+        error.hint = re.sub(
+            f"{COMMAND_PATTERN}(?! on | there)", rf"\g<0> on {job.host}", error.hint
+        )
+        raise
+    for warning in result.warnings:
+        channel.warn(warning)
+    channel.send(_describe_result(result, job.sender_node))
+
+
+def _check_member(client: ControlClient, job: ExportJob) -> None:
+    """Raise `NotPermitted` for a stranger, whose node we must not start."""
+    credentials = client.home.read_credentials()
+    cluster_id = None if credentials is None else credentials.cluster_id.hex()
+    if client.is_node_listening():
+        cluster_id = client.send(PolicyRequest()).cluster_id
+    elif credentials is None and has_system_node(client.home):
+        return  # The export says why that node is out of reach.
+    if cluster_id == job.cluster_id:
+        return
+    hint = f"run {format_command('cluster add', job.host)}"
+    if credentials is not None:
+        hint = f"run 'gossipcache cluster leave' on {job.host}, and then {hint}"
+    raise NotPermitted("it is not a member of this cluster", hint)
+
+
+def _export(channel: SenderChannel, client: ControlClient, job: ExportJob) -> ExportResult:
+    ensure_node_listening(client, start=job.may_start_node, announce=channel.warn)
+    if client.send(StatusRequest()).build != compute_build_id():
+        raise UnsupportedVersion("its node runs another build")
+    target = os.path.join(Path.home(), os.path.expanduser(os.fsdecode(job.target)))
+    request = build_export_request(job.task, target, path_filter=job.path_filter, **job.flags)
+    if not is_regular_destination(str(request.path)):
+        raise make_stream_error(target)
+    return export(client, request, partial(_report_progress, channel))
+
+
+def make_stream_error(target: str) -> UsageError:
+    return UsageError(
+        f"cannot export to {target} on a host: it is a stream", "name a path, or omit `hosts`"
+    )
+
+
+def _report_progress(channel: SenderChannel, progress: Progress) -> None:
+    channel.sleep(0)  # This ends the export if the sender is gone.
+    if progress.waits_for:
+        channel.warn(f"waiting for {progress.waits_for}")
+    channel.send(messages.Exporting(progress.done_bytes, progress.total_bytes))
+
+
+def _describe_result(result: ExportResult, sender_node: str) -> messages.Exported:
+    done = messages.Done(
+        result.added,
+        result.updated,
+        result.deleted,
+        changes=tuple((change.action, encode_path(change.path)) for change in result.changes),
+        wire_bytes=result.wire_bytes,
+        path=os.fsencode(result.path),
+    )
+    from_sender = [source for source in result.sources if source.node == sender_node]
+    return messages.Exported(
+        done,
+        size=result.size,
+        network_bytes=result.network_bytes,
+        sender_bytes=sum(source.size_bytes for source in from_sender),
+        sender_wire_bytes=sum(source.size_bytes - source.saved_bytes for source in from_sender),
+    )

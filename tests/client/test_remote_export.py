@@ -1,0 +1,86 @@
+"""`export --hosts`, with real nodes on loopback."""
+
+from __future__ import annotations
+
+import json
+import re
+import shlex
+import sys
+from typing import Any
+
+import pytest
+
+from gossipcache import AsyncCache, Progress
+from gossipcache.errors import Conflict, PartialFailure, UnsupportedVersion, UsageError
+from gossipcache.model.hints import COMMAND_PATTERN
+from gossipcache.system.build import BUILDS_DIRECTORY
+from tests.admin.test_add_hosts import Lab, lab
+from tests.fakes.hosts import MIB, FakeHosts, create_files, describe, hosts
+
+__all__ = ["hosts", "lab"]
+
+pytestmark = pytest.mark.slow
+
+
+def export(lab: Lab, *arguments: str, exit_code: int = 0) -> list[dict[str, Any]]:
+    result = lab.run("here", "--json", "export", "model", *arguments)
+    assert result.returncode == exit_code, result.stderr
+    return list(json.loads(result.stdout)["hosts"])
+
+
+def follow_hint(lab: Lab, row: dict[str, Any]) -> None:
+    (command,) = re.findall(COMMAND_PATTERN, row["error"]["hint"])
+    assert lab.run("here", *shlex.split(command)).returncode == 0
+
+
+def test_hosts_get_one_version_with_the_options_of_export(lab: Lab) -> None:
+    lab.add("a", "b")
+    first, second = (create_files(lab.root / name / "model", 2, MIB) for name in "12")
+    lab.run("here", "import", str(first))
+    assert [row["added"] for row in export(lab, "out/", "--hosts", "all", "-n")] == [2, 2]
+    assert not (lab.root / "a/out").exists()
+
+    # The name moves while `b` logs in.
+    profile = (lab.root / "b/profile").read_text()
+    replace = f"{sys.executable} -m gossipcache import {second} --replace </dev/null >&2"
+    (lab.root / "b/profile").write_text(f"{profile}; {replace}")
+    rows = export(lab, "out/", "--hosts", "all")
+    (lab.root / "b/profile").write_text(profile)
+    assert [row["path"] for row in rows] == [str(lab.root / host / "out/model") for host in "ab"]
+    for host in "ab":
+        assert describe(lab.root / host / "out/model") == describe(first)
+
+    export(lab, "out/", "--hosts", "a", exit_code=Conflict.exit_code)
+    (lab.root / "b/profile").write_text("exit 255")
+    options = "--hosts", "a,b", "--overwrite", "--include", "00"
+    on, off = export(lab, "~/out/model", *options, exit_code=PartialFailure.exit_code)
+    assert (on["updated"], off["error"]["code"]) == (1, "unreachable")
+    for arguments in (["-", "--hosts", "a"], ["/dev/null", "--hosts", "a"], ["--hosts", ""]):
+        assert lab.run("here", "export", "model", *arguments).returncode == UsageError.exit_code
+
+
+def test_stranger_and_other_build_fail_with_hints_that_work(lab: Lab, hosts: FakeHosts) -> None:
+    hosts.provide_command("ssh", f'exec {hosts.rsh} "$@"')
+    lab.add("a")
+    lab.run("here", "import", str(create_files(lab.root / "model", 1, 10)))
+    member, stranger = export(lab, "--hosts", "a,b", exit_code=PartialFailure.exit_code)
+    assert (member["state"], stranger["state"]) == ("done", "failed")
+    assert not lab.homes["b"].is_locked()
+    follow_hint(lab, stranger)
+    export(lab, "--hosts", "b")
+
+    lab.change_build("errors.py", "# Another build.")
+    (outdated,) = export(lab, "--hosts", "a", exit_code=UnsupportedVersion.exit_code)
+    assert not (lab.root / "a" / BUILDS_DIRECTORY).exists()
+    assert re.findall(COMMAND_PATTERN, outdated["error"]["hint"]) == [" cluster add --upgrade"]
+
+
+async def test_library_exports_on_the_other_member_of_two(lab: Lab) -> None:
+    lab.add("a")
+    reports: list[Progress] = []
+    async with AsyncCache(lab.homes["here"].path) as cache:
+        await cache.import_file(create_files(lab.root / "model", 1, 10))
+        result = await cache.export("model", "copy", hosts="all", progress=reports.append)
+    assert [(status.host, status.added) for status in result.hosts] == [("a", 1)]
+    assert describe(lab.root / "a/copy") == describe(lab.root / "model")
+    assert reports
