@@ -41,8 +41,8 @@ from gossipcache.cli.output import (
     print_stderr,
 )
 from gossipcache.client.api import ControlClient
-from gossipcache.client.export_streams import is_stdout
-from gossipcache.client.exports import build_export_request, export
+from gossipcache.client.export.command import build_export_request, export
+from gossipcache.client.export.streams import is_stdout
 from gossipcache.client.http import PipeChunk
 from gossipcache.client.sources import ImportSource, check_stdin_not_at_eof, choose_name
 from gossipcache.errors import (

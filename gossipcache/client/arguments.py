@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from pathlib import PurePath
 from typing import IO, TYPE_CHECKING, Any, Generic, TypeVar, Union
 
-from gossipcache.client.exports import build_export_request
+from gossipcache.client.export.command import build_export_request
 from gossipcache.client.sources import choose_name
 from gossipcache.errors import GossipcacheError, UsageError, WrongType
 from gossipcache.home.directory import absolute_path

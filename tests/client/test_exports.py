@@ -15,10 +15,10 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from gossipcache.client import exports
 from gossipcache.client.api import ControlClient
 from gossipcache.client.cache import Cache
-from gossipcache.client.exports import export
+from gossipcache.client.export import command
+from gossipcache.client.export.command import export
 from gossipcache.errors import Conflict, IntegrityError, NoSpace, NotFound, NotPermitted, UsageError
 from gossipcache.home.directory import Home
 from gossipcache.model.results import ExportResult
@@ -454,9 +454,9 @@ def test_update_on_other_disk_counts_files_that_it_may_keep(
     peer = daemon.add_peer()
     peer.cache.import_bytes(LARGE_CONTENT, "y")
     (output_dir / "y").write_bytes(LARGE_CONTENT)
-    describe_disk = exports._describe_disk
+    describe_disk = command._describe_disk
     monkeypatch.setattr(
-        exports,
+        command,
         "_describe_disk",
         lambda *args: replace(describe_disk(*args), disk_device=0, disk_free_bytes=4096),
     )

@@ -18,7 +18,7 @@ from urllib.parse import quote
 from gossipcache.cli.output import format_json
 from gossipcache.client.api import ControlClient
 from gossipcache.client.autostart import wait_until_listening
-from gossipcache.client.exports import export
+from gossipcache.client.export.command import export
 from gossipcache.errors import NodeUnreachable
 from gossipcache.home.directory import Home
 from gossipcache.requests import (

@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from gossipcache.client.export_update import OutputUpdate
+from gossipcache.client.export.update import OutputUpdate
 from gossipcache.errors import Conflict, NodeUnreachable, NoSpace
 from gossipcache.model.path_filter import PathFilter
 from tests.e2e.cluster import Node, create_cluster, random_file
@@ -269,7 +269,7 @@ def test_remove_first_can_be_repeated_after_interruption(
     (lab.output / "onnx").mkdir()
     (lab.output / "onnx/obsolete").touch(0o600)
     with monkeypatch.context() as patch:
-        patch.setattr("gossipcache.client.exports._export_whole_content", interrupt)
+        patch.setattr("gossipcache.client.export.command._export_whole_content", interrupt)
         with pytest.raises(KeyboardInterrupt):
             lab.export(remove_first=True, delete=True)
     assert [path.name for path in lab.output.rglob("*")] == ["onnx"]

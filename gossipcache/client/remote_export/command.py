@@ -17,7 +17,7 @@ import trio
 from msgspec.structs import replace
 
 from gossipcache.client.api import ControlClient
-from gossipcache.client.export_streams import is_stdout
+from gossipcache.client.export.destination import is_stdout
 from gossipcache.client.remote_export.member import ExportJob, make_stream_error
 from gossipcache.errors import (
     GossipcacheError,

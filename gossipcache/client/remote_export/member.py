@@ -12,8 +12,8 @@ import msgspec
 
 from gossipcache.client.api import ControlClient
 from gossipcache.client.autostart import ensure_node_listening
-from gossipcache.client.export_streams import is_regular_destination
-from gossipcache.client.exports import build_export_request, export
+from gossipcache.client.export.command import build_export_request, export
+from gossipcache.client.export.destination import is_regular_destination
 from gossipcache.client.warnings import warning_handler
 from gossipcache.errors import GossipcacheError, NotPermitted, UnsupportedVersion, UsageError
 from gossipcache.home.directory import resolve_home

@@ -1,4 +1,4 @@
-"""The node's part in an export over an existing output; see `client.export_update`.
+"""The node's part in an export over an existing output; see `client.export.update`.
 
 The node reads and writes only the descriptors that the client passes, never its paths.
 """

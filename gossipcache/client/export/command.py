@@ -22,15 +22,7 @@ from msgspec.structs import replace
 from gossipcache.client.api import (
     ControlClient,
 )
-from gossipcache.client.export_streams import (
-    export_in_place,
-    export_to_stream,
-    is_regular_destination,
-    open_for_in_place_overwrite,
-    open_output_stream,
-)
-from gossipcache.client.export_writer import CorruptCopy, write_content
-from gossipcache.client.fetching import (
+from gossipcache.client.export.fetching import (
     NeedsScratchFile,
     build_fetch_request_without_link,
     fetch_from_store,
@@ -39,6 +31,14 @@ from gossipcache.client.fetching import (
     open_scratch_file_near,
     shorten_timeout,
 )
+from gossipcache.client.export.streams import (
+    export_in_place,
+    export_to_stream,
+    is_regular_destination,
+    open_for_in_place_overwrite,
+    open_output_stream,
+)
+from gossipcache.client.export.writer import CorruptCopy, write_content
 from gossipcache.errors import (
     Conflict,
     NoSpace,
@@ -224,7 +224,7 @@ def _compare_and_export(
     resolved: ResolveResult,
     on_progress: ProgressCallback | None,
 ) -> ExportResult:
-    from gossipcache.client.export_update import OutputUpdate
+    from gossipcache.client.export.update import OutputUpdate
 
     update = OutputUpdate(client, request, on_progress, has_patch=resolved.origin == "patch")
     result = update.run()
@@ -397,7 +397,7 @@ def _check_related(client: ControlClient, request: ExportRequest) -> None:
     """Raise `UsageError` if `delete` would empty an unrelated directory."""
     if not request.delete:
         return
-    from gossipcache.client.delete_guard import check_related, needs_related_check
+    from gossipcache.client.export.delete_guard import check_related, needs_related_check
 
     if needs_related_check(client.home, request):
         resolve = ResolveRequest(request.task, request.local, request.timeout_s, top_names=True)

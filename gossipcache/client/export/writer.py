@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 from msgspec import Struct
 from msgspec.structs import replace
 
-from gossipcache.client.fetching import (
+from gossipcache.client.export.fetching import (
     FetchedContent,
 )
 from gossipcache.errors import (

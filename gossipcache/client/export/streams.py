@@ -13,7 +13,7 @@ from gossipcache.client.api import (
     ContentStream,
     ControlClient,
 )
-from gossipcache.client.fetching import (
+from gossipcache.client.export.fetching import (
     FetchedContent,
     NeedsScratchFile,
     build_fetch_request_without_link,

@@ -25,14 +25,14 @@ from blake3 import blake3
 from msgspec.structs import replace
 
 from gossipcache.client.api import ControlClient
-from gossipcache.client.delete_guard import check_related, needs_related_check
-from gossipcache.client.export_writer import OutputStatCache, describe_export
-from gossipcache.client.fetching import (
+from gossipcache.client.export.delete_guard import check_related, needs_related_check
+from gossipcache.client.export.fetching import (
     get_scratch_directory,
     open_scratch_file_near,
     shorten_timeout,
 )
-from gossipcache.client.output_leaves import OutputLeaves, SelectedFile
+from gossipcache.client.export.output_leaves import OutputLeaves, SelectedFile
+from gossipcache.client.export.writer import OutputStatCache, describe_export
 from gossipcache.errors import Conflict, IntegrityError, NodeUnreachable, NoSpace, NotFound
 from gossipcache.files.atomic_write import OutputOptions
 from gossipcache.files.materialize import ContentFile, OutputWriter, compare_output
