@@ -435,9 +435,9 @@ class ControlClient:
                         expect_continue=expect_continue,
                     )
             except StaleConnection:  # The node evicted this idle connection.
-                self._release_connection(connection, False)
+                self._release_connection(connection, reusable=False)
             except BaseException:
-                self._release_connection(connection, False)
+                self._release_connection(connection, reusable=False)
                 raise
             else:
                 response = _ApiResponse(connection, http_response, self._release_connection)

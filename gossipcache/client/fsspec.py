@@ -364,9 +364,9 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
         tasks: list[ClusterEntry] = []
         for item in map(stringify_path, [path] if isinstance(path, str | os.PathLike) else path):
             if self._is_pattern(item):
-                tasks += self._select_matches(item, recursive, maxdepth)
+                tasks += self._select_matches(item, recursive=recursive, maxdepth=maxdepth)
             else:
-                tasks += self._select_tasks(item, recursive, maxdepth)
+                tasks += self._select_tasks(item, recursive=recursive, maxdepth=maxdepth)
         for cid, tag in dict.fromkeys((task.name, task.tag) for task in tasks):
             # Another client may have been faster.
             with _translate_errors(cid), suppress(EntryNotFound):
@@ -379,7 +379,7 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
             self._cache.delete(task.name, task.tag)
 
     def _select_matches(
-        self, pattern: str, recursive: bool, maxdepth: int | None
+        self, pattern: str, *, recursive: bool, maxdepth: int | None
     ) -> list[ClusterEntry]:
         """Return the entries that `rm` deletes for a glob pattern."""
         matches = self.glob(pattern, maxdepth=maxdepth, detail=True)
@@ -387,12 +387,22 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
             raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), pattern)
         if recursive and maxdepth is None:
             paths = [path for path in matches if self._parent(path) not in matches]
-            return [task for path in paths for task in self._select_tasks(path, True, None)]
+            return [
+                task
+                for path in paths
+                for task in self._select_tasks(path, recursive=True, maxdepth=None)
+            ]
         expanded = self.expand_path(pattern, recursive, maxdepth)
         paths = [path for path in expanded if not self.isdir(path)]
-        return [task for path in paths for task in self._select_tasks(path, False, None)]
+        return [
+            task
+            for path in paths
+            for task in self._select_tasks(path, recursive=False, maxdepth=None)
+        ]
 
-    def _select_tasks(self, path: str, recursive: bool, maxdepth: int | None) -> list[ClusterEntry]:
+    def _select_tasks(
+        self, path: str, *, recursive: bool, maxdepth: int | None
+    ) -> list[ClusterEntry]:
         """Return the entries that `rm` deletes for a literal path."""
         name, tag = _split_tag(self._strip_protocol(path))
         if not name:  # Most likely an unset variable.

@@ -72,7 +72,11 @@ def run_deletion(
             deleted.append(task)
             checkouts.remove_task(query)
     result = PrefixDeleteResult(
-        tuple(deleted), tuple(kept), False, plan.degraded, tuple(sorted(pending))
+        tuple(deleted),
+        tuple(kept),
+        dry_run=False,
+        degraded=plan.degraded,
+        pending=tuple(sorted(pending)),
     )
     if not errors:
         return result, None
