@@ -21,8 +21,8 @@ from gossipcache.cli.options import (
     task_argument,
 )
 from gossipcache.client.api import ControlClient
-from gossipcache.client.export.command import build_export_request, check_destination, export
-from gossipcache.client.export.streams import is_stdout
+from gossipcache.client.export.command import build_export_request, export
+from gossipcache.client.export.destination import check_destination, is_stdout
 from gossipcache.errors import (
     Conflict,
     GossipcacheError,

@@ -26,6 +26,7 @@ from gossipcache.cli.options import (
     no_start_option,
     path_filter_options,
     request_options,
+    start_debug_log_if_requested,
     task_argument,
     yes_option,
 )
@@ -42,7 +43,7 @@ from gossipcache.cli.output import (
 )
 from gossipcache.client.api import ControlClient
 from gossipcache.client.export.command import build_export_request, export
-from gossipcache.client.export.streams import is_stdout
+from gossipcache.client.export.destination import is_stdout
 from gossipcache.client.http import PipeChunk
 from gossipcache.client.sources import ImportSource, check_stdin_not_at_eof, choose_name
 from gossipcache.errors import (
@@ -203,6 +204,7 @@ def export_command(
         return
     request = build_export_request(task, target, **flags)
     client = options.connect()
+    start_debug_log_if_requested()
     with options.create_progress_bar("export", writes_stdout=is_stdout(target)) as bar:
         result = export(client, request, bar)
     print_export_result(options, result, target, dry_run=request.dry_run)

@@ -19,8 +19,12 @@ from gossipcache.cli.options import (
     request_options,
 )
 from gossipcache.cli.output import format_task_name
-from gossipcache.client.export.command import build_export_request, check_destination, export
-from gossipcache.client.export.streams import is_regular_destination, is_stdout
+from gossipcache.client.export.command import build_export_request, export
+from gossipcache.client.export.destination import (
+    check_destination,
+    is_regular_destination,
+    is_stdout,
+)
 from gossipcache.client.once import get_or_create, save_private_result
 from gossipcache.errors import GossipcacheError, UsageError
 from gossipcache.model.results import ExportResult

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import time
 from contextlib import suppress
+from itertools import islice
 from pathlib import Path, PurePath
 
 import msgspec
@@ -15,6 +16,8 @@ from gossipcache.home.directory import Home, find_checkout_root, make_private_di
 
 MAX_UNUSED_S = 30 * 86400
 _CHECKSUM_BYTES = 32
+_MAX_EXAMINED_CACHES = 1000
+"""Each exported single file has a cache, so there may be too many to examine at every save."""
 
 
 class StatCacheFile:
@@ -46,6 +49,6 @@ class StatCacheFile:
 
 
 def _remove_unused(directory: Path) -> None:
-    for path in directory.iterdir():
+    for path in islice(directory.iterdir(), _MAX_EXAMINED_CACHES):
         if path.stat().st_mtime < time.time() - MAX_UNUSED_S:
             path.unlink()

@@ -355,7 +355,7 @@ def time_command(metrics: Metrics, command: str) -> Iterator[None]:
     try:
         yield
     except ScratchFileRequired:
-        raise  # This is no failure, because the client repeats the command.
+        raise  # This is no failure, because the client asks for an outline instead.
     except (GossipcacheError, OSError) as error:
         record_command_metrics(metrics, command, started_at, normalize_error(error))
         raise

@@ -26,10 +26,14 @@ class Outline(Struct, frozen=True, kw_only=True):
     """The names at the top level of a directory, whatever the patterns select."""
     is_whole: bool
     """Whether all of the blob is selected. If this release wrote it, it starts with `listing`."""
+    selected_fraction: float
+    """The size of the selected files, relative to that of all files."""
     required_digest: str | None
-    """Set for a single file whose name or query pins its digest."""
+    """Set for a single file whose name or query pins a digest that the node has not verified."""
 
     # The state of the cache
+    is_cached: bool
+    """Whether the node has a complete copy."""
     cached_pieces: bytes
     """The bitmap of the pieces that the node has, in this version or in another."""
     store_bytes: int
@@ -38,3 +42,8 @@ class Outline(Struct, frozen=True, kw_only=True):
     """Whether it has that space without evicting anything."""
     shares_disk: bool
     """Whether the cache is on the disk of the output."""
+
+    @property
+    def is_inner_file(self) -> bool:
+        """Whether a path selects a single file of a directory."""
+        return not (self.is_whole or self.result.listing_size)

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from gossipcache.client.api import ControlClient
 from gossipcache.client.cache import Cache
-from gossipcache.client.export import command
+from gossipcache.client.export import writer
 from gossipcache.client.export.command import export
 from gossipcache.errors import Conflict, IntegrityError, NoSpace, NotFound, NotPermitted, UsageError
 from gossipcache.home.directory import Home
@@ -454,9 +454,9 @@ def test_update_on_other_disk_counts_files_that_it_may_keep(
     peer = daemon.add_peer()
     peer.cache.import_bytes(LARGE_CONTENT, "y")
     (output_dir / "y").write_bytes(LARGE_CONTENT)
-    describe_disk = command._describe_disk
+    describe_disk = writer._describe_disk
     monkeypatch.setattr(
-        command,
+        writer,
         "_describe_disk",
         lambda *args: replace(describe_disk(*args), disk_device=0, disk_free_bytes=4096),
     )

@@ -246,13 +246,13 @@ def test_remove_first_removes_nothing_that_would_not_help(small_lab: Lab) -> Non
 def test_remove_first_removes_nothing_when_source_has_died(
     small_lab: Lab, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    lab, make_room = small_lab, OutputUpdate._make_room
+    lab, evict = small_lab, OutputUpdate._evict
 
-    def kill_and_make_room(*arguments: Any) -> bool:
+    def kill_and_evict(*arguments: Any, **options: Any) -> Any:
         lab.source.kill()
-        return make_room(*arguments)
+        return evict(*arguments, **options)
 
-    monkeypatch.setattr(OutputUpdate, "_make_room", kill_and_make_room)
+    monkeypatch.setattr(OutputUpdate, "_evict", kill_and_evict)
     change_all_shards(lab.output)
     old = read_files(lab.output)
     with pytest.raises(NodeUnreachable):
@@ -269,7 +269,7 @@ def test_remove_first_can_be_repeated_after_interruption(
     (lab.output / "onnx").mkdir()
     (lab.output / "onnx/obsolete").touch(0o600)
     with monkeypatch.context() as patch:
-        patch.setattr("gossipcache.client.export.command._export_whole_content", interrupt)
+        patch.setattr("gossipcache.client.export.update.fetch_and_write", interrupt)
         with pytest.raises(KeyboardInterrupt):
             lab.export(remove_first=True, delete=True)
     assert [path.name for path in lab.output.rglob("*")] == ["onnx"]

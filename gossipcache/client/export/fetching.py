@@ -6,7 +6,6 @@ scratch file that the client provides.
 
 from __future__ import annotations
 
-import enum
 import errno
 import os
 from collections.abc import Callable, Iterator
@@ -20,10 +19,6 @@ from msgspec.structs import replace
 from gossipcache.client.api import (
     ControlClient,
 )
-from gossipcache.errors import (
-    NoSpace,
-    ScratchFileRequired,
-)
 from gossipcache.model.results import (
     FetchResult,
     ProgressCallback,
@@ -34,6 +29,7 @@ from gossipcache.requests import (
 )
 
 if TYPE_CHECKING:
+    from gossipcache.system.disk import OsFile
     from gossipcache.system.filesystem import Disk, DiskFile
 
 _MIN_TIMEOUT_S = 0.001
@@ -53,46 +49,28 @@ class FetchedContent(Struct, frozen=True):
     wait_until_verified: Callable[[], None]
 
 
-class NeedsScratchFile(enum.Enum):
-    """Why the node cannot provide the content from its store."""
-
-    NO_SPACE = enum.auto()
-    """The store is full, or the output would not fit beside it."""
-    SELECTION = enum.auto()
-    """The request selects a part of a directory."""
-
-
-def fetch_from_store(
+def fetch_content(
     client: ControlClient,
     request: FetchRequest,
     on_progress: ProgressCallback | None,
     output: PurePath,
     stack: ExitStack,
-) -> FetchedContent | NeedsScratchFile:
-    """Open the node's copy until `stack` closes. Errors name the path of the `output`."""
-    try:
-        result, fds, wait = stack.enter_context(client.open_fetch(request, on_progress))
-    except NoSpace:
-        return NeedsScratchFile.NO_SPACE
-    except ScratchFileRequired:
-        return NeedsScratchFile.SELECTION
-    return _adopt_stored_copy(result, fds, wait, output, stack)
-
-
-def fetch_with_scratch_file(
-    client: ControlClient,
-    request: FetchRequest,
-    on_progress: ProgressCallback | None,
-    output: PurePath,
-    stack: ExitStack,
-    scratch: DiskFile,
+    scratch: DiskFile | None = None,
 ) -> FetchedContent:
-    """Like `fetch_from_store`, but let the node write to the empty file `scratch` if it has to."""
-    fetching = client.open_fetch(request, on_progress, scratch.fileno())
+    """Open the node's copy until `stack` closes. Errors name the path of the `output`.
+
+    Raises:
+        NoSpace: The store is full, or the output would not fit beside it. Given the empty file
+            `scratch`, the node tries to write to that instead.
+        ScratchFileRequired: The name is a path inside a directory; see `ranges`.
+    """
+    fetching = client.open_fetch(
+        request, on_progress, None if scratch is None else scratch.fileno()
+    )
     result, fds, wait = stack.enter_context(fetching)
-    if fds:
-        return _adopt_stored_copy(result, fds, wait, output, stack)
-    return FetchedContent(result, scratch, is_scratch=True, wait_until_verified=wait)
+    if scratch is not None and not fds:
+        return FetchedContent(result, scratch, is_scratch=True, wait_until_verified=wait)
+    return _adopt_stored_copy(result, fds, wait, output, stack)
 
 
 def _adopt_stored_copy(
@@ -149,7 +127,7 @@ def open_scratch_file_near(disk: Disk, target: PurePath, token: str) -> Iterator
 
 
 @contextmanager
-def open_scratch_file() -> Iterator[DiskFile]:
+def open_scratch_file() -> Iterator[OsFile]:
     """Provide an anonymous temporary file for content that does not fit in the store."""
     import tempfile
 

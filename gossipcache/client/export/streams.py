@@ -5,25 +5,24 @@ from __future__ import annotations
 import os
 import stat
 from collections.abc import Iterator
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager, suppress
 from typing import TYPE_CHECKING, BinaryIO
 
 from gossipcache.client.api import (
     COPY_BUFFER_BYTES,
-    ContentStream,
     ControlClient,
 )
+from gossipcache.client.export.destination import is_stream, resolve_fd_path
 from gossipcache.client.export.fetching import (
     FetchedContent,
-    NeedsScratchFile,
     build_fetch_request_without_link,
-    fetch_from_store,
-    fetch_with_scratch_file,
+    fetch_content,
     open_scratch_file,
 )
 from gossipcache.errors import (
     Conflict,
     NoSpace,
+    ScratchFileRequired,
     UsageError,
 )
 from gossipcache.model.results import (
@@ -41,28 +40,6 @@ from gossipcache.requests import (
 if TYPE_CHECKING:
     from gossipcache.system.filesystem import DiskFile
 
-_MAX_SYMLINK_DEPTH = 40
-
-
-def is_stdout(target: str) -> bool:
-    """Return whether writing to `target` writes to this process's stdout."""
-    try:
-        return target == "-" or os.path.samestat(os.stat(target), os.fstat(1))
-    except OSError:
-        return False
-
-
-def is_regular_destination(path: str) -> bool:
-    """Return whether `path` is missing, a file or a directory, rather than a stream."""
-    may_be_descriptor = path.startswith(("/dev/", "/proc/")) or os.path.islink(path)
-    if may_be_descriptor and _resolve_fd_path(path) is not None:
-        return False
-    try:
-        mode = os.stat(path).st_mode
-    except OSError:
-        return True
-    return stat.S_ISREG(mode) or stat.S_ISDIR(mode)
-
 
 def open_output_stream(target: str, *, overwrite: bool) -> int | None:
     """Open `target` for writing if it is a pipe, a device, a descriptor or `-` for stdout.
@@ -74,9 +51,9 @@ def open_output_stream(target: str, *, overwrite: bool) -> int | None:
         UsageError: For a socket or a closed descriptor.
         Conflict: For a block device, unless `overwrite` is set.
     """
-    if target != "-" and is_regular_destination(target):
+    if not is_stream(target):
         return None
-    descriptor = 1 if target == "-" else _resolve_fd_path(target)
+    descriptor = 1 if target == "-" else resolve_fd_path(target)
     if descriptor is not None:
         try:
             # Reopening the path would lose the file offset and overwrite earlier output.
@@ -99,34 +76,21 @@ def open_output_stream(target: str, *, overwrite: bool) -> int | None:
     return _open_and_verify_type(target, os.O_WRONLY, stat.S_IFMT(mode))
 
 
-def _resolve_fd_path(path: str) -> int | None:
-    """Return the descriptor that a path such as /dev/stdout or /dev/fd/3 refers to, or None."""
-    fd_directory = f"/proc/{os.getpid()}/fd"
-    for _ in range(_MAX_SYMLINK_DEPTH):
-        directory, name = os.path.split(path)
-        directory = os.path.realpath(directory)
-        if directory == fd_directory and name.isdigit():
-            return int(name)
-        path = os.path.join(directory, name)
-        if not os.path.islink(path):
-            return None
-        path = os.path.join(directory, os.readlink(path))
-    return None
-
-
 def export_to_stream(
     client: ControlClient,
-    descriptor: int,
     request: ExportRequest,
     on_progress: ProgressCallback | None,
 ) -> ExportResult:
-    """Write the content to `descriptor` and close that. A directory becomes a tar archive."""
+    """Write the content to the stream at `request.path`. A directory becomes a tar archive."""
+    target = str(request.path)
+    descriptor = open_output_stream(target, overwrite=request.overwrite)
+    if descriptor is None:
+        raise _make_replaced_error(target)
     with open(descriptor, "wb") as file:
         download = _write_content(client, file, request, on_progress)
         if request.sync and stat.S_ISBLK(os.fstat(descriptor).st_mode):
             file.flush()
             os.fsync(descriptor)
-    target = str(request.path)
     return ExportResult.from_download(download, target, [FileChange("added", target)])
 
 
@@ -136,27 +100,19 @@ def _write_content(
     request: ExportRequest,
     on_progress: ProgressCallback | None,
 ) -> FetchResult | ContentResult:
-    stream = _start_streaming(client, request, on_progress)
-    if not isinstance(stream, NeedsScratchFile):
-        with stream:
-            file.writelines(stream)
-            return stream.finish()
+    if not request.path_filter.has_patterns:
+        read = ContentRequest(request.task, local=request.local, timeout_s=request.timeout_s)
+        try:
+            stream = client.stream_content(read, on_progress=on_progress)
+        except NoSpace:
+            pass  # The node streams only what it can store, so we buffer the content instead.
+        else:
+            with stream:
+                file.writelines(stream)
+                return stream.finish()
     with _open_verified_content(client, request, on_progress) as content:
         file.writelines(_iter_content(content.file, content.result))
     return content.result
-
-
-def _start_streaming(
-    client: ControlClient, request: ExportRequest, on_progress: ProgressCallback | None
-) -> ContentStream | NeedsScratchFile:
-    """Ask the node to send the content while it downloads it."""
-    if request.path_filter.has_patterns:
-        return NeedsScratchFile.SELECTION
-    read = ContentRequest(request.task, local=request.local, timeout_s=request.timeout_s)
-    try:
-        return client.stream_content(read, on_progress=on_progress)
-    except NoSpace:
-        return NeedsScratchFile.NO_SPACE
 
 
 @contextmanager
@@ -166,16 +122,30 @@ def _open_verified_content(
     """Provide the whole content. Raises `IntegrityError` if it is modified during the block."""
     from gossipcache.files.materialize import check_unmodified
 
-    fetch = build_fetch_request_without_link(request)
     with ExitStack() as stack:
-        content = fetch_from_store(client, fetch, on_progress, request.path, stack)
-        if isinstance(content, NeedsScratchFile):
-            scratch = stack.enter_context(open_scratch_file())
-            content = fetch_with_scratch_file(
-                client, fetch, on_progress, request.path, stack, scratch
-            )
+        content = _fetch_verified(client, request, on_progress, stack)
         yield content
         check_unmodified(content.file, content.result.verified_mtime_ns)
+
+
+def _fetch_verified(
+    client: ControlClient,
+    request: ExportRequest,
+    on_progress: ProgressCallback | None,
+    stack: ExitStack,
+) -> FetchedContent:
+    if not request.path_filter.has_patterns:
+        fetch = build_fetch_request_without_link(request)
+        with suppress(ScratchFileRequired):  # The name is a path inside a directory.
+            with suppress(NoSpace):
+                return fetch_content(client, fetch, on_progress, request.path, stack)
+            scratch = stack.enter_context(open_scratch_file())
+            return fetch_content(client, fetch, on_progress, request.path, stack, scratch)
+    from gossipcache.client.export.ranges import RangeFetcher
+
+    scratch = stack.enter_context(open_scratch_file())
+    result = RangeFetcher(client, request, on_progress).copy_selection(scratch)
+    return FetchedContent(result, scratch, is_scratch=True, wait_until_verified=lambda: None)
 
 
 def _iter_content(file: DiskFile, result: FetchResult) -> Iterator[bytes]:
@@ -201,36 +171,25 @@ def _iter_range(file: DiskFile, start: int, size: int) -> Iterator[bytes]:
         yield file.read_at(offset, min(COPY_BUFFER_BYTES, end - offset))
 
 
-def open_for_in_place_overwrite(path: str, *, overwrite: bool) -> BinaryIO | None:
-    """Open `path` for overwriting in place if its parent directory is not writable.
-
-    This supports a single file mounted into a read-only container. We hold it open throughout the
-    export, because the directory's owner could replace it with a symlink.
-    """
-    directory = os.path.dirname(path)
-    if not overwrite or os.access(directory, os.W_OK, effective_ids=True):
-        return None
-    if os.path.islink(path) or not os.path.isfile(path):
-        return None
-    return open(_open_and_verify_type(path, os.O_RDWR | os.O_NOFOLLOW, stat.S_IFREG), "r+b")
-
-
 def _open_and_verify_type(path: str, flags: int, file_type: int) -> int:
     """Open `path`, and raise `Conflict` if it no longer has the expected `file_type`."""
     descriptor = os.open(path, flags | os.O_CLOEXEC | os.O_NOCTTY)
     if stat.S_IFMT(os.fstat(descriptor).st_mode) != file_type:
         os.close(descriptor)
-        raise Conflict(f"cannot write to {path}: it was replaced during the export", "try again")
+        raise _make_replaced_error(path)
     return descriptor
+
+
+def _make_replaced_error(path: str) -> Conflict:
+    return Conflict(f"cannot write to {path}: it was replaced during the export", "try again")
 
 
 def export_in_place(
     client: ControlClient,
-    file: BinaryIO,
     request: ExportRequest,
     on_progress: ProgressCallback | None,
 ) -> ExportResult:
-    """Overwrite `file`, which is open at `request.path`.
+    """Overwrite the file at `request.path`.
 
     This cannot be undone, so all content is fetched and verified first.
     """
@@ -238,13 +197,17 @@ def export_in_place(
     from gossipcache.system.disk import OsFile
 
     path = request.path
-    with _open_verified_content(client, request, on_progress) as content:
+    # We hold it open throughout, because the directory's owner could replace it with a symlink.
+    descriptor = _open_and_verify_type(str(path), os.O_RDWR | os.O_NOFOLLOW, stat.S_IFREG)
+    with (
+        closing(OsFile(descriptor, path)) as output,
+        _open_verified_content(client, request, on_progress) as content,
+    ):
         if content.result.listing_size:
             raise Conflict(
                 f"cannot export a directory to {path}: it is a file",
                 "choose a different output path",
             )
-        with closing(OsFile(os.dup(file.fileno()), path)) as output:
-            overwrite_in_place(content.file, output, sync=request.sync)
+        overwrite_in_place(content.file, output, sync=request.sync)
     changes = [FileChange("updated", path.name)]
     return ExportResult.from_download(content.result, str(path), changes, verbose=request.verbose)

@@ -1,4 +1,4 @@
-"""Write the content that a node has provided to the output of an export.
+"""Carry out `Route.FETCH`: write an output from the complete content that the node provides.
 
 `write_output` also runs in the simulator, so it must not use `os` or a clock.
 """
@@ -7,32 +7,52 @@ from __future__ import annotations
 
 import dataclasses
 import errno
+import os
+import stat
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack, closing, suppress
 from functools import partial
+from importlib import import_module
+from pathlib import Path, PurePath
 from typing import TYPE_CHECKING
 
 from msgspec import Struct
 from msgspec.structs import replace
 
+from gossipcache.client.api import ControlClient
 from gossipcache.client.export.fetching import (
     FetchedContent,
+    build_fetch_request_without_link,
+    fetch_content,
+    get_scratch_directory,
+    open_scratch_file_near,
+    shorten_timeout,
 )
+from gossipcache.client.export.plan import MIN_COMPARED_BYTES
 from gossipcache.errors import (
     IntegrityError,
+    NoSpace,
 )
+from gossipcache.files.scratch import register_scratch
 from gossipcache.home.directory import Home
 from gossipcache.model.results import (
     ExportResult,
     FetchResult,
     FileChange,
+    ProgressCallback,
 )
 from gossipcache.requests import (
     ExportRequest,
+    FetchRequest,
+    TaskQuery,
 )
+from gossipcache.system.disk import OsDisk
+from gossipcache.system.thread_call import ThreadCall
 
 if TYPE_CHECKING:
     from gossipcache.files.known_files import KnownFiles
+    from gossipcache.files.materialize import Selection
     from gossipcache.files.output_checker import OutputChecker
     from gossipcache.system.filesystem import Disk, DiskFile
 
@@ -48,12 +68,128 @@ class CorruptCopy(Struct, frozen=True):
     error: IntegrityError | OSError
 
 
-def write_content(
-    home: Home, request: ExportRequest, content: FetchedContent, token: str
-) -> ExportResult | CorruptCopy:
-    """Write `content` to `request.path`, which stays as it was if the content is corrupt."""
-    from gossipcache.system.disk import OsDisk
+def fetch_and_write(
+    client: ControlClient,
+    request: ExportRequest,
+    on_progress: ProgressCallback | None,
+    *,
+    may_move: bool = True,
+    selection: Selection | None = None,
+    task: TaskQuery | None = None,
+) -> ExportResult:
+    """Have the node fetch all of the content, and write it or a `selection` to `request.path`.
 
+    With `may_move`, the node lets us take its new files, and copies all of them once more.
+    `task` is the version of the directory that the selection is from.
+    """
+    path = str(request.path)
+    is_directory = os.path.isdir(path)
+    fetch = build_fetch_request(request, _find_plain_device(path) if may_move else None)
+    fetch = replace(fetch, task=task or request.task)
+    if not request.dry_run and selection is None:  # The node would expect all files to be written.
+        fetch = _describe_disk(fetch, path if is_directory else os.path.dirname(path))
+    started = time.monotonic()
+    # Import these modules while we wait for the node.
+    with closing(ThreadCall(partial(_import_writers, is_directory=is_directory))):
+        unverified = replace(fetch, defer_verification=True)
+        outcome = _fetch_and_write_once(client, request, unverified, on_progress, selection)
+    if isinstance(outcome, CorruptCopy):
+        # The node repairs its copy if it verifies that before it responds.
+        timeout_s = shorten_timeout(fetch.timeout_s, time.monotonic() - started)
+        fetch = replace(fetch, timeout_s=timeout_s)
+        outcome = _fetch_and_write_once(client, request, fetch, on_progress, selection)
+    if isinstance(outcome, CorruptCopy):
+        raise outcome.error
+    return outcome
+
+
+def _import_writers(*, is_directory: bool) -> None:
+    import_module("gossipcache.files.materialize")
+    if is_directory:
+        import_module("gossipcache.files.output_checker")
+        import_module("gossipcache.files.tree_update")
+
+
+def build_fetch_request(request: ExportRequest, output_device: int | None) -> FetchRequest:
+    """Return the node's part of an export to a path on `output_device`."""
+    if request.dry_run:
+        return build_fetch_request_without_link(request)
+    if request.link:
+        return request.fetch_request
+    return replace(request.fetch_request, output_device=output_device)
+
+
+def _describe_disk(fetch: FetchRequest, directory: str) -> FetchRequest:
+    """Let the node check that the output fits in `directory`, and link it if a copy would not."""
+    space = os.statvfs(directory)
+    if not space.f_blocks:  # Some FUSE file systems report no size.
+        return fetch
+    return replace(
+        fetch,
+        disk_device=os.stat(directory).st_dev,
+        disk_free_bytes=space.f_bavail * space.f_frsize,
+        link_if_full=True,
+    )
+
+
+def _measure_existing_bytes(path: PurePath) -> int:
+    """Return the total size of the file at `path`, or of those below it."""
+    total_bytes = 0
+    for file in (Path(path), *Path(path).rglob("*")):
+        with suppress(OSError):
+            total_bytes += file.lstat().st_size
+    return total_bytes
+
+
+def _find_plain_device(path: str) -> int | None:
+    """Return the device of a destination, unless new files inherit a group, an ACL or a label."""
+    directory = path if os.path.isdir(path) else os.path.dirname(path)
+    with suppress(OSError):
+        status = os.stat(directory)
+        if not (status.st_mode & stat.S_ISGID or os.listxattr(directory)):
+            return status.st_dev
+    return None
+
+
+def _fetch_and_write_once(
+    client: ControlClient,
+    request: ExportRequest,
+    fetch: FetchRequest,
+    on_progress: ProgressCallback | None,
+    selection: Selection | None,
+) -> ExportResult | CorruptCopy:
+    """Write to `request.path`, which stays as it was if the content is corrupt."""
+    near = PurePath(get_scratch_directory()) if request.dry_run else request.path
+    with ExitStack() as stack:
+        token = stack.enter_context(register_scratch(client.home, near))
+        try:
+            content = fetch_content(client, fetch, on_progress, request.path, stack)
+        except NoSpace:
+            if selection is not None:
+                raise
+            # An update may need less space. Measuring is slow, so the first attempt did not.
+            fetch = replace(fetch, existing_bytes=_measure_existing_bytes(request.path))
+            # Even if the store is full, the destination may be on another disk.
+            scratch = stack.enter_context(open_scratch_file_near(OsDisk(), near, token))
+            content = fetch_content(client, fetch, on_progress, request.path, stack, scratch)
+        try:
+            return _write_content(client.home, request, content, token, selection)
+        except (IntegrityError, OSError) as error:
+            is_damage = isinstance(error, IntegrityError) or error.errno == errno.EIO
+            was_verified = content.result.is_verified and not content.result.needs_check
+            if was_verified or not is_damage:
+                raise
+            return CorruptCopy(error)
+
+
+def _write_content(
+    home: Home,
+    request: ExportRequest,
+    content: FetchedContent,
+    token: str,
+    selection: Selection | None,
+) -> ExportResult:
+    """Write `content` with the help of the output's stat cache, unless it is a small file."""
     result = content.result
     write = partial(
         write_output,
@@ -65,59 +201,21 @@ def write_content(
         is_scratch=content.is_scratch,
         wait_until_verified=content.wait_until_verified,
     )
-    try:
-        if result.listing_size:
-            return _write_with_checks(home, request, result, write)
+    is_tree = result.listing_size > 0
+    if not is_tree and result.size < MIN_COMPARED_BYTES:
         return write()
-    except (IntegrityError, OSError) as error:
-        is_damage = isinstance(error, IntegrityError) or error.errno == errno.EIO
-        was_verified = result.is_verified and not result.needs_check
-        if was_verified or not is_damage:
-            raise
-        return CorruptCopy(error)
+    from gossipcache.client.export.output_cache import OutputStatCache
 
+    stat_cache, checker = OutputStatCache(home, request, is_tree=is_tree), None
+    if is_tree:
+        from gossipcache.files.output_checker import OutputChecker
 
-def _write_with_checks(
-    home: Home, request: ExportRequest, result: FetchResult, write: Callable[..., ExportResult]
-) -> ExportResult:
-    """Write a directory with the help of its stat cache."""
-    from gossipcache.files.output_checker import OutputChecker
-
-    stat_cache = OutputStatCache(home, request)
-    exported = write(checker=OutputChecker(result), known=stat_cache.known)
+        checker = OutputChecker(result)
+    exported = write(checker=checker, known=stat_cache.known, selection=selection)
     if not request.dry_run:
         stat_cache.record_export()
         stat_cache.save()
     return exported
-
-
-class OutputStatCache:
-    """What we know about the files of the directory that `request` exports to."""
-
-    def __init__(self, home: Home, request: ExportRequest) -> None:
-        from gossipcache.files.known_files import KnownFiles
-        from gossipcache.files.stat_cache import StatCache
-        from gossipcache.files.stat_cache_files import StatCacheFile
-
-        self._request = request
-        self._file = StatCacheFile(home, "export", request.path)
-        previous = self._file.load()
-        self._cid, self._top_names = previous.cid, previous.top_names
-        trusted = StatCache() if request.checksum else previous
-        self.known = KnownFiles(trusted, time.time_ns, time.sleep)
-
-    def record_export(self, other_paths: Iterable[bytes] = ()) -> None:
-        """Note that the directory holds the exported name; see `delete_guard`."""
-        from gossipcache.system.filesystem import list_top_names
-
-        self._cid = self._request.task.cid
-        self._top_names = list_top_names([*self.known.paths, *other_paths])
-
-    def save(self) -> None:
-        from gossipcache.system.disk import OsDisk
-
-        self.known.sync(OsDisk(), self._request.path)
-        self._file.save(replace(self.known.build_cache(), cid=self._cid, top_names=self._top_names))
 
 
 def write_output(
@@ -131,6 +229,7 @@ def write_output(
     wait_until_verified: Callable[[], None] = lambda: None,
     checker: OutputChecker | None = None,
     known: KnownFiles | None = None,
+    selection: Selection | None = None,
 ) -> ExportResult:
     """Write a fetched file to `request.path`. The caller sets the result's `seconds`."""
     from gossipcache.files.atomic_write import OutputOptions
@@ -142,6 +241,7 @@ def write_output(
         wait_until_verified=wait_until_verified,
         checker=checker,
         known=known,
+        selection=selection,
     )
     options = OutputOptions.from_request(request)
     warnings: list[str] = []

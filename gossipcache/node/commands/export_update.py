@@ -1,4 +1,4 @@
-"""The node's part in an export over an existing output; see `client.export.update`.
+"""The node's part in exporting a selection, or updating an output; see `client.export.update`.
 
 The node reads and writes only the descriptors that the client passes, never its paths.
 """
@@ -14,9 +14,10 @@ import msgspec
 import trio
 from msgspec.structs import replace
 
-from gossipcache.errors import NodeUnreachable, TimedOut, UsageError
-from gossipcache.model.results import RangesResult
-from gossipcache.node.commands.export_selection import describe_selection, select_files
+from gossipcache.errors import NodeUnreachable, NotFound, TimedOut, UsageError
+from gossipcache.model.hints import format_command
+from gossipcache.model.path_filter import PathFilter
+from gossipcache.model.results import FetchResult, RangesResult
 from gossipcache.node.commands.read import ReaderFactory, TaskReader
 from gossipcache.node.commands.read_blob import BufferedBlobReader
 from gossipcache.node.copies.locator import CopyLocator
@@ -28,7 +29,15 @@ from gossipcache.node.progress import ProgressTracker
 from gossipcache.node.space.manager import Priority, SpaceManager
 from gossipcache.node.warnings import collect_warnings
 from gossipcache.protocol.bitmap import PieceSet
-from gossipcache.protocol.listing import Listing, encode_listing
+from gossipcache.protocol.blob import DIGEST_BYTES
+from gossipcache.protocol.listing import (
+    DirectoryEntry,
+    FileEntry,
+    Listing,
+    TreeEntry,
+    build_listing,
+    encode_listing,
+)
 from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.protocol.outline import Outline
 from gossipcache.protocol.tar import TaskByteRange
@@ -37,11 +46,12 @@ from gossipcache.requests import (
     RangesRequest,
     ReclaimRequest,
     SupplyRequest,
+    TaskQuery,
 )
 from gossipcache.schedule.client import SchedulerClient
 from gossipcache.system.chunks import write_sparse
 from gossipcache.system.env import Env
-from gossipcache.system.filesystem import DiskFile, list_top_names
+from gossipcache.system.filesystem import DiskFile, decode_path, list_top_names
 from gossipcache.transfer.download.dedup import LocalDedup
 from gossipcache.transfer.download.manager import DOWNLOAD_LINGER_S
 from gossipcache.transfer.merkle import DigestTree
@@ -83,7 +93,7 @@ class UpdateServer:
                 timeout_s=request.timeout_s,
             ) as reader:
                 tracker.start_phase("compare", 0)
-                select = partial(select_files, reader, request.task, request.path_filter)
+                select = partial(_select_files, reader, request.task, request.path_filter)
                 listing = await run(select)
                 tree = await reader.blob.wait_for_tree()
                 outline = await run(partial(self._build_outline, request, reader, listing, tree))
@@ -100,7 +110,7 @@ class UpdateServer:
     ) -> Outline:
         signed, manifest = reader.signed, reader.signed.manifest
         encoded = encode_listing(listing)
-        result = describe_selection(reader, listing, len(encoded))
+        result = _describe_selection(reader, listing, len(encoded))
         blob_offsets = reader.locate_files(listing)
         large = {(offset, size) for offset, size, is_file in manifest.segments if is_file}
         keys = []
@@ -109,12 +119,15 @@ class UpdateServer:
             if (offset, entry.size) in large:
                 key = derive_segment_key(Segment(offset, entry.size, True), manifest.blob, tree)
                 keys.append((start, entry.size, key))
-        needs_digest = requires_digest(request.task, signed)
+        blob = self.store.catalog.find_blob(signed.blob_id)
+        is_digest_verified = blob is not None and manifest.digest in blob.digests
+        needs_digest = requires_digest(request.task, signed) and not is_digest_verified
         # The leaf digests prove only that a large file is what the publisher has signed.
         verified = [0] if needs_digest else [0, *(start for start, _, _ in keys)]
         digest = None
         if needs_digest and reader.kind == "file":
             digest = reader.digest
+        total_bytes = manifest.content_size
         return Outline(
             result=replace(
                 result, needs_check=True, verified_offsets=tuple(verified), segment_keys=tuple(keys)
@@ -126,7 +139,9 @@ class UpdateServer:
             blob_offsets=blob_offsets,
             top_names=list_top_names(entry.path for entry in reader.entries),
             is_whole=not (reader.path or request.path_filter.has_patterns),
+            selected_fraction=result.content_size / total_bytes if total_bytes else 1.0,
             required_digest=digest,
+            is_cached=blob is not None and blob.is_complete,
             cached_pieces=self._find_cached_pieces(signed, tree).to_bytes(),
             store_bytes=self._measure_rest(signed, tree),
             shares_disk=self.store.files.is_on_device(request.disk_device),
@@ -159,7 +174,8 @@ class UpdateServer:
         tracker.start_phase("export", sum(part.size for part in parts))
         with trio.move_on_after(request.timeout_s or math.inf) as scope:
             async with AsyncExitStack() as stack:
-                bypass_store = request.bypass_store
+                may_store = request.may_evict or await self.readers.has_room_for(reference)
+                bypass_store = request.bypass_store or not may_store
                 await blob.open(
                     stack, fetch_all=False, needs_digest=False, bypass_store=bypass_store
                 )
@@ -229,3 +245,46 @@ class UpdateServer:
             f"cannot update to {reference.cid!r}: no machine that has all of it is reachable",
             "start a machine that has it, and run the same command again",
         )
+
+
+def _select_files(reader: TaskReader, query: TaskQuery, path_filter: PathFilter) -> Listing:
+    """List what an export of `reader` writes. This blocks. Raises `NotFound` if nothing matches."""
+    manifest = reader.signed.manifest
+    path_filter.check_applicable(repr(query.cid), is_directory=reader.kind == "tree")
+    if reader.file_entry is not None:
+        return Listing(2, (reader.file_entry,))
+    if reader.kind == "file":  # Its path and its digest mean nothing.
+        entry = FileEntry(b"file", manifest.size, manifest.executable, bytes(DIGEST_BYTES))
+        return Listing(2, (replace(entry, mtime_ns=manifest.mtime_ns, private=manifest.private),))
+    listing = _select_entries(reader, path_filter)
+    if path_filter.has_patterns and not listing.entries:
+        raise NotFound(
+            f"cannot select files in {query.cid!r}: no file matches",
+            f"run {format_command('ls --files', query.cid, tag=query.tag)} to list them",
+        )
+    return listing
+
+
+def _select_entries(reader: TaskReader, path_filter: PathFilter) -> Listing:
+    def is_selected(entry: TreeEntry) -> bool:
+        is_directory = isinstance(entry, DirectoryEntry)
+        return path_filter.is_selected(decode_path(entry.path), is_directory=is_directory)
+
+    return build_listing(filter(is_selected, reader.entries), reader.private_directories)
+
+
+def _describe_selection(reader: TaskReader, listing: Listing, listing_size: int) -> FetchResult:
+    """Describe a file that has the files of `listing` without gaps, after a directory's listing."""
+    manifest = reader.signed.manifest
+    result = FetchResult(
+        size=listing.content_size,
+        content_size=listing.content_size,
+        resumed_bytes=0,
+        digest=manifest.digest,
+        version=manifest.generation,
+        blob_id=reader.signed.blob_id.hex(),
+    )
+    if reader.kind == "tree":
+        return replace(result, size=listing_size + result.size, listing_size=listing_size)
+    (file,) = listing.files()
+    return replace(result, executable=file.executable, private=file.private, mtime_ns=file.mtime_ns)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import random
 from collections.abc import Awaitable, Callable, Mapping
-from contextlib import closing
 from typing import Any
 
 import pytest
@@ -12,11 +11,8 @@ import trio
 
 from gossipcache.errors import EntryNotFound, GossipcacheError, NodeUnreachable
 from gossipcache.model.config import TransferConfig
-from gossipcache.model.path_filter import PathFilter
 from gossipcache.model.results import BatchItemResult, ExportResult
 from gossipcache.net.interface import Peer
-from gossipcache.node.commands import export_selection
-from gossipcache.node.node import Node
 from gossipcache.node.space.manager import Priority
 from gossipcache.protocol.messages.transfer import (
     MAX_INLINE_CONTENT_BYTES,
@@ -24,7 +20,7 @@ from gossipcache.protocol.messages.transfer import (
     InlineContentRequest,
     InlineContentResponse,
 )
-from gossipcache.requests import ExportRequest, FetchRequest, TaskQuery
+from gossipcache.requests import ExportRequest, TaskQuery
 from sim.cluster.oracle import write_tree
 from sim.network.fabric import LinkProfile
 from tests.node.harness import (
@@ -449,37 +445,6 @@ def test_download_evicts_old_version_when_both_do_not_fit() -> None:
         await import_directory(world, "v2", PARTS | CHANGED)
         await count_fetched_bytes(world, "v2", PARTS | CHANGED)
         assert [task.name for task in world.node("n1").list_tasks()] == ["v2"]
-
-    run_in_cluster(test, nodes=2)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("quota_pieces", [30, 60])
-def test_selection_bypasses_store_when_directory_does_not_fit(
-    monkeypatch: pytest.MonkeyPatch, quota_pieces: int
-) -> None:
-    monkeypatch.setattr(export_selection, "WRITE_BUFFER_BYTES", PIECE_BYTES)
-    sizes = {"a.bin": 20, "b.keep": 17, "c.bin": 10, "d.keep": 1}
-    files = {name: random.Random(name).randbytes(n * PIECE_BYTES + 7) for name, n in sizes.items()}
-
-    async def export(node: Node) -> None:
-        request = FetchRequest(TaskQuery("model"), path_filter=PathFilter(("*.keep",), ()))
-        with closing(node.services.env.disk.open(DATA_DIR / "selection", "create")) as file:
-            result = (await node.open_export(request, file)).result
-            assert (
-                file.read_at(result.listing_size, result.size) == files["b.keep"] + files["d.keep"]
-            )
-        assert sum(source.size_bytes for source in result.sources) <= 22 * PIECE_BYTES
-
-    async def test(world: SimCluster) -> None:
-        await import_directory(world, "model", files)
-        await world.import_content("n0", "spare", 20 * PIECE_BYTES)
-        await world.export("n1", "spare")
-        world.node("n1").services.store.set_quota(quota_pieces * PIECE_BYTES)
-        for _ in range(2):  # The second export finds the listing in memory.
-            await world.run_on_node("n1", export)
-            world.machines["n1"].disk.remove(DATA_DIR / "selection")
-        assert [task.name for task in world.node("n1").list_tasks()] == ["spare"]
 
     run_in_cluster(test, nodes=2)
 

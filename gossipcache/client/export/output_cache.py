@@ -1,0 +1,59 @@
+"""Remember what an export has written, so that the next one need not read it."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Iterable
+
+from msgspec.structs import replace
+
+from gossipcache.files.known_files import KnownFiles
+from gossipcache.files.stat_cache import StatCache
+from gossipcache.files.stat_cache_files import StatCacheFile
+from gossipcache.home.directory import Home
+from gossipcache.requests import ExportRequest
+from gossipcache.system.disk import OsDisk
+from gossipcache.system.filesystem import decode_path, list_top_names
+
+
+class OutputStatCache:
+    """What we know about the files of the directory, or the single file, at `request.path`."""
+
+    def __init__(self, home: Home, request: ExportRequest, *, is_tree: bool) -> None:
+        self._request = request
+        self._is_tree = is_tree
+        self._name = os.fsencode(request.path.name)
+        self._file = StatCacheFile(home, "export", request.path)
+        self._saved = self._file.load()
+        trusted = StatCache() if request.checksum else self._saved
+        self.known = KnownFiles(trusted, time.time_ns, time.sleep)
+
+    def has_blob(self, blob_id: str) -> bool:
+        """Return whether a single file is known to have the content of a blob."""
+        found = OsDisk().stat(self._request.path)
+        return found is not None and self.known.find(self._name, found) == bytes.fromhex(blob_id)
+
+    def record_export(self, other_paths: Iterable[bytes] = ()) -> None:
+        """Note that the directory holds the exported name; see `delete_guard`."""
+        top_names = list_top_names([*self.known.paths, *other_paths])
+        self._saved = replace(self._saved, cid=self._request.task.cid, top_names=top_names)
+
+    def record_scratch_removal(self) -> None:
+        """Accept the new ctime of a single file, which was a hard link to the scratch file."""
+        if not self._is_tree:
+            self.known.update_ctimes([self._name], lambda _: OsDisk().stat(self._request.path))
+
+    def save(self) -> None:
+        """Sync the files that we have got to know, and then save the cache."""
+        output, path_filter = self._request.path, self._request.path_filter
+        self.known.sync(OsDisk(), output if self._is_tree else output.parent)
+        files = dict(self.known.build_cache().files)
+        for path, file in self._saved.files.items():
+            # The export has not touched the files that its patterns leave out.
+            if not (
+                path in files or path_filter.is_selected(decode_path(path), is_directory=False)
+            ):
+                files[path] = file
+        if self._is_tree or files or self._saved.files:
+            self._file.save(replace(self._saved, files=files))
