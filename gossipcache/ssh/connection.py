@@ -21,6 +21,7 @@ import trio
 
 from gossipcache.errors import (
     GossipcacheError,
+    Interrupted,
     NodeUnreachable,
     NotPermitted,
     TimedOut,
@@ -239,6 +240,9 @@ class HostConnection:
                     continue
                 case messages.Warn(text):
                     self.warnings.append(text)
+                case messages.Failed(Interrupted.code, text):
+                    # It has not heard from us for too long, or is shutting down.
+                    raise NodeUnreachable(text, "run the same command again to resume")
                 case messages.Failed(code, text, hint):
                     raise from_code(code, text, hint)
                 case message:

@@ -21,7 +21,7 @@ from typing import BinaryIO
 
 import trio
 
-from gossipcache.errors import NodeUnreachable
+from gossipcache.ssh.connection import LoginRefused
 from gossipcache.ssh.launcher import Launcher
 
 DisplayFactory = Callable[[], AbstractContextManager[object]]
@@ -87,14 +87,14 @@ def is_in_foreground() -> bool:
 async def log_in_with_prompts(launcher: Launcher, host: str) -> None:
     """Give `launcher` a master for `host`, unless the user has been asked for that one before.
 
-    Raises `NodeUnreachable` if the login has failed.
+    Raises `LoginRefused` if the login has failed.
     """
     async with TERMINAL.reserve():
         # The job may have moved to the background while it waited.
         if not launcher.has_prompted(host) and is_in_foreground():
             await _start_master(launcher, host)
     if not launcher.has_master(host):
-        raise NodeUnreachable("the login has failed", f"check that 'ssh {host}' works")
+        raise LoginRefused("the login has failed", f"check that 'ssh {host}' works")
 
 
 async def _start_master(launcher: Launcher, host: str) -> None:

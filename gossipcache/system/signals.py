@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import signal
 import threading
+import time
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
@@ -13,11 +14,32 @@ from gossipcache.system.concurrency import run_with_background, unwrap_single_er
 
 R = TypeVar("R")
 
+_MAX_SLEEP_S = 1.0
+_MAX_CLOCK_STEP_S = 2.0
+
+
+class _AwakeClock(trio.abc.Clock):
+    """A clock that has the loop read it regularly, and takes a long gap for a suspension."""
+
+    def start_clock(self) -> None:
+        self._read_at = self._now = time.monotonic()
+
+    def current_time(self) -> float:
+        previous, self._read_at = self._read_at, time.monotonic()
+        self._now += min(self._read_at - previous, _MAX_CLOCK_STEP_S)
+        return self._now
+
+    def deadline_to_sleep_time(self, deadline: float) -> float:
+        return min(deadline - self.current_time(), _MAX_SLEEP_S)
+
 
 def run_interruptibly(work: Callable[[], Awaitable[R]]) -> R:
-    """Call `trio.run`, and raise a single error without its exception group."""
+    """Call `trio.run`, and raise a single error without its exception group.
+
+    The time during which the process is suspended, as by Ctrl-Z, counts towards no timeout.
+    """
     try:
-        return trio.run(_run_until_signal, work)
+        return trio.run(_run_until_signal, work, clock=_AwakeClock())
     except BaseExceptionGroup as group:
         raise unwrap_single_error(group) from None
 

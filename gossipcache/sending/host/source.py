@@ -83,8 +83,8 @@ class _FeedServer:
                             await self._links[login].add_answer.send(answer)
                     case messages.StopFeeding(login):
                         self._links[login].cancel_scope.cancel()
-                    case messages.AskRetry(login):
-                        nursery.start_soon(self._answer_retry, login)
+                    case messages.AskRetry() as question:
+                        nursery.start_soon(self._answer_retry, question)
                     case messages.AskReport():
                         await self._send(await self._feeder.build_report())
                     case _:
@@ -98,8 +98,9 @@ class _FeedServer:
         except (GossipcacheError, OSError) as error:
             await link.send(messages.make_failure(normalize_error(error)))
 
-    async def _answer_retry(self, login: int) -> None:
-        await self._send(messages.Retry(login, await self._feeder.should_retry(login)))
+    async def _answer_retry(self, question: messages.AskRetry) -> None:
+        answer = await self._feeder.should_retry(question.login, is_outage=question.is_outage)
+        await self._send(messages.Retry(question.login, answer))
 
     async def _send(self, message: messages.Message) -> None:
         await trio.to_thread.run_sync(self._channel.send, message)

@@ -85,13 +85,14 @@ class LocalFeeder:
             nursery.start_soon(self._read_answers, attempt)
             nursery.start_soon(self._watch_parts, attempt)
 
-    async def should_retry(self, login: int) -> bool:
+    async def should_retry(self, login: int, *, is_outage: bool) -> bool:
         attempt = self._attempts.pop(login, None)
         if attempt is None:
             return False
         if await trio.to_thread.run_sync(self._has_lost_file, attempt):
             return True
-        await self._release_files(attempt)
+        if not is_outage:
+            await self._release_files(attempt)
         return False
 
     async def _release_files(self, attempt: _Attempt) -> None:

@@ -35,8 +35,11 @@ class Feeder(Protocol):
     async def feed(self, request: messages.Feed, link: HostLink) -> None:
         """Send `Prepare` and the content, and run until cancelled. Raises the host's error."""
 
-    async def should_retry(self, login: int) -> bool:
-        """Return whether a failed login has lost a file, without which another may succeed."""
+    async def should_retry(self, login: int, *, is_outage: bool) -> bool:
+        """Return whether a failed login has lost a file, without which another may succeed.
+
+        With `is_outage`, another follows anyway, so the files stay open for it.
+        """
 
     async def build_report(self) -> messages.Report:
         """Say what the run has cost, and which files were not sent."""

@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 
 import trio
 from msgspec.structs import replace
 
 from gossipcache.errors import IntegrityError, ProtocolError
 from gossipcache.model.ids import derive_node_id
-from gossipcache.protocol.listing import FileEntry, Listing
+from gossipcache.protocol.listing import FileEntry, Listing, TreeEntry
+from gossipcache.sending.sender.reconnector import Reconnector
 from gossipcache.sending.sender.sharing import HostTraffic
 from gossipcache.ssh import messages
 from gossipcache.ssh.connection import HostConnection
@@ -32,8 +33,15 @@ class Host(HostRow):
         wire_bytes: The same after compression.
     """
 
-    def __init__(self, index: int, destination: Destination, on_change: StatusCallback) -> None:
+    def __init__(
+        self,
+        index: int,
+        destination: Destination,
+        on_change: StatusCallback,
+        reconnector: Reconnector,
+    ) -> None:
         super().__init__(index, destination, on_change)
+        self.reconnector = reconnector
         self.login: Login | None = None
         self.has_discarded = False
         self.stream_bytes = 0
@@ -152,6 +160,7 @@ class Login:
                 case messages.Receiving() as report:
                     # It may need only some files of a pack.
                     host.update(done_bytes=min(report.done_bytes, host.status.total_bytes))
+                    host.reconnector.record_progress(host.status.done_bytes)
                     if self._is_streaming:
                         await self._add_answer.send(report)
                 case messages.Discarded() if not host.has_discarded:
@@ -182,8 +191,12 @@ class Login:
             wire_bytes=self._host.wire_bytes + done.wire_bytes,
         )
 
+    def list_entries(self, positions: Iterable[int]) -> Iterator[TreeEntry]:
+        """Look up this login's listing. A source that has reconnected has another."""
+        return map(self._listing.entries.__getitem__, positions)
+
     def _measure(self, positions: Iterable[int]) -> int:
-        return measure_files(self._listing, positions)
+        return measure_files(self.list_entries(positions))
 
 
 def _needs_answer(message: messages.PlainMessage) -> bool:
@@ -192,7 +205,6 @@ def _needs_answer(message: messages.PlainMessage) -> bool:
     return isinstance(message, messages.Probe)
 
 
-def measure_files(listing: Listing, positions: Iterable[int]) -> int:
-    """Return the total size of the files at some positions, in bytes."""
-    entries = map(listing.entries.__getitem__, positions)
+def measure_files(entries: Iterable[TreeEntry]) -> int:
+    """Return the total size of the files among `entries`, in bytes."""
     return sum(entry.size for entry in entries if isinstance(entry, FileEntry))

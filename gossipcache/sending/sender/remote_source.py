@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 
 import trio
 
-from gossipcache.errors import GossipcacheError, TimedOut, from_code
+from gossipcache.errors import TimedOut, from_code
 from gossipcache.model.results import SOURCE_INDEX
 from gossipcache.sending.sender.link import HostLink
 from gossipcache.sending.sender.source_guard import LoginGuard, SourceGuard
@@ -38,38 +38,29 @@ async def open_remote_feeder(
     connecting = installer.connect(
         host, installation.report_upload, messages.MAX_SOURCE_MESSAGE_BYTES, is_source=True
     )
-    with _blame(host):
-        async with connecting as connection:
-            if installation.status.state == "installing":
-                installation.update(
-                    state="done",
-                    install_bytes=installation.status.done_bytes,
-                    install_path=connection.install_path,
-                )
-            await connection.send(request)
-            with _limit_wait(timeout_s):
-                scanned = await connection.receive(messages.Scanned)
-            guard = await trio.to_thread.run_sync(SourceGuard, scanned.listing, request)
-            connection.widen_pipes()
-            connection.limit_messages(guard.max_message_bytes)
-            for warning in connection.warnings:
-                warn(f"{host}: {warning}")
-            feeder = RemoteFeeder(connection, guard, scanned.listing, timeout_s)
-            with raise_first_failure():
-                async with trio.open_nursery() as nursery:
-                    nursery.start_soon(feeder.read_messages)
-                    nursery.start_soon(feeder.write_messages)
-                    yield feeder
-                    nursery.cancel_scope.cancel()
-            await connection.finish()
-
-
-@contextmanager
-def _blame(host: str) -> Iterator[None]:
-    try:
-        yield
-    except GossipcacheError as error:
-        raise from_code(error.code, f"{host}: {error.message}", error.hint) from error
+    async with connecting as connection:
+        if installation.status.state == "installing":
+            installation.update(
+                state="done",
+                install_bytes=installation.status.done_bytes,
+                install_path=connection.install_path,
+            )
+        await connection.send(request)
+        with _limit_wait(timeout_s):
+            scanned = await connection.receive(messages.Scanned)
+        guard = await trio.to_thread.run_sync(SourceGuard, scanned.listing, request)
+        connection.widen_pipes()
+        connection.limit_messages(guard.max_message_bytes)
+        for warning in connection.warnings:
+            warn(f"{host}: {warning}")
+        feeder = RemoteFeeder(connection, guard, scanned.listing, timeout_s)
+        with raise_first_failure():
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(feeder.read_messages)
+                nursery.start_soon(feeder.write_messages)
+                yield feeder
+                nursery.cancel_scope.cancel()
+        await connection.finish()
 
 
 @contextmanager
@@ -135,11 +126,11 @@ class RemoteFeeder:
             with trio.CancelScope(shield=True):  # The end of `write_messages` ends this wait.
                 await self._send(messages.StopFeeding(request.login))
 
-    async def should_retry(self, login: int) -> bool:
+    async def should_retry(self, login: int, *, is_outage: bool) -> bool:
         relayed = self._logins.get(login)
         if relayed is None:
             return False
-        await self._send(messages.AskRetry(login))
+        await self._send(messages.AskRetry(login, is_outage=is_outage))
         await relayed.has_ended.wait()
         return relayed.has_lost_file and self._guard.allow_retry(relayed.host_index)
 

@@ -6,12 +6,15 @@ import os
 import socket
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import NamedTuple
 
-from gossipcache.errors import ProtocolError, UnsupportedVersion
+from gossipcache.errors import GossipcacheError, ProtocolError, UnsupportedVersion, from_code
 from gossipcache.model.results import HostStatus, SendSummary
 from gossipcache.sending.sender.broadcast import Broadcast
 from gossipcache.sending.sender.link import Feeder
+from gossipcache.sending.sender.login import Host
+from gossipcache.sending.sender.reconnector import Reconnector
 from gossipcache.ssh import messages
 from gossipcache.ssh.destinations import Destination
 from gossipcache.ssh.host_row import StatusCallback
@@ -46,6 +49,7 @@ class SendRun:
 
     def __post_init__(self) -> None:
         self._timeout_s = self.launcher.options.timeout_s
+        self._hosts: list[Host] = []
         dry_run = self.compare.dry_run
         self._installer = Installer(self.launcher, may_install=self.install and not dry_run)
         self._would_install = self.install and dry_run and not self.launcher.options.remote_command
@@ -61,29 +65,48 @@ class SendRun:
 
         async def run() -> SendOutcome:
             async with open_feeder(source, self.scan.options, reserved_port) as feeder:
-                return await self._broadcast(feeder)
+                return await self._broadcast(feeder, self.progress)
 
         return run_interruptibly(run)
 
     def from_host(self, host: str) -> SendOutcome:
         """Send a source that is on `host`."""
+        try:
+            return run_interruptibly(partial(self._follow_source, host))
+        except GossipcacheError as error:
+            hint = error.hint
+            if isinstance(error, UnsupportedVersion) and self._would_install:
+                hint = "omit `dry_run`, which installs nothing"
+            raise from_code(error.code, f"{host}: {error.message}", hint) from error
+
+    async def _follow_source(self, name: str) -> SendOutcome:
+        """Broadcast from a host. After an outage, scan it again for the unfinished hosts."""
         from gossipcache.sending.sender.remote_source import open_remote_feeder
 
-        async def run() -> SendOutcome:
+        def report(status: HostStatus) -> None:
+            reconnector.record_progress(sum(host.status.done_bytes for host in self._hosts))
+            self.progress(status)
+
+        reconnector = Reconnector(name, self.launcher.options, self.warn)
+        while True:
             opening = open_remote_feeder(
-                self._installer, host, self.scan, self._timeout_s, self.progress, self.warn
+                self._installer, name, self.scan, self._timeout_s, self.progress, self.warn
             )
-            async with opening as feeder:
-                return await self._broadcast(feeder)
+            try:
+                async with opening as feeder:
+                    return await self._broadcast(feeder, report)
+            except GossipcacheError as error:
+                if not reconnector.is_outage(error):
+                    raise
+                for host in self._hosts:
+                    host.update(state="reconnecting")
+                await reconnector.wait(error)
 
-        try:
-            return run_interruptibly(run)
-        except UnsupportedVersion as error:
-            if self._would_install:
-                error.hint = "omit `dry_run`, which installs nothing"
-            raise
-
-    async def _broadcast(self, feeder: Feeder) -> SendOutcome:
+    async def _broadcast(self, feeder: Feeder, progress: StatusCallback) -> SendOutcome:
+        if not self._hosts:
+            for index, destination in enumerate(self.destinations):
+                reconnector = Reconnector(destination.host, self.launcher.options, self.warn)
+                self._hosts.append(Host(index, destination, progress, reconnector))
         broadcast = Broadcast(
             feeder,
             self._installer,
@@ -91,10 +114,9 @@ class SendRun:
             upload_rate=self.scan.options.upload_rate,
             timeout_s=self._timeout_s,
             would_install=self._would_install,
-            progress=self.progress,
             warn=self.warn,
         )
-        statuses = await broadcast.run(self.destinations if feeder.listing.entries else ())
+        statuses = await broadcast.run(self._hosts if feeder.listing.entries else ())
         report = await feeder.build_report()
         if not (statuses or report.unreadable or report.changed):
             raise ProtocolError("invalid listing: it is empty")

@@ -1,0 +1,61 @@
+"""Decide whether and when to log in again after an outage. The next login resumes by itself."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import trio
+
+from gossipcache.errors import GossipcacheError, NodeUnreachable, TimedOut
+from gossipcache.ssh.connection import START_TIMEOUT_S, LoginRefused
+from gossipcache.ssh.launcher import SshOptions
+
+OUTAGE_TIMEOUT_S = 300.0
+MIN_DELAY_S = 1.0
+MAX_DELAY_S = 8.0
+"""Firewalls such as ufw's block an address that connects six times in 30 seconds."""
+
+
+class Reconnector:
+    """The patience with the machine `name`, which only new progress restores."""
+
+    def __init__(self, name: str, options: SshOptions, warn: Callable[[str], None]) -> None:
+        self._name = name
+        self._options = options
+        self._warn = warn
+        self._timeout_s = options.timeout_s or OUTAGE_TIMEOUT_S
+        self._peak_bytes = 0
+        self._waited_s = 0.0
+        self._counted_until = trio.current_time()
+        self._delay_s = MIN_DELAY_S
+
+    def record_progress(self, done_bytes: int) -> None:
+        """Start afresh if the transfer has got further than ever. A rerun starts counting at 0."""
+        if done_bytes > self._peak_bytes:
+            self._peak_bytes = done_bytes
+            self._waited_s, self._delay_s = 0.0, MIN_DELAY_S
+            self._counted_until = trio.current_time()
+
+    def is_outage(self, error: Exception) -> bool:
+        """Return whether content has begun to move, and `error` may pass by itself."""
+        # A Slurm step ends because its job does.
+        if not self._peak_bytes or self._options.use_slurm or isinstance(error, LoginRefused):
+            return False
+        return isinstance(error, NodeUnreachable | TimedOut)
+
+    async def wait(self, error: GossipcacheError) -> None:
+        """Sleep until the next login is due. Raises `TimedOut` once the outage is too long."""
+        now = trio.current_time()
+        # No failing login takes longer. The rest went into hashing or syncing, on a working link.
+        self._waited_s += min(now - self._counted_until, START_TIMEOUT_S + MAX_DELAY_S)
+        self._counted_until = now
+        if self._waited_s >= self._timeout_s:
+            raise TimedOut(
+                f"no progress for {self._timeout_s:g} s: {error.message}",
+                "run the same command again to resume",
+            ) from error
+        if self._delay_s == MIN_DELAY_S:
+            cause = error.message.rstrip(".")
+            self._warn(f"{self._name}: {cause}; reconnecting for up to {self._timeout_s:g} s")
+        await trio.sleep(min(self._delay_s, self._timeout_s - self._waited_s))
+        self._delay_s = min(2 * self._delay_s, MAX_DELAY_S)
