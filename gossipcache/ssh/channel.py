@@ -18,8 +18,10 @@ from importlib.util import find_spec
 from typing import TypeVar
 
 from gossipcache.errors import Interrupted, ProtocolError
+from gossipcache.home.host import identify_process
 from gossipcache.ssh import messages
 from gossipcache.ssh.messages import Message
+from gossipcache.ssh.striping import Merger, Splitter
 from gossipcache.system.build import is_copy, locate_copies
 
 M = TypeVar("M", bound=Message)
@@ -44,8 +46,13 @@ class SenderChannel:
         self._inbox_changed = threading.Condition()
         self._send_lock = threading.Lock()
         self._exit_lock = threading.Lock()
+        self._input, self._output = _STDIN, _STDOUT
+        self._lanes = [os.pipe() for _ in range(messages.MAX_LANES - 1)]
+        self._splitter: Splitter | None = None
         install_path = messages.fit_text(locate_copies()) if is_copy() else ""
-        self.send(messages.Hello(find_spec("numpy") is not None, install_path))
+        self.send(
+            messages.Hello(find_spec("numpy") is not None, install_path, self._describe_lanes())
+        )
         threading.Thread(target=self._read_messages, daemon=True).start()
         threading.Thread(target=self._send_heartbeats, daemon=True).start()
 
@@ -67,10 +74,32 @@ class SenderChannel:
         # srun holds back output until the end of a line, and the sender's parser skips this byte.
         # With --unbuffered, srun would instead make our stdout a terminal.
         frame += b"\n"
+        with self._send_lock:
+            self._write(frame)
+
+    def _write(self, frame: bytearray) -> None:
         data = memoryview(frame)
-        with self._send_lock, suppress(OSError):  # The reader notices that the sender is gone.
+        with suppress(OSError):  # The reader notices that the sender is gone.
             while data:
-                data = data[os.write(_STDOUT, data) :]
+                data = data[os.write(self._output, data) :]
+
+    def _describe_lanes(self) -> messages.LanePipes:
+        pipes = tuple((reader, os.fstat(reader).st_ino) for reader, _ in self._lanes)
+        exit_reader, _ = os.pipe()  # The other end stays open until we exit.
+        process = identify_process(os.getpid())
+        return messages.LanePipes(process.boot_id, process.pid, pipes, exit_reader)
+
+    def _stripe_input(self, indexes: tuple[int, ...]) -> None:
+        readers = [self._lanes[index][0] for index in indexes]
+        self._input = Merger([os.dup(_STDIN), *readers], self._parser.take_unparsed()).descriptor
+
+    def _stripe_output(self, indexes: tuple[int, ...]) -> None:
+        writers = [self._lanes[index][1] for index in indexes]
+        with self._send_lock:
+            self._write(messages.encode_message(messages.Stripe(indexes)))
+            self._splitter = Splitter([os.dup(_STDOUT), *writers])
+            self._output = self._splitter.descriptor
+        _widen_pipe(self._output)
 
     def warn(self, message: str, hint: str | None = None) -> None:
         """Show a warning to the sender's user."""
@@ -123,8 +152,8 @@ class SenderChannel:
             os._exit(Interrupted.exit_code)
 
     def _read_before_timeout(self) -> bytes:
-        is_readable, _, _ = select.select([_STDIN], [], [], messages.SILENCE_TIMEOUT_S)
-        return os.read(_STDIN, _READ_BYTES) if is_readable else b""
+        is_readable, _, _ = select.select([self._input], [], [], messages.SILENCE_TIMEOUT_S)
+        return os.read(self._input, _READ_BYTES) if is_readable else b""
 
     def _wait_for_room(self) -> bool:
         """Return True once the inbox has room, or False if the sender has gone meanwhile."""
@@ -135,11 +164,22 @@ class SenderChannel:
         return True
 
     def _deliver(self, message: Message, size_bytes: int) -> None:
-        if not isinstance(message, messages.Heartbeat):
-            with self._inbox_changed:
-                self._inbox.append((message, size_bytes + _MESSAGE_OVERHEAD_BYTES))
-                self._inbox_bytes += size_bytes + _MESSAGE_OVERHEAD_BYTES
-                self._inbox_changed.notify_all()
+        match message:
+            case messages.Heartbeat():
+                pass
+            case messages.Stripe(indexes):
+                self._stripe_input(indexes)
+            case messages.AskStripe(indexes):
+                # On a dead link it would block, and this thread has to notice the silence.
+                threading.Thread(target=self._stripe_output, args=(indexes,), daemon=True).start()
+            case messages.AskNarrow():
+                if self._splitter is not None:
+                    self._splitter.narrow()
+            case _:
+                with self._inbox_changed:
+                    self._inbox.append((message, size_bytes + _MESSAGE_OVERHEAD_BYTES))
+                    self._inbox_bytes += size_bytes + _MESSAGE_OVERHEAD_BYTES
+                    self._inbox_changed.notify_all()
 
     def _send_heartbeats(self) -> None:
         while True:

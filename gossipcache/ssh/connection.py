@@ -12,8 +12,8 @@ import os
 import re
 import subprocess
 from collections import deque
-from collections.abc import AsyncIterator, Sequence
-from contextlib import asynccontextmanager, suppress
+from collections.abc import AsyncIterator, Mapping, Sequence
+from contextlib import asynccontextmanager, closing, suppress
 from functools import partial
 from typing import IO, TypeVar
 
@@ -24,6 +24,7 @@ from gossipcache.errors import (
     Interrupted,
     NodeUnreachable,
     NotPermitted,
+    ProtocolError,
     TimedOut,
     UnsupportedVersion,
     from_code,
@@ -31,6 +32,7 @@ from gossipcache.errors import (
 from gossipcache.ssh import messages
 from gossipcache.ssh.launcher import Launcher
 from gossipcache.ssh.messages import SILENCE_TIMEOUT_S, Message
+from gossipcache.ssh.striping import Merger, Splitter
 from gossipcache.system.chunks import ByteProgressCallback, ignore_progress
 from gossipcache.system.concurrency import unwrap_single_error
 from gossipcache.system.filesystem import Buffer
@@ -93,9 +95,11 @@ async def open_connection(
     connection = HostConnection(host, process, max_message_bytes, start_timeout_s, login_hint)
     try:
         async with trio.open_nursery() as nursery:
+            connection.nursery = nursery
             nursery.start_soon(connection.send_heartbeats)
             nursery.start_soon(connection.collect_stderr)
-            if not script:  # `cancel_tunnel` needs this, and would otherwise delay our exit.
+            # `cancel_tunnel` needs this, and would otherwise delay our exit.
+            if not script and launcher.has_tunnel:
                 nursery.start_soon(trio.to_thread.run_sync, launcher.find_user_socket, host)
             yield connection
             nursery.cancel_scope.cancel()
@@ -115,8 +119,23 @@ def _adopt_pipe(pipe: IO[bytes] | None) -> trio.lowlevel.FdStream:
         return trio.lowlevel.FdStream(os.dup(pipe.fileno()))
 
 
+def _detach(pipe: IO[bytes] | trio.lowlevel.FdStream) -> int:
+    """Close `pipe`, and return a blocking descriptor in its place."""
+    with closing(pipe):
+        return os.dup(pipe.fileno())
+
+
+async def wait_for_process(process: subprocess.Popen[bytes]) -> int:
+    # Hundreds of hosts may be installing, and must not use up the shared threads.
+    limiter = trio.CapacityLimiter(1)
+    return await trio.to_thread.run_sync(process.wait, abandon_on_cancel=True, limiter=limiter)
+
+
 class HostConnection:
     """The standard streams of the process that leads to a host."""
+
+    nursery: trio.Nursery
+    """For the tasks that end with the connection. `open_connection` sets it."""
 
     def __init__(
         self,
@@ -126,7 +145,7 @@ class HostConnection:
         start_timeout_s: float,
         login_hint: str,
     ) -> None:
-        self._host = host
+        self.host = host
         self._start_timeout_s = start_timeout_s
         self._login_hint = login_hint
         self._process = process
@@ -139,6 +158,10 @@ class HostConnection:
         self._parser = messages.MessageParser(max_message_bytes, is_from_host=True)
         self._inbox: deque[Message] = deque()
         self._has_answered = trio.Event()
+        self._lane_pipes: messages.LanePipes | None = None
+        self._incoming_lanes: list[IO[bytes]] = []
+        self._splitter: Splitter | None = None
+        self._merger: Merger | None = None
         self._stderr_tail = b""
         self._stderr_closed = trio.Event()
         self.warnings: deque[str] = deque(maxlen=MAX_WARNINGS)
@@ -183,7 +206,7 @@ class HostConnection:
     def _log_message(self, verb: str, message: Message) -> None:
         # Only the type is logged, because some messages carry credentials.
         if not isinstance(message, messages.Heartbeat):
-            _log.debug("%s: %s %s", self._host, verb, type(message).__name__)
+            _log.debug("%s: %s %s", self.host, verb, type(message).__name__)
 
     async def upload(self, data: Buffer, progress: ByteProgressCallback = ignore_progress) -> None:
         """Write to the host's stdin, unless it is gone. Raises `TimedOut` if it does not read."""
@@ -203,18 +226,56 @@ class HostConnection:
     def _get_timeout_s(self) -> float:
         return SILENCE_TIMEOUT_S if self._has_answered.is_set() else self._start_timeout_s
 
-    async def _wait_for_process(self) -> None:
-        # Hundreds of hosts may be installing, and must not use up the shared threads.
-        limiter = trio.CapacityLimiter(1)
-        await trio.to_thread.run_sync(self._process.wait, abandon_on_cancel=True, limiter=limiter)
+    def take_lane_pipes(self) -> messages.LanePipes | None:
+        """Return the pipes that the host has offered, which can be used only once."""
+        pipes, self._lane_pipes = self._lane_pipes, None
+        return pipes
+
+    async def stripe(self, lanes: Mapping[int, IO[bytes]], *, is_pull: bool) -> None:
+        """Spread one direction over further `lanes`, which are keyed as in `LanePipes`."""
+        if is_pull:
+            self._incoming_lanes = list(lanes.values())
+            await self.send(messages.AskStripe(tuple(lanes)))
+            return
+        async with self._send_lock:
+            with suppress(trio.BrokenResourceError):
+                await self._stdin.send_all(messages.encode_message(messages.Stripe(tuple(lanes))))
+            self._splitter = Splitter([_detach(self._stdin), *map(_detach, lanes.values())])
+            self._stdin = trio.lowlevel.FdStream(self._splitter.descriptor)
+        self.widen_pipes()
+
+    def _merge_lanes(self) -> None:
+        lanes = [_detach(self._stdout), *map(_detach, self._incoming_lanes)]
+        self._incoming_lanes = []
+        self._merger = Merger(lanes, self._parser.take_unparsed())
+        self._stdout = trio.lowlevel.FdStream(self._merger.descriptor)
+        self.widen_pipes()
+
+    async def narrow(self) -> None:
+        """Stop using the further lanes."""
+        if self._splitter is None:
+            await self.send(messages.AskNarrow())
+        else:
+            self._splitter.narrow()
+
+    async def abort(self) -> None:
+        """Make `receive` fail. A host that is exiting anyway may first deliver its error."""
+        await trio.sleep(EXIT_TIMEOUT_S)
+        self._kill()
+
+    def _kill(self) -> None:
+        self._process.kill()
+        if self._merger is not None:
+            self._merger.end()
 
     async def wait_for_exit(self, timeout_s: float) -> tuple[int | None, list[str]]:
         """Return the exit status, or None after `timeout_s`, and the last lines of stderr."""
         with trio.move_on_after(timeout_s):
-            await self._wait_for_process()
+            await wait_for_process(self._process)
         with trio.move_on_after(EXIT_TIMEOUT_S):
             await self._stderr_closed.wait()
         lines = self._stderr_tail.decode(errors="replace").strip().splitlines()
+        lines = [line for line in lines if not line.startswith("Warning: Permanently added")]
         # srun ends with the exit status of the task, which would hide the reason.
         own_lines = [line for line in lines if not re.match(r"srun: error: .* task \d+: ", line)]
         return self._process.returncode, [line.strip() for line in own_lines or lines]
@@ -238,6 +299,11 @@ class HostConnection:
             match await self._read_message():
                 case messages.Heartbeat():
                     continue
+                case messages.Hello() as hello:
+                    self._lane_pipes = hello.lane_pipes
+                    return hello
+                case messages.Stripe() if self._incoming_lanes:
+                    self._merge_lanes()
                 case messages.Warn(text):
                     self.warnings.append(text)
                 case messages.Failed(Interrupted.code, text):
@@ -267,6 +333,8 @@ class HostConnection:
         return TimedOut(f"no response for {timeout_s:g} s", self._login_hint)
 
     async def _explain_exit(self) -> GossipcacheError:
+        if self._merger is not None and self._merger.has_invalid_frame:
+            return ProtocolError("invalid message: a frame is repeated or too long")
         status, lines = await self.wait_for_exit(EXIT_TIMEOUT_S)
         cause = lines[-1] if lines else "the connection closed"
         if self._has_answered.is_set():
@@ -274,7 +342,7 @@ class HostConnection:
         if status == _UNSAFE_BUILDS_STATUS:
             return NotPermitted(
                 _LAUNCH_FAILURES[_UNSAFE_STATUS].format(cause=cause),
-                f"on {self._host}, make sure that you own it, and remove others' write access;"
+                f"on {self.host}, make sure that you own it, and remove others' write access;"
                 " or choose another place with `install_dir`",
             )
         if status in _LAUNCH_FAILURES:
@@ -289,7 +357,7 @@ class HostConnection:
             return LoginRefused(
                 cause,
                 "run the command in the foreground of a terminal,"
-                f" or make 'ssh {self._host}' work without a prompt",
+                f" or make 'ssh {self.host}' work without a prompt",
             )
         return NodeUnreachable(cause, self._login_hint)
 
@@ -298,7 +366,7 @@ class HostConnection:
         with trio.move_on_after(FINISH_TIMEOUT_S), suppress(GossipcacheError):
             await self.send(messages.Finish())
             while True:  # The end of the stream raises an error.
-                await self._read_message()
+                await self.receive_any()
 
     async def send_heartbeats(self) -> None:
         await self._has_answered.wait()
@@ -313,7 +381,7 @@ class HostConnection:
             self._stderr_tail = (self._stderr_tail + data)[-MAX_STDERR_BYTES:]
             *lines, unfinished = (unfinished[:MAX_STDERR_BYTES] + data).split(b"\n")
             for line in lines:
-                _log.debug("%s: %s", self._host, line.decode(errors="replace").rstrip())
+                _log.debug("%s: %s", self.host, line.decode(errors="replace").rstrip())
         self._stderr_closed.set()
 
     async def aclose(self) -> None:
@@ -323,7 +391,7 @@ class HostConnection:
         with trio.move_on_after(EXIT_TIMEOUT_S if self._has_answered.is_set() else 0):
             async for _ in self._stdout:
                 pass
-        self._process.kill()
-        await self._wait_for_process()
+        self._kill()
+        await wait_for_process(self._process)
         await self._stdout.aclose()
         await self._stderr.aclose()

@@ -255,3 +255,18 @@ def test_cluster_add_and_upgrade_each_ask_once(lab: Lab) -> None:
 
     assert "all members are up to date" in session.output
     assert not any("gossipcache-ssh-" in line for line in lab.sender.list_processes().values())
+
+
+def test_host_asks_again_when_its_connection_is_reset(lab: Lab) -> None:
+    (host,) = lab.hosts = lab.hosts[:1]
+    require_password(host)
+    with run_in_terminal(lab.sender, *build_send(lab), "--bwlimit", "512KiB/s") as session:
+        session.answer()
+        session.wait_for("MiB of")
+        for pid, command in lab.list_new_processes(host).items():
+            if command.startswith("sshd"):
+                with suppress(ProcessLookupError):
+                    os.kill(pid, signal.SIGKILL)
+        session.answer()
+        session.expect_exit()
+    lab.expect_only_output(lab.hosts)

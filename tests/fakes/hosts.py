@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import time
 from collections.abc import Callable
@@ -63,6 +64,8 @@ def route(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> st
     if request.param == "swarm":
         for limit in ("MAX_STREAM_BYTES", "MIN_SWARM_FILE_BYTES", "MAX_SHORT_STREAM_BYTES"):
             monkeypatch.setattr(f"gossipcache.sending.sender.plan.{limit}", 0)
+        # On a very busy machine, a host could seem distant, and would then get a stream.
+        monkeypatch.setattr("gossipcache.sending.sender.feeder.MIN_DISTANT_RTT_S", math.inf)
     return str(request.param)
 
 

@@ -26,7 +26,7 @@ from gossipcache.sending.temporary_node import (
     SENDER_NAME,
     run_temporary_node,
 )
-from gossipcache.ssh.messages import Join
+from gossipcache.ssh.messages import FeedOptions, Join
 
 
 class TemporaryCluster:
@@ -77,14 +77,18 @@ class TemporaryCluster:
         )
         credentials = trust.build_credentials(authority.cluster, self._credentials.root, issued)
         seeds = tuple(map(str, self._node.services.membership.me.addresses))
-        compression = self._node.config.transfer.compression
-        return Join(encode_credentials(credentials), seeds, self._tag, compression)
+        config = self._node.config.transfer
+        return Join(
+            encode_credentials(credentials),
+            seeds,
+            self._tag,
+            compression=config.compression,
+            max_connections=config.max_connections,
+        )
 
 
 @asynccontextmanager
-async def run_temporary_cluster(
-    port: int, upload_rate: int | None, *, compression: bool
-) -> AsyncIterator[TemporaryCluster]:
+async def run_temporary_cluster(port: int, options: FeedOptions) -> AsyncIterator[TemporaryCluster]:
     """Create a cluster whose first node listens on `port`, and remove every trace afterwards."""
     identity = Identity(os.urandom(32))
     credentials = trust.create_cluster(os.urandom(32), os.urandom(32), identity)
@@ -95,8 +99,9 @@ async def run_temporary_cluster(
             identity,
             credentials,
             port=port,
-            upload_rate=upload_rate,
-            compression=compression,
+            upload_rate=options.upload_rate,
+            compression=options.compression,
+            max_connections=options.max_connections,
         ) as node:
             yield TemporaryCluster(node, credentials)
 

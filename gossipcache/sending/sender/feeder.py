@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import math
 import socket
 import zlib
 from collections.abc import AsyncIterator
@@ -29,6 +30,8 @@ if TYPE_CHECKING:
     from gossipcache.sending.sender.cluster import TemporaryCluster
 
 CHANGE_POLL_INTERVAL_S = 0.5
+MIN_DISTANT_RTT_S = 0.02
+MAX_PINGS = 8
 
 
 @dataclasses.dataclass
@@ -113,8 +116,11 @@ class LocalFeeder:
     async def _prepare(self, request: messages.Feed, link: HostLink) -> _Attempt:
         """Tell a host what becomes of each file."""
         source, options, inventory = self._source, self._options, request.inventory
+        probe_distance = partial(trio.from_thread.run, _probe_distance, link)
         async with self._source_lock:  # Hosts mostly need the digests of the same files.
-            plan = await trio.to_thread.run_sync(partial(plan_transfer, source, request, options))
+            plan = await trio.to_thread.run_sync(
+                plan_transfer, source, request, options, probe_distance
+            )
         await link.send(plan)
         originals = (position for position in plan.kept if position not in inventory.uncopyable)
         kept = {inventory.digests[position]: position for position in originals}
@@ -197,9 +203,7 @@ class LocalFeeder:
 
             port = self._reserved_port.getsockname()[1]
             self._reserved_port.close()
-            async with run_temporary_cluster(
-                port, self._options.upload_rate, compression=self._options.compression
-            ) as self._cluster:
+            async with run_temporary_cluster(port, self._options) as self._cluster:
                 task_status.started()
                 await trio.sleep_forever()
 
@@ -210,3 +214,19 @@ class LocalFeeder:
                     await self._nursery.start(run_cluster)
         assert self._cluster is not None
         return self._cluster
+
+
+async def _probe_distance(link: HostLink) -> bool:
+    """Return whether the round trip is long. A busy machine is slow too, but not steadily so."""
+    previous_s = math.inf
+    for _ in range(MAX_PINGS):
+        started_at = trio.current_time()
+        await link.send(messages.Ping())
+        await link.receive()
+        round_trip_s = trio.current_time() - started_at
+        if round_trip_s < MIN_DISTANT_RTT_S:
+            return False
+        if math.isclose(round_trip_s, previous_s, rel_tol=0.05):
+            break
+        previous_s = round_trip_s
+    return True

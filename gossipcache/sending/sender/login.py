@@ -59,6 +59,7 @@ class Login:
     Attributes:
         delivered: The positions of the files that have been streamed or offered.
         traffic: Set once the host has started its node.
+        found_distant: Set if the plan says that the round trip is long.
         done: Set once its output is complete.
     """
 
@@ -85,6 +86,7 @@ class Login:
         self._add_answer, self._answers = trio.open_memory_channel[messages.PlainMessage](0)
         self.delivered: set[int] = set()
         self.traffic: HostTraffic | None = None
+        self.found_distant = trio.Event()
         self.done: messages.Done | None = None
 
     @property
@@ -119,6 +121,8 @@ class Login:
                 self._host.progressed_at = trio.current_time()
                 if plan.streamed:
                     self._host.update(total_bytes=self._needed_bytes)
+                if plan.is_distant:
+                    self.found_distant.set()
                 if plan.is_resumable:
                     self._connection.widen_pipes()
             case messages.Block(position, offset, digest, _, data):
@@ -154,7 +158,7 @@ class Login:
                     self._pending_count -= 1
                     host.update(state="receiving", partial_path=os.fsdecode(reusable.partial_path))
                     await self._add_answer.send(replace(reusable, partial_path=b""))
-                case messages.Found() as answer:
+                case messages.Found() | messages.Ping() as answer:
                     self._pending_count -= 1
                     await self._add_answer.send(answer)
                 case messages.Receiving() as report:
@@ -202,7 +206,7 @@ class Login:
 def _needs_answer(message: messages.PlainMessage) -> bool:
     if isinstance(message, messages.Prepare):
         return message.is_resumable
-    return isinstance(message, messages.Probe)
+    return isinstance(message, messages.Probe | messages.Ping)
 
 
 def measure_files(entries: Iterable[TreeEntry]) -> int:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import os
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 from gossipcache.protocol.blob import LARGE_FILE_BYTES
 from gossipcache.sending.sender.source import MEDIUM_FILE_BYTES, Source
@@ -19,19 +19,31 @@ MIN_SWARM_FILE_BYTES = 16 * 2**10
 """Each file costs the swarm as much extra time as this much content costs the stream."""
 MAX_SHORT_STREAM_BYTES = 4 * 2**20
 """The limit on the streams to several hosts together. A short stream is not worth resuming."""
+MIN_WIDE_STREAM_BYTES = 16 * 2**20
+"""Less is a small update, which gets one connection however far it goes."""
 MAX_SMALL_PACK_BYTES = 2 * LARGE_FILE_BYTES
 """The limit on a pack for a host that is short of space."""
 
 
-def plan_transfer(source: Source, request: Feed, options: FeedOptions) -> Prepare:
+def plan_transfer(
+    source: Source, request: Feed, options: FeedOptions, probe_distance: Callable[[], bool]
+) -> Prepare:
     """Decide what becomes of each file in a host's directory. Call this in a Trio thread.
 
+    `probe_distance` says whether the host is distant. It costs round trips.
     Raises `Conflict` if the output overlaps the source.
     """
     host, directory = request.inventory, os.fsdecode(request.directory)
     own_names = source.tree.find_own_outputs(host, directory)
     kept, differing = source.compare(request, own_names)
-    streamed = () if host.is_preview else _select_streamed(source, differing, request, options)
+    may_widen = options.allows_lanes(is_pull=request.is_pull) and not host.is_preview
+    is_long = source.measure(differing) >= MIN_WIDE_STREAM_BYTES
+    is_distant = may_widen and is_long and probe_distance()
+    streamed: Sequence[int] = ()
+    if is_distant and not host.has_parts:  # The swarm may have only the tunnel to such a host.
+        streamed = differing
+    elif not host.is_preview:
+        streamed = _select_streamed(source, differing, request, options)
     needs_node = len(streamed) < len(differing)
     pack_bytes = source.measure(at for at in differing if source.get_size(at) < LARGE_FILE_BYTES)
     extra_bytes = pack_bytes + (STORE_BYTES if needs_node else 0)
@@ -60,6 +72,7 @@ def plan_transfer(source: Source, request: Feed, options: FeedOptions) -> Prepar
         is_resumable=source.measure(streamed) > MAX_SHORT_STREAM_BYTES,
         is_short_of_space=is_short,
         may_remove_now=may_remove_now,
+        is_distant=is_distant and not needs_node,
         shortfall=source.record_shortfall(lost),
     )
 

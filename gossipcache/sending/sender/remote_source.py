@@ -94,7 +94,7 @@ class RemoteFeeder:
     ) -> None:
         self.listing = guard.listing
         self.compressed_listing = compressed_listing
-        self._connection = connection
+        self.connection = connection
         self._guard = guard
         self._timeout_s = timeout_s
         self._add_outgoing, self._outgoing = trio.open_memory_channel[messages.Message](0)
@@ -143,7 +143,7 @@ class RemoteFeeder:
     async def read_messages(self) -> None:
         """Hand out the source's messages until cancelled. A slow host holds the source back."""
         while True:
-            match await self._connection.receive_any():
+            match await self.connection.receive_any():
                 case messages.Relayed(login, message) if login in self._login_guards:
                     if not isinstance(message, messages.Failed):
                         self._login_guards[login].check(message)
@@ -164,7 +164,7 @@ class RemoteFeeder:
         """Write for all logins until cancelled, so that none can leave half a message behind."""
         with self._outgoing:
             async for message in self._outgoing:
-                await self._connection.send(message)
+                await self.connection.send(message)
 
     async def _send(self, message: messages.Message) -> None:
         with suppress(trio.BrokenResourceError):  # The whole run is being cancelled.

@@ -16,6 +16,7 @@ from gossipcache.sending.sender.link import Feeder
 from gossipcache.sending.sender.login import Host
 from gossipcache.sending.sender.reconnector import Reconnector
 from gossipcache.ssh import messages
+from gossipcache.ssh.connection import HostConnection
 from gossipcache.ssh.destinations import Destination
 from gossipcache.ssh.host_row import StatusCallback
 from gossipcache.ssh.install import Installer
@@ -94,7 +95,7 @@ class SendRun:
             )
             try:
                 async with opening as feeder:
-                    return await self._broadcast(feeder, report)
+                    return await self._broadcast(feeder, report, feeder.connection)
             except GossipcacheError as error:
                 if not reconnector.is_outage(error):
                     raise
@@ -102,7 +103,12 @@ class SendRun:
                     host.update(state="reconnecting")
                 await reconnector.wait(error)
 
-    async def _broadcast(self, feeder: Feeder, progress: StatusCallback) -> SendOutcome:
+    async def _broadcast(
+        self,
+        feeder: Feeder,
+        progress: StatusCallback,
+        source_connection: HostConnection | None = None,
+    ) -> SendOutcome:
         if not self._hosts:
             for index, destination in enumerate(self.destinations):
                 reconnector = Reconnector(destination.host, self.launcher.options, self.warn)
@@ -111,7 +117,8 @@ class SendRun:
             feeder,
             self._installer,
             self.compare,
-            upload_rate=self.scan.options.upload_rate,
+            options=self.scan.options,
+            source_connection=source_connection,
             timeout_s=self._timeout_s,
             would_install=self._would_install,
             warn=self.warn,

@@ -90,6 +90,8 @@ class LoginGuard:
     def check(self, message: messages.Message) -> None:
         """Raise `ProtocolError` unless `message` may go to the host."""
         match message:
+            case messages.Ping() if not self._has_plan:
+                pass
             case messages.Prepare() if not self._has_plan:
                 self._check_plan(message)
             case messages.Probe(_, None) if self._streamed:
