@@ -14,7 +14,7 @@ from pathlib import Path
 import click
 
 import gossipcache
-from bench import compression, delta, directories, everyday, readers, ssh
+from bench import compression, delta, directories, everyday, readers, ssh, wan
 from bench.columns import measure_columns
 from bench.compression import measure_compression
 from bench.delta import MAX_RUNS, measure_delta
@@ -96,6 +96,7 @@ PARTS = {
     "delta": delta.PARTS,
     "compression": compression.PARTS,
     "readers": readers.PARTS,
+    "wan": wan.PARTS,
 }
 DEFAULT_SIZES_MIB = {
     "one-to-twenty": 256,
@@ -103,6 +104,7 @@ DEFAULT_SIZES_MIB = {
     "delta": 96,
     "compression": 256,
     "readers": 128,
+    "wan": 128,
     "columns": 4096,
 }
 _EPILOG = f"""\
@@ -121,7 +123,7 @@ paths, and optional pairs are generated if they are missing.
     "--size-mib",
     type=int,
     help="File size, with which all inputs of ssh, everyday and directories scale.  "
-    "[default: 1024; 96 for delta; 128 for readers; 256 for compression and one-to-twenty; "
+    "[default: 1024; 96 for delta; 128 for readers and wan; 256 for compression and one-to-twenty; "
     "4096 for columns; 8192 for gil]",
 )
 @click.option("--tasks", default=100_000, show_default=True, help="Tasks for large-store.")

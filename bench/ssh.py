@@ -34,7 +34,14 @@ from bench.measure import (
 )
 from bench.netns import GOSSIPCACHE_COMMAND, TrafficCounters
 from bench.report import BenchmarkParams, Figure, Report
-from bench.ssh_hosts import HOME, USER_ID, SshNetwork, create_ssh_network, hide_installation
+from bench.ssh_hosts import (
+    HOME,
+    USER_ID,
+    SshNetwork,
+    create_ssh_network,
+    hide_installation,
+    install_checkout,
+)
 from gossipcache.model.units import format_size
 from gossipcache.system.build import BUILDS_DIRECTORY
 
@@ -64,11 +71,7 @@ class _Testbed:
 
     def install_baseline(self, checkout: Path) -> None:
         """Give each machine a script that runs another commit. The user must be able to read it."""
-        command = shlex.join(["env", f"PYTHONPATH={checkout}", *GOSSIPCACHE_COMMAND])
-        for machine in self._network.machines:
-            script = machine.directory / _BASELINE_SCRIPT
-            script.write_text(f'#!/bin/sh\nexec {command} "$@"\n')
-            script.chmod(0o755)
+        install_checkout(self._network, _BASELINE_SCRIPT, checkout)
 
     def uninstall(self) -> None:
         """Remove gossipcache from the hosts, so that the next `send` has to copy it there."""

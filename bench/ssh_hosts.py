@@ -10,6 +10,7 @@ so `ssh machine-2` works everywhere without options. The account exists only in 
 from __future__ import annotations
 
 import os
+import shlex
 import shutil
 import subprocess
 import sys
@@ -19,7 +20,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import NamedTuple
 
-from bench.netns import Machine, NamespacesUnavailable, Network, create_network
+from bench.netns import GOSSIPCACHE_COMMAND, Machine, NamespacesUnavailable, Network, create_network
 
 USER_NAME, USER_ID = "gossipcache-user", 64_001
 HOME = "/run/home"
@@ -90,6 +91,16 @@ def rename_machines(network: Network, names: Sequence[str]) -> None:
         machine.run("hostname", name)
         with (machine.directory / ".ssh/config").open("a") as config:
             config.write(entries)
+
+
+def install_checkout(network: Network, name: str, checkout: Path) -> str:
+    """Give each machine a script that runs `checkout`, and return its path there."""
+    command = shlex.join(["env", f"PYTHONPATH={checkout}", *GOSSIPCACHE_COMMAND])
+    for machine in network.machines:
+        script = machine.directory / name
+        script.write_text(f'#!/bin/sh\nexec {command} "$@"\n')
+        script.chmod(0o755)
+    return f"{HOME}/{name}"
 
 
 def hide_installation(network: Network, host: Machine) -> None:
