@@ -61,15 +61,18 @@ _LAUNCH_FAILURES: dict[int | None, str] = {
 SSH_FAILURE_STATUS = 255
 _REFUSAL_PATTERN = (
     r"Permission denied \(|Host key verification failed|Too many authentication failures"
-    # With ControlPersist, ssh discards the messages of a jump host, and only this remains.
-    r"|\A(kex_exchange_identification: .*\n)?Connection closed by UNKNOWN"
 )
 """ssh has one exit status for all of its errors, and only its words tell that a prompt may help."""
+_PROXY_FAILURE_PATTERN = r"(kex_exchange_identification: .*\n)?Connection closed by UNKNOWN"
 _BYPASSED_MASTER_TEXT = "master forward request failed"
 
 
 class LoginRefused(NodeUnreachable):
     """The host, or our ssh, wants an answer from the user."""
+
+
+class ProxyClosed(LoginRefused):
+    """A jump host has refused us, or is out of reach. With ControlPersist, ssh hides which."""
 
 
 class MasterBypassed(NodeUnreachable):
@@ -166,6 +169,8 @@ class HostConnection:
         self._stderr_closed = trio.Event()
         self.warnings: deque[str] = deque(maxlen=MAX_WARNINGS)
         """The warnings that `receive` has passed so far."""
+        self.has_reported_failure = False
+        """Whether the host has given up, as opposed to being lost."""
         self.install_path = ""
         """The directory in which the host has just installed a copy, if it has."""
 
@@ -310,6 +315,7 @@ class HostConnection:
                     # It has not heard from us for too long, or is shutting down.
                     raise NodeUnreachable(text, "run the same command again to resume")
                 case messages.Failed(code, text, hint):
+                    self.has_reported_failure = True
                     raise from_code(code, text, hint)
                 case message:
                     return message
@@ -353,12 +359,14 @@ class HostConnection:
         stderr = "\n".join(lines)
         if status == SSH_FAILURE_STATUS and _BYPASSED_MASTER_TEXT in stderr:
             return MasterBypassed(cause, self._login_hint)
+        prompt_hint = (
+            "run the command in the foreground of a terminal,"
+            f" or make 'ssh {self.host}' work without a prompt"
+        )
         if status == SSH_FAILURE_STATUS and re.search(_REFUSAL_PATTERN, stderr):
-            return LoginRefused(
-                cause,
-                "run the command in the foreground of a terminal,"
-                f" or make 'ssh {self.host}' work without a prompt",
-            )
+            return LoginRefused(cause, prompt_hint)
+        if status == SSH_FAILURE_STATUS and re.match(_PROXY_FAILURE_PATTERN, stderr):
+            return ProxyClosed(cause, prompt_hint)
         return NodeUnreachable(cause, self._login_hint)
 
     async def finish(self) -> None:

@@ -21,7 +21,6 @@ from typing import BinaryIO
 
 import trio
 
-from gossipcache.ssh.connection import LoginRefused
 from gossipcache.ssh.launcher import Launcher
 
 DisplayFactory = Callable[[], AbstractContextManager[object]]
@@ -84,17 +83,16 @@ def is_in_foreground() -> bool:
         return False
 
 
-async def log_in_with_prompts(launcher: Launcher, host: str) -> None:
+async def log_in_with_prompts(launcher: Launcher, host: str) -> bool:
     """Give `launcher` a master for `host`, unless the user has been asked for that one before.
 
-    Raises `LoginRefused` if the login has failed.
+    Return whether the login has succeeded.
     """
     async with TERMINAL.reserve():
         # The job may have moved to the background while it waited.
         if not launcher.has_prompted(host) and is_in_foreground():
             await _start_master(launcher, host)
-    if not launcher.has_master(host):
-        raise LoginRefused("the login has failed", f"check that 'ssh {host}' works")
+    return launcher.has_master(host)
 
 
 async def _start_master(launcher: Launcher, host: str) -> None:

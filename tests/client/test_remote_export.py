@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import json
+import os
 import re
 import shlex
+import signal
 import sys
 from typing import Any
 
@@ -12,6 +14,7 @@ import pytest
 
 from gossipcache import AsyncCache, Progress
 from gossipcache.errors import Conflict, PartialFailure, UnsupportedVersion, UsageError
+from gossipcache.home.config_file import update_config
 from gossipcache.model.hints import COMMAND_PATTERN
 from gossipcache.system.build import BUILDS_DIRECTORY
 from tests.admin.test_add_hosts import Lab, lab
@@ -75,12 +78,20 @@ def test_stranger_and_other_build_fail_with_hints_that_work(lab: Lab, hosts: Fak
     assert re.findall(COMMAND_PATTERN, outdated["error"]["hint"]) == [" cluster add --upgrade"]
 
 
-async def test_library_exports_on_the_other_member_of_two(lab: Lab) -> None:
+async def test_library_exports_on_the_other_member_although_the_login_is_reset(lab: Lab) -> None:
+    update_config(lab.homes["a"], {"transfer.download_rate": "1MiB/s"})
     lab.add("a")
-    reports: list[Progress] = []
+    with (lab.root / "a/profile").open("a") as profile:
+        profile.write("; echo $$ >pid")
+    resets = [signal.SIGKILL]
+
+    def reset(progress: Progress) -> None:
+        if progress.done_bytes and resets:
+            os.killpg(int((lab.root / "a/pid").read_text()), resets.pop())
+
     async with AsyncCache(lab.homes["here"].path) as cache:
-        await cache.import_file(create_files(lab.root / "model", 1, 10))
-        result = await cache.export("model", "copy", hosts="all", progress=reports.append)
+        await cache.import_file(create_files(lab.root / "model", 1, 8 * MIB))
+        result = await cache.export("model", "copy", hosts="all", progress=reset)
     assert [(status.host, status.added) for status in result.hosts] == [("a", 1)]
     assert describe(lab.root / "a/copy") == describe(lab.root / "model")
-    assert reports
+    assert not resets

@@ -8,7 +8,7 @@ import os
 import time
 from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor, wait
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, closing
 from pathlib import PurePath
 from typing import Any
 
@@ -51,6 +51,7 @@ from gossipcache.ssh.host_row import HostRow, StatusCallback
 from gossipcache.ssh.install import Installer
 from gossipcache.ssh.known_hosts import read_known_hosts, recall_options
 from gossipcache.ssh.launcher import MAX_CONCURRENT_LOGINS, Launcher, SshOptions
+from gossipcache.ssh.reconnector import Reconnector
 from gossipcache.system.concurrency import run_with_background
 from gossipcache.system.signals import run_interruptibly
 
@@ -186,17 +187,40 @@ class RemoteExport:
         options = self._known_options.get(host, SshOptions())
         launcher = Launcher(dataclasses.replace(options, timeout_s=self._timeout_s))
         installer = Installer(launcher, may_install=False)
-        connecting = installer.connect(host, row.report_upload, messages.MAX_SOURCE_MESSAGE_BYTES)
+        reconnector = Reconnector(host, launcher.options, warn)
         try:
-            async with AsyncExitStack() as stack:
-                stack.callback(launcher.close)
-                async with self._logins:
-                    connection = await stack.enter_async_context(connecting)
-                await self._follow_export(row, connection, warn)
+            with closing(launcher):
+                while not row.finished.is_set():
+                    await self._log_in_and_export(row, installer, reconnector, warn)
         except (GossipcacheError, OSError) as error:
             if isinstance(error, UnsupportedVersion):
                 error.hint = self._suggest_upgrade(host)
             row.update(state="failed", error=describe_failure(error))
+
+    async def _log_in_and_export(
+        self,
+        row: HostRow,
+        installer: Installer,
+        reconnector: Reconnector,
+        warn: Callable[[str], None],
+    ) -> None:
+        """Finish `row`, or return after an outage, when the next login is due."""
+        host = row.destination.host
+        connecting = installer.connect(host, row.report_upload, messages.MAX_SOURCE_MESSAGE_BYTES)
+        connection: HostConnection | None = None
+        try:
+            async with AsyncExitStack() as stack:
+                async with self._logins:
+                    connection = await stack.enter_async_context(connecting)
+                await self._follow_export(row, connection, warn)
+        except GossipcacheError as error:
+            reconnector.record_progress(row.status.done_bytes)
+            # An export that has failed by itself has already waited for its holders.
+            has_failed = connection is not None and connection.has_reported_failure
+            if has_failed or not reconnector.is_outage(error):
+                raise
+            row.update(state="reconnecting")
+            await reconnector.wait(error)
 
     def _suggest_upgrade(self, host: str) -> str:
         if host in self._known_options:

@@ -11,12 +11,12 @@ from msgspec.structs import replace
 from gossipcache.errors import IntegrityError, ProtocolError
 from gossipcache.model.ids import derive_node_id
 from gossipcache.protocol.listing import FileEntry, Listing, TreeEntry
-from gossipcache.sending.sender.reconnector import Reconnector
 from gossipcache.sending.sender.sharing import HostTraffic
 from gossipcache.ssh import messages
 from gossipcache.ssh.connection import HostConnection
 from gossipcache.ssh.destinations import Destination
 from gossipcache.ssh.host_row import HostRow, StatusCallback
+from gossipcache.ssh.reconnector import Reconnector
 
 
 class DamagedLeftovers(IntegrityError):

@@ -14,13 +14,13 @@ from gossipcache.model.results import HostStatus, SendSummary
 from gossipcache.sending.sender.broadcast import Broadcast
 from gossipcache.sending.sender.link import Feeder
 from gossipcache.sending.sender.login import Host
-from gossipcache.sending.sender.reconnector import Reconnector
 from gossipcache.ssh import messages
 from gossipcache.ssh.connection import HostConnection
 from gossipcache.ssh.destinations import Destination
 from gossipcache.ssh.host_row import StatusCallback
 from gossipcache.ssh.install import Installer
 from gossipcache.ssh.launcher import Launcher
+from gossipcache.ssh.reconnector import Reconnector
 from gossipcache.system.signals import run_interruptibly
 
 
@@ -85,7 +85,8 @@ class SendRun:
         from gossipcache.sending.sender.remote_source import open_remote_feeder
 
         def report(status: HostStatus) -> None:
-            reconnector.record_progress(sum(host.status.done_bytes for host in self._hosts))
+            fed = (host for host in self._hosts if host.status.state != "installing")
+            reconnector.record_progress(sum(host.status.done_bytes for host in fed))
             self.progress(status)
 
         reconnector = Reconnector(name, self.launcher.options, self.warn)

@@ -11,11 +11,13 @@ from gossipcache.ssh.lanes import Lanes
 
 MIN_REMAINING_S = 7.0
 """The logins take about half of this."""
+MIN_BYTES_PER_S = 256 * 1024
+"""On a slower link, eight connections could starve each other until one times out."""
 MIN_GAIN = 1.1
 SAMPLE_INTERVAL_S = 1.0
-TRIAL_S = 6.0
+MIN_TRIAL_S, MAX_TRIAL_S = 6.0, 20.0
 TRIAL_BYTES = 64 * 2**20
-"""A trial takes both. Progress comes in bursts as large as the buffer for reordering."""
+"""Progress comes in bursts as large as the buffer for reordering."""
 POLL_INTERVAL_S = 0.05
 
 
@@ -37,8 +39,10 @@ async def widen_stream(host: Host, lanes: Lanes, max_connections: int) -> None:
     single_rate = (await _take_sample(host, start)).measure_rate(start)
     await lanes.use()
     start = _get_sample(host)
-    await trio.sleep(TRIAL_S)
-    end = await _take_sample(host, start, min_bytes=TRIAL_BYTES)
+    with trio.move_on_after(MAX_TRIAL_S):
+        await trio.sleep(MIN_TRIAL_S)
+        await _take_sample(host, start, min_bytes=TRIAL_BYTES)
+    end = await _take_sample(host, start)
     if end.measure_rate(start) < MIN_GAIN * single_rate:
         await lanes.close()
 
@@ -48,10 +52,11 @@ async def _wait_for_long_stream(host: Host) -> _Sample:
     while True:
         await trio.sleep(SAMPLE_INTERVAL_S)
         start, end = end, await _take_sample(host, end)
-        remaining_s = (host.status.total_bytes - end.done_bytes) / end.measure_rate(start)
+        rate = end.measure_rate(start)
+        remaining_s = (host.status.total_bytes - end.done_bytes) / rate
         # While most blocks come from the host's own disk, the link is not the limit.
         is_sending = 2 * (end.sent_bytes - start.sent_bytes) >= end.done_bytes - start.done_bytes
-        if is_sending and remaining_s >= MIN_REMAINING_S:
+        if is_sending and rate >= MIN_BYTES_PER_S and remaining_s >= MIN_REMAINING_S:
             return end
 
 

@@ -7,7 +7,7 @@ from collections.abc import Callable
 import trio
 
 from gossipcache.errors import GossipcacheError, NodeUnreachable, TimedOut
-from gossipcache.ssh.connection import START_TIMEOUT_S, LoginRefused
+from gossipcache.ssh.connection import START_TIMEOUT_S, LoginRefused, ProxyClosed
 from gossipcache.ssh.launcher import SshOptions
 
 OUTAGE_TIMEOUT_S = 300.0
@@ -39,8 +39,10 @@ class Reconnector:
     def is_outage(self, error: Exception) -> bool:
         """Return whether content has begun to move, and `error` may pass by itself."""
         # A Slurm step ends because its job does.
-        if not self._peak_bytes or self._options.use_slurm or isinstance(error, LoginRefused):
+        if not self._peak_bytes or self._options.use_slurm:
             return False
+        if isinstance(error, LoginRefused):
+            return isinstance(error, ProxyClosed)
         return isinstance(error, NodeUnreachable | TimedOut)
 
     async def wait(self, error: GossipcacheError) -> None:

@@ -15,9 +15,9 @@ from trio.testing import MockClock
 from gossipcache import send
 from gossipcache.errors import NodeUnreachable, NoSpace, ProtocolError, TimedOut
 from gossipcache.model.results import HostStatus
-from gossipcache.sending.sender.reconnector import Reconnector
-from gossipcache.ssh.connection import LoginRefused
+from gossipcache.ssh.connection import LoginRefused, ProxyClosed
 from gossipcache.ssh.launcher import SshOptions
+from gossipcache.ssh.reconnector import Reconnector
 from gossipcache.system.signals import run_interruptibly
 from tests.fakes.hosts import MIB, FakeHosts, describe
 
@@ -47,7 +47,7 @@ async def test_only_a_lost_ssh_connection_after_progress_is_an_outage(use_slurm:
     reconnector = Reconnector("gpu2", SshOptions(use_slurm=use_slurm), print)
     assert not reconnector.is_outage(LOST)
     reconnector.record_progress(1)
-    assert reconnector.is_outage(LOST) != use_slurm
+    assert reconnector.is_outage(LOST) == reconnector.is_outage(ProxyClosed("")) != use_slurm
     for error in (LoginRefused(""), NoSpace(""), ProtocolError("")):
         assert not reconnector.is_outage(error)
 
