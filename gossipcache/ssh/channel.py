@@ -137,7 +137,7 @@ class SenderChannel:
         with self._inbox_changed:
             has_message = self._inbox_changed.wait_for(lambda: self._inbox, duration_s)
         if has_message:
-            self.receive()
+            raise Interrupted("the sender has stopped")
 
     def _read_messages(self) -> None:
         _widen_pipe(_STDIN)
