@@ -37,6 +37,8 @@ class ProgressTracker:
         self.waits_for = ""
         """See `Progress.waits_for`. Use `set_waiting_for` to change it."""
         self._stalled_since = 0.0
+        self.parent: ProgressTracker | None = None
+        """The tracker of a command that is stalled whenever this one is."""
 
     def start_phase(self, phase: str, total_bytes: int) -> None:
         self.phase, self.done_bytes, self.total_bytes = phase, 0, total_bytes
@@ -56,6 +58,8 @@ class ProgressTracker:
         if not self.waits_for:
             self._stalled_since = trio.current_time()
         self.waits_for = waits_for
+        if self.parent is not None:
+            self.parent.set_waiting_for(waits_for)
 
     def snapshot(self) -> Progress:
         """Return the current progress, hiding stalls shorter than `MIN_REPORTED_STALL_S`."""

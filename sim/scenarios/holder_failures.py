@@ -7,6 +7,7 @@ import trio
 from sim.cluster.cluster import PIECE_BYTES, SimCluster
 from sim.cluster.invariants import final_checks
 from sim.faults import Kill, PartialPartition, Pause, Restart
+from sim.faults.network import Isolation
 from sim.harness.scenario import ScenarioContext, scenario
 from sim.scenarios.helpers.export_faults import busiest_parent, export_with_fault
 
@@ -14,6 +15,7 @@ CID = "layers.oci"
 FILE_BYTES = 40 * PIECE_BYTES + 7
 LARGE_FILE_BYTES = 240 * PIECE_BYTES + 7
 HEARTBEAT_TIMEOUT_S = 30.0
+OUTAGE_S = 200.0
 
 
 @scenario("wiped-holder")
@@ -117,6 +119,26 @@ async def owner_then_parent_death(ctx: ScenarioContext) -> None:
     final_checks.check_no_duplicate_fetch(
         cluster, await export_with_fault(cluster, child, CID, inject_fault), LARGE_FILE_BYTES
     )
+
+
+@scenario("holder-outage", nodes=2)
+async def holder_outage(ctx: ScenarioContext) -> None:
+    """Cut off the only holder for minutes during an export, which must continue soon after."""
+    cluster = ctx.cluster
+    await cluster.start_cluster(ctx.nodes)
+    await cluster.import_content("n0", CID, LARGE_FILE_BYTES)
+    returns_at = 0.0
+
+    async def inject_fault(_sources: dict[str, int]) -> None:
+        nonlocal returns_at
+        returns_at = await ctx.faults.inject(Isolation(node="n0", for_s=OUTAGE_S)) + OUTAGE_S
+
+    result = await export_with_fault(cluster, "n1", CID, inject_fault, timeout_s=2 * OUTAGE_S)
+    final_checks.check_no_duplicate_fetch(cluster, result, LARGE_FILE_BYTES)
+    elapsed_s = cluster.clock.now - returns_at
+    cluster.metrics["export after the outage s"] = round(elapsed_s, 3)
+    if not 0.0 < elapsed_s < 15.0:
+        cluster.report_violation(f"the export ended {elapsed_s:.1f} s after the outage")
 
 
 def _sent_bytes(cluster: SimCluster, *names: str) -> int:

@@ -21,6 +21,7 @@ from gossipcache.client.autostart import wait_until_listening
 from gossipcache.client.export.command import export
 from gossipcache.errors import NodeUnreachable
 from gossipcache.home.directory import Home
+from gossipcache.model.results import ProgressCallback
 from gossipcache.requests import (
     ExportRequest,
     ImportRequest,
@@ -136,10 +137,16 @@ class Node:
         return self.client.call("GET", _format_task_path(cid), query=query, timeout_s=LIMIT_S)
 
     def export(
-        self, cid: str, path: Path, tag: str = "", digest: str | None = None, **more: Any
+        self,
+        cid: str,
+        path: Path,
+        tag: str = "",
+        digest: str | None = None,
+        on_progress: ProgressCallback | None = None,
+        **more: Any,
     ) -> dict[str, Any]:
         request = ExportRequest(TaskQuery(cid, tag, digest), path, **more)
-        return _to_json(export(self.client, request))
+        return _to_json(export(self.client, request, on_progress))
 
     def delete(self, cid: str, **more: object) -> dict[str, Any]:
         return self.client.call("DELETE", _format_task_path(cid), query=more, timeout_s=LIMIT_S)

@@ -32,8 +32,11 @@ PORT = 7101
 TIMEOUT_S = 180.0
 """The time after which any wait is reported as a hang."""
 POLL_INTERVAL_S = 0.25
-DEFAULT_SETTINGS = {"GOSSIPCACHE_STORE_MIN_FREE": StoreConfig().min_free}
-"""Restores the one default that `Node` overrides."""
+DEFAULT_SETTINGS = {
+    "GOSSIPCACHE_STORE_MIN_FREE": StoreConfig().min_free,
+    "GOSSIPCACHE_TRANSFER_OUTAGE_TIMEOUT_S": "60",
+}
+"""Restores the one default that `Node` overrides, and ends an export's wait within `TIMEOUT_S`."""
 CLOCK_HOOK_PATH = Path(__file__).with_name("clock_hook")
 UNRELATED_DOCTOR_CHECKS = ("disk", "limits")
 """These describe the machine that runs the checker."""

@@ -87,12 +87,14 @@ class UpdateServer:
                 request.task,
                 prefetch=False,
                 may_evict=False,
+                outlasts_outage=True,
                 linger_s=0,
                 scratch_file=file,  # It is in memory, whereas the disk may be full.
                 local=request.local,
                 timeout_s=request.timeout_s,
             ) as reader:
                 tracker.start_phase("compare", 0)
+                reader.tracker.parent = tracker
                 select = partial(_select_files, reader, request.task, request.path_filter)
                 listing = await run(select)
                 tree = await reader.blob.wait_for_tree()
@@ -170,7 +172,8 @@ class UpdateServer:
         parts = [TaskByteRange(offset, size) for offset, size, _ in request.ranges]
         if any(part.end > reference.size for part in parts):
             raise UsageError("invalid ranges: one ends beyond the content")
-        blob = self.readers.create_blob_reader(reference, linger_s=0)
+        blob = self.readers.create_blob_reader(reference, linger_s=0, outlasts_outage=True)
+        blob.tracker.parent = tracker
         tracker.start_phase("export", sum(part.size for part in parts))
         with trio.move_on_after(request.timeout_s or math.inf) as scope:
             async with AsyncExitStack() as stack:
@@ -184,7 +187,8 @@ class UpdateServer:
                 for part, (_, _, file_offset) in zip(parts, request.ranges, strict=True):
                     await self._copy_range(blob, part, file, file_offset, tracker)
         if scope.cancelled_caught:
-            raise TimedOut(f"cannot export {request.task.cid!r}: timed out")
+            cause = f" while waiting for {tracker.waits_for}" if tracker.waits_for else ""
+            raise TimedOut(f"cannot export {request.task.cid!r}: timed out{cause}")
         return RangesResult(self.members.describe_download_sources(blob.tracker))
 
     async def _copy_range(

@@ -117,6 +117,7 @@ class BufferedBlobReader:
     """See `DownloadManager.join`."""
     scratch_file: DiskFile | None
     """An empty file to use instead of a temporary one in the store."""
+    outlasts_outage: bool = False
 
     def __post_init__(self) -> None:
         self._manifest = manifest = self.reference.signed.manifest
@@ -170,6 +171,7 @@ class BufferedBlobReader:
                     needs_digest=needs_digest,
                     fetch_all=fetch_all,
                     linger_s=self.linger_s,
+                    outlasts_outage=self.outlasts_outage,
                 )
             )
             self._download_stack.push_async_callback(self._close_stored_file)
@@ -312,7 +314,13 @@ class BufferedBlobReader:
         else:
             await self.env.workers.run(partial(scratch.truncate, self._manifest.size))
         self._download = await stack.enter_async_context(
-            self.fetcher.open_uncached(self.reference, scratch, self.tracker, fetch_all=False)
+            self.fetcher.open_uncached(
+                self.reference,
+                scratch,
+                self.tracker,
+                fetch_all=False,
+                outlasts_outage=self.outlasts_outage,
+            )
         )
         self._scratch = _ScratchFile(scratch, self._manifest.leaf_size)
 

@@ -118,6 +118,8 @@ Keeping it small lets each of the parent's children receive its first piece soon
 """
 _BACKOFF_RANGE_S = (1.0, 30.0)
 """The minimum and maximum of the exponential backoff before reconnecting to a parent."""
+_MAX_OUTAGE_BACKOFF_S = 3.0
+"""The maximum while a download that has received data is stalled, and cannot reach the parent."""
 _BACKOFF_JITTER = 0.5
 """Random fraction added to the backoff, so that children do not all reconnect together."""
 _WINDOW_HEADROOM_S = 0.02
@@ -418,7 +420,8 @@ class DownloadCore:
                 self._stall_detector.record_progress(now)
                 self._is_store_ready, self._is_opening_store = True, False
             case ParentsAssigned(nodes, cross_zone_plan):
-                self._assigned = nodes
+                # The scheduler bans a failing parent for ever longer, even if there is no other.
+                self._assigned = nodes or tuple(self._list_lost_parents(now)[:MAX_ACTIVE_PARENTS])
                 self._picker.set_cross_zone_plan(cross_zone_plan)
             case ChannelOpened(node, slot, rtt_s) if node in parents:
                 parents[node].slots.setdefault(slot, 0)
@@ -564,10 +567,19 @@ class DownloadCore:
         """Apply exponential backoff with jitter to a parent, and return when it expires."""
         backoff = self._backoffs.setdefault(node, ParentBackoff())
         shortest_s, longest_s = _BACKOFF_RANGE_S
+        if node in self._list_lost_parents(now):
+            longest_s = _MAX_OUTAGE_BACKOFF_S
         delay_s = min(longest_s, shortest_s * 2.0 ** min(backoff.failures, 10))
         backoff.until = now + delay_s * (1 + self._rng.uniform(0, _BACKOFF_JITTER))
         backoff.failures += 1
         return backoff.until
+
+    def _list_lost_parents(self, now: float) -> list[NodeId]:
+        """Return the parents whose outage has interrupted the download, if it is stalled."""
+        if not self._received_count or now < self.stalled_since + PARENT_OPEN_TIMEOUT_S:
+            return []
+        causes = ("unreachable", "silent", "broken")
+        return [node for node, fault in self._faults.items() if fault.cause in causes]
 
     def _drop_parent(self, parent: ParentState, fault: FaultCause | None = None) -> list[Effect]:
         self._remove_parent(parent.node)
@@ -1076,6 +1088,8 @@ class StallDetector:
     """
 
     FIRST_CHECK_DELAY_S = 1.0
+    RECHECK_INTERVAL_S = 15.0
+    """The time between checks after the deadline, which an export may outlast."""
     MAX_QUEUE_WAIT_S = 3600.0
     """The longest that a download may wait for upload slots without receiving a piece."""
     MIN_PROGRESS_BYTES = 64 * 1024
@@ -1124,5 +1138,7 @@ class StallDetector:
         """
         timed_out = now >= self.deadline
         later = min(self.deadline, 2 * now - self.stalled_since + 1.0)
-        self.next_check_at = now + self._timeout_s if timed_out else later
+        self.next_check_at = (
+            now + min(self._timeout_s, self.RECHECK_INTERVAL_S) if timed_out else later
+        )
         return timed_out

@@ -17,7 +17,7 @@ from functools import partial
 
 import trio
 
-from gossipcache.errors import EntryNotFound, Interrupted
+from gossipcache.errors import EntryNotFound, GossipcacheError, Interrupted
 from gossipcache.model.ids import BlobId, NodeId, TaskId
 from gossipcache.protocol.bitmap import (
     PieceSet,
@@ -236,6 +236,7 @@ class _Caller:
     into: DiskFile | None
     output_device: int | None
     on_stall: StallCallback
+    outage_timeout_s: float
 
     @property
     def origin(self) -> tuple[TaskId, int, NodeId | None, DiskFile | None]:
@@ -253,7 +254,8 @@ class _SharedDownload:
         self._reference = first.reference
         self.task_id = first.reference.task_id
         self.blob_id = first.reference.blob_id
-        self._callers: list[_Caller] = []
+        self._callers: dict[_Caller, int] = {}
+        """Oldest first, each with the value of `_received_bytes` when it attached."""
         self._waiters: list[_Caller] = []
         """Those who need the blob under another name, and so wait for this download to end."""
         self._demand = demand
@@ -276,6 +278,14 @@ class _SharedDownload:
     def _is_abandoned(self) -> bool:
         return not self._callers and self._written is None
 
+    @property
+    def _oldest_caller(self) -> _Caller:
+        return next(iter(self._callers))
+
+    @property
+    def _received_bytes(self) -> int:
+        return sum(self._progress.bytes_by_source.values())
+
     def can_attach(self, caller: _Caller) -> bool:
         if caller.origin != self._first.origin:
             return False
@@ -287,7 +297,7 @@ class _SharedDownload:
     # Callers
 
     def attach(self, caller: _Caller) -> None:
-        self._callers.append(caller)
+        self._callers[caller] = self._received_bytes
         caller.handle.demand = self._demand
         self.scope.deadline = math.inf
         self.update_demand()
@@ -296,7 +306,7 @@ class _SharedDownload:
             caller.handle.notify_written(self._written)
 
     def detach(self, caller: _Caller, linger_s: float) -> None:
-        self._callers.remove(caller)
+        del self._callers[caller]
         self.update_demand()
         if not self._is_abandoned:
             return
@@ -334,7 +344,7 @@ class _SharedDownload:
             fetch_all = True
         may_seek = any(caller.handle.may_seek for caller in self._callers) or not self._callers
         is_sole_caller = len(self._callers) == 1 and not self._waiters
-        self._demand.output_device = self._callers[0].output_device if is_sole_caller else None
+        self._demand.output_device = self._oldest_caller.output_device if is_sole_caller else None
         self._demand.update(DemandChanged(pieces, fetch_all, may_seek, wanted))
 
     def _find_readahead(self) -> int:
@@ -361,8 +371,23 @@ class _SharedDownload:
 
     def _on_stall(self, stall: Stall) -> None:
         """Report a stall only to the oldest caller, because each would ask the same holders."""
-        on_stall = self._callers[0].on_stall if self._callers else abort_on_timeout
-        on_stall(replace(stall, has_waiters=bool(self._waiters)))
+        on_stall = self._oldest_caller.on_stall if self._callers else abort_on_timeout
+        give_up = partial(self._give_up, stall, self._progress.done_bytes)
+        on_stall(replace(stall, give_up=give_up, has_waiters=bool(self._waiters)))
+
+    def _give_up(self, stall: Stall, done_bytes: int, error: GossipcacheError) -> None:
+        staying = [
+            caller
+            for caller, initial_bytes in self._callers.items()
+            if self._received_bytes > initial_bytes and stall.duration_s < caller.outage_timeout_s
+        ]
+        # A waiter can neither start nor fail until this download has ended.
+        if not staying or not all(waiter.outage_timeout_s for waiter in self._waiters):
+            stall.abort(error)
+        elif self._progress.done_bytes == done_bytes:
+            for caller in self._callers:
+                if caller not in staying:
+                    caller.handle.notify_finished(error)
 
     def _on_written(self, result: DownloadResult) -> None:
         self.cancel_if_removed()
@@ -486,6 +511,7 @@ class DownloadManager:
         *,
         on_progress: DownloadProgressCallback | None = None,
         on_stall: StallCallback = abort_on_timeout,
+        outage_timeout_s: float = 0.0,
         compute_digest: str | None = None,
         reclaim_space: SpaceReclaimer | None = None,
         evict_for_pieces: SpaceEvictor | None = None,
@@ -507,6 +533,8 @@ class DownloadManager:
                 running, it has added its own reference to the same version instead.
             on_progress: See `PieceDemand`.
             on_stall: Likewise.
+            outage_timeout_s: Once this caller has received data, `Stall.give_up` spares it until a
+                stall has lasted this long.
             compute_digest: See `PieceDemand`. Ignored if the download is running.
             reclaim_space: Likewise.
             evict_for_pieces: Likewise.
@@ -525,7 +553,7 @@ class DownloadManager:
             fetch_all=fetch_all,
             may_seek=linger_s > 0 or not fetch_all,  # Only readers do either.
         )
-        caller = _Caller(handle, reference, source, into, output_device, on_stall)
+        caller = _Caller(handle, reference, source, into, output_device, on_stall, outage_timeout_s)
         demand = PieceDemand(
             compute_digest=compute_digest,
             reclaim_space=reclaim_space,

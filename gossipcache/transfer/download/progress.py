@@ -48,11 +48,13 @@ class Stall:
     faults: Sequence[ParentFault]
     duration_s: float
     timed_out: bool
-    """Whether the stall has lasted for `no_progress_timeout_s`. If so, the owner must abort."""
+    """Whether the stall has lasted for `no_progress_timeout_s`. If so, the owner must give up."""
     explain: Callable[[str], None]
     """Sets `DownloadProgress.waits_for`."""
     abort: Callable[[GossipcacheError], None]
     """Fails the download for all of its callers."""
+    give_up: Callable[[GossipcacheError], None]
+    """Like `abort`, but spares the callers that still wait for the end of an outage."""
     has_waiters: bool = False
     """Whether someone needs the blob under another name, and so waits for this download to end."""
 

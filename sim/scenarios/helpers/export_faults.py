@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable
 import trio
 
 from gossipcache.model.results import ExportResult, Progress
-from sim.cluster.cluster import SimCluster
+from sim.cluster.cluster import EXPORT_TIMEOUT_S, SimCluster
 
 
 async def export_with_fault(
@@ -15,6 +15,7 @@ async def export_with_fault(
     child: str,
     cid: str,
     inject_fault: Callable[[dict[str, int]], Awaitable[None]],
+    timeout_s: float = EXPORT_TIMEOUT_S,
 ) -> ExportResult:
     """Export on `child` and call `inject_fault` once a third of the data has arrived.
 
@@ -31,7 +32,7 @@ async def export_with_fault(
     outcome: list[ExportResult] = []
 
     async def export() -> None:
-        outcome.append(await cluster.export(child, cid, progress=watch))
+        outcome.append(await cluster.export(child, cid, timeout_s=timeout_s, progress=watch))
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(export)

@@ -776,7 +776,7 @@ def test_stall_checks_back_off_exponentially() -> None:
         now = detector.next_check_at
         checks.append(now - 100.0)
         assert detector.record_check(now) == (checks[-1] >= 45.0)
-    assert checks == [1, 3, 7, 15, 31, 45, 90]
+    assert checks == [1, 3, 7, 15, 31, 45, 60]
 
 
 def test_stall_does_not_drop_parent_that_is_still_connecting() -> None:
