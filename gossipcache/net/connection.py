@@ -23,7 +23,7 @@ from gossipcache.errors import (
     SelfConnection,
     from_code,
 )
-from gossipcache.model.ids import Address, NodeId
+from gossipcache.model.ids import NodeId
 from gossipcache.net.frames import MASK_BYTES
 from gossipcache.net.interface import (
     Peer,
@@ -110,10 +110,11 @@ class NodeConnection:
         purpose: ConnectionPurpose,
         admitted: NodeClaims,
         entropy: Callable[[int], bytes],
-        local: Address,
+        raw: ByteStream,
     ) -> None:
         self.peer, self.purpose, self.stream = peer, purpose, stream
-        self.local = local
+        self.raw = raw
+        self.local = raw.local
         """The local address of the socket."""
         self.admitted = admitted
         """The claims in the peer's certificate, which a later cluster policy may revoke."""
@@ -225,6 +226,9 @@ class WebSocketPieceChannel:
     @property
     def is_writing(self) -> bool:
         return self._stream.is_writing
+
+    def is_latency_bound(self) -> bool:
+        return self._connection.raw.is_latency_bound()
 
     async def send(self, message: Message) -> None:
         await self._connection.send(_encode_channel_message(message))
@@ -408,7 +412,7 @@ class _Handshake:
             secured.purpose,
             secured.admitted,
             params.entropy,
-            self._raw.local,
+            self._raw,
         )
 
     async def _authorize_and_send_hello(self, secured: SecureSession) -> frozenset[str]:

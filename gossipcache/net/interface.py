@@ -120,6 +120,9 @@ class PieceChannel(Protocol):
     def is_writing(self) -> bool:
         """Whether a `PieceSink` is busy, so that the channel is not reading from the peer."""
 
+    def is_latency_bound(self) -> bool:
+        """See `ByteStream.is_latency_bound`."""
+
     async def send(self, message: Message) -> None:
         """Send a message, which must encode to at most 66 KiB."""
 

@@ -54,6 +54,10 @@ class ByteStream(trio.abc.HalfCloseableStream):
     saved_bytes = 0
     """By how much compression has shortened all that was sent or received so far."""
 
+    def is_latency_bound(self) -> bool:
+        """Return whether the path is long and not full, so that more connections would help."""
+        return False
+
     async def receive_chunks(
         self, count: int, chunk_size: int, consume: ChunkConsumer, head: bytes = b""
     ) -> None:

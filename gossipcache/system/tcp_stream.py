@@ -39,6 +39,11 @@ _TCP_NOTSENT_LOWAT = 25
 """Missing from the socket module in conda's Python; see tcp(7)."""
 _TCP_INFO = struct.Struct("120xQ32x3Q")
 """The fields bytes_acked, delivery_rate, busy_time and rwnd_limited of `struct tcp_info`."""
+_TCP_RTT_INFO = struct.Struct("68xI20xI24x2Q12xI")
+"""Its fields rtt, rcv_rtt, bytes_acked, bytes_received and min_rtt."""
+_MIN_DISTANT_RTT_US = 20_000
+_MAX_UNQUEUED_RTT_RATIO = 1.125
+"""A full link queues packets, which raises the round-trip time over its minimum (TCP Vegas)."""
 _MIN_MEASURED_BYTES = 512 * 1024
 """Until then, slow start and the burst that a shaper allows distort the rate."""
 _MAX_RECEIVER_LIMITED_SHARE = 0.25
@@ -146,6 +151,18 @@ class TcpStream(ByteStream):
                 await self._threads_idle.park()
         self._socket.close()
         await trio.lowlevel.checkpoint()
+
+    def is_latency_bound(self) -> bool:
+        size = _TCP_RTT_INFO.size
+        try:
+            info = self._socket.getsockopt(socket.SOL_TCP, socket.TCP_INFO, size).ljust(size, b"\0")
+        except OSError:
+            return False
+        send_rtt_us, receive_rtt_us, sent, received, min_rtt_us = _TCP_RTT_INFO.unpack(info)
+        # The kernel has enough samples only for the direction in which the content moves.
+        rtt_us = send_rtt_us if sent > received else receive_rtt_us
+        is_distant: bool = min_rtt_us >= _MIN_DISTANT_RTT_US
+        return is_distant and rtt_us < _MAX_UNQUEUED_RTT_RATIO * min_rtt_us
 
     def _get_socket(self) -> socket.socket:
         if self._is_closed:

@@ -9,6 +9,7 @@ This module does no I/O. Times are in seconds on the monotonic clock.
   channels therefore gains a child nothing.
 - For a child with no running upload, we count active children rather than active uploads, so that a
   slow child with many channels cannot block it.
+- We do the same for an upload on a long path that is not full, which takes nothing from the others.
 """
 
 from __future__ import annotations
@@ -54,16 +55,19 @@ class UploadSlots(Generic[T]):
         """The start time of each running upload, oldest first."""
         self._average_duration_s: float | None = None
         self._running_by_child: Counter[NodeId] = Counter()
+        self._latency_bound: set[T] = set()
 
     @property
     def running_count(self) -> int:
         """The number of uploads that hold a slot."""
         return len(self._running)
 
-    def request(self, child: NodeId, upload: T) -> None:
+    def request(self, child: NodeId, upload: T, *, is_latency_bound: bool = False) -> None:
         """Queue `upload` for a slot. Call `grant` afterwards."""
         self._waiting.setdefault(child, deque()).append(upload)
         self.waiting_count += 1
+        if is_latency_bound:
+            self._latency_bound.add(upload)
 
     def grant(self, now: float) -> list[T]:
         """Assign free slots, and return the uploads that may start."""
@@ -75,6 +79,8 @@ class UploadSlots(Generic[T]):
             child = min(self._waiting, key=self._running_by_child.__getitem__)
             # A child's extra uploads must not crowd out a child that has none.
             active_count = len(active) if self._running_by_child[child] else len(set(active))
+            if self._waiting[child][0] in self._latency_bound:
+                active_count = len(set(active))
             if active_count >= max(TARGET_CONCURRENT_UPLOADS, threads) or self._running_by_child[
                 child
             ] >= max(MAX_UPLOADS_PER_CHILD, threads):
@@ -117,6 +123,7 @@ class UploadSlots(Generic[T]):
 
     def release(self, child: NodeId, upload: T) -> None:
         """Free the slot of `upload`, or remove it from the queue."""
+        self._latency_bound.discard(upload)
         if self._running.pop((child, upload), None) is not None:
             self._running_by_child[child] -= 1
             if not self._running_by_child[child]:

@@ -89,6 +89,9 @@ class FakeChannel:
         self._queued: list[Message] = []
         self._sending = trio.Lock()
 
+    def is_latency_bound(self) -> bool:
+        return False
+
     async def send(self, message: Message) -> None:
         async with self._sending:
             await self._send(encode_unchecked(message))

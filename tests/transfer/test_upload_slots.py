@@ -213,3 +213,12 @@ def test_grant_uses_all_sender_threads_only_when_uploads_are_cpu_bound(
         slots.record_duration(2**23 / bytes_per_s, 2**23)
         slots.request(NodeId(bytes(16)), upload)
     assert len(slots.grant(0.0)) == count
+
+
+@pytest.mark.parametrize("is_latency_bound", [False, True])
+def test_child_gets_more_uploads_only_when_latency_bound(is_latency_bound: bool) -> None:
+    slots = UploadSlots[int](64)
+    for upload in range(20):
+        slots.request(A, upload, is_latency_bound=is_latency_bound)
+    expected = MAX_UPLOADS_PER_CHILD if is_latency_bound else TARGET_CONCURRENT_UPLOADS
+    assert len(slots.grant(0.0)) == expected

@@ -43,6 +43,12 @@ from gossipcache.transfer.merkle import DigestTree, DigestTreeBuilder
 
 EventCallback = Callable[[Event], None]
 
+MIN_LATENCY_BOUND_MAJORITY = 4
+"""By how many the samples without a queue must outnumber the others.
+
+Even a full link has no queue during slow start, or just after a loss.
+"""
+
 
 class SharedDigestTree:
     """The digest tree of a download, assembled from the pages that its parents send."""
@@ -146,6 +152,9 @@ class ParentConnection:
     `ParentRefused`.
     """
 
+    _nursery: trio.Nursery
+    """Set before the first event."""
+
     def __init__(
         self,
         transport: RpcTransport,
@@ -161,6 +170,9 @@ class ParentConnection:
         self._emit = emit
         self._channels: dict[int, _BufferedChannel] = {}
         self._seen_bytes = 0
+        self.channel_count = 1
+        """Includes the channels that are being opened, and those that could not be."""
+        self._latency_bound_majority = 0
         self._scope = trio.CancelScope()
 
     @property
@@ -173,6 +185,17 @@ class ParentConnection:
         before = self._seen_bytes
         self._seen_bytes = sum(slot.channel.received_bytes for slot in self._channels.values())
         return self._seen_bytes - before
+
+    def poll_latency_bound(self) -> bool:
+        """Return whether more channels would help. Call this once for each response."""
+        self._latency_bound_majority += 1 if self._channels[0].channel.is_latency_bound() else -1
+        return self._latency_bound_majority >= MIN_LATENCY_BOUND_MAJORITY
+
+    def open_channels(self, total: int, parent_index: int = 0) -> None:
+        """Open further channels in the background, until there are `total`."""
+        while self.channel_count < total:
+            self._nursery.start_soon(self._run_channel, self.channel_count, parent_index)
+            self.channel_count += 1
 
     async def run(self, connections: int, parent_index: int) -> None:
         """Open `connections` channels and run them until one fails or `close` is called."""
@@ -223,10 +246,9 @@ class ParentConnection:
         self._channels[0].queue_want(pieces)
 
     async def _run_channels(self, connections: int, parent_index: int) -> None:
-        async with trio.open_nursery() as nursery:
-            await nursery.start(self._run_channel, 0, parent_index)
-            for slot in range(1, connections):
-                nursery.start_soon(self._run_channel, slot, parent_index)
+        async with trio.open_nursery() as self._nursery:
+            await self._nursery.start(self._run_channel, 0, parent_index)
+            self.open_channels(connections, parent_index)
 
     async def _run_channel(
         self,

@@ -328,6 +328,7 @@ class DownloadCore:
         self._blob = blob
         self._budget = budget
         self._receiver_threads = receiver_threads
+        self._max_connections = config.max_connections
         self._rng = rng
         self._limiter = limiter or BandwidthLimiter()
         self._limiter_watermark = 0.0
@@ -383,7 +384,7 @@ class DownloadCore:
     def describe_need(self, now: float) -> PieceNeed:
         """Return what the scheduler should find parents for."""
         # Until the store is ready we need the digest tree, which any holder has.
-        needed = self._needed_pieces if self._is_store_ready else self._picker.all_pieces
+        needed = self.needed_pieces if self._is_store_ready else self._picker.all_pieces
         if not needed:
             return PieceNeed(0, 0)
         is_stalled = now >= self.stalled_since + PARENT_OPEN_TIMEOUT_S
@@ -544,6 +545,7 @@ class DownloadCore:
         # In a swarm, parents have other children too, and more connections than our CPUs need
         # would only make each piece slower.
         connections = max(1, self._receiver_threads // max(1, len(self._assigned)))
+        connections = min(connections, self._max_connections)
         if self.missing_piece_count <= PIPELINE_DEPTH:
             connections = 1
         for node in wanted:
@@ -1040,13 +1042,13 @@ class DownloadCore:
     # Stall detection
 
     @property
-    def _needed_pieces(self) -> int:
+    def needed_pieces(self) -> int:
         return (self._picker.wanted | self._picker.priority) & self._picker.missing
 
     @property
     def _is_stall_check_suspended(self) -> bool:
         """Whether stall checks are paused because this node is busy or needs no pieces."""
-        return self._is_opening_store or not (self._needed_pieces or self._demand.fetch_all)
+        return self._is_opening_store or not (self.needed_pieces or self._demand.fetch_all)
 
     @property
     def _next_stall_check_at(self) -> float:

@@ -1046,7 +1046,8 @@ def test_receiver_threads_are_spread_over_parents(
     parents: tuple[NodeId, ...], connections: int
 ) -> None:
     blob = SwarmSimulation(20, {}).manifest.manifest.blob
-    core = DownloadCore(TransferConfig(), blob, BUDGET, random.Random(0), receiver_threads=16)
+    config = TransferConfig(max_connections=16)
+    core = DownloadCore(config, blob, BUDGET, random.Random(0), receiver_threads=16)
     effects = core.handle_event(ParentsAssigned(parents), 0.0)
     assert effects == [ConnectToParent(parent, connections) for parent in parents]
 

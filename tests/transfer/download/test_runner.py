@@ -5,12 +5,14 @@ import hashlib
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, closing, nullcontext, suppress
 from pathlib import PurePath
+from unittest.mock import AsyncMock
 
 import pytest
 import trio
 from trio.testing import MockClock, wait_all_tasks_blocked
 
 from gossipcache.errors import EntryNotFound, IntegrityError, NodeUnreachable
+from gossipcache.model.config import TransferConfig
 from gossipcache.net.interface import PieceChannel
 from gossipcache.protocol.bitmap import decode_have
 from gossipcache.protocol.messages.transfer import (
@@ -31,7 +33,7 @@ from gossipcache.transfer.download.progress import DownloadProgress, Stall
 from gossipcache.transfer.download.runner import PieceDemand
 from gossipcache.transfer.upload import server
 from sim.storage.disk import SimDisk
-from tests.fakes.channels import LinkFaults
+from tests.fakes.channels import FakeChannel, LinkFaults
 from tests.fakes.links import FakeRpcNetwork
 from tests.fakes.manifests import (
     PIECE,
@@ -558,3 +560,37 @@ async def test_all_children_complete_from_slow_parent_with_one_slot(
     assert [child.metrics.value("parents_dropped") for child in children] == [0] * 6
     assert len(board.dialled) == 6, "nobody had to come back"
     assert trio.current_time() < 1.02 * 6 * 3 * 12.0
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("names", "is_latency_bound", "max_connections", "expected"),
+    [
+        ("a", False, 8, 2),
+        ("a", True, 8, 8),
+        ("a", True, 3, 3),
+        ("a", True, 1, 1),
+        ("abde", True, 8, 16),
+    ],
+)
+async def test_download_adds_connections_within_limits_when_latency_bound(
+    board: FakeRpcNetwork,
+    child: SwarmNode,
+    autojump_clock: MockClock,
+    monkeypatch: pytest.MonkeyPatch,
+    names: str,
+    is_latency_bound: bool,
+    max_connections: int,
+    expected: int,
+) -> None:
+    content = random_content(80 * PIECE)
+    parents = [SwarmNode(board, name) for name in names]
+    for parent in parents:
+        parent.harness.import_bytes(content)
+        parent.serve(LinkFaults(piece_s=0.1))
+    open_channel = AsyncMock(wraps=child.links.open_channel)
+    monkeypatch.setattr(child.links, "open_channel", open_channel)
+    monkeypatch.setattr(FakeChannel, "is_latency_bound", lambda _: is_latency_bound)
+    child.downloader.config = TransferConfig(max_connections=max_connections)
+    await child.download(manifest_for(content), FakeSwarm(*(item.node_id for item in parents)))
+    assert open_channel.call_count == expected
