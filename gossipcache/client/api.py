@@ -27,6 +27,7 @@ from gossipcache.client.http import (
 from gossipcache.client.sources import ImportSource, add_file_attributes, read_small_file
 from gossipcache.errors import (
     Busy,
+    ConnectionLost,
     EntryNotFound,
     GossipcacheError,
     Interrupted,
@@ -492,7 +493,7 @@ def _map_connection_errors() -> Iterator[None]:
     except TimeoutError as error:
         raise TimedOut("timed out waiting for the node to respond") from error
     except (OSError, MalformedResponse, ValueError) as error:
-        raise NodeUnreachable(
+        raise ConnectionLost(
             "lost the connection to the node",
             "run 'gossipcache node logs'",
         ) from error
@@ -571,7 +572,7 @@ class _ApiResponse:
         with _map_connection_errors():
             text = self._response.read_line()
         if not text.endswith(b"\n"):
-            raise NodeUnreachable(
+            raise ConnectionLost(
                 "the node stopped while handling the request",
                 "run 'gossipcache node start' and try again",
             )

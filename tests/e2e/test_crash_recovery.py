@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import filecmp
+import os
+import signal
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -12,10 +14,12 @@ from typing import Any
 import pytest
 
 from gossipcache.errors import EntryNotFound, NodeUnreachable
+from gossipcache.model.results import Progress
 from tests.e2e.cluster import (
     LARGE_FILE_BYTES,
     MANY_SMALL_PIECES,
     PIECE_BYTES,
+    BackgroundCall,
     Cluster,
     create_cluster,
     random_file,
@@ -115,9 +119,31 @@ def test_export_continues_when_parent_is_killed(
 
 
 @pytest.mark.slow
-def test_export_resumes_after_exporting_node_restarts(
-    cluster: Cluster, large_file: Path, tmp_path: Path
+@pytest.mark.parametrize("signum", [signal.SIGTERM, signal.SIGKILL])
+def test_export_continues_when_own_node_restarts(
+    cluster: Cluster, large_file: Path, tmp_path: Path, signum: int
 ) -> None:
+    holder, child = cluster.start(2)
+    cid = holder.import_file(large_file)["name"]
+    events: list[Progress] = []
+    with throttle_uploads(holder):
+        export = BackgroundCall(
+            lambda: child.export(cid, tmp_path / "out", on_progress=events.append)
+        )
+        wait_until(lambda: any(event.done_bytes for event in events), "data arrives")
+        wait_until(lambda: any(task["pieces_present"] for task in child.list()), "it is saved")
+        os.kill(child.pid, signum)
+        wait_until(lambda: not child.is_running, "the node has stopped")
+    cluster.restart(child)
+    assert export.result()["resumed_bytes"] > 0
+    assert has_same_content(large_file, tmp_path / "out")
+
+
+@pytest.mark.slow
+def test_export_resumes_after_exporting_node_restarts(
+    cluster: Cluster, large_file: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("gossipcache.client.export.restarts.RESTART_TIMEOUT_S", 1.0)
     holder, child = cluster.start(2)
     cid = holder.import_file(large_file)["name"]
     target = tmp_path / "out" / "file"
@@ -128,6 +154,7 @@ def test_export_resumes_after_exporting_node_restarts(
         child.kill()
     with pytest.raises(NodeUnreachable):
         export.result()
+    assert not child.client.is_node_listening(), "the export has not started the node"
     assert not target.exists()
     cluster.restart(child)
     assert list(target.parent.iterdir()) == [], "its start removes what it left half written"

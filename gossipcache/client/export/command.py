@@ -24,6 +24,7 @@ from gossipcache.client.export.destination import (
     is_stream,
 )
 from gossipcache.client.export.plan import MIN_COMPARED_BYTES, Facts, Route, choose_route, log_plan
+from gossipcache.client.export.restarts import retry_after_restart
 from gossipcache.errors import (
     Conflict,
     NoSpace,
@@ -67,7 +68,9 @@ def export(
             result = _follow_plan(client, request, Facts(destination="stream"), on_progress)
         else:
             path = PurePath(_make_output_path(target, delete=request.delete))
-            result = _export_to_path(client, replace(request, path=path), on_progress)
+            result = retry_after_restart(
+                _export_to_path, client, replace(request, path=path), on_progress
+            )
     except BrokenPipeError:
         raise
     except OSError as error:
