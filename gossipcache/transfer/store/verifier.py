@@ -68,6 +68,11 @@ class Verifier:
                     )
         return corrupt
 
+    def verify_download(self, blob_id: BlobId) -> None:
+        """Like `verify`, but for an interrupted download, whose missing pieces are no damage."""
+        self.verify(blob_id)
+        self.catalog.update_blob(self.catalog.get_blob(blob_id), "lazy", has_lost_pieces=False)
+
     def _settle_state(
         self, blob: Blob, corrupt: tuple[int, ...], *, is_sound: bool
     ) -> dict[str, object]:
