@@ -11,6 +11,8 @@ from gossipcache.ssh.lanes import Lanes
 
 MIN_REMAINING_S = 7.0
 """The logins take about half of this."""
+SLOW_START_S = 3.0
+"""If less remains after the logins, new connections would only delay the last bytes."""
 MIN_BYTES_PER_S = 256 * 1024
 """On a slower link, eight connections could starve each other until one times out."""
 MIN_GAIN = 1.1
@@ -37,6 +39,8 @@ async def widen_stream(host: Host, lanes: Lanes, max_connections: int) -> None:
         return
     # We measure only now, because a new connection is fast until it has lost a few packets.
     single_rate = (await _take_sample(host, start)).measure_rate(start)
+    if host.status.total_bytes - host.status.done_bytes < SLOW_START_S * single_rate:
+        return
     await lanes.use()
     start = _get_sample(host)
     with trio.move_on_after(MAX_TRIAL_S):
