@@ -16,6 +16,10 @@ MAX_DELAY_S = 8.0
 """Firewalls such as ufw's block an address that connects six times in 30 seconds."""
 
 
+class Stalled(TimedOut):
+    """The user's `timeout_s` has passed without progress, so no time is left to reconnect."""
+
+
 class Reconnector:
     """The patience with the machine `name`, which only new progress restores."""
 
@@ -40,6 +44,8 @@ class Reconnector:
         """Return whether content has begun to move, and `error` may pass by itself."""
         # A Slurm step ends because its job does.
         if not self._peak_bytes or self._options.use_slurm:
+            return False
+        if isinstance(error, Stalled):
             return False
         if isinstance(error, LoginRefused):
             return isinstance(error, ProxyClosed)

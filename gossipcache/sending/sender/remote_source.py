@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 
 import trio
 
-from gossipcache.errors import TimedOut, from_code
+from gossipcache.errors import from_code
 from gossipcache.model.results import SOURCE_INDEX
 from gossipcache.sending.sender.link import HostLink
 from gossipcache.sending.sender.source_guard import LoginGuard, SourceGuard
@@ -22,6 +22,7 @@ from gossipcache.ssh.destinations import Destination
 from gossipcache.ssh.failures import raise_first_failure
 from gossipcache.ssh.host_row import HostRow, StatusCallback
 from gossipcache.ssh.install import Installer
+from gossipcache.ssh.reconnector import Stalled
 
 
 @asynccontextmanager
@@ -68,7 +69,7 @@ def _limit_wait(timeout_s: float | None) -> Iterator[None]:
     with trio.move_on_after(timeout_s or math.inf) as scope:
         yield
     if scope.cancelled_caught:
-        raise TimedOut(
+        raise Stalled(
             f"the source has made no progress for {timeout_s:g} s",
             "check its disk, or allow more time with `timeout_s`",
         )

@@ -13,7 +13,7 @@ import pytest
 from blake3 import blake3
 
 from gossipcache import send
-from gossipcache.errors import Conflict, GossipcacheError, ProtocolError, TimedOut
+from gossipcache.errors import Conflict, GossipcacheError, PartialFailure, ProtocolError, TimedOut
 from gossipcache.model.results import HostStatus
 from gossipcache.sending.sender.source_guard import MAX_RETRIES, LoginGuard
 from gossipcache.ssh import messages
@@ -172,7 +172,8 @@ def test_source_cannot_guess_old_version_byte_by_byte(
     hosts: FakeHosts, home: Path, attack: str, guess_count: int
 ) -> None:
     (home / "ckpt/large").write_bytes(bytes(16 * MIB) + hostile_source.SECRET)
-    pull(hosts, attack, home)
+    with pytest.raises(PartialFailure):  # The source ends its stream without the file.
+        pull(hosts, attack, home)
     assert read_loot(hosts).count("Found(origin=None)") == guess_count
 
 
