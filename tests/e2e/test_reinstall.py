@@ -25,8 +25,15 @@ def test_hinted_command_restores_cluster_when_founder_is_reinstalled(tmp_path: P
         def find_hinted_commands() -> list[str]:
             return re.findall("(cluster forget .+?)'", survivor.run("members").stderr)
 
-        wait_until(lambda: bool(find_hinted_commands()), "the old member is missed")
-        assert survivor.run(*find_hinted_commands()[0].split()).returncode == 0
+        # The warning pauses while the survivor consults the new member, so keep the first hint.
+        commands: list[str] = []
+
+        def collect_commands() -> bool:
+            commands.extend(find_hinted_commands())
+            return bool(commands)
+
+        wait_until(collect_commands, "the old member is missed")
+        assert survivor.run(*commands[0].split()).returncode == 0
         assert not find_hinted_commands()
         assert founder.run("stat", "model", "--consistent").returncode == 0
         wait_until(lambda: any(task["complete"] for task in founder.list()), "it has a copy again")
