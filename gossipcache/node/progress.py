@@ -61,6 +61,12 @@ class ProgressTracker:
         if self.parent is not None:
             self.parent.set_waiting_for(waits_for)
 
+    def describe_wait(self) -> str:
+        """Return the clause that ends the message of a timeout. It is empty without a stall."""
+        if not self.waits_for:
+            return ""
+        return f" while waiting for {self.waits_for}"
+
     def snapshot(self) -> Progress:
         """Return the current progress, hiding stalls shorter than `MIN_REPORTED_STALL_S`."""
         is_long = trio.current_time() >= self._stalled_since + MIN_REPORTED_STALL_S

@@ -187,7 +187,7 @@ class UpdateServer:
                 for part, (_, _, file_offset) in zip(parts, request.ranges, strict=True):
                     await self._copy_range(blob, part, file, file_offset, tracker)
         if scope.cancelled_caught:
-            cause = f" while waiting for {tracker.waits_for}" if tracker.waits_for else ""
+            cause = tracker.describe_wait()
             raise TimedOut(f"cannot export {request.task.cid!r}: timed out{cause}")
         return RangesResult(self.members.describe_download_sources(blob.tracker))
 

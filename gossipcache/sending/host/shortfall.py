@@ -25,6 +25,7 @@ from gossipcache.protocol.listing import FileEntry, Listing, SymlinkEntry
 from gossipcache.ssh.messages import Done, Prepare, Shortfall
 from gossipcache.system.chunks import has_same_bytes, ignore_progress
 from gossipcache.system.disk import MAX_FOLLOWED_SYMLINKS, OsDisk
+from gossipcache.system.filesystem import get_parent_path
 
 
 class ShortfallTracker:
@@ -161,4 +162,4 @@ def _resolve_targets(listing: Listing, directory: bytes) -> dict[bytes, bytes]:
 def _iter_ancestry(path: bytes) -> Iterator[bytes]:
     while path:
         yield path
-        path = path.rpartition(b"/")[0]
+        path = get_parent_path(path)
