@@ -226,7 +226,8 @@ class OutputUpdate:
             compare_output(OsDisk(), content, self._path, options, token=token) as writer,
         ):
             lacking = [files[start] for start in writer.differing_offsets]
-            if lacking and content.is_tree and not (request.dry_run or outline.is_cached):
+            may_download = not (request.dry_run or outline.is_cached)
+            if lacking and content.is_tree and may_download:  # A renamed file would save that.
                 leaves.find_renamed(lacking, self._path)
             yield ComparedOutput(outline, content, writer, leaves, lacking, token)
 

@@ -167,9 +167,13 @@ class RemoteExport:
         return Progress("downloading", done_bytes, sum(status.total_bytes for status in statuses))
 
     def _summarize(self) -> SendSummary:
-        written = [item for item in self._results if item.done.added or item.done.updated]
+        # One copy is the largest download among the hosts that have written a file.
+        copy_bytes = 0
+        for result in self._results:
+            if result.done.added or result.done.updated:
+                copy_bytes = max(copy_bytes, result.network_bytes)
         return SendSummary(
-            size_bytes=max((item.network_bytes for item in written), default=0),
+            size_bytes=copy_bytes,
             source_bytes=sum(item.sender_bytes for item in self._results),
             wire_bytes=sum(item.sender_wire_bytes for item in self._results),
             seconds=time.monotonic() - self._started_at,

@@ -78,8 +78,11 @@ def may_displace(
         return False
     # A context has only the last write of each branch, and either side may have missed a repeat.
     ours, theirs = get_replaced(permissions, signed), get_replaced(permissions, head)
-    shared = (dot for dot in (*ours, *theirs) if covers(ours, dot) and covers(theirs, dot))
-    return any(_is_repeat_of(head, dot) for dot in shared)
+    for dot in (*ours, *theirs):
+        is_replaced_by_both = covers(ours, dot) and covers(theirs, dot)
+        if is_replaced_by_both and _is_repeat_of(head, dot):
+            return True
+    return False
 
 
 def _is_repeat_of(signed: SignedManifest, dot: Dot) -> bool:

@@ -84,8 +84,9 @@ def _find_lost(
     if must_read:
         return [position for position in needed if not _is_readable(source, position)]
     # The stream finds out by itself, which saves opening each small file twice.
-    unchecked = {at for at in streamed if source.get_size(at) < MEDIUM_FILE_BYTES}
-    return [at for at in needed if at not in unchecked and not source.is_available(at)]
+    small = [position for position in streamed if source.get_size(position) < MEDIUM_FILE_BYTES]
+    checked = _omit(needed, small)
+    return [position for position in checked if not source.is_available(position)]
 
 
 def _is_readable(source: Source, position: int) -> bool:
