@@ -24,8 +24,6 @@ from gossipcache.cli.output import adapt_to_shell, format_record_health
 from gossipcache.client.api import ControlClient
 from gossipcache.client.autostart import read_settings
 from gossipcache.client.maintenance import (
-    find_incompatible_members,
-    find_other_builds,
     find_outdated_node,
 )
 from gossipcache.errors import (
@@ -39,6 +37,7 @@ from gossipcache.home.settings import check_network_settings
 from gossipcache.model.ids import parse_address
 from gossipcache.model.results import NodeStatus, ProbedNode
 from gossipcache.model.units import format_size, format_time
+from gossipcache.protocol.builds import find_incompatible_members, find_other_builds
 from gossipcache.requests import (
     NAME_FLAGS,
     ClocksRequest,
@@ -256,7 +255,8 @@ def _check_builds(client: ControlClient) -> Iterator[DoctorFinding]:
     for problem in (find_outdated_node(client, node), find_incompatible_members(members)):
         if problem is not None:
             yield DoctorFinding("build", False, problem.message, problem.hint)
-    warning = find_other_builds(node, members)  # Compatible builds work together.
+    # Compatible builds work together, so this is no failure.
+    warning = find_other_builds(node.version, node.build, members)
     if warning is not None:
         yield DoctorFinding("build", True, warning.message, warning.hint)
 

@@ -20,6 +20,7 @@ from tests.browser import Page, open_browser
 from tests.e2e.cluster import BackgroundCall, Node, create_cluster, wait_until
 from tests.e2e.test_overview import create_conflict
 from tests.e2e.test_patches import DOWNLOAD_RATE, make_training_step
+from tests.e2e.test_upgrade import build_next_version
 from tests.fakes.origin import FakeHub
 from tests.forkserver import run_forked
 from tests.gateway.conftest import READ_TOKEN, WRITE_TOKEN, GatewayClient, write_token_file
@@ -79,15 +80,18 @@ def window(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Page]:
 @pytest.fixture
 def page(nodes: dict[str, Node], window: Page) -> Iterator[Page]:
     """Open the console of the first node."""
-    running = nodes["gpu-01"].home.read_running_node()
-    assert running is not None
-    address = parse_ready_line(running.ready)["gateway"]
     window.set_viewport(*WIDE)
     window.open("about:blank")
-    window.open(f"http://{address}/ui/#/entries")
+    window.open(f"{locate_console(nodes['gpu-01'])}ui/#/entries")
     window.wait_for_text("models/llama-8b")
     yield window
     assert not window.problems
+
+
+def locate_console(node: Node) -> str:
+    running = node.home.read_running_node()
+    assert running is not None
+    return f"http://{parse_ready_line(running.ready)['gateway']}/"
 
 
 def save_doc_image(page: Page, name: str) -> None:
@@ -111,7 +115,7 @@ def test_capture_documentation_screenshots(page: Page) -> None:
     list_files(page)
     page.set_viewport(WIDE[0], 820, dark=True)
     save_doc_image(page, "entry")
-    page.click("Members")
+    page.click("Machines")
     page.wait_for_text("Scheduler ring")
     page.set_viewport(*WIDE)
     save_doc_image(page, "members")
@@ -159,10 +163,8 @@ def test_overview_shows_traffic_conflicts_and_failures(window: Page, tmp_path: P
         viewer = start("gpu-02", "--role", "peer", "--gateway", "127.0.0.1:0")
         peers = [viewer, *(start(f"gpu-0{number}", "--role", "peer") for number in range(3, 7))]
         viewer.expect_members(8)
-        running = viewer.home.read_running_node()
-        assert running is not None
         window.set_viewport(*LAPTOP)
-        window.open(f"http://{parse_ready_line(running.ready)['gateway']}/")
+        window.open(locate_console(viewer))
         window.wait_until(f"{read_tile('Machines online')}.includes('8\\n')")
         window.wait_for_text("runs/best")
 
@@ -194,6 +196,36 @@ def test_overview_shows_traffic_conflicts_and_failures(window: Page, tmp_path: P
         window.wait_for_text("gossipcache cluster forget")
         assert "epoch" in window.evaluate(read_tile("Schedulers"))
         assert are_all_machines_visible(window)
+        window.open("about:blank")
+    assert not window.problems
+
+
+def test_console_marks_mixed_builds_as_status_does(window: Page, tmp_path: Path) -> None:
+    with create_cluster(tmp_path) as cluster:
+        old = Node(tmp_path, "old", {})
+        new = Node(tmp_path, "new", {"PYTHONPATH": str(build_next_version(tmp_path / "next"))})
+        new.use_fork_server = False
+        cluster.nodes += [old, new]
+        for node in cluster.nodes:
+            node.spawn(old.address or None, "--gateway", "127.0.0.1:0")
+            node.await_ready()
+        old.expect_members(2)
+        status = json.loads(old.run("status", "--json").stdout)
+        builds = {member["name"]: member["build"] for member in status["members"]}
+        (warning,) = (item for item in status["problems"] if builds["new"] in item["message"])
+
+        window.set_viewport(*LAPTOP)
+        window.open(locate_console(old))
+        for view, text in (("Overview", "mixed builds"), ("Machines", "Scheduler ring")):
+            window.click(view)
+            window.wait_for_text(text)
+            window.wait_for_text(warning["message"])
+            window.wait_for_text(warning["hint"])
+            assert builds["old"] in window.evaluate("document.querySelector('tbody').innerText")
+            (mark,) = window.evaluate(
+                "[...document.querySelectorAll('mark')].map(m => m.innerText)"
+            )
+            assert builds["new"] in mark
         window.open("about:blank")
     assert not window.problems
 
@@ -235,7 +267,7 @@ def test_files_and_sizes_agree_with_commands(window: Page) -> None:
             wait_until(has_sizes_of_status, "the console shows the sizes that status prints")
 
             window.click("Files")
-            window.wait_for_text("2 files")
+            window.wait_for_text("1 file, 1 mirrored")
             _header, *rows = run_forked([*command, "ls"]).stdout.splitlines()
             assert len(rows) == 2
             for row in rows:
@@ -274,9 +306,8 @@ def test_overview_stays_usable_when_members_are_many_and_hostile(page: Page) -> 
             Object.assign(overview.members[1500], { failure: "timed out", usage: null });
             const attacker = overview.members[1600];
             Object.assign(attacker, { name: hostile, zone: hostile, failure: hostile });
-            Object.assign(attacker.usage, {
-              version: hostile, conflicts: [[hostile, hostile]], quota_bytes: 0,
-            });
+            Object.assign(attacker, { release: hostile, build: hostile });
+            Object.assign(attacker.usage, { conflicts: [[hostile, hostile]], quota_bytes: 0 });
             return Response.json(overview);
           };
         }"""
@@ -289,10 +320,16 @@ def test_overview_stays_usable_when_members_are_many_and_hostile(page: Page) -> 
     page.click("Sent")
     page.wait_until("document.querySelector('tbody tr').innerText.startsWith('node-1999')")
     page.press("/")
-    page.type_text("unreachable")
+    page.type_text("not responding")
     page.wait_for_text("2 of 2,000 machines")
     page.set_viewport(*NARROW)
     assert page.evaluate("document.documentElement.scrollWidth") <= NARROW[0]
+
+
+def test_files_tell_directories_from_files(page: Page) -> None:
+    page.wait_for_text("images/base.tar\n\tfile")
+    page.click("runs/")
+    page.wait_for_text("best\n\tdirectory")
 
 
 def test_names_are_escaped(page: Page, nodes: dict[str, Node], tmp_path: Path) -> None:
@@ -325,7 +362,7 @@ def test_import_replace_push_download_and_delete(
     page.click("Push…")
     page.check_box("all")
     page.click("Push")
-    page.wait_for_text("5 nodes have dir/mine")
+    page.wait_for_text("5 machines have dir/mine")
     assert nodes["build-2"].stat("dir/mine", local=True)["size"] == 6
 
     page.click("Download")
@@ -351,7 +388,7 @@ def test_prefix_can_be_browsed_and_file_downloaded(page: Page) -> None:
     saved = page.directory / "config.json"
     wait_until(lambda: saved.exists() and saved.read_text() == '{"step": 200}', "the file is saved")
     page.click("×")
-    page.wait_for_text("3 files")
+    page.wait_for_text("3 directories")
     page.click("All files")
     page.wait_for_text("models/llama-8b")
 

@@ -11,6 +11,7 @@ import pytest
 import gossipcache
 from bench.directory_data import verify_copy
 from gossipcache.errors import UnsupportedVersion
+from gossipcache.requests import OverviewRequest
 from tests.compatibility.installation import Installation, run_pair
 from tests.e2e.cluster import Node, create_cluster, random_file, wait_until
 
@@ -84,6 +85,9 @@ def test_status_and_doctor_report_other_build_and_incompatible_protocol(tmp_path
         wait_until(lambda: bool(list_version_hints(old)), "the new build is known")
         assert "cluster add --upgrade" in list_version_hints(old)[0]
         assert f"but {new.name} runs" in old.run("doctor").stdout
+        overview = old.client.send(OverviewRequest())
+        assert [problem.hint for problem in overview.build_problems] == list_version_hints(old)
+        assert len({member.build for member in overview.members}) == 2
 
         tls = folder / "gossipcache/net/tls.py"
         tls.write_text(tls.read_text().replace('"gossipcache/1"', '"gossipcache/2"'))

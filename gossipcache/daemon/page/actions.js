@@ -66,12 +66,12 @@ export async function push(entry) {
   const alive = members.filter((one) => one.state === "alive");
   const zones = [...new Set(alive.map((one) => one.zone).filter(Boolean))].sort();
   const choices = [
-    ["all", "all nodes"],
+    ["all", "all machines"],
     ...zones.map((zone) => [`zone=${zone}`, `zone ${zone}`]),
     ...alive.filter((one) => !holders.has(one.id)).map((one) => [one.id, one.name]),
   ];
   return form({
-    title: "Push to other nodes",
+    title: "Push to other machines",
     about: h("span", {}, "Copy ", entryTitle(entry), " to:"),
     fields: [h("fieldset", { class: "choices" }, ...choices.map(([value, text]) => h("label", {}, h("input", { type: "checkbox", name: "to", value }), safeText(text))))],
     submit: "Push",
@@ -82,7 +82,7 @@ export async function push(entry) {
           h("span", {}, news.waits_for || `${bytes(news.done_bytes)} of ${bytes(news.total_bytes)}`)),
       });
       const missing = result.copies.filter((one) => one.state === "missing");
-      notify(`${formatCount(result.copies.length - missing.length, "node has", "nodes have")} `, entryTitle(entry), ".");
+      notify(`${formatCount(result.copies.length - missing.length, "machine has", "machines have")} `, entryTitle(entry), ".");
       for (const one of missing) fail({ message: `${one.name} did not receive a copy: ${one.cause}`, hint: "" });
       changed();
     },
@@ -93,7 +93,7 @@ export async function pin(entry) {
   try {
     const [method, no_wait] = entry.local.pinned ? ["DELETE", false] : ["PUT", true];
     await call(method, entryPath(entry, "pin"), { query: { tag: entry.tag, no_wait } });
-    notify(entryTitle(entry), entry.local.pinned ? " is no longer pinned." : " is pinned on this node.");
+    notify(entryTitle(entry), entry.local.pinned ? " is no longer pinned." : " is pinned on this machine.");
     changed();
   } catch (error) {
     fail(error);
@@ -103,7 +103,7 @@ export async function pin(entry) {
 export function rollBack(entry) {
   return form({
     title: "Roll back?",
-    about: h("span", {}, "The previous version of ", entryTitle(entry), " will become current on all nodes. Roll back again to undo this."),
+    about: h("span", {}, "The previous version of ", entryTitle(entry), " will become current on all machines. Roll back again to undo this."),
     submit: "Roll back",
     run: async () => {
       // With the version, the request fails if the entry has changed since it was displayed.
@@ -117,13 +117,13 @@ export function rollBack(entry) {
 export function remove(entry) {
   return form({
     title: "Delete everywhere?",
-    about: h("span", {}, entryTitle(entry), ` will be deleted from all nodes (${formatCount(entry.holders.length, "copy", "copies")}). This cannot be undone.`),
+    about: h("span", {}, entryTitle(entry), ` will be deleted from all machines (${formatCount(entry.holders.length, "copy", "copies")}). This cannot be undone.`),
     submit: "Delete",
     isDangerous: true,
     run: async () => {
       const result = await call("DELETE", entryPath(entry), { query: { tag: entry.tag, digest: entry.digest ?? null } });
       const late = result.copies.filter((one) => !one.dropped).map((one) => one.name);
-      notify("Deleted ", entryTitle(entry), ".", late.length ? ` These nodes will remove their copies later: ${late.join(", ")}.` : "");
+      notify("Deleted ", entryTitle(entry), ".", late.length ? ` These machines will remove their copies later: ${late.join(", ")}.` : "");
       location.hash = address({ prefix: currentPrefix() });
       changed();
     },

@@ -10,7 +10,7 @@ let rows, rest;
 export function frame() {
   rows = h("tbody");
   rest = h("div", { class: "rest" });
-  return [scrollableTable("changes", ["Age", "Node", "Change", "File", "Digest"], rows, rest)];
+  return [scrollableTable("changes", ["Age", "Machine", "Change", "Name", "Digest"], rows, rest)];
 }
 
 export async function refresh() {

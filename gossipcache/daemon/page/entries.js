@@ -7,12 +7,14 @@ import { draw as drawEntry } from "./entry.js";
 
 const MAX_ENTRIES = 20000; // Beyond this many entries, search falls back to a prefix query on the node.
 const PAGE_ROWS = 200; // Rows rendered initially, and added by each "Show more".
+const KINDS = { tree: "directory", mirror: "mirrored" };
 
 const COLUMNS = {
   name: { title: "Name", compare: (a, b) => compareText(a.name, b.name) || compareText(a.tag, b.tag) },
+  kind: { title: "Kind", compare: (a, b) => compareText(describeKind(a), describeKind(b)) },
   size: { title: "Size", compare: (a, b) => b.size - a.size },
   copies: { title: "Copies", compare: (a, b) => a.copies - b.copies },
-  publisher: { title: "Publisher", compare: (a, b) => compareText(a.publisher.name, b.publisher.name) },
+  publisher: { title: "Written by", compare: (a, b) => compareText(a.publisher.name, b.publisher.name) },
   age: { title: "Age", compare: (a, b) => b.created_at - a.created_at },
 };
 
@@ -114,30 +116,30 @@ function draw() {
   const words = search.value.toLowerCase().split(/\s+/).filter(Boolean);
   const found = words.length ? entries.filter((entry) => matchesSearch(entry, words)) : [...entries];
   const { compare } = COLUMNS[order];
-  const items = words.length ? found : groupByDirectory(found);
+  const items = words.length ? found : groupByPrefix(found);
   items.sort((a, b) => Boolean(b.members) - Boolean(a.members) || (isReversed ? compare(b, a) : compare(a, b)));
   const size = found.reduce((sum, entry) => sum + entry.size, 0);
-  const count = words.length && isComplete ? `${found.length.toLocaleString("en")} of ${formatCount(entries.length, "file")}` : formatCount(found.length, "file");
+  const count = words.length && isComplete ? `${found.length.toLocaleString("en")} of ${formatCount(entries.length, "name")}` : countKinds(found);
   show(summary, `${count}${isComplete ? "" : " and more"} · ${bytes(size)}`);
   show(head, ...Object.entries(COLUMNS).map(([column, { title }]) => h("th", {
     scope: "col", class: column, "aria-sort": column === order ? (isReversed ? "descending" : "ascending") : null,
   }, h("button", { "data-do": column }, title))));
   breadcrumbs.hidden = !prefix;
   show(breadcrumbs, ...renderBreadcrumbs());
-  show(rows, ...items.slice(0, drawn).map((item) => (item.members ? directoryRow(item) : row(item))));
+  show(rows, ...items.slice(0, drawn).map((item) => (item.members ? prefixRow(item) : row(item))));
   show(rest, ...notes(items));
 }
 
-// Replace the entries whose names continue with the same directory by one summary. A directory that
-// contains a single name is not worth a click, so that name is listed with its full path.
-function groupByDirectory(found) {
+// Replace the entries whose names agree up to the next slash by one summary. A prefix that
+// covers a single name is not worth a click, so that name is listed with its full path.
+function groupByPrefix(found) {
   const groups = Map.groupBy(found, ({ name }) => name.slice(0, name.indexOf("/", prefix.length) + 1));
-  return [...groups].flatMap(([directory, members]) => {
-    if (!directory || members.every((entry) => entry.name === members[0].name)) return members;
+  return [...groups].flatMap(([shared, members]) => {
+    if (!shared || members.every((entry) => entry.name === members[0].name)) return members;
     const newest = members.reduce((a, b) => (b.created_at > a.created_at ? b : a));
     const size = members.reduce((sum, entry) => sum + entry.size, 0);
     const copies = members.reduce((fewest, entry) => Math.min(fewest, entry.copies), Infinity);
-    return { ...newest, name: directory, tag: "", size, copies, members };
+    return { ...newest, name: shared, tag: "", size, copies, members };
   });
 }
 
@@ -160,13 +162,14 @@ function notes(found) {
 
 function empty() {
   return h("div", { class: "empty" }, h("h2", {}, "No files yet"),
-    h("p", {}, "Files imported on any node appear here. To add one, run:"), h("pre", {}, "gossipcache import FILE"));
+    h("p", {}, "Files imported on any machine appear here. To add one, run:"), h("pre", {}, "gossipcache import FILE"));
 }
 
-function directoryRow({ name, size, copies, members, publisher, created_at: createdAt }) {
-  return h("tr", { "data-key": name, class: "directory" },
+function prefixRow({ name, size, copies, members, publisher, created_at: createdAt }) {
+  return h("tr", { "data-key": name, class: "prefix" },
     h("th", { scope: "row" }, h("div", { class: "named" }, h("a", { href: address({ prefix: name }) }, safeText(name.slice(prefix.length))),
-      h("span", { class: "count" }, formatCount(members.length, "file")))),
+      h("span", { class: "count" }, countKinds(members)))),
+    h("td", { class: "kind" }),
     h("td", { class: "size number" }, bytes(size)),
     h("td", { class: "copies" }, h("span", { class: `number${copies < 2 ? " few" : ""}` }, copies),
       members.some((entry) => entry.copies > copies) ? h("span", { class: "holders" }, " or more") : null),
@@ -177,15 +180,30 @@ function directoryRow({ name, size, copies, members, publisher, created_at: crea
 function row(entry) {
   const isChosen = chosen !== null && address(entry) === address(chosen);
   // A mirrored model, image or bucket stands for many files, so it has no details to link to.
-  const title = entry.kind === "mirror" ? h("div", { class: "named" }, safeText(entry.name.slice(prefix.length)), safeText("mirrored", { class: "tag" }))
+  const title = entry.kind === "mirror" ? h("div", { class: "named" }, safeText(entry.name.slice(prefix.length)))
     : named(entry, { "aria-current": isChosen && "true" }, prefix);
   return h("tr", { "data-key": `${entry.kind} ${entry.entry_id}`, class: isChosen && "chosen" },
     h("th", { scope: "row" }, title),
+    h("td", { class: "kind" }, describeKind(entry)),
     h("td", { class: "size number" }, bytes(entry.size)),
     h("td", { class: "copies" }, h("span", { class: `number${entry.copies < 2 ? " few" : ""}` }, entry.copies), " ",
       h("span", { class: "holders" }, ...entry.holders.flatMap((one, at) => [at ? ", " : "", node(one)]))),
     h("td", { class: "publisher" }, node(entry.publisher)),
     h("td", { class: "age number" }, age(entry.created_at)));
+}
+
+function describeKind({ kind }) {
+  return KINDS[kind] ?? "file";
+}
+
+// Return a text such as "2 files, 1 directory".
+function countKinds(all) {
+  const { file, directory, mirrored } = Object.groupBy(all, describeKind);
+  const counts = [];
+  if (file) counts.push(formatCount(file.length, "file"));
+  if (directory) counts.push(formatCount(directory.length, "directory", "directories"));
+  if (mirrored) counts.push(formatCount(mirrored.length, "mirrored", "mirrored"));
+  return counts.join(", ") || "0 files";
 }
 
 function matchesSearch(entry, words) {

@@ -96,7 +96,7 @@ function about(entry) {
     Size: `${bytes(entry.size)} in ${formatCount(entry.pieces, "piece")}`,
     Kind: entry.kind === "tree" ? "directory" : entry.kind,
     Digest: h("code", {}, entry.digest),
-    "Published by": called(entry.publisher),
+    "Written by": called(entry.publisher),
     Record: h("span", {}, ...[entry.owner, ...entry.replicas].filter(Boolean).flatMap((id, at) => [at ? ", " : "", called(id)])),
     Expires: entry.expires_at ? new Date(entry.expires_at * 1000).toLocaleString() : "never",
   };
@@ -106,13 +106,13 @@ function about(entry) {
     h("dl", {}, ...Object.entries(facts).flatMap(([term, fact]) => [h("dt", {}, term), h("dd", {}, fact)])),
     h("h3", {}, `Copies (${entry.holders.filter((one) => one.complete).length})`),
     entry.holders.length ? h("ul", { class: "holding" }, ...entry.holders.map((one) => holder(one, entry)))
-      : h("p", { class: "error" }, "No reachable node has a copy."),
+      : h("p", { class: "error" }, "No machine that is online has a copy."),
   ];
 }
 
 function holder(one, entry) {
   const state = one.reachable ? (one.complete ? "good" : "warn") : "bad";
-  const said = !one.reachable ? "unreachable" : one.complete ? "complete" : `${Math.floor((100 * one.pieces) / entry.pieces)} %`;
+  const said = !one.reachable ? "not responding" : one.complete ? "complete" : `${Math.floor((100 * one.pieces) / entry.pieces)} %`;
   return h("li", { "data-key": one.node }, h("span", { class: `dot ${state}` }), safeText(one.name, { title: `${one.node} at ${one.address}` }),
     one.complete ? null : h("progress", { max: entry.pieces, value: one.pieces }), h("span", { class: "number" }, said));
 }
@@ -123,9 +123,9 @@ function versions(all) {
   // Only the previous content is retained, and a deletion removes that too.
   const previous = current?.digest ? newestFirst.find((one) => one.digest !== current.digest) : null;
   return [h("h3", {}, "Versions"), h("ol", { class: "versions" }, ...newestFirst.map((one) => h("li", { "data-key": one.version },
-    h("span", { title: `version ${one.version}` }, one.digest ? "published by " : "deleted by ", safeText(one.publisher_name, { title: one.publisher })),
+    h("span", { title: `version ${one.version}` }, one.digest ? "written by " : "deleted by ", safeText(one.publisher_name, { title: one.publisher })),
     one.digest && one === current ? h("span", { class: "tag" }, "current") : null,
-    one.digest && one === previous ? h("button", { class: "write", "data-do": "rollback" }, "Roll back…") : null,
+    one.digest && one === previous ? h("button", { class: "primary write", "data-do": "rollback" }, "Roll back…") : null,
     h("span", { class: "number" }, age(one.at, " ago")), one.digest ? h("code", {}, one.digest) : null)))];
 }
 

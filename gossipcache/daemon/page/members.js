@@ -1,41 +1,34 @@
-// The Members view: zones, the scheduler ring and a table of nodes.
+// The Machines view: zones, the scheduler ring and a table of the members.
 
 import { call } from "./api.js";
 import { formatCount, h, safeText, scrollableTable, show } from "./elements.js";
+import { describeState, renderBuild } from "./machine.js";
 
 const COLOURS = 8; // See `.part-0` and so on in console.css.
-// The texts are those of `gossipcache status`.
-const STATES = {
-  alive: { level: "good", text: "online" },
-  suspect: { level: "warn", text: "not responding" },
-  dead: { level: "bad", text: "offline" },
-  left: { level: "off", text: "stopped" },
-};
-const INCOMPATIBLE = { level: "bad", text: "incompatible" };
 
 let overview, rows;
 
 export function frame() {
   overview = h("div", { class: "cards" });
   rows = h("tbody");
-  return [overview, scrollableTable("members", ["Machine", "State", "Zone", "Role", "Records", "Address"], rows)];
+  return [overview, scrollableTable("members", ["Machine", "State", "Build", "Zone", "Role", "Records", "Address"], rows)];
 }
 
 export async function refresh() {
-  const [{ members }, ring] = await Promise.all([call("GET", "members"), call("GET", "ring")]);
-  const order = Object.keys(STATES).reverse();
-  members.sort((a, b) => order.indexOf(b.state) - order.indexOf(a.state) || a.zone.localeCompare(b.zone)
+  const [{ members }, ring, local] = await Promise.all([call("GET", "members"), call("GET", "ring"), call("GET", "status")]);
+  members.sort((a, b) => describeState(b).rank - describeState(a).rank || a.zone.localeCompare(b.zone)
     || a.name.localeCompare(b.name, "en", { numeric: true }));
   const shares = new Map(ring.schedulers.map((one, at) => [one.id, { ...one, colour: at % COLOURS }]));
   show(overview, zones(members), drawn([...shares.values()]));
-  show(rows, ...members.map((one) => row(one, shares.get(one.id))));
+  show(rows, ...members.map((one) => row(one, shares.get(one.id), local.build)));
 }
 
-function row(member, share) {
-  const { level, text } = member.is_incompatible ? INCOMPATIBLE : STATES[member.state];
+function row(member, share, localBuild) {
+  const { level, text } = describeState(member);
   return h("tr", { "data-key": member.id },
     h("th", { scope: "row" }, safeText(member.name), " ", h("code", { title: member.id }, member.id.slice(0, 12))),
     h("td", {}, h("span", { class: `dot ${level}` }), text),
+    renderBuild(member, localBuild),
     h("td", {}, member.zone ? safeText(member.zone) : h("span", { class: "faint" }, "none")),
     h("td", {}, member.roles.includes("scheduler") ? "scheduler" : "peer"),
     h("td", { class: "number" }, share ? percent(share.share) : ""),
@@ -48,7 +41,7 @@ function zones(members) {
   const lines = [...found].map(([zone, all]) => {
     const alive = all.filter((one) => one.state === "alive").length;
     return h("li", { "data-key": `zone ${zone}` }, h("span", { class: `dot ${alive === all.length ? "good" : "warn"}` }),
-      zone ? safeText(zone) : "no zone", h("span", { class: "number" }, alive === all.length ? formatCount(alive, "node") : `${alive} of ${all.length} online`));
+      zone ? safeText(zone) : "no zone", h("span", { class: "number" }, alive === all.length ? formatCount(alive, "machine") : `${alive} of ${all.length} online`));
   });
   return h("section", { "data-key": "zones" }, h("h2", {}, "Zones"), h("ul", {}, ...lines));
 }

@@ -3,6 +3,7 @@
 
 import { call } from "./api.js";
 import { bytes, duration, formatCount, h, named, safeText, scrollableTable, show } from "./elements.js";
+import { STATES, describeState, renderBuild } from "./machine.js";
 
 export const backoffFactor = 2; // A slow response means a slow member, not a busy node.
 
@@ -15,13 +16,14 @@ const MAX_CHART_POINTS = 61;
 const MAX_USAGE_AGE_S = 60; // In a large cluster, the members take turns to report.
 const DISK_INTERVAL_MS = 10000; // Measuring the disk takes a `stat` of every file.
 const MIN_FREE_DISK_BYTES = 2 ** 30; // As in `doctor`.
+const LOW_ON_DISK = { rank: 2, level: "warn", text: "low on disk" };
 
 // Each column sorts by its key, in descending order unless the key is a string.
 const COLUMNS = {
   Machine: (one) => one.name,
-  Status: (one) => one.status.rank,
-  Version: (one) => one.usage?.version ?? "",
-  "Quota used": (one) => (one.usage ? one.usage.store_bytes / (one.usage.quota_bytes || 1) : -1),
+  State: (one) => one.status.rank,
+  Build: (one) => `${one.release} ${one.build}`,
+  "Cache size": (one) => (one.usage ? one.usage.store_bytes / (one.usage.quota_bytes || 1) : -1),
   "Disk free": (one) => -(one.usage?.disk_free_bytes ?? Number.MAX_VALUE),
   Sent: (one) => one.sent[0],
   Received: (one) => one.received[0],
@@ -30,15 +32,15 @@ const COLUMNS = {
 };
 const collator = new Intl.Collator("en", { numeric: true });
 
-let tiles, cards, toolbar, search, summary, head, rows, rest, members, points;
-let sortedBy = "Status";
+let tiles, cards, toolbar, search, summary, head, rows, rest, members, points, localBuild;
+let sortedBy = "State";
 let disk = null;
 let isDiskDue = true;
 
 export function frame() {
   tiles = h("div", { class: "tiles" });
   cards = h("div", { class: "cards" });
-  search = h("input", { type: "search", placeholder: "Filter by name, zone, status or version", "aria-label": "Filter machines", oninput: showRows });
+  search = h("input", { type: "search", placeholder: "Filter by name, zone, state or build", "aria-label": "Filter machines", oninput: showRows });
   summary = h("p", { class: "summary" });
   toolbar = h("div", { class: "toolbar", hidden: true }, search, summary);
   rows = h("tbody");
@@ -53,7 +55,8 @@ export function frame() {
 
 export async function refresh() {
   if (isDiskDue) measureDisk(); // We do not wait for it, because a hung disk must not hide the machines.
-  const overview = await call("GET", "overview");
+  const [overview, local] = await Promise.all([call("GET", "overview"), call("GET", "status")]);
+  localBuild = local.build;
   const interval = overview.traffic_interval_s;
   members = overview.members.map((one) => describe(one, interval));
   // The charts reach back to the oldest traffic, in whole minutes.
@@ -61,7 +64,7 @@ export async function refresh() {
   points = Math.min(MAX_CHART_POINTS, (Math.ceil(((oldest + 1) * interval) / 60) * 60) / interval + 1);
   const conflicts = listConflicts();
   const schedulers = countSchedulers();
-  show(tiles, healthTile(overview, schedulers, conflicts), machinesTile(), diskTile(), throughputTile());
+  show(tiles, healthTile(overview, schedulers, conflicts), machinesTile(), cacheTile(), throughputTile());
   show(cards, schedulersCard(overview, schedulers), conflictsCard(conflicts), diskCard(), mirrorsCard(), patchesCard());
   toolbar.hidden = members.length <= MAX_ROWS_WITHOUT_FILTER && !search.value;
   showRows();
@@ -85,14 +88,13 @@ function describe(member, interval) {
   return { ...member, isResponding, sent, received, silence, status: classify(member) };
 }
 
-// The words are those of `gossipcache status`.
-function classify({ state, failure, usage }) {
-  if (state === "left") return { rank: 0, level: "off", text: "stopped" };
-  if (state === "dead") return { rank: 5, level: "bad", text: "offline" };
-  if (state === "suspect") return { rank: 4, level: "warn", text: "not responding" };
-  if (failure) return { rank: 3, level: "warn", text: "unreachable" };
-  if ((usage?.disk_free_bytes ?? Infinity) < MIN_FREE_DISK_BYTES) return { rank: 2, level: "warn", text: "low on disk" };
-  return { rank: 1, level: "good", text: "online" };
+// Gossip may count a machine as online although its last report failed, or gives cause for concern.
+function classify(member) {
+  const state = describeState(member);
+  if (state !== STATES.alive) return state;
+  if (member.failure) return STATES.suspect;
+  const freeBytes = member.usage?.disk_free_bytes ?? Infinity;
+  return freeBytes < MIN_FREE_DISK_BYTES ? LOW_ON_DISK : state;
 }
 
 // Several holders report the same conflict copy, and each lists only its latest ones.
@@ -116,11 +118,12 @@ function countSchedulers() {
 
 // Tiles
 
-function healthTile({ degraded, problems }, schedulers, conflicts) {
+function healthTile({ degraded, problems, build_problems: buildProblems }, schedulers, conflicts) {
   if (degraded === null) return tile("Health", "bad", "Unknown", "no scheduler responds");
   const troubled = members.filter((one) => ["warn", "bad"].includes(one.status.level));
   const causes = [...Map.groupBy(troubled, (one) => one.status.text)].map(([text, all]) => `${all.length} ${text}`);
   if (schedulers.areTooFew) causes.push("too few schedulers");
+  if (buildProblems.length) causes.push("mixed builds");
   if (conflicts.count) causes.push(formatCount(conflicts.count, "conflict"));
   if (problems.length && !causes.length) causes.push("see the warning above");
   if (degraded) return tile("Health", "bad", "Degraded", causes.join(", "));
@@ -130,15 +133,15 @@ function healthTile({ degraded, problems }, schedulers, conflicts) {
 
 function machinesTile() {
   const present = members.filter((one) => one.state !== "left");
-  const versions = new Set(members.filter((one) => one.isResponding).map((one) => one.usage.version));
-  const mixed = versions.size > 1 ? `, running ${versions.size} versions` : "";
+  const builds = new Set(members.filter((one) => one.state === "alive").map((one) => one.build));
+  const mixed = builds.size > 1 ? `, running ${builds.size} builds` : "";
   return tile("Machines online", null, present.filter(isUp).length.toLocaleString("en"), `of ${present.length.toLocaleString("en")}${mixed}`);
 }
 
-function diskTile() {
-  const title = "This machine's disk";
+function cacheTile() {
+  const title = "Cache size on this machine";
   if (disk === null) return tile(title, null, "–", "not measured yet");
-  return tile(title, null, bytes(disk.total_bytes), `used, ${bytes(disk.free_bytes)} free`);
+  return tile(title, null, bytes(disk.total_bytes), `used, ${bytes(disk.free_bytes)} free on disk`);
 }
 
 function throughputTile() {
@@ -158,7 +161,7 @@ function tile(title, level, value, detail, chart = null) {
 function schedulersCard({ epoch, degraded }, { up, total, areTooFew }) {
   if (!degraded && !areTooFew) return null;
   const outcome = degraded ? "Some names have no quorum, so changes to them are provisional." : "Another failure may cost some names their quorum.";
-  return card("Schedulers", `${up} of ${total} up, in ring epoch ${epoch}. ${outcome}`);
+  return card("Schedulers", `${up} of ${total} online, in ring epoch ${epoch}. ${outcome}`);
 }
 
 function conflictsCard({ names, count }) {
@@ -205,7 +208,7 @@ function plot(series, top) {
 function showRows() {
   const words = search.value.toLowerCase().split(/\s+/);
   const found = members.filter((one) => {
-    const text = [one.name, one.zone, one.status.text, one.usage?.version, one.is_scheduler ? "scheduler" : "peer"].join(" ").toLowerCase();
+    const text = [one.name, one.zone, one.status.text, one.release, one.build, one.is_scheduler ? "scheduler" : "peer"].join(" ").toLowerCase();
     return words.every((word) => text.includes(word));
   });
   const key = COLUMNS[sortedBy];
@@ -225,7 +228,7 @@ function row(member, top) {
   return h("tr", { "data-key": member.id, class: isResponding ? null : "stale" },
     h("th", { scope: "row" }, safeText(member.name, { title: member.id }), member.zone ? safeText(member.zone, { class: "count" }) : null),
     h("td", { title: member.failure || null }, h("span", { class: `dot ${status.level}` }), status.text),
-    h("td", {}, usage ? safeText(usage.version) : "–"),
+    renderBuild(member, localBuild),
     h("td", {}, ...(usage ? [h("progress", { max: usage.quota_bytes || 1, value: usage.store_bytes }),
       `${bytes(usage.store_bytes)} `, h("span", { class: "faint" }, `of ${bytes(usage.quota_bytes)}`)] : ["–"])),
     number(usage && usage.disk_free_bytes !== null ? bytes(usage.disk_free_bytes) : null),

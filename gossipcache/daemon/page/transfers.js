@@ -13,7 +13,7 @@ export function frame() {
   rows = h("tbody");
   rest = h("div", { class: "rest" });
   measured.clear();
-  return [summary, scrollableTable("transfers", ["File", "To", "From", "Progress", "Rate", "Time left"], rows, rest)];
+  return [summary, scrollableTable("transfers", ["Name", "To", "From", "Progress", "Rate", "Time left"], rows, rest)];
 }
 
 export async function refresh() {

@@ -74,14 +74,17 @@ class StatusPoller:
         degraded = [report for report in reports if report.is_degraded]
         members = [self._describe_member(*item) for item in polls]
         if not schedulers_only:
-            unseen = self.status.list_unseen_members()
-            members += [MemberOverview(item.id, item.name, item.state) for item in unseen]
+            members += [
+                MemberOverview(item.id, item.name, item.state, is_incompatible=item.is_incompatible)
+                for item in self.status.list_unseen_members()
+            ]
         return ClusterOverview(
             epoch=max([self.records.epoch_counter, *(report.epoch for report in reports)]),
             degraded=bool(degraded) if reports else None,
             problems=self._add_degraded_records(problems, degraded),
             members=tuple(members),
             traffic_interval_s=TRAFFIC_INTERVAL_S,
+            build_problems=self.status.list_build_problems(),
         )
 
     def _add_degraded_records(
@@ -154,6 +157,10 @@ class StatusPoller:
             failure=poll.failure,
             offline_s=None if down_since is None else self.env.wall_time() - down_since,
             usage=None if status is None else _describe_usage(status, age_s),
+            disk_fault=member.disk_fault,
+            release=member.release,
+            build=member.build,
+            is_incompatible=self.membership.is_incompatible(member.node_id),
         )
 
 

@@ -32,6 +32,7 @@ from gossipcache.model.version import __version__
 from gossipcache.model.warnings import NO_QUORUM_WARNING, OFFLINE_CAUSE
 from gossipcache.net.interface import Peer
 from gossipcache.node.members import Members
+from gossipcache.protocol.builds import find_incompatible_members, find_other_builds
 from gossipcache.protocol.messages.diagnostics import (
     MAX_LISTED_CONFLICTS,
     MAX_OFFLINE_SCHEDULERS,
@@ -143,6 +144,13 @@ class StatusReporter:
             hint = "import them again, or drop each with 'gossipcache delete --local --force NAME'"
             problems.append(ErrorReport(Conflict.code, message, hint))
         return tuple(problems)
+
+    def list_build_problems(self) -> tuple[ErrorReport, ...]:
+        """Return warnings about members that are incompatible, or run another build."""
+        members = self.list_members()
+        incompatible = find_incompatible_members(members)
+        mixed = find_other_builds(__version__, self.config.build, members)
+        return tuple(filter(None, (incompatible, mixed)))
 
     def describe_degraded_records(self, offline: Sequence[NodeId]) -> ErrorReport:
         """Return the warning that records have no quorum without the `offline` schedulers."""
