@@ -30,10 +30,17 @@ BROADCAST_SCENARIOS = {
 """`test_broadcast.py` runs these, and also checks their efficiency."""
 CHAOS_SCENARIOS = [name for name in load_scenarios() if name.startswith("chaos")]
 OTHER_SCENARIOS = sorted(load_scenarios().keys() - {*BROADCAST_SCENARIOS, *CHAOS_SCENARIOS})
+FAST_SCENARIOS = {"owner-death", "owner-death-during-export"}
+"""`make test` runs these, because they show that there is no single point of failure."""
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("name", OTHER_SCENARIOS)
+@pytest.mark.parametrize(
+    "name",
+    [
+        pytest.param(name, marks=() if name in FAST_SCENARIOS else pytest.mark.slow)
+        for name in OTHER_SCENARIOS
+    ],
+)
 def test_scenario_holds_invariants(name: str) -> None:
     scenario = find_scenario(name)
     nodes = NODE_COUNT_OVERRIDES.get(name, min(scenario.nodes, MAX_NODES))
