@@ -13,8 +13,6 @@ from tests.e2e.cluster import wait_until
 
 pytestmark = pytest.mark.slow
 
-CONTENT = random.Random(1).randbytes(16 * 2**20)
-
 
 def read_byte(node: LocalNode, offset: int) -> bytes:
     """Read one byte, which leaves a download on the node for a few seconds."""
@@ -33,14 +31,15 @@ def has_only_idle_downloads(node: LocalNode) -> bool:
 def test_idle_readers_release_holder_and_can_read_again(reader_count: int) -> None:
     with cluster(nodes=reader_count + 1) as (holder, *readers):
         publisher = readers[-1]
-        publisher.import_bytes(CONTENT, "data", copies=1)
-        assert holder.read("data") == CONTENT
+        content = random.Random(1).randbytes(16 * 2**20)
+        publisher.import_bytes(content, "data", copies=1)
+        assert holder.read("data") == content
         wait_until(lambda: len(holder.stat("data").holders) == 2, "the holder has a copy")
         publisher.delete("data", local=True, force=True)
 
         for reader in readers:
-            assert read_byte(reader, 0) == CONTENT[:1]
+            assert read_byte(reader, 0) == content[:1]
         wait_until(lambda: has_only_idle_downloads(publisher), "no reader has a parent")
         for number, reader in enumerate(reversed(readers), start=1):
-            offset = len(CONTENT) - number * 2**20
-            assert read_byte(reader, offset) == CONTENT[offset : offset + 1]
+            offset = len(content) - number * 2**20
+            assert read_byte(reader, offset) == content[offset : offset + 1]

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import random
-from functools import partial
+from functools import cache, partial
 from typing import Any
 
 import pytest
@@ -40,11 +40,15 @@ from tests.node.helpers import get_current, list_states
 
 SIZE = 32 * PIECE_BYTES
 MAX_PATCH_BYTES = SIZE // 50
-VERSIONS = make_versions(SIZE, MAX_PATCHES + 3)
+
+
+@cache
+def list_versions() -> list[bytes]:
+    return make_versions(SIZE, MAX_PATCHES + 3)
 
 
 async def publish(world: SimCluster, number: int, machine: str = "n0", **options: Any) -> None:
-    content = VERSIONS[number]
+    content = list_versions()[number]
     await world.import_content(machine, "model", SIZE, content=content, replace=True, **options)
 
 
@@ -187,7 +191,7 @@ def test_replica_receives_patch_when_copies_are_wanted() -> None:
 
 def test_directory_is_patched_when_each_file_shifts_differently() -> None:
     async def publish_shards(world: SimCluster, number: int) -> int:
-        content, header = VERSIONS[number], b"h" * (3 + 5 * number)
+        content, header = list_versions()[number], b"h" * (3 + 5 * number)
         shards = (content[start : start + SIZE // 5] for start in range(0, SIZE, SIZE // 5))
         tree: Tree = {f"shard-{at}": header + shard for at, shard in enumerate(shards)}
         write_tree(world.machines["n0"].disk, DATA_DIR / f"v{number}", tree)
@@ -210,7 +214,7 @@ def test_directory_patch_needs_neither_space_nor_work_for_shared_segments() -> N
     shard = random.Random(1).randbytes(4 * SIZE)
 
     async def publish_directory(world: SimCluster, number: int) -> int:
-        tree: Tree = {"adapter": VERSIONS[number], "shard": shard}
+        tree: Tree = {"adapter": list_versions()[number], "shard": shard}
         write_tree(world.machines["n0"].disk, DATA_DIR / f"v{number}", tree)
         request = make_import_request(DATA_DIR / f"v{number}", "model", replace=True)
         await world.run_on_node("n0", partial(SimNode.import_file, request=request))
@@ -255,7 +259,7 @@ async def export_tag(world: SimCluster, tag: str, number: int, machine: str = "n
     world.machines[machine].disk.make_dirs(DATA_DIR)
     request = ExportRequest(TaskQuery("model", tag), DATA_DIR / tag, sync=True)
     result = await world.run_on_node(machine, lambda node: node.export(request))
-    assert read(world, machine, tag) == VERSIONS[number]
+    assert read(world, machine, tag) == list_versions()[number]
     await trio.sleep(1)  # For the announcement.
     return result.network_bytes
 
@@ -263,7 +267,9 @@ async def export_tag(world: SimCluster, tag: str, number: int, machine: str = "n
 async def add_tag(
     world: SimCluster, tag: str, number: int, machine: str = "n0", **options: Any
 ) -> None:
-    await world.import_content(machine, "model", 0, tag=tag, content=VERSIONS[number], **options)
+    await world.import_content(
+        machine, "model", 0, tag=tag, content=list_versions()[number], **options
+    )
 
 
 def list_bases(world: SimCluster, tag: str, machine: str = "n0") -> list[bytes]:
@@ -554,7 +560,7 @@ def test_patch_counts_towards_quota_but_is_not_listed() -> None:
 def test_patches_are_removed_when_no_version_lists_them() -> None:
     async def test(world: SimCluster) -> None:
         await seed(world)
-        for number in range(1, len(VERSIONS)):
+        for number in range(1, len(list_versions())):
             await publish(world, number)
             await export(world)
         # The previous version lists one more, for the case of a rollback.
