@@ -7,7 +7,7 @@ import re
 import shutil
 import subprocess
 import sys
-from contextlib import ExitStack, closing
+from contextlib import ExitStack
 from pathlib import Path
 from xml.etree import ElementTree
 
@@ -19,10 +19,8 @@ from bench.netns import NamespacesUnavailable
 from bench.ssh_hosts import create_ssh_network, hide_installation, rename_machines
 from docs.record import record
 from tests.e2e.test_bare_hosts import provide_cron, run_in_login_shell
-from tests.fakes.origin import FakeHub
 from tests.transcripts import (
     COMMAND_TIMEOUT_S,
-    Machines,
     create_environment,
     find_blocks,
     normalize,
@@ -37,7 +35,7 @@ RECORDING = (ROOT / "docs/images/recording.svg").read_text()
 RESULTS = (ROOT / "bench/RESULTS.md").read_text()
 
 
-CACHE, SEND, INSTALL, SIMULATION, MIRROR = (
+INSTALL, CACHE, SEND, SIMULATION = (
     list(parse_steps(block)) for block in find_blocks(README, "console")
 )
 
@@ -125,28 +123,21 @@ def test_examples_work_in_order_on_machines_that_have_only_sshd(tmp_path: Path) 
         assert sender.run(sys.executable, "-W", "error", "-c", script).stdout == "{}\n"
 
         verify_copy(sender.directory / "model", hosts[0].directory / "model")
-        verify_copy(sender.directory / "model", hosts[1].directory / "data/model")
+        for host in hosts:
+            verify_copy(sender.directory / "model", host.directory / "models/model")
+            verify_copy(sender.directory / "model", host.directory / "data/model")
         verify_copy(sender.directory / "model", sender.directory / "fetched/model")
 
         (sender.directory / "model/config.json").write_text("retrained")
-        replace, overwrite = re.findall(r"`(\w+ model --\w+)`", README)
+        (hosts[0].directory / "model/outdated").touch()
+        replace, update = re.findall(r"`(\w+ model --\w+)`", README)
         run_in_login_shell(sender, f"gossipcache {replace}")
-        run_in_login_shell(hosts[0], f"gossipcache {overwrite}")
+        run_in_login_shell(hosts[0], f"gossipcache {update}")
         verify_copy(sender.directory / "model", hosts[0].directory / "model")
+        assert not (hosts[0].directory / "model/outdated").exists()
         python = re.findall(r"^(\S.*/bin/python) script.py$", PYTHON_GUIDE, re.MULTILINE)[0]
         script = "import gossipcache; print(gossipcache.Cache().read('model/config.json'))"
         assert run_in_login_shell(hosts[1], f'{python} -c "{script}"') == "b'retrained'\n"
-
-
-@pytest.mark.slow
-def test_mirror_example_serves_model_of_hub(tmp_path: Path, env: dict[str, str]) -> None:
-    *steps, download = MIRROR
-    assert "HF_ENDPOINT=http://127.0.0.1:7811 hf download" in download.command
-    with FakeHub({"model.safetensors": b"weights"}) as hub, closing(Machines(tmp_path, env)) as lab:
-        for step in steps:
-            lab.run(step.machine, step.command.replace("https://huggingface.co", hub.address))
-        path = "me/model/resolve/main/model.safetensors"
-        assert lab.read_gateway(download.machine, path) == b"weights"
 
 
 @pytest.mark.slow
