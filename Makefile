@@ -2,7 +2,7 @@
 PYTHON ?= python3
 VENV ?= .venv
 BIN := $(VENV)/bin
-# Many tests wait on real processes, so two extra workers keep the CPUs busy.
+# Many slow tests wait on real processes, so two extra workers keep the CPUs busy.
 JOBS ?= $(shell expr $$(nproc) + 2)
 # Without cached bytecode, every worker and subprocess would compile the tests again.
 unexport PYTHONDONTWRITEBYTECODE
@@ -19,9 +19,10 @@ FAIL_HANGS := -o faulthandler_timeout=300 -o faulthandler_exit_on_timeout=true
 demo: $(VENV)/.installed
 	$(BIN)/gossipcache demo
 
-# Run the fast tests.
+# Run the fast tests. They rarely wait, and every worker spends seconds on collecting them.
+FAST_JOBS ?= $(shell expr $$(nproc) + 1)
 test: $(VENV)/.compiled-tests
-	$(BIN)/python -m pytest -n $(JOBS) --dist worksteal $(FAIL_HANGS)
+	$(BIN)/python -m pytest -n $(FAST_JOBS) --dist worksteal $(FAIL_HANGS)
 
 # Run the slow tests and every simulator scenario. The next two targets each run a part of them.
 SLOW := $(BIN)/python -m pytest -m 'slow and not soak' -n $(JOBS) --dist worksteal $(FAIL_HANGS)

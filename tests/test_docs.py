@@ -23,6 +23,7 @@ PAGES = sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/*.md"), *ROOT.glob("docs/[!
 PROMISES = (ROOT / "docs/explanation/promises.md").read_text()
 
 
+@pytest.mark.slow
 def test_generated_docs_are_up_to_date() -> None:
     check = [sys.executable, "docs/generate.py", "--check"]
     result = subprocess.run(check, cwd=ROOT, capture_output=True, text=True, check=False)

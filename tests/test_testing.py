@@ -39,6 +39,7 @@ def temp_root(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path
 
 
+@pytest.mark.slow
 def test_cluster_cleans_up_when_test_fails(temp_root: Path) -> None:
     def fail() -> None:
         with cluster(nodes=1) as (node,):
@@ -79,6 +80,7 @@ def test_cluster_reports_cause_when_node_cannot_start(temp_root: Path) -> None:
     assert list(temp_root.iterdir()) == []
 
 
+@pytest.mark.slow
 def test_cluster_reports_cause_when_node_exits_late_in_startup(
     tmp_path: Path,
 ) -> None:

@@ -100,6 +100,7 @@ def test_help_fits_one_screen(
     assert not UNINSTALLED_FILE_PATTERN.search(text)
 
 
+@pytest.mark.slow
 def test_messages_cite_no_file_that_is_not_installed() -> None:
     citations = []
     for path in (ROOT / "gossipcache").rglob("*.py"):
@@ -169,6 +170,7 @@ def test_unknown_option_gets_no_suggestion_when_none_is_similar(run: RunCli) -> 
     assert "did you mean" not in result.err
 
 
+@pytest.mark.slow
 def test_stat_does_not_import_slow_modules(daemon: EmbeddedDaemon) -> None:
     code = (
         "import sys; from gossipcache.cli.app import main;"

@@ -136,6 +136,7 @@ def test_invite_exits_2_when_role_is_invalid(run: RunCli, options: str) -> None:
     assert run("cluster", "invite", *options.split()).code == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("has_sole_copy", "answer", "option", "code"),
     [(False, "", "", 0), (True, "n", "", 130), (True, "y", "", 0), (True, "", "-y", 0)],
@@ -160,6 +161,7 @@ def test_revoke_prompts_when_node_has_sole_copies(
     assert (member.node_id in show_settings(run)["revoked_nodes"]) == (code == 0)
 
 
+@pytest.mark.slow
 def test_revoke_with_nodes_warns_about_sole_copies(run: RunCli, founder: EmbeddedDaemon) -> None:
     member, invite = add_member(run, founder)
     member.put("models/a", b"data")
@@ -167,6 +169,7 @@ def test_revoke_with_nodes_warns_about_sole_copies(run: RunCli, founder: Embedde
     assert "models/a" in run("cluster", "revoke", invite, "--with-nodes").err
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("answer", "is_closed"), [("y", True), ("n", False)])
 def test_revoke_offers_to_close_invite_of_node(
     run: RunCli,
@@ -182,6 +185,7 @@ def test_revoke_offers_to_close_invite_of_node(
     assert (f"cluster revoke {invite}" in result.err) != is_closed
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "answers", "expected"),
     [

@@ -51,6 +51,7 @@ def test_report_summarizes_passes_when_cluster_is_large() -> None:
     ]
 
 
+@pytest.mark.slow
 def test_doctor_checks_holders_and_last_export_of_task(
     run: RunCli, daemon: EmbeddedDaemon, tmp_path: Path
 ) -> None:
@@ -92,6 +93,7 @@ def test_doctor_continues_after_failed_request(
     assert "ok   round trip" in result.out
 
 
+@pytest.mark.slow
 def test_members_and_doctor_report_join_failures(run: RunCli, home: Home) -> None:
     with EmbeddedDaemon(home, {"join": ("127.0.0.1:1",)}):
         members = run("members")
@@ -102,6 +104,7 @@ def test_members_and_doctor_report_join_failures(run: RunCli, home: Home) -> Non
     assert any("127.0.0.1:1" in check["detail"] for check in checks if check["check"] == "cluster")
 
 
+@pytest.mark.slow
 def test_doctor_reports_member_state_without_claiming_udp_works(
     run: RunCli, daemon: EmbeddedDaemon
 ) -> None:

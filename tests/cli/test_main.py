@@ -55,12 +55,14 @@ def test_full_disk_is_error_for_stdout_but_not_stderr(daemon: EmbeddedDaemon) ->
     assert run_shell(daemon, "GC stat y 2> /dev/full").returncode == 3
 
 
+@pytest.mark.slow
 def test_broken_pipe_exits_silently(daemon: EmbeddedDaemon) -> None:
     daemon.put("x", bytes(1_000_000))
     left = run_shell(daemon, "GC export x - | head -c 1 > /dev/null")
     assert (left.returncode, left.stderr) == (1, "")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP])
 def test_export_removes_partial_output_when_terminated(
     daemon: EmbeddedDaemon, tmp_path: Path, number: signal.Signals

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tests.cli.conftest import RunCli
 from tests.embedded import EmbeddedDaemon
 
@@ -20,6 +22,7 @@ def test_restart_is_refused_when_node_runs_in_foreground(
     assert not daemon.stopped.is_set()
 
 
+@pytest.mark.slow
 def test_stop_warns_about_sole_copies(run: RunCli, daemon: EmbeddedDaemon) -> None:
     daemon.add_peer().put("shared", b"data")
     daemon.put("shared", b"data")
@@ -31,6 +34,7 @@ def test_stop_warns_about_sole_copies(run: RunCli, daemon: EmbeddedDaemon) -> No
     assert "node drain" in hint
 
 
+@pytest.mark.slow
 def test_drain_stops_node_only_after_copying_all_files(run: RunCli, daemon: EmbeddedDaemon) -> None:
     daemon.put("x", b"data")
     assert run("node", "drain", "--force").code != 0

@@ -272,6 +272,7 @@ def test_stat_exits_3_when_name_is_unknown(run: RunCli, daemon: EmbeddedDaemon) 
     assert re.fullmatch(r"error: .*testid.*\nhint: .+\n", result.err)
 
 
+@pytest.mark.slow
 def test_stat_applies_local_digest_and_publisher(run: RunCli, daemon: EmbeddedDaemon) -> None:
     peer = daemon.add_peer()
     digest = peer.cache.import_bytes(b"data", "x").digest
@@ -514,6 +515,7 @@ def test_export_cancels_download_and_exits_130_when_interrupted(
     exports.wait_cancelled()
 
 
+@pytest.mark.slow
 def test_delete_local_removes_last_copy_only_with_force(
     run: RunCli, daemon: EmbeddedDaemon
 ) -> None:
@@ -525,6 +527,7 @@ def test_delete_local_removes_last_copy_only_with_force(
     assert not daemon.cache.list(local=True)
 
 
+@pytest.mark.slow
 def test_delete_succeeds_when_holder_does_not_confirm(run: RunCli, daemon: EmbeddedDaemon) -> None:
     peer = daemon.add_peer()
     peer.put("x", b"data")
@@ -534,6 +537,7 @@ def test_delete_succeeds_when_holder_does_not_confirm(run: RunCli, daemon: Embed
     assert [copy["node"] for copy in result.json["copies"] if not copy["dropped"]] == [peer.node_id]
 
 
+@pytest.mark.slow
 def test_delete_prompts_when_other_node_is_publisher(
     run: RunCli, daemon: EmbeddedDaemon, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -548,6 +552,7 @@ def test_delete_prompts_when_other_node_is_publisher(
     assert run("delete", "x").code == 0
 
 
+@pytest.mark.slow
 def test_rm_notes_pending_copies(run: RunCli, daemon: EmbeddedDaemon) -> None:
     peer = daemon.add_peer()
     for holder in (daemon, peer):

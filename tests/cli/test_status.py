@@ -76,6 +76,7 @@ def test_gc_all_leaves_only_imported_and_pinned_files(crowded: EmbeddedDaemon) -
     assert kept.exists()
 
 
+@pytest.mark.slow
 def test_gc_all_keeps_download_when_it_is_last_copy(daemon: EmbeddedDaemon) -> None:
     peer = daemon.add_peer()
     daemon.put("model", os.urandom(MIB))
@@ -114,6 +115,7 @@ def test_history_is_not_restorable_when_gc_removed_last_copy(
     wait_until(lambda: not peer.cache.history("model").is_restorable, "the removal is announced")
 
 
+@pytest.mark.slow
 def test_status_shows_members_and_content_when_all_is_well(
     run: RunCli, daemon: EmbeddedDaemon
 ) -> None:
@@ -131,6 +133,7 @@ def test_status_agrees_with_local_listing(run: RunCli, daemon: EmbeddedDaemon) -
     assert run("--json", "status").json["disk"]["by_reason"]["imported"] == row["disk_bytes"]
 
 
+@pytest.mark.slow
 def test_status_warns_when_pinned_file_does_not_fit(daemon: EmbeddedDaemon) -> None:
     peer = daemon.add_peer()
     daemon.put("model", os.urandom(2 * MIB))

@@ -25,6 +25,7 @@ def test_ls_pin_unpin_gc_and_verify_call_node(run: RunCli, daemon: EmbeddedDaemo
     assert run("--json", "verify").json["checked"] == 1
 
 
+@pytest.mark.slow
 def test_verify_prints_result_and_exits_6_when_corrupt(run: RunCli, daemon: EmbeddedDaemon) -> None:
     data = os.urandom(DOWNLOADED_BYTES)
     daemon.put("x", data)

@@ -57,6 +57,7 @@ def test_hint_offers_two_ways_that_work(run: RunCli, data: Path) -> None:
     assert not (data / "notes").exists()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "names", "code"),
     [

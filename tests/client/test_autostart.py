@@ -11,6 +11,7 @@ from gossipcache.errors import GossipcacheError
 from gossipcache.home.directory import Home
 
 
+@pytest.mark.slow
 def test_start_failure_reports_last_log_line(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

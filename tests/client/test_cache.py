@@ -361,12 +361,14 @@ def test_large_read_is_not_split_into_requests(daemon: EmbeddedDaemon, cache: Ca
         assert len(reads) <= 2, "refilling the buffer may take one more request"
 
 
+@pytest.mark.slow
 def test_open_returns_before_content_is_downloaded(daemon: EmbeddedDaemon, cache: Cache) -> None:
     daemon.put_stalled("x")
     with cache.open("x") as file:
         assert file.seek(0, os.SEEK_END) == DOWNLOADED_BYTES
 
 
+@pytest.mark.slow
 def test_export_reports_progress(daemon: EmbeddedDaemon, tmp_path: Path) -> None:
     daemon.add_peer().put("x", bytes(DOWNLOADED_BYTES))
     seen: list[Progress] = []
@@ -419,6 +421,7 @@ def test_async_cache_works_on_each_backend(
     anyio.run(use, backend=runtime)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("runtime", ["asyncio", "trio"])
 @pytest.mark.parametrize("verb", ["export", "export_files", "get"])
 def test_cancelling_call_cancels_work_in_node(
@@ -456,6 +459,7 @@ def test_batch_import_fails_when_client_is_aborted(daemon: EmbeddedDaemon, tmp_p
         import_files(client, [ImportRequest(tmp_path / "f")])
 
 
+@pytest.mark.slow
 def test_asyncio_timeout_cancels_work_in_node(daemon: EmbeddedDaemon) -> None:
     exports = daemon.put_stalled("x")
 
@@ -639,6 +643,7 @@ def test_push_forwards_no_wait(daemon: EmbeddedDaemon, cache: Cache) -> None:
     assert [request.no_wait for request in pushes.requests] == [True, False]
 
 
+@pytest.mark.slow
 def test_read_times_out_when_holder_is_frozen(daemon: EmbeddedDaemon, cache: Cache) -> None:
     daemon.put_stalled("x")
     with pytest.raises(TimedOut):

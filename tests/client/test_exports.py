@@ -113,6 +113,7 @@ def test_export_validates_target_before_fetching(daemon: EmbeddedDaemon, output_
     assert not exports.requests
 
 
+@pytest.mark.slow
 def test_export_creates_missing_directory_only_when_it_writes(
     daemon: EmbeddedDaemon, tmp_path: Path
 ) -> None:
@@ -147,6 +148,7 @@ def test_export_creates_or_merges_directory(
     assert sorted(os.listdir(target)) == ["a", "link", "sub"]
 
 
+@pytest.mark.slow
 def test_export_works_on_file_system_without_modes_or_links(
     daemon: EmbeddedDaemon, full: EmbeddedDaemon, output_dir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -170,6 +172,7 @@ def test_export_works_on_file_system_without_modes_or_links(
     assert os.listdir(output_dir) == ["out"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_tree", [False, True])
 def test_export_bypasses_store_when_store_is_full(
     full: EmbeddedDaemon, output_dir: Path, is_tree: bool
@@ -214,6 +217,7 @@ def raise_no_space(*_args: object, **_options: object) -> None:
     raise NoSpace("the store is full")
 
 
+@pytest.mark.slow
 def test_export_leaves_no_output_when_content_is_corrupt(
     daemon: EmbeddedDaemon, output_dir: Path
 ) -> None:
@@ -223,6 +227,7 @@ def test_export_leaves_no_output_when_content_is_corrupt(
     assert os.listdir(output_dir) == []
 
 
+@pytest.mark.slow
 def test_export_writes_in_place_when_directory_is_read_only(
     daemon: EmbeddedDaemon, output_dir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -289,6 +294,7 @@ def test_export_never_replaces_device_or_fifo(daemon: EmbeddedDaemon, output_dir
     assert (output_dir / "null").is_symlink()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_tree", [False, True])
 def test_stream_export_uses_temporary_file_when_store_is_full(
     full: EmbeddedDaemon, output_dir: Path, monkeypatch: pytest.MonkeyPatch, is_tree: bool
@@ -448,6 +454,7 @@ def test_delete_fails_when_symlinks_form_loop(daemon: EmbeddedDaemon, output_dir
         export_to(daemon, output_dir / "loop", delete=True)
 
 
+@pytest.mark.slow
 def test_update_on_other_disk_counts_files_that_it_may_keep(
     daemon: EmbeddedDaemon, output_dir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -463,6 +470,7 @@ def test_update_on_other_disk_counts_files_that_it_may_keep(
     assert daemon.cache.export("y", output_dir / "y", overwrite=True).warnings == ()
 
 
+@pytest.mark.slow
 def test_export_does_not_link_imported_file_when_disk_is_full(
     daemon: EmbeddedDaemon, output_dir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -312,6 +312,7 @@ def test_write_raises_enospc_when_quota_is_exhausted(tmp_path: Path) -> None:
     assert caught.value.errno == errno.ENOSPC
 
 
+@pytest.mark.slow
 def test_write_raises_eacces_when_name_is_outside_invite(tmp_path: Path) -> None:
     home = Home(tmp_path / "home")
     found_cluster(home)

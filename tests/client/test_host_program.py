@@ -39,6 +39,7 @@ def run_program(daemon: EmbeddedDaemon, directory: Path, program: str) -> str:
     return subprocess.check_output(command, cwd=directory, text=True, timeout=60)
 
 
+@pytest.mark.slow
 def test_cache_leaves_no_thread_running(daemon: EmbeddedDaemon, tmp_path: Path) -> None:
     program = """
 try:
@@ -51,6 +52,7 @@ print(threading.active_count())
     assert run_program(daemon, tmp_path, program).split() == ["1", "a", "1"]
 
 
+@pytest.mark.slow
 def test_cache_works_when_main_thread_has_ended(daemon: EmbeddedDaemon, tmp_path: Path) -> None:
     program = """
 def outlive_main():

@@ -243,6 +243,7 @@ def test_client_reconnects_after_node_restart(tmp_path: Path) -> None:
         client.call("GET", "/health")
 
 
+@pytest.mark.slow
 def test_client_is_thread_safe(tmp_path: Path) -> None:
     with EmbeddedDaemon(Home(tmp_path / "home")) as daemon:
         cids = [f"task {number % 10}" for number in range(200)]
@@ -273,6 +274,7 @@ def test_truncated_status_line_is_malformed(tmp_path: Path) -> None:
         connection.close()
 
 
+@pytest.mark.slow
 def test_interrupt_cancels_call_when_forked_child_holds_socket(tmp_path: Path) -> None:
     with EmbeddedDaemon(Home(tmp_path / "home")) as daemon, ExitStack() as children:
         exports = daemon.put_stalled("x")

@@ -156,6 +156,7 @@ def test_stream_content_raises_integrity_error_midway(
     assert data[:-32].startswith(received.getvalue())
 
 
+@pytest.mark.slow
 def test_slow_reader_gets_intact_data_then_timeout(
     daemon: EmbeddedDaemon, client: ControlClient
 ) -> None:
@@ -301,6 +302,7 @@ def test_tag_without_cid_is_rejected(client: ControlClient) -> None:
             client.call(method, path, query={"tag": "v1"})
 
 
+@pytest.mark.slow
 def test_recovery_validates_key_and_accepts_names_with_spaces(tmp_path: Path) -> None:
     home = Home(tmp_path / "home")
     found_cluster(home)
@@ -316,6 +318,7 @@ def test_recovery_validates_key_and_accepts_names_with_spaces(tmp_path: Path) ->
         assert client.call("POST", "/v1/recovery", body=body)["peers"] == []
 
 
+@pytest.mark.slow
 def test_batch_import_pairs_content_with_requests(
     daemon: EmbeddedDaemon, client: ControlClient
 ) -> None:
@@ -358,6 +361,7 @@ def test_metrics_use_prometheus_text_format(daemon: EmbeddedDaemon) -> None:
     connection.close()
 
 
+@pytest.mark.slow
 def test_client_disconnect_cancels_command(daemon: EmbeddedDaemon, client: ControlClient) -> None:
     exports = daemon.put_stalled("x")
     reply: list[Progress] = []
@@ -394,6 +398,7 @@ def test_client_disconnect_cancels_drain(
     assert client.call("GET", "/health") == {"status": "ok"}
 
 
+@pytest.mark.slow
 def test_abort_cancels_running_call(daemon: EmbeddedDaemon, client: ControlClient) -> None:
     exports = daemon.put_stalled("x")
     with pytest.raises(NodeUnreachable):
@@ -401,6 +406,7 @@ def test_abort_cancels_running_call(daemon: EmbeddedDaemon, client: ControlClien
     exports.wait_cancelled()
 
 
+@pytest.mark.slow
 def test_shutdown_interrupts_running_commands(
     daemon: EmbeddedDaemon, client: ControlClient
 ) -> None:
@@ -412,6 +418,7 @@ def test_shutdown_interrupts_running_commands(
         assert isinstance(call.exception(), Interrupted)
 
 
+@pytest.mark.slow
 def test_descriptor_passing_does_not_leak(client: ControlClient, tmp_path: Path) -> None:
     (tmp_path / "f").write_bytes(b"data")
     client.import_path(ImportRequest(tmp_path / "f", "x"))
@@ -430,6 +437,7 @@ def test_descriptor_passing_does_not_leak(client: ControlClient, tmp_path: Path)
     assert len(os.listdir("/proc/self/fd")) <= before + 3, "a connection stays open"
 
 
+@pytest.mark.slow
 def test_passed_descriptor_is_closed_before_response(
     daemon: EmbeddedDaemon, client: ControlClient, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

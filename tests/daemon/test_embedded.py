@@ -103,6 +103,7 @@ async def test_second_node_on_same_home_raises_home_in_use(tmp_path: Path) -> No
                 pytest.fail("two nodes on one home")
 
 
+@pytest.mark.slow
 async def test_cli_can_use_but_not_stop_embedded_node(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "gossipcache", "--home", str(tmp_path / "home")]
     async with open_node(tmp_path / "home") as cache:

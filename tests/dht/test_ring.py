@@ -37,6 +37,7 @@ def test_single_node_owns_all_keys() -> None:
     assert ring.compute_ownership() == {node(1): 1.0}
 
 
+@pytest.mark.slow
 @few
 @given(numbers, st.randoms(use_true_random=False))
 def test_ring_is_independent_of_member_order(members: set[int], shuffler: random.Random) -> None:
@@ -47,6 +48,7 @@ def test_ring_is_independent_of_member_order(members: set[int], shuffler: random
     assert ring.members == other.members
 
 
+@pytest.mark.slow
 @few
 @given(numbers, st.integers(201, 300))
 def test_membership_change_moves_only_keys_of_that_node(members: set[int], newcomer: int) -> None:

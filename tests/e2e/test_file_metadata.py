@@ -36,6 +36,7 @@ def disk_usage_bytes(*paths: Path) -> int:
     return sum(file.stat().st_blocks * 512 for file in files)
 
 
+@pytest.mark.slow
 def test_export_preserves_executable_bit(importer: Node, exporter: Node, tmp_path: Path) -> None:
     tool = tmp_path / "tool"
     tool.write_text("#!/bin/sh\n" + "#" * 2**17)  # A smaller file is packed, and cannot be linked.
@@ -50,6 +51,7 @@ def test_export_preserves_executable_bit(importer: Node, exporter: Node, tmp_pat
     assert (tmp_path / "own").stat().st_mode & 0o777 == 0o700
 
 
+@pytest.mark.slow
 def test_mtimes_are_content_only_when_imported_with_times(
     importer: Node, exporter: Node, tmp_path: Path
 ) -> None:
@@ -88,6 +90,7 @@ def test_linked_file_keeps_cached_mtime_and_stays_cached(
         assert (tmp_path / name).stat().st_mtime_ns == 10**18
 
 
+@pytest.mark.slow
 def test_times_updates_mtime_of_identical_file_in_place(
     importer: Node, exporter: Node, tmp_path: Path
 ) -> None:
@@ -126,6 +129,7 @@ def test_sparse_file_stays_sparse_on_every_node(
     assert disk_usage_bytes(*stores) - before <= 6 * MIB
 
 
+@pytest.mark.slow
 def test_follow_links_imports_hugging_face_snapshot_blobs(
     importer: Node, exporter: Node, tmp_path: Path
 ) -> None:

@@ -167,6 +167,7 @@ def test_link_falls_back_to_copy_across_users(shared: SharedMachine) -> None:
         assert shared.owner_and_mode(user, "copy") == f"{user} 600"
 
 
+@pytest.mark.slow
 def test_node_shares_no_file_with_administrator_of_other_user(shared: SharedMachine) -> None:
     """The node must refuse by itself, because a client in a container may see other owners."""
     shared.run(0, "sh", "-c", "head -c 4M /dev/urandom >model")

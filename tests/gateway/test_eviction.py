@@ -122,6 +122,7 @@ def test_get_evicts_build_result_when_another_copy_exists() -> None:
         assert two("GET", "/cache/file").body == data
 
 
+@pytest.mark.slow
 def test_get_keeps_only_copy_of_build_result_when_store_is_full(gateways: Gateways) -> None:
     one, two = gateways
     result = os.urandom(10 * MIB)

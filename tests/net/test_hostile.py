@@ -252,6 +252,7 @@ async def test_peer_with_own_key_is_disconnected() -> None:
         assert await read_to_end(stream) == b""
 
 
+@pytest.mark.slow
 async def test_requests_over_concurrency_limit_fail_with_busy() -> None:
     node, honest = make_node(1), make_node(2)
     body = {"t": "test_ask", "text": "sleep"}
@@ -266,6 +267,7 @@ async def test_requests_over_concurrency_limit_fail_with_busy() -> None:
         await assert_serving(node, honest)
 
 
+@pytest.mark.slow
 async def test_notifications_over_concurrency_limit_are_dropped() -> None:
     node, honest = make_node(1), make_node(2)
     notification = {"t": "notice", "body": {"t": "test_ask", "text": "sleep"}}

@@ -82,6 +82,7 @@ def topology(request: pytest.FixtureRequest) -> FirewallTopology:
     return FirewallTopology(request.param, TrioNetwork())
 
 
+@pytest.mark.slow
 async def test_firewalled_node_serves_requests_and_pieces(topology: FirewallTopology) -> None:
     served: list[RpcNode] = []
 
@@ -107,6 +108,7 @@ async def test_firewalled_node_serves_requests_and_pieces(topology: FirewallTopo
     assert not topology.client.pool._reverse_channel_waiters
 
 
+@pytest.mark.slow
 async def test_direct_dial_is_skipped_while_node_is_known_to_be_firewalled(
     autojump_clock: object,
 ) -> None:
@@ -336,6 +338,7 @@ async def test_reverse_dial_notification_requires_scheduler_role(role: str) -> N
         assert target.metrics.value("connections_opened") == (2 if role == "scheduler" else 1)
 
 
+@pytest.mark.slow
 async def test_reverse_dial_requests_are_rate_limited(
     autojump_clock: object, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -18,6 +18,7 @@ from tests.node.harness import (
 )
 
 
+@pytest.mark.slow
 def test_audit_log_records_each_mutating_command(
     caplog: pytest.LogCaptureFixture,
 ) -> None:

@@ -122,6 +122,7 @@ def test_ttl_lasts_as_requested_when_importer_clock_is_wrong(
     run_with_node(role, test)
 
 
+@pytest.mark.slow
 @either_direction
 def test_only_copy_is_kept_when_one_of_two_schedulers_is_briefly_wrong(skew_s: float) -> None:
     async def test(world: SimCluster) -> None:

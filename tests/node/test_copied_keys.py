@@ -21,6 +21,7 @@ async def copy_machine(world: SimCluster, name: str) -> str:
     return copy.name
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("copied", ["n0", "n2"])
 def test_cloned_scheduler_stores_no_records_until_original_stops(copied: str) -> None:
     async def test(world: SimCluster) -> None:

@@ -57,6 +57,7 @@ async def wait_until_recovered(world: SimCluster) -> None:
     await trio.sleep(10.0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cause", CAUSES)
 def test_pair_writes_provisionally_until_other_disk_recovers(cause: str) -> None:
     async def test(world: SimCluster) -> None:

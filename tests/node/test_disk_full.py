@@ -53,6 +53,7 @@ def fill_disk(world: SimCluster, machine: str, free_bytes: int = 0) -> None:
     disk.medium.capacity_bytes += free_bytes - disk.free_bytes(DATA_DIR.parent)
 
 
+@pytest.mark.slow
 def test_running_download_completes_when_disk_fills_up() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
@@ -73,6 +74,7 @@ def test_running_download_completes_when_disk_fills_up() -> None:
     run_in_cluster(test, transfer=TransferConfig(leaf_size_bytes=PIECE_BYTES, upload_rate=RATE))
 
 
+@pytest.mark.slow
 def test_export_raises_no_space_until_space_is_freed() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
@@ -92,6 +94,7 @@ def test_export_raises_no_space_until_space_is_freed() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_standalone_node_starts_and_deletes_on_full_disk() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "old", SIZE)
@@ -174,6 +177,7 @@ def test_large_export_bypasses_full_store(options: Options) -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("exists", [False, True])
 def test_directory_export_bypasses_full_store(exists: bool) -> None:
     async def test(world: SimCluster) -> None:
@@ -220,6 +224,7 @@ def test_export_with_pinned_digest_bypasses_full_store() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_export_error_blames_destination_when_its_disk_is_full() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)

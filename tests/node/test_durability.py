@@ -45,6 +45,7 @@ async def assert_waits_for(event: trio.Event, work: Callable[[], Awaitable[objec
         assert event.is_set()
 
 
+@pytest.mark.slow
 def test_copy_is_not_counted_when_sync_is_pending(may_sync: trio.Event) -> None:
     async def test(world: SimCluster) -> None:
         async def count_copies() -> int:
@@ -62,6 +63,7 @@ def test_copy_is_not_counted_when_sync_is_pending(may_sync: trio.Event) -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_written", [False, True])
 def test_push_waits_for_sync(may_sync: trio.Event, is_written: bool) -> None:
     async def test(world: SimCluster) -> None:
@@ -73,6 +75,7 @@ def test_push_waits_for_sync(may_sync: trio.Event, is_written: bool) -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_export_waits_for_sync_when_asked(may_sync: trio.Event) -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)

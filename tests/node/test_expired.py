@@ -86,6 +86,7 @@ async def assert_not_served_locally(world: SimCluster, name: str) -> None:
         await world.run_on_node(name, lambda node: node.stat(query("k"), local=True))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", READ_METHODS)
 @pytest.mark.parametrize("ahead_s", [0.0, -60.0, 60.0])
 def test_old_holder_returns_new_content_after_expiry(way: str, ahead_s: float) -> None:
@@ -102,6 +103,7 @@ def test_old_holder_returns_new_content_after_expiry(way: str, ahead_s: float) -
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ahead_s", [0.0, -60.0])
 def test_expired_task_is_not_found_on_any_node(ahead_s: float) -> None:
     async def test(world: SimCluster) -> None:
@@ -132,6 +134,7 @@ def test_restarted_holder_does_not_serve_expired_content() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_restarted_holder_does_not_serve_deleted_content() -> None:
     async def test(world: SimCluster) -> None:
         await put(world, "n1", OLD)
@@ -146,6 +149,7 @@ def test_restarted_holder_does_not_serve_deleted_content() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("content", [OLD, NEW])
 @pytest.mark.parametrize("in_batch", [False, True])
 def test_expired_task_can_be_imported_again_on_its_holder(content: bytes, in_batch: bool) -> None:
@@ -195,6 +199,7 @@ def test_inline_response_omits_expired_content() -> None:
 SIZE = 3 * PIECE_BYTES
 
 
+@pytest.mark.slow
 def test_list_cluster_shows_publishers_and_holders() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)

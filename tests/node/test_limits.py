@@ -51,6 +51,7 @@ def test_children_share_parent_upload_rate() -> None:
     run_in_cluster(test, transfer=make_transfer_config(upload_rate=MIB))
 
 
+@pytest.mark.slow
 def test_low_rate_limit_is_not_treated_as_stall() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", 2 * MIB)

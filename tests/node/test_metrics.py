@@ -27,6 +27,7 @@ def read_sample(world: SimCluster, machine: str, sample: str, /, **labels: str) 
     return value
 
 
+@pytest.mark.slow
 def test_histograms_record_command_and_first_byte_latency() -> None:
     async def test(world: SimCluster) -> None:
         path = world.machines["n0"].write_user_file("in", CONTENT)
@@ -67,6 +68,7 @@ def test_gauges_report_store_and_members() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_gauge_counts_under_replicated_tasks() -> None:
     async def test(world: SimCluster) -> None:
         path = world.machines["n0"].write_user_file("in", CONTENT)

@@ -91,6 +91,7 @@ def test_cached_read_does_not_wait_when_only_scheduler_is_off() -> None:
     run_in_cluster(test, nodes=1, peers=1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_restarted", [False, True])
 def test_warning_and_error_name_machine_that_is_off(has_restarted: bool) -> None:
     async def test(world: SimCluster) -> None:
@@ -110,6 +111,7 @@ def test_warning_and_error_name_machine_that_is_off(has_restarted: bool) -> None
     run_in_cluster(test, nodes=2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_restarted", [False, True])
 def test_expired_files_are_removed_by_gc_but_not_in_background(has_restarted: bool) -> None:
     async def test(world: SimCluster) -> None:
@@ -128,6 +130,7 @@ def test_expired_files_are_removed_by_gc_but_not_in_background(has_restarted: bo
     run_in_cluster(test, nodes=2)
 
 
+@pytest.mark.slow
 def test_expired_files_make_room_for_import() -> None:
     async def test(world: SimCluster) -> None:
         world.node("n1").services.store.set_quota(3 * len(LARGE) // 2)
@@ -139,6 +142,7 @@ def test_expired_files_make_room_for_import() -> None:
     run_in_cluster(test, nodes=2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_conflict", [False, True])
 def test_name_does_not_move_back_when_provisional_replace_expires(has_conflict: bool) -> None:
     async def test(world: SimCluster) -> None:

@@ -83,6 +83,7 @@ def test_provisional_write_becomes_current_when_name_is_unchanged() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_base", [False, True])
 def test_provisional_write_becomes_conflict_copy_when_name_has_changed(has_base: bool) -> None:
     async def test(world: SimCluster) -> None:
@@ -97,6 +98,7 @@ def test_provisional_write_becomes_conflict_copy_when_name_has_changed(has_base:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_replace_is_refused_when_name_is_unknown_and_replicas_are_unreachable() -> None:
     async def test(world: SimCluster) -> None:
         await put(world, "n0", b"base")
@@ -110,6 +112,7 @@ def test_replace_is_refused_when_name_is_unknown_and_replicas_are_unreachable() 
     run_in_cluster(test, nodes=5)
 
 
+@pytest.mark.slow
 def test_write_survives_deletion_that_saw_only_another_write_of_its_content() -> None:
     async def test(world: SimCluster) -> None:
         world.oracle.is_linearizable = False
@@ -129,6 +132,7 @@ def test_write_survives_deletion_that_saw_only_another_write_of_its_content() ->
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_repeat_keeps_version_history_and_previous_version() -> None:
     async def test(world: SimCluster) -> None:
         await put(world, "n0", b"old")
@@ -143,6 +147,7 @@ def test_repeat_keeps_version_history_and_previous_version() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_pin_stays_with_name_when_its_version_becomes_conflict_copy() -> None:
     async def test(world: SimCluster) -> None:
         async with partition(world, "n2"):
@@ -157,6 +162,7 @@ def test_pin_stays_with_name_when_its_version_becomes_conflict_copy() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_provisional_write_is_not_evicted() -> None:
     async def test(world: SimCluster) -> None:
         async with partition(world, "n2", "n3"):
@@ -238,6 +244,7 @@ def test_provisional_write_is_shared_and_replayed_when_publisher_dies() -> None:
     run_in_cluster(test, nodes=5)
 
 
+@pytest.mark.slow
 def test_survivor_of_two_imports_replaces_and_exports() -> None:
     async def test(world: SimCluster) -> None:
         await put(world, "n0", b"old", copies=2)
@@ -309,6 +316,7 @@ def test_write_survives_when_publisher_loses_power_and_its_epoch_loses() -> None
     run_in_cluster(test, nodes=2, peers=2, prefixes=["from "])
 
 
+@pytest.mark.slow
 def test_forget_is_refused_when_member_is_online_or_others_are_offline() -> None:
     async def test(world: SimCluster) -> None:
         with pytest.raises(Conflict):

@@ -34,6 +34,7 @@ def count_charged_pieces(world: SimCluster) -> float:
     return world.node("n1").services.catalog.used_bytes / PIECE_BYTES
 
 
+@pytest.mark.slow
 def test_range_is_charged_and_kept_when_file_exceeds_quota() -> None:
     async def test(world: SimCluster) -> None:
         await publish(world, quota_pieces=10)
@@ -122,6 +123,7 @@ def test_concurrent_ranges_and_export_succeed_when_file_exceeds_quota() -> None:
     run_in_cluster(test, nodes=2)
 
 
+@pytest.mark.slow
 def test_reader_frees_what_it_has_read_and_can_seek_back_when_store_is_full(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -142,6 +144,7 @@ def test_reader_frees_what_it_has_read_and_can_seek_back_when_store_is_full(
     run_in_cluster(test, nodes=2)
 
 
+@pytest.mark.slow
 def test_whole_read_of_digest_name_is_refused_when_file_exceeds_quota() -> None:
     cid = f"sha256:{hashlib.sha256(CONTENT).hexdigest()}"
 
@@ -155,6 +158,7 @@ def test_whole_read_of_digest_name_is_refused_when_file_exceeds_quota() -> None:
     run_in_cluster(test, nodes=2)
 
 
+@pytest.mark.slow
 def test_file_of_directory_is_charged_alone() -> None:
     files = {name: make_content(number, 20 * PIECE_BYTES) for number, name in enumerate("abcd")}
 

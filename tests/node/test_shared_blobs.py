@@ -31,6 +31,7 @@ async def import_twice(world: SimCluster, data: bytes = DATA) -> None:
         await world.import_content("n0", cid, len(data), content=data)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [100, len(DATA)])
 def test_equal_content_is_stored_once(size: int) -> None:
     async def test(world: SimCluster) -> None:
@@ -60,6 +61,7 @@ def test_equal_content_is_downloaded_once_when_read_concurrently() -> None:
     run_in_cluster(test, transfer=SLOW)
 
 
+@pytest.mark.slow
 def test_blob_is_freed_only_with_its_last_name() -> None:
     async def test(world: SimCluster) -> None:
         await import_twice(world)

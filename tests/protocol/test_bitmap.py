@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -23,6 +24,7 @@ totals_and_pieces = st.integers(0, 70).flatmap(
 )
 
 
+@pytest.mark.slow
 @given(totals_and_pieces)
 def test_piece_set_behaves_like_set(case: tuple[int, set[int]]) -> None:
     total, pieces = case
@@ -36,6 +38,7 @@ def test_piece_set_behaves_like_set(case: tuple[int, set[int]]) -> None:
     assert have.with_pieces(range(total)) == PieceSet.full(total)
 
 
+@pytest.mark.slow
 @given(st.sets(st.integers(0, 69), min_size=1), st.integers(0, 70))
 def test_bitmap_operations_match_those_of_sets(pieces: set[int], index: int) -> None:
     bitmap = indexes_to_bitmap(pieces, 70)

@@ -55,6 +55,7 @@ def test_layout_is_stable_because_it_is_part_of_blob_ids() -> None:
     assert [offset for offset, _, _ in found.choose_segments()] == [10, 250, 340, 550]
 
 
+@pytest.mark.slow
 @given(st.lists(st.integers(0, 20) | st.integers(0, 200)), st.integers(1, 6))
 def test_segments_are_aligned_and_contain_whole_files(sizes: list[int], slots: int) -> None:
     found = lay_out(dict(enumerate(sizes)), LEAF)
@@ -81,6 +82,7 @@ def test_padding_is_at_most_five_percent() -> None:
     assert lay_out(sizes, MIB).size <= 1.05 * sum(sizes.values())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("mean_bytes", "max_new_bytes"),
     [(50_000, 30 * MIB), (MIB, 150 * MIB)],

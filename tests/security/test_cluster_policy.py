@@ -32,6 +32,7 @@ async def restart(cluster: AttackScenario, name: str) -> None:
     await cluster.world.start(name)
 
 
+@pytest.mark.slow
 def test_revocation_is_immediate_and_permanent() -> None:
     async def test(cluster: AttackScenario) -> None:
         fourth = await start_with_untrusted_scheduler(cluster)
@@ -54,6 +55,7 @@ def test_revocation_is_immediate_and_permanent() -> None:
     run_scenario(test)
 
 
+@pytest.mark.slow
 def test_revoking_invite_removes_its_nodes() -> None:
     async def test(cluster: AttackScenario) -> None:
         await cluster.start(3)
@@ -93,6 +95,7 @@ def test_forgotten_peer_can_be_revoked_by_id() -> None:
     run_scenario(test)
 
 
+@pytest.mark.slow
 def test_revoke_selects_node_by_id_when_another_uses_that_id_as_name() -> None:
     async def test(cluster: AttackScenario) -> None:
         await cluster.start(1)
@@ -111,6 +114,7 @@ def test_revoke_selects_node_by_id_when_another_uses_that_id_as_name() -> None:
     run_scenario(test)
 
 
+@pytest.mark.slow
 def test_revoke_applies_to_both_node_and_invite_with_same_name() -> None:
     async def test(cluster: AttackScenario) -> None:
         await cluster.start(3)
@@ -126,6 +130,7 @@ def test_revoke_applies_to_both_node_and_invite_with_same_name() -> None:
     run_scenario(test)
 
 
+@pytest.mark.slow
 def test_concurrent_revocations_are_both_applied() -> None:
     async def test(cluster: AttackScenario) -> None:
         await cluster.start(3)
@@ -217,6 +222,7 @@ async def start_with_peer(cluster: AttackScenario) -> SimMachine:
     return peer
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["f0" * 16, "0123456789"], ids=["node", "invite"])
 def test_revoke_is_refused_when_id_is_unknown(name: str) -> None:
     async def test(cluster: AttackScenario) -> None:

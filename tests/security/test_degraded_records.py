@@ -137,6 +137,7 @@ def test_read_only_peer_cannot_restore_old_version_when_history_has_rolled_over(
     run_scenario(test)
 
 
+@pytest.mark.slow
 def test_read_only_peer_cannot_restore_file_when_its_deletion_was_purged() -> None:
     async def test(cluster: AttackScenario) -> None:
         world = cluster.world

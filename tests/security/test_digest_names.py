@@ -88,6 +88,7 @@ def test_publisher_keeps_directory_when_peer_disputes_it_with_other_padding(
     run_scenario(test)
 
 
+@pytest.mark.slow
 def test_trusted_import_succeeds_when_peer_has_published_digest_with_other_leaf_size() -> None:
     async def test(cluster: AttackScenario) -> None:
         world = cluster.world
@@ -112,6 +113,7 @@ def test_trusted_import_succeeds_when_peer_has_published_digest_with_other_leaf_
     run_scenario(test)
 
 
+@pytest.mark.slow
 def test_confined_peer_cannot_write_other_content_under_name_that_resembles_digest() -> None:
     async def test(cluster: AttackScenario) -> None:
         genuine, peer = await start_cluster(cluster), await start_peer(cluster, WRITER)

@@ -59,6 +59,7 @@ def test_member_record_with_invalid_address_is_rejected(target: Target, host: st
     target.victim.expect_members(2)
 
 
+@pytest.mark.slow
 def test_member_name_with_control_characters_is_rejected(target: Target) -> None:
     attacker = make_identity(2)
     before = target.victim.metric("invalid_signatures_gossip")
@@ -78,6 +79,7 @@ def test_member_name_with_control_characters_is_rejected(target: Target) -> None
     target.victim.expect_members(2)
 
 
+@pytest.mark.slow
 def test_bogus_announcement_does_not_create_holder(target: Target) -> None:
     attacker = make_identity(3)
 
@@ -100,6 +102,7 @@ def test_bogus_announcement_does_not_create_holder(target: Target) -> None:
     assert attacker.node_id.hex() not in holders
 
 
+@pytest.mark.slow
 def test_replica_rejects_announcement_when_another_node_signed_it(target: Target) -> None:
     holder = Identity(target.friend.home.ensure_node_key_seed())
     before = target.victim.metric("invalid_signatures_announcement")

@@ -118,6 +118,7 @@ def test_udp_port_survives_malformed_datagrams(target: Target, what: str, is_sea
     send_datagrams(target.victim, *datagrams)
 
 
+@pytest.mark.slow
 def test_dropped_datagrams_are_counted(target: Target) -> None:
     counted = (
         "gossip_dropped_undecryptable",

@@ -167,6 +167,7 @@ def test_nodes_admitted_as_peers_cannot_join_ring() -> None:
     run_scenario(test)
 
 
+@pytest.mark.slow
 def test_unadmitted_node_cannot_join() -> None:
     async def test(cluster: AttackScenario) -> None:
         await cluster.start(3)

@@ -194,6 +194,7 @@ def test_client_that_skips_certificate_verification_is_refused(recorded: Recorde
             assert stream.recv(1000) == b""
 
 
+@pytest.mark.slow
 def test_unauthenticated_datagrams_are_dropped_and_counted(recorded: RecordedCluster) -> None:
     cluster_id = recorded.cluster.cluster_id
     record = member_record(OUTSIDER, Address("127.0.0.1", 9), cluster_id=cluster_id)

@@ -62,6 +62,7 @@ def test_scheduler_refuses_renewal_when_it_reduces_ttl_or_copies(
     run_scenario(test)
 
 
+@pytest.mark.slow
 def test_concurrent_imports_keep_longest_ttl_and_most_copies() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", CID, SIZE, ttl_s=60.0)

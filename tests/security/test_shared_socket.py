@@ -61,6 +61,7 @@ def test_container_cannot_create_invite(container: Home) -> None:
         ControlClient(container).call("POST", "/v1/invites", body={})
 
 
+@pytest.mark.slow
 def test_container_cannot_read_credentials(home: Home, container: Home) -> None:
     invite = ControlClient(home).call("POST", "/v1/invites", body={})["code"]
     credentials = home.read_credentials()
@@ -81,6 +82,7 @@ def test_container_cannot_read_credentials(home: Home, container: Home) -> None:
             assert not [secret for secret in secrets if secret in response], path
 
 
+@pytest.mark.slow
 def test_container_shares_no_file_with_store(container: Home, tmp_path: Path) -> None:
     source, output = tmp_path / "source", tmp_path / "output"
     source.write_bytes(os.urandom(3_000_000))

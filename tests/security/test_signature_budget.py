@@ -111,6 +111,7 @@ def test_invalid_gossip_datagrams_exhaust_signature_budget() -> None:
     run_scenario(test)
 
 
+@pytest.mark.slow
 def test_invalid_record_writes_exhaust_signature_budget() -> None:
     async def test(cluster: AttackScenario) -> None:
         attacker = await start_with_attacker(cluster)

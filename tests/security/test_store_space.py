@@ -60,6 +60,7 @@ async def request_copy(
     return failures[0].code if failures else ""
 
 
+@pytest.mark.slow
 def test_copy_for_untrusted_member_uses_free_space() -> None:
     async def test(cluster: AttackScenario) -> None:
         small, (peer,) = await start_with_peers(cluster, 1)

@@ -146,6 +146,7 @@ def test_manifest_of_non_member_fills_only_vacant_name_by_replay() -> None:
     run_scenario(test)
 
 
+@pytest.mark.slow
 def test_scheduler_refuses_offer_when_peer_lacks_permission() -> None:
     async def test(cluster: AttackScenario) -> None:
         genuine, peer = await start_cluster(cluster), await start_peer(cluster, WRITER)

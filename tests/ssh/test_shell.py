@@ -21,6 +21,7 @@ def test_command_has_nothing_that_csh_or_fish_would_change(name: str) -> None:
     assert not any(text in line for text in ("\n", "!", "\\\\", "\\'"))
 
 
+@pytest.mark.slow
 def test_build_id_covers_the_scripts(tmp_path: Path) -> None:
     def compute_id_of_copy() -> str:
         code = "from gossipcache.system.build import *; print(compute_build_id(), end='')"

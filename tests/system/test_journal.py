@@ -357,6 +357,7 @@ def test_put_rejects_oversized_key() -> None:
     assert len(log) == 0
 
 
+@pytest.mark.slow
 def test_large_journal_reopens_with_all_entries() -> None:
     disk = SimDisk()
     log = open_journal(disk)

@@ -57,6 +57,7 @@ def test_peer_tries_another_scheduler_when_renewal_fails(cluster: VirtualCluster
     assert effect.node not in core.table.get_lease_schedulers(node_id(9))
 
 
+@pytest.mark.slow
 def test_idle_peers_send_no_datagrams_and_stay_alive(cluster: VirtualCluster) -> None:
     cluster.renewals = 0
     cluster.run(60)
@@ -205,6 +206,7 @@ def test_peer_starts_push_pull_after_three_digest_mismatches(
     assert found == [False, False, False, False, False, True, False, False]
 
 
+@pytest.mark.slow
 def test_partitioned_peer_reports_isolation_and_recovers(cluster: VirtualCluster) -> None:
     core = cluster.cores[9]
     assert not core.is_isolated(cluster.now)

@@ -87,6 +87,7 @@ def test_large_table_is_pulled_in_bounded_pages() -> None:
     )
 
 
+@pytest.mark.slow
 def test_large_table_is_pushed_to_new_node() -> None:
     cluster = VirtualCluster()
     cluster.start(0)

@@ -268,6 +268,7 @@ async def test_standalone_node_forms_single_member_ring(
     assert list(node.service.ring().members) == []
 
 
+@pytest.mark.slow
 async def test_joining_node_is_not_on_ring_until_active(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
@@ -803,6 +804,7 @@ async def test_restart_at_new_address_is_not_reported_as_duplicate_key(
         assert not any(node.service.list_problems() for node in everybody)
 
 
+@pytest.mark.slow
 async def test_push_pull_times_out_when_pages_never_end(
     autojump_clock: trio.testing.MockClock,
 ) -> None:

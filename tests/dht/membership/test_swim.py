@@ -78,6 +78,7 @@ def test_cluster_converges_after_join() -> None:
     assert cluster.run_until(lambda: cluster.is_converged(range(20)), limit_s=5) < 2
 
 
+@pytest.mark.slow
 def test_mass_join_through_one_seed_converges_quickly() -> None:
     cluster = VirtualCluster()
     for number in range(60):
@@ -1095,6 +1096,7 @@ def test_repeated_partitions_heal_equally_fast() -> None:
         cluster.run_until(lambda: cluster.is_converged(range(8)), limit_s=15)
 
 
+@pytest.mark.slow
 def test_single_malicious_member_cannot_suppress_refutation() -> None:
     cluster = VirtualCluster()
     cluster.start_converged(6)

@@ -287,6 +287,7 @@ async def test_publish_retries_records_rejected_by_higher_ballot(
         assert len(await one.publish_many([refused, taken])) == 2
 
 
+@pytest.mark.slow
 async def test_unresponsive_replica_does_not_block_repair_of_others(
     autojump_clock: MockClock,
 ) -> None:
@@ -409,6 +410,7 @@ async def test_multicast_returns_immediately_when_connections_are_refused(
             assert await one.server.multicast(questions, lambda _answers: False) == {}
 
 
+@pytest.mark.slow
 async def test_records_survive_sequential_scheduler_crashes(
     autojump_clock: MockClock,
 ) -> None:
@@ -428,6 +430,7 @@ async def test_records_survive_sequential_scheduler_crashes(
             assert await new_node.read(cid) == published.manifest.digest
 
 
+@pytest.mark.slow
 async def test_new_scheduler_copies_records_in_few_messages(
     autojump_clock: MockClock,
 ) -> None:
@@ -583,6 +586,7 @@ async def test_ring_keeps_three_members_when_one_crashes(autojump_clock: MockClo
         assert (one.server.ring.members, one.service.epoch_counter) == (tuple(cluster.live), 1)
 
 
+@pytest.mark.slow
 async def test_leaving_schedulers_hand_off_records_when_concurrent(
     autojump_clock: MockClock,
 ) -> None:
@@ -709,6 +713,7 @@ async def test_stale_scheduler_catches_up_when_one_replica_is_briefly_down(
         assert last.server.get_record(written.task_id) is not None
 
 
+@pytest.mark.slow
 async def test_new_writes_do_not_hide_records_missed_by_stale_scheduler(
     autojump_clock: MockClock,
 ) -> None:

@@ -266,6 +266,7 @@ async def test_listing_includes_task_missed_by_one_replica(autojump_clock: MockC
         assert await list_cids(one) == ["model"]
 
 
+@pytest.mark.slow
 async def test_former_replica_does_not_list_stale_record(autojump_clock: MockClock) -> None:
     async with open_cluster(3) as cluster:
         cids = sorted(f"task {number}" for number in range(50))

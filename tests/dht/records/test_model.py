@@ -52,6 +52,7 @@ def test_checker_detects_skipped_state_transfer(monkeypatch: pytest.MonkeyPatch)
     assert find_violations(range(30), "one")
 
 
+@pytest.mark.slow
 def test_checker_detects_quorum_of_one(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(proposer, "quorum_size", lambda _group: 1)
     assert find_violations(range(5), "one")

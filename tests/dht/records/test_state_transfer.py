@@ -29,6 +29,7 @@ def record_sent_keys(source: Node, requester: Node, keys: set[bytes]) -> None:
     source.links.handlers[StateTransferRequest] = handle_and_record
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_replaced", [False, True])
 async def test_restarted_scheduler_copies_only_missed_records(
     autojump_clock: MockClock, is_replaced: bool

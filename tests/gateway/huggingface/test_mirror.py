@@ -275,6 +275,7 @@ def run_mirror(monkeypatch: pytest.MonkeyPatch) -> ScenarioRunner:
     return run
 
 
+@pytest.mark.slow
 @on_each_gateway
 @pytest.mark.parametrize("path", FILES)
 def test_mirror_serves_origin_when_peer_tries_to_publish_entry(
@@ -314,6 +315,7 @@ def test_mirror_ignores_revisions_of_peer(run_mirror: ScenarioRunner, gateway: s
     run_mirror(test)
 
 
+@pytest.mark.slow
 def test_mirror_serves_origin_when_peer_claims_names(run_mirror: ScenarioRunner) -> None:
     async def test(scenario: MirrorScenario) -> None:
         services = scenario.cluster.world.node(ATTACKER).services
@@ -492,6 +494,7 @@ def test_mirror_serves_cached_commit_whatever_origin_says_later(
     run_mirror(test)
 
 
+@pytest.mark.slow
 def test_mirror_serves_stale_branch_promptly_when_origin_hangs(run_mirror: ScenarioRunner) -> None:
     async def test(scenario: MirrorScenario) -> None:
         await scenario.request(SCHEDULER, "/api/models/lab/model")
@@ -503,6 +506,7 @@ def test_mirror_serves_stale_branch_promptly_when_origin_hangs(run_mirror: Scena
     run_mirror(test)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_cached", [False, True])
 def test_import_of_scheduler_hides_every_branch_of_origin(
     run_mirror: ScenarioRunner, is_cached: bool
@@ -525,6 +529,7 @@ def test_import_of_scheduler_hides_every_branch_of_origin(
     run_mirror(test)
 
 
+@pytest.mark.slow
 def test_import_of_scheduler_never_answers_for_upstream_commit_id(
     run_mirror: ScenarioRunner,
 ) -> None:

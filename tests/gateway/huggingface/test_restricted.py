@@ -67,6 +67,7 @@ def test_restricted_file_is_fetched_once_and_served_only_when_origin_agrees(
     assert sum(count for url, count in hub.downloads.items() if f"{name}/resolve" in url) == 1
 
 
+@pytest.mark.slow
 def test_restricted_file_is_served_to_earlier_callers_only_when_origin_is_down(
     hub: FakeHub, gateways: list[GatewayClient], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -81,6 +82,7 @@ def test_restricted_file_is_served_to_earlier_callers_only_when_origin_is_down(
     assert [get(two, path, token).status for token in tokens] == [200, 503, 503, 503]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "denial",
     [
@@ -120,6 +122,7 @@ def test_pinned_commit_is_completed_with_token_when_it_has_become_gated(
     ]
 
 
+@pytest.mark.slow
 def test_restricted_file_is_unreachable_through_other_front_ends(
     gateways: list[GatewayClient],
 ) -> None:

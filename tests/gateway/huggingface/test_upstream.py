@@ -186,6 +186,7 @@ async def test_download_retries_while_each_attempt_makes_progress(
     assert await download_from_origin(hub, "weights/0.bin", len(whole)) == whole
 
 
+@pytest.mark.slow
 async def test_download_fetches_no_byte_twice_when_origin_cuts_every_response(hub: FakeHub) -> None:
     whole = hub.files["large.bin"] = os.urandom(6 * origin_module.CHUNK_BYTES)
     hub.disconnect_after_bytes = origin_module.CHUNK_BYTES

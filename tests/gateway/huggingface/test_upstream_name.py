@@ -47,6 +47,7 @@ async def delete_model(node: SimNode, *, local: bool) -> None:
     await node.delete(DeleteRequest(TaskQuery(CID), local=local), or_mirrored=True)
 
 
+@pytest.mark.slow
 @on_each_gateway
 def test_delete_local_frees_mirrored_model(run_mirror: ScenarioRunner, gateway: str) -> None:
     async def test(scenario: MirrorScenario) -> None:
@@ -62,6 +63,7 @@ def test_delete_local_frees_mirrored_model(run_mirror: ScenarioRunner, gateway: 
     run_mirror(test)
 
 
+@pytest.mark.slow
 def test_mirrored_model_is_one_row_until_deleted(run_mirror: ScenarioRunner) -> None:
     async def check(node: SimNode) -> None:
         [row] = await node.list_mirrored("lab/")
@@ -81,6 +83,7 @@ def test_mirrored_model_is_one_row_until_deleted(run_mirror: ScenarioRunner) -> 
     run_mirror(test)
 
 
+@pytest.mark.slow
 @on_each_gateway
 def test_gc_all_frees_mirrored_model(run_mirror: ScenarioRunner, gateway: str) -> None:
     async def test(scenario: MirrorScenario) -> None:
@@ -91,6 +94,7 @@ def test_gc_all_frees_mirrored_model(run_mirror: ScenarioRunner, gateway: str) -
     run_mirror(test)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("gateway", "pinner"), [(SCHEDULER, OTHER_SCHEDULER), (PEER, PEER)])
 def test_pinned_model_outlasts_expiry_and_gc(
     run_mirror: ScenarioRunner, gateway: str, pinner: str

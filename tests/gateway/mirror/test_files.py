@@ -85,6 +85,7 @@ def test_mirror_proxies_small_range_when_fetch_has_not_reached_it(
     assert hub.file_bytes - before == SIZE + 10
 
 
+@pytest.mark.slow
 def test_mirror_fetches_only_footer_when_client_reads_nothing_else(
     hub: FakeHub, gateways: list[GatewayClient]
 ) -> None:
@@ -193,6 +194,7 @@ def test_mirror_withholds_last_chunk_and_caches_nothing_when_origin_is_corrupt(
         assert gateway("GET", build_path("corrupt"), headers={"Range": "bytes=9-"}).status == 422
 
 
+@pytest.mark.slow
 def test_mirror_counts_hits_and_bytes_by_source(gateways: list[GatewayClient]) -> None:
     def read_counters() -> Counter[str]:
         counters = Counter[str]()

@@ -61,6 +61,7 @@ def start_upload(gateway: GatewayClient) -> str:
     return begun.headers["location"]
 
 
+@pytest.mark.slow
 def test_version_endpoint_responds_or_requests_authentication(
     gateways: Gateways, token_gateway: GatewayClient
 ) -> None:
@@ -102,6 +103,7 @@ def test_blob_round_trip(gateways: Gateways, way: str, size: int) -> None:
     assert (got.status, got.body, got.headers["docker-content-digest"]) == (200, data, digest)
 
 
+@pytest.mark.slow
 def test_chunked_upload_resumes_at_reported_offset(gateways: Gateways) -> None:
     one, _ = gateways
     location = start_upload(one)
@@ -115,6 +117,7 @@ def test_chunked_upload_resumes_at_reported_offset(gateways: Gateways) -> None:
     assert error_code(one("GET", location)) == "BLOB_UPLOAD_UNKNOWN"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [10, 70_000])
 def test_blob_with_wrong_digest_is_rejected(gateways: Gateways, size: int) -> None:
     one, _ = gateways
@@ -127,6 +130,7 @@ def test_blob_with_wrong_digest_is_rejected(gateways: Gateways, size: int) -> No
     assert one("HEAD", f"/v2/app/blobs/{wrong}").status == 404
 
 
+@pytest.mark.slow
 def test_upload_can_be_cancelled(gateways: Gateways) -> None:
     one, _ = gateways
     location = start_upload(one)
@@ -135,6 +139,7 @@ def test_upload_can_be_cancelled(gateways: Gateways) -> None:
     assert one("GET", location).status == 404
 
 
+@pytest.mark.slow
 def test_existing_blob_can_be_mounted(gateways: Gateways) -> None:
     one, two = gateways
     digest = push_blob(one, b"shared")
@@ -143,6 +148,7 @@ def test_existing_blob_can_be_mounted(gateways: Gateways) -> None:
     assert two("POST", f"/v2/b/blobs/uploads/?mount={missing}&from=app").status == 202
 
 
+@pytest.mark.slow
 def test_blob_supports_range_requests(gateways: Gateways) -> None:
     one, two = gateways
     location = f"/v2/app/blobs/{push_blob(one, b'0123456789')}"
@@ -176,6 +182,7 @@ def test_stat_and_ls_report_size_of_image(gateways: Gateways) -> None:
     assert two.node.stat("oci/sized", "v1").size == listed.size == 200
 
 
+@pytest.mark.slow
 def test_push_updates_existing_tag(gateways: Gateways) -> None:
     one, two = gateways
     for _ in range(3):
@@ -300,6 +307,7 @@ def test_blob_can_be_deleted_only_when_no_image_lists_it() -> None:
         assert gateway("DELETE", layer).status == 404
 
 
+@pytest.mark.slow
 def test_mirror_namespaces_are_isolated(gateways: Gateways) -> None:
     one, two = gateways
     manifest = push_image(one, "v1", "docker.io/library/tool")
@@ -308,6 +316,7 @@ def test_mirror_namespaces_are_isolated(gateways: Gateways) -> None:
     assert two("GET", "/v2/library/tool/manifests/v1").status == 404
 
 
+@pytest.mark.slow
 def test_invalid_requests_return_oci_error_codes(gateways: Gateways) -> None:
     one, _ = gateways
     assert error_code(one("GET", "/v2/UPPER/manifests/x")) == "NAME_INVALID"

@@ -53,6 +53,7 @@ def test_hinted_forget_restores_cluster_when_one_of_two_is_reinstalled(
     run_in_cluster(test, nodes=2)
 
 
+@pytest.mark.slow
 def test_offline_member_keeps_its_name_when_node_restarts() -> None:
     async def test(world: SimCluster) -> None:
         await trio.sleep(5.0)
@@ -76,6 +77,7 @@ def test_offline_member_keeps_its_name_when_node_restarts() -> None:
     run_in_cluster(test, nodes=2)
 
 
+@pytest.mark.slow
 def test_forget_selects_all_offline_members_when_name_is_shared() -> None:
     async def test(world: SimCluster) -> None:
         second = await reinstall(world, "n1", "n1")
@@ -194,6 +196,7 @@ def test_export_does_not_wait_for_forgotten_member_when_reader_joined_later(rest
     run_in_cluster(test, nodes=2)
 
 
+@pytest.mark.slow
 def test_member_stays_forgotten_when_request_arrives_before_news_of_its_death() -> None:
     async def test(world: SimCluster) -> None:
         lost = world.machines["n2"].identity.node_id

@@ -160,6 +160,7 @@ def test_recover_readmits_members_when_thief_has_revoked_them(victims: list[str]
     run_in_cluster(test, peers=1)
 
 
+@pytest.mark.slow
 def test_recover_keeps_revoked_member_out_and_grants_when_asked() -> None:
     async def test(world: SimCluster) -> None:
         await amend_policy(world, "n0", grants=[WriteGrant(b"12345", "models/")])

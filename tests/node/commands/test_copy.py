@@ -74,6 +74,7 @@ def test_copy_adds_name_on_holders_without_transfer(
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_copy_replaces_destination_only_when_asked() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n1", "other", 100)
@@ -198,6 +199,7 @@ def test_copy_rejects_invalid_destination_and_foreign_move() -> None:
     run_in_cluster(test, nodes=1, peers=1, prefixes=["jobs/"])
 
 
+@pytest.mark.slow
 def test_move_keeps_ttl_whereas_copy_drops_it() -> None:
     async def test(world: SimCluster) -> None:
         source = await import_latest(world, "n0", make_content(0), ttl_s=100)
@@ -207,6 +209,7 @@ def test_move_keeps_ttl_whereas_copy_drops_it() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_rollback_swaps_current_and_previous_without_transfer() -> None:
     async def test(world: SimCluster) -> None:
         versions = [
@@ -224,6 +227,7 @@ def test_rollback_swaps_current_and_previous_without_transfer() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_rollback_fails_when_previous_version_is_missing_or_name_has_moved() -> None:
     async def test(world: SimCluster) -> None:
         first = await import_latest(world, "n0", make_content(0))

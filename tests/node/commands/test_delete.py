@@ -114,6 +114,7 @@ def test_delete_raises_not_found_for_unknown_task() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_deleted_task_can_be_imported_again() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
@@ -268,6 +269,7 @@ def test_local_delete_succeeds_when_linked_output_was_modified() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_local_delete_of_last_copy_requires_force() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
@@ -340,6 +342,7 @@ def test_local_delete_keeps_copy_when_query_does_not_match() -> None:
     run_in_cluster(test, nodes=1)
 
 
+@pytest.mark.slow
 def test_local_delete_keeps_copy_that_another_node_is_publishing() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "draft", SIZE)
@@ -384,6 +387,7 @@ def test_local_delete_frees_earlier_version_when_current_one_is_elsewhere() -> N
     run_in_cluster(test, nodes=2)
 
 
+@pytest.mark.slow
 def test_local_delete_keeps_last_copy_when_node_has_missed_its_rollback() -> None:
     async def test(world: SimCluster) -> None:
         await import_latest(world, "n0", make_content(1), copies=1)

@@ -47,6 +47,7 @@ async def list_reported_holders(world: SimCluster, cid: str) -> list[str]:
     return sorted(holder.name for holder in found.holders if holder.complete)
 
 
+@pytest.mark.slow
 def test_drain_copies_unreplicated_tasks() -> None:
     async def test(world: SimCluster) -> None:
         for cid in ("one", "two", "shared"):
@@ -60,6 +61,7 @@ def test_drain_copies_unreplicated_tasks() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_drain_hands_off_internal_tasks_without_reporting_them() -> None:
     async def test(world: SimCluster) -> None:
         internal = f"{MIRROR_PREFIX}model"
@@ -85,6 +87,7 @@ def test_drain_preserves_requested_copy_count() -> None:
     run_in_cluster(test, nodes=4)
 
 
+@pytest.mark.slow
 def test_drain_accepts_fewer_copies_when_cluster_is_too_small() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE, copies=3)
@@ -324,6 +327,7 @@ def test_drain_progress_is_monotonic_and_reaches_total() -> None:
     run_in_cluster(test, transfer=SLOW)
 
 
+@pytest.mark.slow
 def test_find_unreplicated_lists_tasks_without_other_copies() -> None:
     async def test(world: SimCluster) -> None:
         for cid in ("b", "a", "shared"):
@@ -373,6 +377,7 @@ def test_drain_refuses_on_last_scheduler_until_another_joins(is_peer_offline: bo
     run_in_cluster(test, nodes=1)
 
 
+@pytest.mark.slow
 def test_drain_leaves_one_scheduler_when_last_two_drain_concurrently() -> None:
     async def test(world: SimCluster) -> None:
         await add_peer(world)
@@ -413,6 +418,7 @@ def test_drain_refuses_when_other_scheduler_dies_meanwhile() -> None:
     run_in_cluster(test, nodes=2, transfer=SLOW)
 
 
+@pytest.mark.slow
 def test_drain_returns_after_every_replica_forgot_its_copy() -> None:
     async def send_late(_target: str, _request: AnnounceRequest, send: SendRequest) -> Any:
         await trio.sleep(0.1)

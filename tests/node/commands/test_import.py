@@ -95,6 +95,7 @@ def test_import_stores_nothing_when_digest_cid_does_not_match(digits: str) -> No
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_import_of_same_content_adds_holder() -> None:
     async def test(world: SimCluster) -> None:
         first = await world.import_content("n0", "report", PIECE_BYTES)
@@ -108,6 +109,7 @@ def test_import_of_same_content_adds_holder() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_import_of_different_content_raises_conflict() -> None:
     async def test(world: SimCluster) -> None:
         first = await world.import_content("n0", "report", PIECE_BYTES)
@@ -135,6 +137,7 @@ def test_large_import_is_rejected_before_copying() -> None:
     run_in_cluster(test, nodes=1, peers=1)
 
 
+@pytest.mark.slow
 def test_import_accepts_stream() -> None:
     async def chunks() -> AsyncIterator[bytes]:
         for _ in range(3):
@@ -148,6 +151,7 @@ def test_import_accepts_stream() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [0, 1, PIECE_BYTES - 1, PIECE_BYTES, 3 * PIECE_BYTES])
 def test_import_export_round_trip(size: int) -> None:
     async def test(world: SimCluster) -> None:
@@ -169,6 +173,7 @@ def test_import_of_missing_path_raises_usage_error() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("killed_after_s", [0.001, 0.01, 0.02, 0.03, 0.04, 0.06, 0.1])
 def test_import_is_atomic_when_node_is_killed(killed_after_s: float) -> None:
     async def test(world: SimCluster) -> None:
@@ -188,6 +193,7 @@ def test_import_is_atomic_when_node_is_killed(killed_after_s: float) -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("after_s", [0.001, 0.01, 0.02, 0.03, 0.04, 0.06, 0.1])
 def test_import_is_atomic_when_cancelled(after_s: float) -> None:
     async def test(world: SimCluster) -> None:
@@ -202,6 +208,7 @@ def test_import_is_atomic_when_cancelled(after_s: float) -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_stream", [False, True])
 def test_cancelled_import_leaks_no_files(is_stream: bool) -> None:
     async def chunks() -> AsyncIterator[bytes]:
@@ -444,6 +451,7 @@ def test_reimport_repairs_corrupt_directory() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_reimport_repairs_copy_when_linked_file_was_edited() -> None:
     async def test(world: SimCluster) -> None:
         machine = world.machines["n0"]
@@ -554,6 +562,7 @@ def test_reimport_raises_copy_count(again_on: str) -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_renewed_task_can_be_deleted_and_imported_again() -> None:
     async def test(world: SimCluster) -> None:
         await _import_key(world, "n0", OURS, ttl_s=60)
@@ -687,6 +696,7 @@ def test_concurrent_imports_of_same_content_agree_on_one_publisher() -> None:
     assert len({(result.publisher, result.version) for result in results}) == 1
 
 
+@pytest.mark.slow
 def test_import_keeps_content_when_its_write_arrives_after_timeout() -> None:
     delayed: list[SendRequest] = []
 

@@ -208,6 +208,7 @@ def test_all_nodes_agree_on_record_replicas() -> None:
     run_in_cluster(test, nodes=4)
 
 
+@pytest.mark.slow
 def test_look_up_reports_deletion_when_issued_on_another_node() -> None:
     async def test(world: SimCluster) -> None:
         kept = await world.import_content("n0", "kept", 100)

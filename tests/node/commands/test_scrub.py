@@ -57,6 +57,7 @@ def test_background_scrub_repairs_corruption(
     run_in_cluster(test, store=StoreConfig(gc_interval_s=10.0))
 
 
+@pytest.mark.slow
 def test_verify_refetches_unreadable_task_and_continues() -> None:
     async def test(world: SimCluster) -> None:
         for cid in ("report", "table"):
@@ -71,6 +72,7 @@ def test_verify_refetches_unreadable_task_and_continues() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_verify_ignores_missing_pieces_of_partial_download() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", 8 * SIZE)
@@ -85,6 +87,7 @@ def test_verify_ignores_missing_pieces_of_partial_download() -> None:
     run_in_cluster(test, transfer=slow)
 
 
+@pytest.mark.slow
 def test_verify_reports_unrepairable_task_and_continues() -> None:
     async def test(world: SimCluster) -> None:
         for cid in ("report", "table"):
@@ -96,6 +99,7 @@ def test_verify_reports_unrepairable_task_and_continues() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_verify_reports_task_as_lost_when_all_copies_are_corrupt() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
@@ -116,6 +120,7 @@ def corrupt_sidecar(world: SimCluster, machine: str, cid: str) -> None:
     world.machines[machine].disk.flip_bit(path, 20)
 
 
+@pytest.mark.slow
 def test_export_reports_corruption_when_only_holder_has_corrupt_sidecar_and_content() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
@@ -127,6 +132,7 @@ def test_export_reports_corruption_when_only_holder_has_corrupt_sidecar_and_cont
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_digest_check_keeps_last_copy_when_only_its_sidecar_is_corrupt() -> None:
     async def test(world: SimCluster) -> None:
         result = await world.import_content("n0", "report", SIZE)
@@ -140,6 +146,7 @@ def test_digest_check_keeps_last_copy_when_only_its_sidecar_is_corrupt() -> None
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_linked_file_is_still_served_after_append() -> None:
     async def test(world: SimCluster) -> None:
         content = bytes(range(256)) * (SIZE // 256)
@@ -156,6 +163,7 @@ def test_linked_file_is_still_served_after_append() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_export_waits_while_holder_reverifies_linked_file() -> None:
     async def test(world: SimCluster) -> None:
         content = bytes(range(256)) * (SIZE // 256)
@@ -200,6 +208,7 @@ def test_failed_reverification_is_retried_with_backoff() -> None:
     run_in_cluster(test, nodes=1, store=StoreConfig(gc_interval_s=10.0))
 
 
+@pytest.mark.slow
 def test_holder_serves_content_after_catalog_corruption() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)

@@ -64,6 +64,7 @@ def test_watchers_on_all_nodes_see_new_version_promptly() -> None:
     run_in_cluster(test, nodes=5)
 
 
+@pytest.mark.slow
 def test_watchers_on_one_node_share_record_read() -> None:
     async def test(world: SimCluster) -> None:
         seen: list[tuple[float, EntryVersion]] = []

@@ -89,6 +89,7 @@ def test_export_error_names_unavailable_holder(fault: AnyFault, cause: str) -> N
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_export_and_stat_fail_fast_when_only_copy_is_corrupt() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
@@ -116,6 +117,7 @@ def test_export_timeout_names_offline_holder() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_export_succeeds_when_holder_clock_is_wrong() -> None:
     async def test(world: SimCluster) -> None:
         await FaultInjector(world).inject(ClockSkew(node="n0", by_s=-7200.0, for_s=FOREVER_S))
@@ -136,6 +138,7 @@ def test_standalone_export_fails_fast_when_copy_is_corrupt() -> None:
     run_in_cluster(test, nodes=1)
 
 
+@pytest.mark.slow
 def test_export_waits_for_restarting_holder() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
@@ -164,6 +167,7 @@ def test_export_waits_for_restarting_holder_when_another_is_long_dead() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_export_waits_for_late_announcement() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
@@ -225,6 +229,7 @@ def test_unresponsive_holders_are_probed_concurrently_and_list_is_truncated(
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_not_found_distinguishes_unknown_tagged_expired_and_deleted() -> None:
     async def test(world: SimCluster) -> None:
         async def get_stat_error(cid: str, tag: str = "") -> str:
@@ -271,6 +276,7 @@ def test_not_found_hint_shell_quotes_tag() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_one_fast_clock_does_not_expire_task() -> None:
     async def test(world: SimCluster) -> None:
         await FaultInjector(world).inject(ClockSkew(node="n1", by_s=700.0, for_s=FOREVER_S))
@@ -324,6 +330,7 @@ def test_stat_marks_crashed_holder_unreachable() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_stat_skips_probe_of_recently_seen_holder(monkeypatch: pytest.MonkeyPatch) -> None:
     probed: list[NodeId] = []
     measure_clock_skew = HealthChecker.measure_clock_skew
@@ -346,6 +353,7 @@ def test_stat_skips_probe_of_recently_seen_holder(monkeypatch: pytest.MonkeyPatc
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_stat_finds_empty_file_without_live_holder() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "empty", 0)

@@ -73,6 +73,7 @@ def test_trusted_member_does_not_rely_on_untrusted_copy() -> None:
     run_scenario(test)
 
 
+@pytest.mark.slow
 def test_reader_relies_on_any_member() -> None:
     async def test(cluster: AttackScenario) -> None:
         world = cluster.world
@@ -117,6 +118,7 @@ def test_linked_import_is_not_relied_on() -> None:
     run_in_cluster(test, nodes=2)
 
 
+@pytest.mark.slow
 def test_copy_is_not_relied_on_when_its_file_is_gone() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "model", SIZE)
@@ -128,6 +130,7 @@ def test_copy_is_not_relied_on_when_its_file_is_gone() -> None:
     run_in_cluster(test, nodes=2)
 
 
+@pytest.mark.slow
 def test_holder_confirms_only_complete_copies_of_current_version() -> None:
     async def test(world: SimCluster) -> None:
         for cid in ("complete", "replaced", "partial"):

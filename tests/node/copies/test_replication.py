@@ -65,6 +65,7 @@ def count_holders(world: SimCluster) -> int:
     return len(list_holders(world))
 
 
+@pytest.mark.slow
 def test_import_waits_for_requested_copies() -> None:
     async def test(world: SimCluster) -> None:
         result = await world.import_content("n0", "report", LONG, copies=3)
@@ -183,6 +184,7 @@ def test_own_copy_counts_only_when_one_is_required(
     run_in_cluster(test, nodes=2 + is_linked, peers=not is_linked, prefixes=["report"])
 
 
+@pytest.mark.slow
 def test_linked_original_is_not_counted_by_other_importers_or_repair() -> None:
     async def test(world: SimCluster) -> None:
         content = b"x" * SIZE
@@ -221,6 +223,7 @@ def test_copy_succeeds_when_only_an_untrusted_member_has_the_content() -> None:
     run_in_cluster(test, peers=1)
 
 
+@pytest.mark.slow
 def test_import_picks_another_target_when_first_one_dies() -> None:
     async def test(world: SimCluster) -> None:
         results = list[ImportResult]()
@@ -291,6 +294,7 @@ def test_import_skips_full_targets_and_names_them_in_warning() -> None:
     run_in_cluster(test, nodes=2)
 
 
+@pytest.mark.slow
 def test_full_target_accepts_copy_once_it_has_space() -> None:
     async def test(world: SimCluster) -> None:
         small = world.add_machine(store=StoreConfig(quota_bytes=4 * PIECE_BYTES))
@@ -306,6 +310,7 @@ def test_full_target_accepts_copy_once_it_has_space() -> None:
     run_in_cluster(test, nodes=1)
 
 
+@pytest.mark.slow
 def test_replication_timeout_reports_that_import_succeeded() -> None:
     async def test(world: SimCluster) -> None:
         with pytest.raises(TimedOut, match=r"imported 'report', but .* 2 copies"):
@@ -330,6 +335,7 @@ def test_import_progress_counts_bytes_of_all_copies() -> None:
     run_in_cluster(test, transfer=SLOW)
 
 
+@pytest.mark.slow
 def test_batch_import_waits_for_copies_of_each_file() -> None:
     async def test(world: SimCluster) -> None:
         machine, results = world.machines["n0"], dict[int, BatchItemResult]()
@@ -501,6 +507,7 @@ def test_slow_copy_resumes_across_time_slices() -> None:
     run_in_cluster(test, nodes=1, transfer=SLOW)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("after_s", [0.0, 2.0, 3.0, 4.0])
 def test_reimport_ignores_copy_on_recently_crashed_node(after_s: float) -> None:
     async def test(world: SimCluster) -> None:
@@ -514,6 +521,7 @@ def test_reimport_ignores_copy_on_recently_crashed_node(after_s: float) -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_import_keeps_one_copy_by_default() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
@@ -524,6 +532,7 @@ def test_import_keeps_one_copy_by_default() -> None:
     run_in_cluster(test, nodes=4)
 
 
+@pytest.mark.slow
 def test_eviction_preserves_requested_copy_count() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE, copies=2)
@@ -671,6 +680,7 @@ def test_node_evicts_nothing_for_copy_when_peer_has_published_it(size: int) -> N
     run_in_cluster(test, nodes=2, peers=1, prefixes=["shared/"])
 
 
+@pytest.mark.slow
 def test_replace_with_no_wait_does_not_wait_for_backup() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", 1, copies=2)
@@ -713,6 +723,7 @@ def test_node_refuses_pending_copy_when_peer_may_not_create_name() -> None:
     run_in_cluster(test, nodes=1, peers=1, prefixes=["shared/"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [100, SIZE], ids=["inline", "download"])
 @pytest.mark.parametrize("mode", ["copy", "push"])
 def test_node_evicts_last_cached_copy_for_wanted_copy_but_not_for_relay(

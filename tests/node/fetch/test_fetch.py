@@ -114,6 +114,7 @@ def corrupt_data(honest: Handler) -> Handler:
     return respond
 
 
+@pytest.mark.slow
 def test_small_file_is_fetched_inline_and_announced() -> None:
     async def test(world: SimCluster) -> None:
         await import_small(world, "n0", 1)
@@ -192,6 +193,7 @@ def test_batch_export_fetches_inline_from_holder() -> None:
     run_in_cluster(test, nodes=5)
 
 
+@pytest.mark.slow
 def test_corrupt_inline_content_is_discarded() -> None:
     async def test(world: SimCluster) -> None:
         await import_small(world, "n0", 3)
@@ -236,6 +238,7 @@ def test_inline_content_for_another_blob_is_ignored() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_deletion_during_inline_fetch_leaves_no_copy() -> None:
     async def test(world: SimCluster) -> None:
         await import_small(world, "n0", 4)
@@ -275,6 +278,7 @@ def never_respond(_honest: Handler) -> Handler:
     return respond
 
 
+@pytest.mark.slow
 def test_inline_fetch_falls_back_to_another_holder() -> None:
     async def test(world: SimCluster) -> None:
         await import_small(world, "n0", 8)
@@ -333,6 +337,7 @@ def test_inline_fetch_times_out_quickly_on_unresponsive_holder() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_inline_fetch_honors_upload_rate() -> None:
     async def test(world: SimCluster) -> None:
         await import_small(world, "n0", 64, 16 * 1024)

@@ -249,6 +249,7 @@ def test_patch_is_removed_when_local_copy_is_deleted() -> None:
     run_with_base(test)
 
 
+@pytest.mark.slow
 def test_patch_is_charged_and_removed_when_peer_never_publishes_its_version() -> None:
     async def test(world: SimCluster) -> None:
         peer, garbage = world.node("n3").services, random_content(SIZE // 2)

@@ -189,6 +189,7 @@ def test_replica_receives_patch_when_copies_are_wanted() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_directory_is_patched_when_each_file_shifts_differently() -> None:
     async def publish_shards(world: SimCluster, number: int) -> int:
         content, header = list_versions()[number], b"h" * (3 + 5 * number)
@@ -210,6 +211,7 @@ def test_directory_is_patched_when_each_file_shifts_differently() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_directory_patch_needs_neither_space_nor_work_for_shared_segments() -> None:
     shard = random.Random(1).randbytes(4 * SIZE)
 
@@ -277,6 +279,7 @@ def list_bases(world: SimCluster, tag: str, machine: str = "n0") -> list[bytes]:
     return [patch.base for patch in patches]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("retention", ["keep", "cache"])
 def test_new_tag_gets_one_patch_from_newest_tag(retention: str) -> None:
     async def test(world: SimCluster) -> None:
@@ -290,6 +293,7 @@ def test_new_tag_gets_one_patch_from_newest_tag(retention: str) -> None:
     run_in_cluster(test, nodes=2)
 
 
+@pytest.mark.slow
 def test_new_tag_gets_patch_when_receiver_has_base_under_other_name() -> None:
     async def test(world: SimCluster) -> None:
         await add_tag(world, "stable", 0)
@@ -301,6 +305,7 @@ def test_new_tag_gets_patch_when_receiver_has_base_under_other_name() -> None:
     run_in_cluster(test, nodes=2)
 
 
+@pytest.mark.slow
 def test_new_tag_gets_patch_when_importer_has_restarted() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "model", 1)
@@ -314,6 +319,7 @@ def test_new_tag_gets_patch_when_importer_has_restarted() -> None:
     run_in_cluster(test, nodes=2)
 
 
+@pytest.mark.slow
 def test_new_tag_gets_patch_when_importer_is_confined_to_prefix() -> None:
     async def test(world: SimCluster) -> None:
         await add_tag(world, "v1", 0, "n1")
@@ -324,6 +330,7 @@ def test_new_tag_gets_patch_when_importer_is_confined_to_prefix() -> None:
     run_in_cluster(test, nodes=1, peers=1, prefixes=["model"])
 
 
+@pytest.mark.slow
 def test_new_tag_skips_deleted_tags_and_conflict_copies() -> None:
     async def test(world: SimCluster) -> None:
         await seed(world)
@@ -336,6 +343,7 @@ def test_new_tag_skips_deleted_tags_and_conflict_copies() -> None:
     run_in_cluster(test, nodes=2)
 
 
+@pytest.mark.slow
 def test_new_tag_lists_no_patch_when_base_was_deleted_unnoticed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -425,6 +433,7 @@ def test_export_keeps_base_when_other_content_can_be_evicted() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_export_keeps_base_when_space_runs_out_during_patch_download() -> None:
     async def test(world: SimCluster) -> None:
         async def lower_quota() -> None:
@@ -481,6 +490,7 @@ def test_import_creates_no_patch_when_content_is_unrelated(alphabet: bytes) -> N
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_import_creates_no_patch_when_disabled() -> None:
     async def test(world: SimCluster) -> None:
         await seed(world)
@@ -490,6 +500,7 @@ def test_import_creates_no_patch_when_disabled() -> None:
     run_in_cluster(test, transfer=TransferConfig(leaf_size_bytes=PIECE_BYTES, patches=False))
 
 
+@pytest.mark.slow
 def test_import_creates_patch_only_when_link_is_slow(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(patch_policy, "APPLIED_BYTES_PER_S", SIZE)
 
@@ -539,6 +550,7 @@ def test_policy_expects_dense_patch_to_decode_more_slowly(
 # Storage
 
 
+@pytest.mark.slow
 def test_patch_counts_towards_quota_but_is_not_listed() -> None:
     async def test(world: SimCluster) -> None:
         await seed(world)
@@ -569,6 +581,7 @@ def test_patches_are_removed_when_no_version_lists_them() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_offline", [False, True], ids=["online", "offline"])
 def test_delete_removes_patches(is_offline: bool) -> None:
     async def test(world: SimCluster) -> None:
@@ -618,6 +631,7 @@ def test_patch_is_served_when_publisher_has_restarted() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_copy_lists_no_patches() -> None:
     async def test(world: SimCluster) -> None:
         await seed(world)
@@ -628,6 +642,7 @@ def test_copy_lists_no_patches() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_import_lists_no_patch_when_base_was_replaced_unnoticed() -> None:
     async def test(world: SimCluster) -> None:
         await seed(world)
@@ -638,6 +653,7 @@ def test_import_lists_no_patch_when_base_was_replaced_unnoticed() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_import_lists_no_patch_when_base_was_deleted_unnoticed() -> None:
     """The patch would reveal most of the deleted content."""
 
@@ -651,6 +667,7 @@ def test_import_lists_no_patch_when_base_was_deleted_unnoticed() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_import_creates_patch_when_holder_does_not_report_its_rate() -> None:
     async def test(world: SimCluster) -> None:
         await seed(world)
@@ -661,6 +678,7 @@ def test_import_creates_patch_when_holder_does_not_report_its_rate() -> None:
     run_in_cluster(test, nodes=2)
 
 
+@pytest.mark.slow
 def test_node_neither_uses_nor_creates_patches_when_only_it_disables_them() -> None:
     async def test(world: SimCluster) -> None:
         disabled = TransferConfig(leaf_size_bytes=PIECE_BYTES, patches=False)

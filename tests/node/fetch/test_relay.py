@@ -30,6 +30,7 @@ def test_read_uses_one_relay_when_holder_is_unreachable(size: int) -> None:
     run_in_cluster(test, nodes=4)
 
 
+@pytest.mark.slow
 def test_read_fails_when_no_node_can_relay() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "file", 3 * PIECE_BYTES)

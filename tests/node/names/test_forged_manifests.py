@@ -125,6 +125,7 @@ def test_import_replaces_forged_manifest(importer: str, wrong: dict[str, int]) -
     run_with_peers(test)
 
 
+@pytest.mark.slow
 def test_export_rejects_forged_content_and_succeeds_after_import() -> None:
     async def test(cluster: AttackScenario, attacker: SimMachine) -> None:
         forged = forge_manifest(attacker, OTHER_CONTENT)
@@ -314,6 +315,7 @@ def test_migration_signs_digest_name_only_when_content_has_digest(content: bytes
     run_in_cluster(test, nodes=1)
 
 
+@pytest.mark.slow
 def test_read_rejects_small_content_that_lacks_digest_in_its_name() -> None:
     async def test(cluster: AttackScenario, attacker: SimMachine) -> None:
         forged = forge_manifest(attacker, b"small enough to be sent inline", leaf_size=PIECE_BYTES)
@@ -325,6 +327,7 @@ def test_read_rejects_small_content_that_lacks_digest_in_its_name() -> None:
     run_with_peers(test)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("publisher", "copy", "code"),
     [
@@ -360,6 +363,7 @@ def test_scheduler_examines_dispute_of_peer_only_when_name_is_in_doubt(
     run_in_cluster(test, nodes=2, peers=2, prefixes=["own/"])
 
 
+@pytest.mark.slow
 def test_read_document_rejects_forged_content_when_store_is_full() -> None:
     async def test(cluster: AttackScenario, attacker: SimMachine) -> None:
         content = CONTENT.upper()

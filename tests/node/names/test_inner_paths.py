@@ -37,6 +37,7 @@ async def import_directory(world: SimCluster) -> None:
     )
 
 
+@pytest.mark.slow
 def test_resolve_looks_up_parents_together_and_only_after_miss() -> None:
     async def test(world: SimCluster) -> None:
         async def count_names_per_lookup(path: str, *, exists: bool = True) -> list[int]:
@@ -58,6 +59,7 @@ def test_resolve_looks_up_parents_together_and_only_after_miss() -> None:
     run_in_cluster(test, peers=1)
 
 
+@pytest.mark.slow
 def test_read_finds_inner_file_when_one_of_two_nodes_is_off() -> None:
     async def test(world: SimCluster) -> None:
         await import_directory(world)
@@ -71,6 +73,7 @@ def test_read_finds_inner_file_when_one_of_two_nodes_is_off() -> None:
     run_in_cluster(test, nodes=2)
 
 
+@pytest.mark.slow
 def test_read_finds_file_in_cached_directory_when_no_scheduler_responds() -> None:
     async def test(world: SimCluster) -> None:
         await import_directory(world)
@@ -83,6 +86,7 @@ def test_read_finds_file_in_cached_directory_when_no_scheduler_responds() -> Non
     run_in_cluster(test, peers=1)
 
 
+@pytest.mark.slow
 def test_read_reports_timeout_and_not_miss_when_parents_cannot_be_looked_up() -> None:
     async def lose_batch(target: str, request: Any, send: SendRequest) -> Any:
         if len(request.task_ids) > 1:

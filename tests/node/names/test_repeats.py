@@ -71,6 +71,7 @@ def repeat_before_writes(world: SimCluster, machine: str, repeaters: list[str]) 
     assert not repeaters
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["directory", "batch", "move"])
 def test_repeat_survives_deletion_that_did_not_see_it(how: str) -> None:
     async def test(world: SimCluster) -> None:
@@ -90,6 +91,7 @@ def test_repeat_survives_deletion_that_did_not_see_it(how: str) -> None:
     run_in_cluster(test, nodes=2)
 
 
+@pytest.mark.slow
 def test_earlier_import_stays_when_repeated_during_its_absence() -> None:
     async def test(world: SimCluster) -> None:
         first = await import_latest(world, "n0", CONTENT, copies=2)
@@ -109,6 +111,7 @@ def test_earlier_import_stays_when_repeated_during_its_absence() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_concurrent_repeats_disturb_neither_each_other_nor_readers() -> None:
     async def test(world: SimCluster) -> None:
         first = await import_latest(world, "n0", CONTENT, ttl_s=1000.0)
@@ -131,6 +134,7 @@ def test_concurrent_repeats_disturb_neither_each_other_nor_readers() -> None:
     run_in_cluster(test, nodes=4)
 
 
+@pytest.mark.slow
 def test_repeat_extends_ttl_when_other_repeats_overtake_each_of_its_writes() -> None:
     async def test(world: SimCluster) -> None:
         await import_latest(world, "n0", CONTENT, ttl_s=10.0)
@@ -143,6 +147,7 @@ def test_repeat_extends_ttl_when_other_repeats_overtake_each_of_its_writes() -> 
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_watcher_returns_to_repeated_version_when_its_own_write_loses() -> None:
     async def test(world: SimCluster) -> None:
         first = await import_latest(world, "n0", CONTENT)
@@ -164,6 +169,7 @@ def test_watcher_returns_to_repeated_version_when_its_own_write_loses() -> None:
     run_in_cluster(test, nodes=2)
 
 
+@pytest.mark.slow
 def test_delete_removes_all_copies_when_repeat_overtakes_it() -> None:
     async def test(world: SimCluster) -> None:
         await import_latest(world, "n0", CONTENT)

@@ -35,6 +35,7 @@ def test_consistent_read_of_cached_name_fails_when_no_scheduler_responds() -> No
     run_in_cluster(test, nodes=1, peers=1)
 
 
+@pytest.mark.slow
 def test_read_does_not_report_name_as_missing_when_all_its_replicas_are_offline() -> None:
     async def test(world: SimCluster) -> None:
         owner, replicas, (survivor,) = await world.find_record_replicas("n0", "latest")
@@ -59,6 +60,7 @@ def test_read_of_cached_digest_name_fails_once_it_has_expired() -> None:
     run_in_cluster(test, nodes=1, store=StoreConfig(gc_interval_s=1e6))
 
 
+@pytest.mark.slow
 def test_read_of_cached_digest_name_warns_when_quorum_is_lost() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", DIGEST, 0, content=CONTENT)
@@ -131,6 +133,7 @@ def test_version_of_renewal_selects_renewed_content() -> None:
     run_in_cluster(test, nodes=1)
 
 
+@pytest.mark.slow
 def test_read_fails_at_once_when_content_with_cache_retention_was_evicted() -> None:
     async def test(world: SimCluster) -> None:
         for cid in ("evicted", "kept"):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 import trio
 
 from gossipcache.dht.records.reads import Confirmed, Degraded
@@ -38,6 +39,7 @@ def test_apply_ignores_record_that_was_read_before_latest_write() -> None:
     run_in_cluster(test, nodes=1)
 
 
+@pytest.mark.slow
 def test_pending_copy_stays_when_record_shows_only_earlier_write_of_same_content() -> None:
     async def test(world: SimCluster) -> None:
         await import_latest(world, "n0", make_content(0))

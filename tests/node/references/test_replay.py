@@ -63,6 +63,7 @@ def list_problem_codes(world: SimCluster, machine: str) -> list[str]:
     return [problem.code for problem in world.node(machine).list_problems()]
 
 
+@pytest.mark.slow
 def test_rollback_restores_version_that_was_written_without_quorum() -> None:
     async def test(world: SimCluster) -> None:
         await put(world, "n0", b"monday")
@@ -75,6 +76,7 @@ def test_rollback_restores_version_that_was_written_without_quorum() -> None:
     run_in_cluster(test, nodes=2)
 
 
+@pytest.mark.slow
 def test_rollback_is_provisional_and_can_be_undone() -> None:
     async def test(world: SimCluster) -> None:
         await put(world, "n0", b"good")
@@ -89,6 +91,7 @@ def test_rollback_is_provisional_and_can_be_undone() -> None:
     run_in_cluster(test, nodes=2)
 
 
+@pytest.mark.slow
 def test_rollback_restores_version_whose_bytes_the_record_has_under_older_write() -> None:
     async def test(world: SimCluster) -> None:
         await put(world, "n0", b"good")
@@ -102,6 +105,7 @@ def test_rollback_restores_version_whose_bytes_the_record_has_under_older_write(
     run_in_cluster(test, nodes=2)
 
 
+@pytest.mark.slow
 def test_replace_is_provisional_when_clock_of_only_scheduler_has_stepped_back() -> None:
     async def test(world: SimCluster) -> None:
         await put(world, "n0", b"monday")
@@ -113,6 +117,7 @@ def test_replace_is_provisional_when_clock_of_only_scheduler_has_stepped_back() 
     run_in_cluster(test, nodes=2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", ["rollback", "mv"])
 def test_command_is_provisional_when_quorum_is_lost_after_its_read(command: str) -> None:
     async def test(world: SimCluster) -> None:
@@ -133,6 +138,7 @@ def test_command_is_provisional_when_quorum_is_lost_after_its_read(command: str)
     run_in_cluster(test, nodes=2)
 
 
+@pytest.mark.slow
 def test_deletion_outlasts_hung_disk_of_other_scheduler() -> None:
     async def test(world: SimCluster) -> None:
         await put(world, "n0", b"old")
@@ -145,6 +151,7 @@ def test_deletion_outlasts_hung_disk_of_other_scheduler() -> None:
     run_in_cluster(test, nodes=2)
 
 
+@pytest.mark.slow
 def test_provisional_deletion_on_full_disk_is_durable_and_frees_space() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "model", SIZE)
@@ -160,6 +167,7 @@ def test_provisional_deletion_on_full_disk_is_durable_and_frees_space() -> None:
     run_in_cluster(test, nodes=2)
 
 
+@pytest.mark.slow
 def test_provisional_deletion_warns_when_disk_refuses_it() -> None:
     async def test(world: SimCluster) -> None:
         await put(world, "n0", b"old")
@@ -175,6 +183,7 @@ def test_provisional_deletion_warns_when_disk_refuses_it() -> None:
     run_in_cluster(test, nodes=2)
 
 
+@pytest.mark.slow
 def test_writer_reads_its_own_write_when_replay_times_out() -> None:
     async def test(world: SimCluster) -> None:
         async def hang(_target: str, _request: Any, _send: SendRequest) -> Any:
@@ -214,6 +223,7 @@ async def lose_outcome_and_epoch(world: SimCluster) -> None:
     await forget(world, "n1", "n0")
 
 
+@pytest.mark.slow
 def test_write_in_doubt_is_replayed_before_next_write_in_new_epoch() -> None:
     async def test(world: SimCluster) -> None:
         await lose_outcome_and_epoch(world)
@@ -228,6 +238,7 @@ def test_write_in_doubt_is_replayed_before_next_write_in_new_epoch() -> None:
     run_in_cluster(test, nodes=2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", ["replace", "delete"])
 def test_provisional_command_replaces_own_write_in_doubt(command: str) -> None:
     async def test(world: SimCluster) -> None:
@@ -244,6 +255,7 @@ def test_provisional_command_replaces_own_write_in_doubt(command: str) -> None:
     run_in_cluster(test, nodes=2)
 
 
+@pytest.mark.slow
 def test_move_is_provisional_and_survives_restart() -> None:
     async def test(world: SimCluster) -> None:
         await put(world, "n0", LARGE, "draft", copies=2)
@@ -258,6 +270,7 @@ def test_move_is_provisional_and_survives_restart() -> None:
     run_in_cluster(test, nodes=2)
 
 
+@pytest.mark.slow
 def test_provisional_deletion_lasts_for_long_outage() -> None:
     async def test(world: SimCluster) -> None:
         await put(world, "n0", b"secret", copies=2)
@@ -271,6 +284,7 @@ def test_provisional_deletion_lasts_for_long_outage() -> None:
     run_in_cluster(test, nodes=2)
 
 
+@pytest.mark.slow
 def test_provisional_deletion_spares_concurrent_write() -> None:
     async def test(world: SimCluster) -> None:
         await put(world, "n0", b"base", copies=2)
@@ -287,6 +301,7 @@ def test_provisional_deletion_spares_concurrent_write() -> None:
     run_in_cluster(test, nodes=2)
 
 
+@pytest.mark.slow
 def test_forgotten_machine_brings_back_nothing_that_was_deleted() -> None:
     async def test(world: SimCluster) -> None:
         await put(world, "n0", b"secret 0", copies=2)
@@ -301,6 +316,7 @@ def test_forgotten_machine_brings_back_nothing_that_was_deleted() -> None:
     run_in_cluster(test, nodes=2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_quorum", [True, False])
 @pytest.mark.parametrize("command", ["delete", "replace"])
 def test_interrupted_write_is_not_replayed_after_later_one(command: str, has_quorum: bool) -> None:
@@ -332,6 +348,7 @@ def test_interrupted_write_is_not_replayed_after_later_one(command: str, has_quo
     run_in_cluster(test, nodes=2)
 
 
+@pytest.mark.slow
 def test_rollback_sees_own_writes_that_only_rival_epoch_has_confirmed() -> None:
     async def test(world: SimCluster) -> None:
         names = {"n0": "first", "n1": "second"}
@@ -357,6 +374,7 @@ def test_rollback_sees_own_writes_that_only_rival_epoch_has_confirmed() -> None:
     run_in_cluster(test, nodes=2)
 
 
+@pytest.mark.slow
 def test_publisher_signs_again_when_its_clock_was_ahead() -> None:
     async def test(world: SimCluster) -> None:
         await put(world, "n0", b"base")
@@ -371,6 +389,7 @@ def test_publisher_signs_again_when_its_clock_was_ahead() -> None:
     run_in_cluster(test, nodes=2)
 
 
+@pytest.mark.slow
 def test_failed_replay_is_reported_until_it_succeeds() -> None:
     async def test(world: SimCluster) -> None:
         async def refuse(_target: str, _request: Any, _send: SendRequest) -> Any:
@@ -409,6 +428,7 @@ def test_import_survives_when_response_to_earlier_deletion_is_late() -> None:
     run_in_cluster(test, nodes=2)
 
 
+@pytest.mark.slow
 def test_provisional_import_restores_bytes_that_have_expired() -> None:
     async def test(world: SimCluster) -> None:
         await put(world, "n0", b"same", ttl_s=SETTLE_S / 2)
@@ -420,6 +440,7 @@ def test_provisional_import_restores_bytes_that_have_expired() -> None:
     run_in_cluster(test, nodes=2)
 
 
+@pytest.mark.slow
 def test_provisional_import_of_same_bytes_keeps_their_metadata() -> None:
     async def test(world: SimCluster) -> None:
         metadata = (("content-type", "text/plain"),)
@@ -449,6 +470,7 @@ def test_all_provisional_deletions_are_offered_soon_after_restart() -> None:
     run_in_cluster(test, nodes=2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", ["import", "replace", "delete"])
 def test_idle_nodes_do_not_repeat_work_for_each_provisional_write(command: str) -> None:
     async def test(world: SimCluster) -> None:
@@ -477,6 +499,7 @@ def test_idle_nodes_do_not_repeat_work_for_each_provisional_write(command: str) 
     run_in_cluster(test, nodes=2, peers=1)
 
 
+@pytest.mark.slow
 def test_provisional_deletion_is_offered_again_when_scheduler_has_refused_it() -> None:
     async def test(world: SimCluster) -> None:
         await put(world, "n0", b"old")
@@ -491,6 +514,7 @@ def test_provisional_deletion_is_offered_again_when_scheduler_has_refused_it() -
     run_in_cluster(test, nodes=2, peers=1)
 
 
+@pytest.mark.slow
 def test_offer_does_not_undo_later_deletion_in_next_outage() -> None:
     async def test(world: SimCluster) -> None:
         async with switch_off(world, "n1"):
@@ -505,6 +529,7 @@ def test_offer_does_not_undo_later_deletion_in_next_outage() -> None:
     run_in_cluster(test, nodes=2, peers=1, prefixes=["model"])
 
 
+@pytest.mark.slow
 def test_provisional_deletion_of_digest_reaches_holder_when_scheduler_has_full_disk() -> None:
     async def test(world: SimCluster) -> None:
         digest = compute_sha256_cid(b"secret")
@@ -520,6 +545,7 @@ def test_provisional_deletion_of_digest_reaches_holder_when_scheduler_has_full_d
     run_in_cluster(test, nodes=2, peers=1)
 
 
+@pytest.mark.slow
 def test_conflict_copy_gets_its_second_copy_without_waiting_for_repair() -> None:
     async def test(world: SimCluster) -> None:
         def has_conflict_copy(machine: str) -> bool:

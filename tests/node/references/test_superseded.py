@@ -99,6 +99,7 @@ def test_replaced_directory_transfers_only_changed_file(
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_replaced_file_transfers_only_changed_pieces() -> None:
     async def test(world: SimCluster) -> None:
         world.machines["n1"].disk.make_dirs(DATA_DIR)
@@ -155,6 +156,7 @@ def test_replace_keeps_limited_number_of_references(role: str) -> None:
     run_in_cluster(test, nodes=2)
 
 
+@pytest.mark.slow
 @patch.object(reconciler, "MAX_SUPERSEDED_VERSIONS", 2)
 def test_replace_keeps_limited_number_of_references_when_other_machine_is_off() -> None:
     async def test(world: SimCluster) -> None:
@@ -186,6 +188,7 @@ def test_replace_keeps_old_version_when_it_is_being_read(is_open: bool) -> None:
     run_in_cluster(test, nodes=1)
 
 
+@pytest.mark.slow
 def test_delete_removes_superseded_content() -> None:
     async def test(world: SimCluster) -> None:
         await replace_after_export(world)

@@ -51,6 +51,7 @@ async def fill_store(world: SimCluster) -> None:
         await trio.sleep(2.0)
 
 
+@pytest.mark.slow
 def test_export_evicts_least_recently_used() -> None:
     async def test(world: SimCluster) -> None:
         await fill_store(world)
@@ -102,6 +103,7 @@ def test_batch_import_evicts_least_recently_used() -> None:
     run_in_cluster(test, store=FOUR_FILE_STORE)
 
 
+@pytest.mark.slow
 def test_eviction_keeps_pinned_open_and_last_copies() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "last", SIZE)
@@ -125,6 +127,7 @@ def test_eviction_keeps_pinned_open_and_last_copies() -> None:
     run_in_cluster(test, store=FOUR_FILE_STORE)
 
 
+@pytest.mark.slow
 def test_import_evicts_nothing_when_content_exceeds_quota() -> None:
     async def test(world: SimCluster) -> None:
         await fill_store(world)
@@ -135,6 +138,7 @@ def test_import_evicts_nothing_when_content_exceeds_quota() -> None:
     run_in_cluster(test, store=FOUR_FILE_STORE)
 
 
+@pytest.mark.slow
 def test_content_replaced_by_another_node_is_evictable_immediately() -> None:
     async def test(world: SimCluster) -> None:
         for publisher in ("n0", "n1"):
@@ -181,6 +185,7 @@ def test_shared_blob_is_evicted_only_when_every_name_is_spare(is_alias_spare: bo
     run_in_cluster(test, store=FOUR_FILE_STORE)
 
 
+@pytest.mark.slow
 def test_holder_that_missed_rollback_is_not_counted() -> None:
     async def test(world: SimCluster) -> None:
         await import_latest(world, "n0", make_content(0))
@@ -239,6 +244,7 @@ async def evict_all(world: SimCluster, machine: str) -> GcResult:
     return await world.run_on_node(machine, lambda node: node.gc())
 
 
+@pytest.mark.slow
 def test_gc_evicts_only_partial_copies_when_no_scheduler_responds() -> None:
     """The node may have missed a rollback to the version that it takes to be replaced."""
 
@@ -269,6 +275,7 @@ def test_gc_keeps_copy_that_another_node_is_publishing() -> None:
     run_in_cluster(test, nodes=2)
 
 
+@pytest.mark.slow
 def test_gc_keeps_wanted_copies_of_content_with_cache_retention() -> None:
     async def test(world: SimCluster) -> None:
         await import_latest(world, "n0", make_content(0), retention="cache", copies=2)
@@ -278,6 +285,7 @@ def test_gc_keeps_wanted_copies_of_content_with_cache_retention() -> None:
     run_in_cluster(test, nodes=2)
 
 
+@pytest.mark.slow
 def test_export_does_not_evict_last_copy_with_cache_retention() -> None:
     async def test(world: SimCluster) -> None:
         await import_latest(world, "n1", make_content(0, SIZE), retention="cache")
@@ -288,6 +296,7 @@ def test_export_does_not_evict_last_copy_with_cache_retention() -> None:
     run_in_cluster(test, nodes=2, store=FOUR_FILE_STORE)
 
 
+@pytest.mark.slow
 def test_export_evicts_wanted_copy_with_cache_retention_when_another_exists() -> None:
     async def test(world: SimCluster) -> None:
         await import_latest(world, "n0", make_content(0, SIZE), retention="cache", copies=2)
@@ -299,6 +308,7 @@ def test_export_evicts_wanted_copy_with_cache_retention_when_another_exists() ->
     run_in_cluster(test, nodes=2)
 
 
+@pytest.mark.slow
 def test_gc_dry_run_stops_once_quota_would_be_met() -> None:
     async def test(world: SimCluster) -> None:
         await fill_store(world)

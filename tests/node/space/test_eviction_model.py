@@ -7,6 +7,7 @@ import pytest
 from tests.node.space.eviction_model import EvictionModel, Mutant, Outcome
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("setup", "copies"),
     [("EEE", 1), ("EEE", 2), ("EEEE", 2), ("DEE", 2), ("DDEe", 2), ("DDds", 2), ("DDDs", 2)],

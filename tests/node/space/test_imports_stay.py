@@ -110,6 +110,7 @@ def test_download_stays_once_same_content_is_imported() -> None:
     run_in_cluster(test, store=ONE_FILE_STORE)
 
 
+@pytest.mark.slow
 def test_download_is_evicted_after_it_was_renamed() -> None:
     async def test(world: SimCluster) -> None:
         await import_and_spread(world)

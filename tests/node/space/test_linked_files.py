@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from pathlib import PurePath
 
+import pytest
+
 from gossipcache.model.config import StoreConfig
 from tests.fakes.manifests import random_content
 from tests.node.harness import PIECE_BYTES, SimCluster, make_import_request, run_in_cluster
@@ -17,6 +19,7 @@ async def import_linked(world: SimCluster, version: int) -> PurePath:
     return path
 
 
+@pytest.mark.slow
 def test_import_evicts_linked_versions_when_user_has_deleted_their_files() -> None:
     async def test(world: SimCluster) -> None:
         store = world.node("n0").services.store
@@ -29,6 +32,7 @@ def test_import_evicts_linked_versions_when_user_has_deleted_their_files() -> No
     run_in_cluster(test, store=StoreConfig(quota_bytes=SIZE + PIECE_BYTES))
 
 
+@pytest.mark.slow
 def test_metrics_count_linked_file_when_user_has_deleted_it() -> None:
     async def test(world: SimCluster) -> None:
         status = world.node("n0").services.status

@@ -29,6 +29,7 @@ def find_callers(pattern: str) -> Iterator[str]:
                 yield f"{module}:{function.name}"
 
 
+@pytest.mark.slow
 def test_only_one_function_removes_content_files() -> None:
     callers = find_callers(r"\bfiles\.free$")
     assert set(callers) == {"transfer.store.garbage:collect"}

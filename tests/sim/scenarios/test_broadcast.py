@@ -15,6 +15,7 @@ def run_checked(name: str, nodes: int, seed: int) -> RunReport:
     return report
 
 
+@pytest.mark.slow
 def test_seed_uploads_about_one_copy_when_peers_are_staggered() -> None:
     report = run_checked("broadcast-crowd", 9, 1)
     assert report.metrics["copies sent by the seed"] <= 1.5

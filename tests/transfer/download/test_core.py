@@ -351,6 +351,7 @@ def test_slowloris_parents_cannot_block_download() -> None:
     assert SwarmSimulation(3, parents).start().run().finished_at is not None
 
 
+@pytest.mark.slow
 @settings(max_examples=60)
 @given(
     others=st.lists(fake_parents, max_size=4),

@@ -166,6 +166,7 @@ async def test_stalled_download_reports_cause_in_progress(
     assert progress[-1].waits_for == "the only holder, which is off"
 
 
+@pytest.mark.slow
 async def test_progress_during_stall_diagnosis_cancels_timeout(
     board: FakeRpcNetwork, child: SwarmNode, autojump_clock: MockClock, nursery: trio.Nursery
 ) -> None:
@@ -531,6 +532,7 @@ async def test_uncached_download_stores_and_announces_nothing(
     assert {report.parent for report in swarm.reports} == {parent.node_id}
 
 
+@pytest.mark.slow
 async def test_download_completes_when_pieces_have_several_leaves(
     board: FakeRpcNetwork, child: SwarmNode, autojump_clock: MockClock
 ) -> None:
@@ -544,6 +546,7 @@ async def test_download_completes_when_pieces_have_several_leaves(
     assert outcome.resumed_bytes == 2036 * PIECE
 
 
+@pytest.mark.slow
 async def test_all_children_complete_from_slow_parent_with_one_slot(
     board: FakeRpcNetwork, autojump_clock: MockClock
 ) -> None:

@@ -42,6 +42,7 @@ def test_ingest_copies_and_hashes_file(harness: StoreHarness, size: int, want_sh
     assert harness.read(path) == content
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("want_sha256", [False, True])
 def test_threaded_ingest_copies_and_hashes_large_file(
     os_harness: StoreHarness, want_sha256: bool

@@ -150,6 +150,7 @@ def test_decompression_bomb_is_not_expanded(kind: UnitKind) -> None:
         decode_record(record)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [UnitKind.SAME, UnitKind.MATCHES])
 @pytest.mark.parametrize("unit_count", [1, 2, 32])
 def test_chain_has_bounded_cost_when_windows_jump(kind: UnitKind, unit_count: int) -> None:

@@ -163,6 +163,7 @@ def test_longest_chain_rebuilds_last_version(edit: Callable[[bytes], bytes]) -> 
     assert apply_patches(versions[0], patches, describe_content(versions[-1]).info) == versions[-1]
 
 
+@pytest.mark.slow
 def test_chain_rebuilds_pieces_of_several_leaves_in_any_order() -> None:
     versions = make_versions(2080 * 64 + 5, 3)
     files = [BytesFile(encode_patch(*pair, leaf_size=64)) for pair in pairwise(versions)]
@@ -173,6 +174,7 @@ def test_chain_rebuilds_pieces_of_several_leaves_in_any_order() -> None:
         assert chain.read_piece(index) == versions[-1][128 * index : 128 * (index + 1)]
 
 
+@pytest.mark.slow
 @settings(max_examples=60, derandomize=True)
 @given(
     st.sampled_from([16, 100, 1024, LEAF]),
