@@ -117,7 +117,9 @@ def test_get_or_create_takes_over_when_creator_is_killed(nodes: list[Node], tmp_
 @pytest.mark.soak
 def test_once_does_not_restart_stream_when_holder_dies(tmp_path: Path) -> None:
     source, output = random_file(tmp_path / "source", 16 * 2**20), tmp_path / "out"
-    with create_cluster(tmp_path) as cluster, output.open("wb") as stdout:
+    # By default, the stream would wait five minutes for the holder to return.
+    settings = {"GOSSIPCACHE_TRANSFER_OUTAGE_TIMEOUT_S": str(LIMIT_S)}
+    with create_cluster(tmp_path, settings) as cluster, output.open("wb") as stdout:
         holder, reader, _ = cluster.start(3)
         holder.import_file(source, "streamed", copies=1)
         holder.limit(upload_rate="2MiB")
