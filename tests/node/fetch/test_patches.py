@@ -547,6 +547,12 @@ def test_policy_expects_dense_patch_to_decode_more_slowly(
     assert patch_policy.is_patch_faster(rate, 10**9, patch_bytes, patch_count) == is_faster
 
 
+@pytest.mark.parametrize(("gbit_per_s", "is_patched"), [(1.5, True), (3, False)])
+def test_policy_skips_patch_above_documented_link_rate(gbit_per_s: float, is_patched: bool) -> None:
+    rate = patch_policy.MEASURED_RATE_FACTOR * gbit_per_s * 1e9 / 8
+    assert patch_policy.is_patch_faster(rate, 10**9, 10**7) == is_patched
+
+
 # Storage
 
 
