@@ -22,5 +22,5 @@ export function renderBuild({ state, release, build }, localBuild) {
   const text = `${release} (${build})`;
   const isMixed = state === "alive" && build !== localBuild;
   if (!isMixed) return h("td", { class: "build" }, safeText(text));
-  return h("td", { class: "build" }, h("mark", {}, safeText(text, { title: `This machine runs build ${localBuild}.` })));
+  return h("td", { class: "build" }, h("mark", {}, safeText(text, { title: `The machine that serves this page runs build ${localBuild}.` })));
 }
